@@ -22,7 +22,7 @@ use crate::command::{functions, table};
 use crate::exit;
 use crate::exit::Failure;
 use crate::process::Process;
-use crate::step::{flush, key_counts};
+use crate::step::flush;
 
 /// How often the main thread samples rates.
 pub const SAMPLE: Duration = Duration::from_secs(1);
@@ -85,7 +85,6 @@ impl Service {
         // A copy that leads since a moment ago has no lease yet.
         let client = engine.client().confirmed().wait()?;
         flush::finish(&client)?;
-        key_counts::count_few(engine, &client)?;
         program.identity.port = port;
         let given = Given {
             tls: Tls::load(&settings).map_err(Failure::usage)?,

@@ -117,9 +117,7 @@ pub const COMMANDS: &[Command] = &[
         .tips(&["request_policy:all_shards", "response_policy:agg_sum"])
         .complexity("O(1)")
         .summary("Counts the keys of the database.")
-        .differs(
-            "Counts the keys one by one when a large database is first asked after a start, or has too little memory.",
-        ),
+        .differs("Counts the keys one by one when first asked after a start, or has too little memory."),
     Command::new("flushdb", -1, Group::Server, "1.0.0", Handler::Keys(scan::flushdb))
         .flags(WRITE)
         .categories(Categories::KEYSPACE.or(Categories::DANGEROUS))
