@@ -12,6 +12,7 @@ use corering_engine::layout::NODE_FILE;
 use serde_json::{Value, json};
 
 use super::about::About;
+use super::secure::Secure;
 use crate::exit::{self, Failure};
 
 pub type Secret = [u8; 32];
@@ -62,6 +63,11 @@ impl Identity {
             }
             Err(error) => Err(failed(error)),
         }
+    }
+
+    /// What the node shows others, and knows them by.
+    pub fn secure(&self) -> Result<Secure, Failure> {
+        Secure::new(&self.key).map_err(|error| Failure::new(exit::DAMAGED, format!("the node's key: {error}")))
     }
 
     fn parse(bytes: &[u8]) -> Option<Identity> {

@@ -77,22 +77,22 @@ fn cluster_id(secret: &Secret) -> u64 {
     id.as_ref().first_chunk().map_or(1, |bytes| u64::from_le_bytes(*bytes))
 }
 
-fn secure(identity: &Identity) -> Result<Secure, Failure> {
-    Secure::new(&identity.key).map_err(|error| Failure::new(exit::DAMAGED, format!("the node's key: {error}")))
+fn new_id() -> CopyId {
+    CopyId(u64::from_le_bytes(random()).max(1))
 }
 
 /// The text by which others join the cluster that this directory is to found.
 pub fn first_invitation(dir: &Path, addresses: &Addresses) -> Result<String, Failure> {
     let identity = Identity::of(dir)?;
-    let about = addresses.about(addresses.host()?, &secure(&identity)?);
+    let about = addresses.about(addresses.host()?, &identity.secure()?);
     Ok(invite(&about.nodes, &about.key, &identity.secret))
 }
 
 /// Make the database of a directory, which is closed, the first copy of a new cluster.
 pub fn found(dir: &Path, addresses: &Addresses) -> Result<(), Failure> {
     let identity = Identity::of(dir)?;
-    let about = addresses.about(addresses.host()?, &secure(&identity)?);
-    let id = CopyId(u64::from_le_bytes(random()).max(1));
+    let about = addresses.about(addresses.host()?, &identity.secure()?);
+    let id = new_id();
     let member = Member { id, node: NodeId(0), votes: true, about: about.to_bytes().into() };
     let founding =
         Founding { cluster: cluster_id(&identity.secret), id, members: vec![member], filled: Place::default() };
@@ -139,7 +139,7 @@ pub fn join(
     stops: impl Fn() -> bool,
 ) -> Result<bool, Failure> {
     let mut identity = Identity::of(dir)?;
-    let secure = secure(&identity)?;
+    let secure = identity.secure()?;
     let mut ways: Vec<Way> = Vec::new();
     for About { nodes, key, .. } in &identity.peers {
         ways.push(Way { address: nodes.clone(), key: key.to_vec(), ticket: ticket(&identity.secret) });
@@ -237,7 +237,7 @@ fn learn(
     identity.secret = unhex(answer.get("secret")?.as_str()?)?.try_into().ok()?;
     identity.peers = answer.get("peers")?.as_array()?.iter().map(About::from_json).collect::<Option<_>>()?;
     identity.peers.retain(|peer| peer.key != secure.fingerprint);
-    let id = CopyId(u64::from_le_bytes(random()).max(1));
+    let id = new_id();
     Some(Member { id, node, votes: false, about: own(addresses, secure, stream).ok()?.to_bytes().into() })
 }
 

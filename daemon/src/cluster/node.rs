@@ -132,11 +132,9 @@ impl Node {
     /// Take part in the cluster of the directory. From now on the events of `control` tell what becomes of it.
     pub fn start(given: Given) -> Result<Arc<Node>, Failure> {
         let Given { dir, options, failover, control } = given;
-        let Identity { key, secret, .. } = Identity::of(&dir)?;
+        let identity = Identity::of(&dir)?;
         let lock = lock(&dir)?;
-        let secure =
-            Secure::new(&key).map_err(|error| Failure::new(exit::DAMAGED, format!("the node's key: {error}")))?;
-        let book = Arc::new(Book { secure, group: OnceLock::new() });
+        let book = Arc::new(Book { secure: identity.secure()?, group: OnceLock::new() });
         let links = Arc::new(Links::new(Arc::clone(&book) as Arc<dyn Dial>, may_overtake));
         let machine = Arc::new(Machine::new(&dir, false)?);
         let host: Arc<dyn Host> = Arc::clone(&machine) as Arc<dyn Host>;
@@ -164,7 +162,7 @@ impl Node {
             group,
             book,
             links,
-            secret,
+            secret: identity.secret,
             machine,
             bells,
             client: Mutex::default(),

@@ -50,14 +50,8 @@ impl Sockets {
             keepalive: (settings.tcp_keepalive > 0).then(|| Duration::from_secs(u64::from(settings.tcp_keepalive))),
             backlog: settings.tcp_backlog,
         };
-        let mut bound: Vec<IpAddr> = Vec::new();
-        for name in &settings.bind {
-            for Wanted { ip, may_be_missing } in resolve(name)? {
-                if !bound.contains(&ip) {
-                    sockets.bind_tcp(SocketAddr::new(ip, sockets.port), options, may_be_missing, whose)?;
-                    bound.push(ip);
-                }
-            }
+        for Wanted { ip, may_be_missing } in wanted(settings)? {
+            sockets.bind_tcp(SocketAddr::new(ip, sockets.port), options, may_be_missing, whose)?;
         }
         if let Some(path) = settings.unixsocket.as_ref().filter(|_| whose != Whose::Relay) {
             let shown = path.display();
@@ -116,16 +110,14 @@ impl Sockets {
 /// Sockets for other nodes, at the addresses of `bind`.
 pub fn listeners(settings: &Settings, port: u16) -> Result<Vec<TcpListener>, Failure> {
     let mut found = Vec::new();
-    for name in &settings.bind {
-        for Wanted { ip, may_be_missing } in resolve(name)? {
-            let address = SocketAddr::new(ip, port);
-            match listener(address) {
-                Ok(listener) => found.push(listener),
-                Err(error) if may_be_missing && is_missing(&error) => {}
-                Err(error) => {
-                    let what = format!("cannot listen at {address} for other nodes (cluster-port): {error}");
-                    return Err(Failure::new(exit::IN_USE, what));
-                }
+    for Wanted { ip, may_be_missing } in wanted(settings)? {
+        let address = SocketAddr::new(ip, port);
+        match listener(address) {
+            Ok(listener) => found.push(listener),
+            Err(error) if may_be_missing && is_missing(&error) => {}
+            Err(error) => {
+                let what = format!("cannot listen at {address} for other nodes (cluster-port): {error}");
+                return Err(Failure::new(exit::IN_USE, what));
             }
         }
     }
@@ -143,6 +135,19 @@ fn is_missing(error: &io::Error) -> bool {
 struct Wanted {
     ip: IpAddr,
     may_be_missing: bool,
+}
+
+/// The addresses that `bind` names, each once.
+fn wanted(settings: &Settings) -> Result<Vec<Wanted>, Failure> {
+    let mut all: Vec<Wanted> = Vec::new();
+    for name in &settings.bind {
+        for wanted in resolve(name)? {
+            if all.iter().all(|other| other.ip != wanted.ip) {
+                all.push(wanted);
+            }
+        }
+    }
+    Ok(all)
 }
 
 /// The addresses that a name in `bind` stands for. As in Redis, one with a dash before it may be missing.
@@ -230,6 +235,13 @@ mod tests {
         assert_eq!(bind(&["127.0.0.1", "192.0.2.1"]).err().map(|failure| failure.status), Some(exit::IN_USE));
         assert_eq!(bind(&["-192.0.2.1"]).err().map(|failure| failure.status), Some(exit::IN_USE));
         assert_eq!(bind(&["127.0.0.1", "-127.0.0.1"]).unwrap().addresses.len(), 1, "one socket for one address");
+    }
+
+    #[test]
+    fn other_nodes_get_one_socket_for_one_address() {
+        let bind = ["127.0.0.1", "-127.0.0.1"].map(str::to_owned).to_vec();
+        let free = TcpListener::bind(("127.0.0.1", 0)).unwrap().local_addr().unwrap().port();
+        assert_eq!(listeners(&Settings { bind, ..Settings::default() }, free).unwrap().len(), 1);
     }
 
     #[test]

@@ -30,11 +30,6 @@ const fn off(name: &'static str, arity: i32, since: &'static str, flags: Flags) 
     of_server(name, arity, since, flags, Handler::Now(no_cluster))
 }
 
-/// Answered where the server is a node of a cluster of ours.
-const fn of_node(name: &'static str, arity: i32, since: &'static str, flags: Flags, handler: Handler) -> Command {
-    of_server(name, arity, since, flags, handler)
-}
-
 const VARIES: &[&str] = &["nondeterministic_output"];
 const NO_REPLICATION: &str = "This server takes no part in the replication of Redis.";
 
@@ -85,13 +80,13 @@ const CLUSTER: &[Command] = &[
     off("flushslots", 2, "3.0.0", NODE).summary("Delete a node's own slots information: refused, for there is no cluster."),
     off("forget", 3, "3.0.0", NODE).summary("Remove a node from the nodes table: refused, for there is no cluster."),
     off("getkeysinslot", 4, "3.0.0", STALE).tips(VARIES).summary("Return local key names in the specified hash slot: refused, for there is no cluster."),
-    of_node("info", 2, "3.0.0", STALE, Handler::Now(cluster::info)).tips(VARIES).summary("The state of the cluster, if this server is a node of one."),
+    of_server("info", 2, "3.0.0", STALE, Handler::Now(cluster::info)).tips(VARIES).summary("The state of the cluster, if this server is a node of one."),
     off("keyslot", 3, "3.0.0", STALE).summary("Returns the hash slot of the specified key: refused, for there is no cluster."),
     off("links", 2, "7.0.0", STALE).tips(VARIES).summary("Returns a list of all TCP links to and from peer nodes in cluster: refused, for there is no cluster."),
     off("meet", -4, "3.0.0", NODE).summary("Force a node cluster to handshake with another node: refused, for there is no cluster."),
-    of_node("myid", 2, "3.0.0", STALE, Handler::Now(cluster::my_id)).summary("The id of the node that leads the cluster, if this server is a node of one."),
+    of_server("myid", 2, "3.0.0", STALE, Handler::Now(cluster::my_id)).summary("The id of the node that leads the cluster, if this server is a node of one."),
     off("myshardid", 2, "7.2.0", STALE).tips(VARIES).summary("Return the node's shard id: refused, for there is no cluster."),
-    of_node("nodes", 2, "3.0.0", STALE, Handler::Now(cluster::nodes)).tips(VARIES).summary("The nodes of the cluster, if this server is one of them."),
+    of_server("nodes", 2, "3.0.0", STALE, Handler::Now(cluster::nodes)).tips(VARIES).summary("The nodes of the cluster, if this server is one of them."),
     off("replicas", 3, "5.0.0", ADMIN_STALE).tips(VARIES).summary("List replica nodes of the specified master node: refused, for there is no cluster."),
     off("replicate", 3, "3.0.0", NODE).summary("Reconfigure a node as a replica of the specified master node: refused, for there is no cluster."),
     off("reset", -2, "3.0.0", RESET).summary("Reset a Redis Cluster node: refused, for there is no cluster."),
@@ -101,11 +96,11 @@ const CLUSTER: &[Command] = &[
     off("shards", 2, "7.0.0", STALE).tips(VARIES).summary("Get array of cluster slots to node mappings: refused, for there is no cluster."),
     off("slaves", 3, "3.0.0", ADMIN_STALE).tips(VARIES).summary("List replica nodes of the specified master node: refused, for there is no cluster."),
     off("slots", 2, "3.0.0", STALE).tips(VARIES).summary("Get array of Cluster slot to node mappings: refused, for there is no cluster."),
-    of_node("start", 2, "0.1.0", ORDER, Handler::Later(cluster::start)).summary("Make this database the first copy of a cluster. Gives an invitation for other nodes."),
-    of_node("invite", 2, "0.1.0", ORDER, Handler::Now(cluster::invite)).summary("An invitation for another node, good for an hour."),
-    of_node("status", 2, "0.1.0", STALE, Handler::Now(cluster::status)).tips(VARIES).summary("The nodes, what each does and how many entries of the log it lacks."),
-    of_node("lead", 3, "0.1.0", ORDER, Handler::Later(cluster::lead)).usage("<node>").summary("Give the lead to a node, by its number or address."),
-    of_node("remove", 3, "0.1.0", ORDER, Handler::Later(cluster::remove)).usage("<node>").summary("Forget a node."),
+    of_server("start", 2, "0.1.0", ORDER, Handler::Later(cluster::start)).summary("Make this database the first copy of a cluster. Gives an invitation for other nodes."),
+    of_server("invite", 2, "0.1.0", ORDER, Handler::Now(cluster::invite)).summary("An invitation for another node, good for an hour."),
+    of_server("status", 2, "0.1.0", STALE, Handler::Now(cluster::status)).tips(VARIES).summary("The nodes, what each does and how many entries of the log it lacks."),
+    of_server("lead", 3, "0.1.0", ORDER, Handler::Later(cluster::lead)).usage("<node>").summary("Give the lead to a node, by its number or address."),
+    of_server("remove", 3, "0.1.0", ORDER, Handler::Later(cluster::remove)).usage("<node>").summary("Forget a node."),
 ];
 
 fn help(session: &mut Session, _: Request<'_>) -> Outcome {

@@ -36,7 +36,7 @@ impl Bound {
             Address::Unix(_) => address,
         };
         drop(alone);
-        (0..count).map(|_| Bound::tcp_shared(address, options)).collect()
+        Bound::tcp_beside(address, count, options)
     }
 
     /// As [`Bound::tcp`], where sockets of this process may listen already: connections go to those, too, until they are closed.
