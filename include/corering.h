@@ -315,6 +315,14 @@ enum corering_open_flags
      * Change nothing in the directory, which may lie on a read-only file system; writes and locks are refused. Nobody may have it open to write.
      */
     CORERING_OPEN_READ_ONLY = 8,
+    /**
+     * Do not compress new tables. Without this flag or the next, they are compressed by LZ4.
+     */
+    CORERING_OPEN_COMPRESS_NONE = 16,
+    /**
+     * Compress new tables by Zstandard: smaller, and slower.
+     */
+    CORERING_OPEN_COMPRESS_ZSTD = 32,
 };
 #ifndef __cplusplus
 #if __STDC_VERSION__ >= 202311L

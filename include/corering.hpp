@@ -201,6 +201,9 @@ struct durability {
     static durability none() noexcept { return {CORERING_DURABILITY_NONE, 0}; }
 };
 
+/// How the blocks of new tables are compressed. Tables of every kind are read, whatever is chosen.
+enum class compression : std::uint32_t { lz4 = 0, none = CORERING_OPEN_COMPRESS_NONE, zstd = CORERING_OPEN_COMPRESS_ZSTD };
+
 /// How a database is opened; zero means the engine's default.
 struct open_options {
     std::uint32_t shards = 0;
@@ -219,6 +222,7 @@ struct open_options {
     std::string keep_log{};
     /// Changes nothing in the directory, which may lie on a read-only file system; writes and locks are refused.
     bool read_only = false;
+    corering::compression compression = corering::compression::lz4;
 };
 
 /// How long something lasts; without a value, as long as the option's comment says. One that is given is above zero: what is over, such

@@ -60,8 +60,8 @@ pub use lock::table::Hold;
 pub use lock::{AskId, Grant, Guard, LockError, Mode, SessionKey};
 pub use open::reshard;
 pub use options::{
-    BATCH_BYTES_MAX, Durability, KEY_LEN_MAX, MEMTABLE_BYTES_MIN, Options, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN,
-    VALUE_LEN_MAX,
+    BATCH_BYTES_MAX, Compression, Durability, KEY_LEN_MAX, MEMTABLE_BYTES_MIN, Options, SEGMENT_BYTES_MAX,
+    SEGMENT_BYTES_MIN, VALUE_LEN_MAX,
 };
 pub use pending::Pending;
 pub use report::{OpenReport, ShardStats, Stats};

@@ -52,6 +52,26 @@ impl fmt::Display for Durability {
     }
 }
 
+/// How the blocks of new tables are compressed. Tables of every kind are read, whatever is chosen.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Compression {
+    None,
+    #[default]
+    Lz4,
+    /// Smaller than LZ4, and several times slower to write and to read.
+    Zstd,
+}
+
+impl fmt::Display for Compression {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Compression::None => "none",
+            Compression::Lz4 => "lz4",
+            Compression::Zstd => "zstd",
+        })
+    }
+}
+
 /// How an engine is opened.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -87,6 +107,8 @@ pub struct Options {
     /// Pin each shard's thread to its processor. Only where no other program may run there: one that has to wait for its processor while
     /// another is free was measured to serve a third less.
     pub pin_threads: bool,
+    /// Of tables that are written from now on. A block that gains little is stored as it is.
+    pub compression: Compression,
 }
 
 impl Default for Options {
@@ -105,6 +127,7 @@ impl Default for Options {
             keep_log: None,
             inbox_len: 8192,
             pin_threads: false,
+            compression: Compression::default(),
         }
     }
 }
@@ -112,15 +135,23 @@ impl Default for Options {
 impl Options {
     /// The same for so many shards, where so much memory is granted.
     pub(crate) fn fitted(&self, shards: u16, granted: u64) -> Options {
-        let mut fitted = self.clone();
+        let memory = self.memory.unwrap_or(granted / 2);
+        let mut fitted = Options { memory: Some(memory), ..self.clone() };
         if self.keep_log.is_some() {
             fitted.history_bytes = self.history_bytes.max(KEPT_BEHIND);
         }
         if self.memtable_bytes == 0 {
-            let each = self.memory.unwrap_or(granted / 2) / (u64::from(shards.max(1)) * MEMTABLES);
+            let each = memory / (u64::from(shards.max(1)) * MEMTABLES);
             fitted.memtable_bytes = each.clamp(MEMTABLE_BYTES_FITTED_MIN, MEMTABLE_BYTES);
         }
         fitted
+    }
+
+    /// Memory of one shard for unpacked blocks, by [fitted](Options::fitted) options. It is half of
+    /// what memtables leave, since a merge may keep as much again of blocks that were given up.
+    pub(crate) fn unpacked_bytes(&self, shards: u16) -> u64 {
+        let each = self.memory.unwrap_or(MEMORY_MIN) / u64::from(self.shards.unwrap_or(shards).max(1));
+        (each.saturating_sub(self.memtable_bytes.saturating_mul(MEMTABLES)) / 2).max(each / MEMTABLES)
     }
 
     /// Shards of a new database, where the process may use the time of so many processors.

@@ -111,6 +111,8 @@ pub struct ShardStats {
     pub log_file_bytes: u64,
     pub tables: u64,
     pub table_bytes: u64,
+    /// Memory of their compressed blocks that were read.
+    pub unpacked_bytes: u64,
     pub runs: u64,
     /// Blocks of tables that were found damaged. Their keys answer errors until they are written anew or deleted.
     pub damaged_blocks: u64,
@@ -152,6 +154,7 @@ impl ShardStats {
                 log_file_bytes: core.log().file_bytes(),
                 tables: tables.table_count(),
                 table_bytes: tables.bytes(),
+                unpacked_bytes: tables.tables().map(|table| table.shelf().bytes()).sum(),
                 runs: tables.runs().len() as u64,
                 damaged_blocks: tables.damaged_blocks(),
                 refuses_writes: core.log().no_spare().is_some(),

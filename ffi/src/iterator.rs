@@ -171,10 +171,11 @@ impl Pages {
 }
 
 impl Source {
-    /// The program looks no more at what it got before. (A stored scan keeps it anyway.)
+    /// The program looks no more at what it got before.
     fn forget(&mut self) {
-        if let Source::Transaction(pages) = self {
-            pages.read.clear();
+        match self {
+            Source::Stored(scan) => scan.release(),
+            Source::Transaction(pages) => pages.read.clear(),
         }
     }
 
@@ -182,7 +183,7 @@ impl Source {
     fn fill(&mut self, room: usize, most: u64, give: impl FnMut(usize, corering_entry)) -> (usize, End) {
         // Each in a loop of its own, which does nothing else for a row.
         match self {
-            Source::Stored(scan) => fill(room, most, give, |_| Ok(scan.next_ref()?.map(corering_entry::of))),
+            Source::Stored(scan) => fill(room, most, give, |_| Ok(scan.next_kept()?.map(corering_entry::of))),
             Source::Transaction(pages) => {
                 fill(room, most, give, |most| Ok(pages.next_ref(most)?.map(corering_entry::of)))
             }

@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
 use crate::db::Db;
-use crate::engine::{Durability, Expiry, Keyspace, Options, WriteOptions};
+use crate::engine::{Compression, Durability, Expiry, Keyspace, Options, WriteOptions};
 use crate::failure::Failure;
 use crate::guard::guarded;
 use crate::lock::{self, corering_guard};
@@ -50,6 +50,10 @@ pub enum corering_open_flags {
     CORERING_OPEN_PIN_THREADS = 4,
     /// Change nothing in the directory, which may lie on a read-only file system; writes and locks are refused. Nobody may have it open to write.
     CORERING_OPEN_READ_ONLY = 8,
+    /// Do not compress new tables. Without this flag or the next, they are compressed by LZ4.
+    CORERING_OPEN_COMPRESS_NONE = 16,
+    /// Compress new tables by Zstandard: smaller, and slower.
+    CORERING_OPEN_COMPRESS_ZSTD = 32,
 }
 use corering_open_flags::*;
 
@@ -169,7 +173,9 @@ impl corering_options {
         let known = CORERING_OPEN_MUST_EXIST as u32
             | CORERING_OPEN_MUST_NOT_EXIST as u32
             | CORERING_OPEN_PIN_THREADS as u32
-            | CORERING_OPEN_READ_ONLY as u32;
+            | CORERING_OPEN_READ_ONLY as u32
+            | CORERING_OPEN_COMPRESS_NONE as u32
+            | CORERING_OPEN_COMPRESS_ZSTD as u32;
         check_flags("flags", self.flags, known)?;
         zero("reserved", self.reserved)?;
         let default = Options::default();
@@ -194,6 +200,12 @@ impl corering_options {
             new_shards: None,
             inbox_len: or_default(self.inbox_len.into(), default.inbox_len.into()) as u32,
             pin_threads: has(CORERING_OPEN_PIN_THREADS),
+            compression: match (has(CORERING_OPEN_COMPRESS_NONE), has(CORERING_OPEN_COMPRESS_ZSTD)) {
+                (false, false) => Compression::Lz4,
+                (true, false) => Compression::None,
+                (false, true) => Compression::Zstd,
+                (true, true) => return Err(Failure::argument("flags has both COMPRESS_NONE and COMPRESS_ZSTD")),
+            },
         })
     }
 }

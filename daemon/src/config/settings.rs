@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use corering_engine::options::SHARDS_MAX;
 use corering_engine::runtime::granted;
-use corering_engine::{Durability, Options, VALUE_LEN_MAX};
+use corering_engine::{Compression, Durability, Options, VALUE_LEN_MAX};
 
 use super::events::EventClasses;
 use super::password::PasswordHash;
@@ -86,6 +86,7 @@ pub struct Settings {
     pub segment_bytes: u64,
     /// Log kept for watches beyond what recovery needs, per shard.
     pub history_bytes: u64,
+    pub compression: Compression,
     /// Where every commit is kept, too.
     pub keep_log: Option<PathBuf>,
     /// Where SAVE and BGSAVE make an image; `None`: they write a checkpoint.
@@ -169,6 +170,7 @@ impl Default for Settings {
             memtable_bytes: None,
             segment_bytes: engine.segment_bytes,
             history_bytes: engine.history_bytes,
+            compression: engine.compression,
             keep_log: None,
             save_to: None,
             inbox_len: engine.inbox_len,
@@ -222,6 +224,7 @@ impl Settings {
             memtable_bytes: self.memtable_bytes.unwrap_or(0),
             segment_bytes: self.segment_bytes,
             history_bytes: self.history_bytes,
+            compression: self.compression,
             keep_log: self.keep_log.clone(),
             inbox_len: self.inbox_len,
             pin_threads: self.pin_threads,

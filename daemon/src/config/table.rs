@@ -106,6 +106,8 @@ pub static SETTINGS: &[Setting] = &[
         |s| s.memtable_bytes.unwrap_or(MEMTABLE_BYTES).to_string()),
     row("segment-bytes", "BYTES", "Length of a full-grown log segment [default: 64mb]", AtStart,
         |s, v| { s.segment_bytes = values::bytes(v, 64 << 10, 4 << 30)?; Ok(()) }, |s| s.segment_bytes.to_string()),
+    row("compression", "CODEC", "Of new tables: lz4, zstd (smaller, slower) or none [default: lz4]", AtStart,
+        |s, v| { s.compression = values::compression(v)?; Ok(()) }, |s| s.compression.to_string()),
     row("history-bytes", "BYTES", "Log kept per shard for KEY.WATCH ... FROM, beyond what a restart needs [default: 0]", AtStart,
         |s, v| { s.history_bytes = values::bytes(v, 0, 1 << 40)?; Ok(()) }, |s| s.history_bytes.to_string()),
     row("keep-log", "DIR", "Keep every commit there, too, so that `corering restore` can go on from an image to any second [default: none]", AtStart,

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use corering_engine::Durability;
+use corering_engine::{Compression, Durability};
 
 use super::events::EventClasses;
 use super::password::PasswordHash;
@@ -275,6 +275,15 @@ pub(super) fn print_loglevel(value: LogLevel) -> String {
         LogLevel::Warn | LogLevel::Error => "warning",
     }
     .to_owned()
+}
+
+pub(super) fn compression(text: &str) -> Result<Compression, BadValue> {
+    match text.to_ascii_lowercase().as_str() {
+        "lz4" => Ok(Compression::Lz4),
+        "zstd" => Ok(Compression::Zstd),
+        "none" | "no" => Ok(Compression::None),
+        _ => bad("argument(s) must be one of the following: lz4, zstd, none"),
+    }
 }
 
 pub(super) fn log_format(text: &str) -> Result<LogFormat, BadValue> {

@@ -299,7 +299,7 @@ fn of_engine(shared: &Shared, text: &mut Text) {
     let stats = shared.engine.stats();
     let shards = &stats.shards;
     type Row = (&'static str, &'static str, &'static str, fn(&ShardStats) -> u64);
-    let rows: [Row; 14] = [
+    let rows: [Row; 15] = [
         ("corering_writes_total", COUNTER, "Records that were written.", |s| s.counters.writes),
         ("corering_write_bytes_total", COUNTER, "Bytes of these.", |s| s.counters.write_bytes),
         ("corering_flushes_total", COUNTER, "Writes of the log to the disk.", |s| s.counters.flushes),
@@ -311,6 +311,7 @@ fn of_engine(shared: &Shared, text: &mut Text) {
         ("corering_log_bytes", GAUGE, "Files of the log.", |s| s.log_file_bytes),
         ("corering_tables", GAUGE, "Tables on disk.", |s| s.tables),
         ("corering_table_bytes", GAUGE, "Bytes of these.", |s| s.table_bytes),
+        ("corering_unpacked_bytes", GAUGE, "Memory of compressed blocks that were read.", |s| s.unpacked_bytes),
         ("corering_table_runs", GAUGE, "Places in which a read of tables may have to look.", |s| s.runs),
         ("corering_damaged_blocks", GAUGE, "Blocks of tables found damaged; their keys answer errors.", |s| {
             s.damaged_blocks

@@ -203,7 +203,9 @@ fn a_full_disk_takes_writes_again_once_its_keys_are_deleted() {
     };
     let mut server = Server::start_logging(&disk.path().join("data"), disk.beside(), &FLAGS).unwrap();
     let mut client = server.client();
-    let value = "x".repeat(50_000);
+    // Tables pack it to about a half.
+    let noise = (1..=1_600u64).map(|n| format!("{:016x}", n.wrapping_mul(0x9e37_79b9_7f4a_7c15)));
+    let value = noise.collect::<String>().repeat(2);
     let mut fitted = Vec::new();
     for round in 0..2 {
         let (mut count, mut took) = (0, Instant::now());

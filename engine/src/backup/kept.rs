@@ -17,6 +17,7 @@ use crate::format::record::RecordRef;
 use crate::ids::{CommitTs, ShardId};
 use crate::layout::ShardPaths;
 use crate::now::Now;
+use crate::options::Compression;
 use crate::ring::Ring;
 use crate::runtime::{File, Fs, OpenMode};
 use crate::shard::recover::Home;
@@ -156,6 +157,7 @@ async fn write(carrier: &Carrier, home: &Home, manifest: &mut Manifest, memory: 
             *next_file - 1
         },
         table_bytes: TABLE_BYTES,
+        compression: Compression::default(),
         progress: None,
         extent: Extent::Whole,
     };

@@ -15,6 +15,7 @@ use crate::format::image::{Image, ImageShard, ImageTable};
 use crate::format::manifest::{Manifest, TableMeta, Writer};
 use crate::ids::{CommitTs, Lsn, ShardId};
 use crate::layout::{ShardPaths, table_name};
+use crate::options::Compression;
 use crate::runtime::Fs;
 use crate::table::compaction::{Extent, Retention, RunTarget, TABLE_BYTES, write_run};
 use crate::table::file::Table;
@@ -93,6 +94,7 @@ impl Making<'_> {
                 next - 1
             },
             table_bytes: TABLE_BYTES,
+            compression: Compression::default(),
             progress: None,
             extent: Extent::Whole,
         };

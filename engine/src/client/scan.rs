@@ -81,10 +81,22 @@ pub struct Scan {
 }
 
 impl Scan {
-    /// The next entry, lent where it lies. Its bytes stay there, unchanged, as long as the scan lives.
+    /// The next entry, lent where it lies.
     pub fn next_ref(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
         self.rows += 1;
         self.merged.next()
+    }
+
+    /// As [`Scan::next_ref`], for callers that hand out pointers: the bytes stay where they are,
+    /// unchanged, until [`Scan::release`] or the scan's end.
+    pub fn next_kept(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
+        self.rows += 1;
+        self.merged.next_kept()
+    }
+
+    /// No entry that it gave is looked at any more.
+    pub fn release(&mut self) {
+        self.merged.release();
     }
 }
 

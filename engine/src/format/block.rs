@@ -13,8 +13,8 @@
 //!
 //! `crc` covers the bytes from 4 to `len`; `len` counts from 0. An entry's place counts from the end of the places, its
 //! tag is the lowest byte of the filter's hash of its key: a point read looks through the tags, which lie together at
-//! the front, and touches only entries that are likely the right one. `flags` is zero: the place where a compressed
-//! block will say so.
+//! the front, and touches only entries that are likely the right one. `flags` is zero, unless the block is
+//! compressed (`packed.rs`).
 //!
 //! Entry:
 //!
@@ -36,14 +36,14 @@ use crate::options::{KEY_LEN_MAX, VALUE_LEN_MAX};
 /// Where an entry begins, counted from the end of these.
 pub type Offset = [u8; 2];
 
-const CRC: Range<usize> = 0..4;
-const LEN: Range<usize> = CRC.end..CRC.end + 4;
+pub(super) const CRC: Range<usize> = 0..4;
+pub(super) const LEN: Range<usize> = CRC.end..CRC.end + 4;
 const DB: Range<usize> = LEN.end..LEN.end + 8;
 const TABLE: Range<usize> = DB.end..DB.end + 8;
 const NUMBER: Range<usize> = TABLE.end..TABLE.end + 4;
 const COUNT: Range<usize> = NUMBER.end..NUMBER.end + 4;
-const FLAGS: Range<usize> = COUNT.end..COUNT.end + 4;
-const ZERO: Range<usize> = FLAGS.end..FLAGS.end + 4;
+pub(super) const FLAGS: Range<usize> = COUNT.end..COUNT.end + 4;
+pub(super) const ZERO: Range<usize> = FLAGS.end..FLAGS.end + 4;
 pub const HEADER_LEN: usize = ZERO.end;
 const TAG_LEN: usize = 1;
 const OFFSET_LEN: usize = size_of::<Offset>();
@@ -141,6 +141,47 @@ fn header(id: BlockId, len: usize, count: usize) -> [u8; HEADER_LEN] {
     head
 }
 
+/// Checks a header's length and owner. Gives its other fields: count, flags, and the word behind them.
+#[inline(always)]
+pub(super) fn check_frame(bytes: &[u8], len: u32, id: BlockId) -> Result<(usize, u32, u32), Damage> {
+    let short = || Damage::new(0, format!("block {}: {} bytes are no header", id.number, bytes.len()));
+    let own_len = u32_at(bytes, LEN).ok_or_else(short)?;
+    let db_id = u64_at(bytes, DB).ok_or_else(short)?;
+    let table_id = u64_at(bytes, TABLE).ok_or_else(short)?;
+    let number = u32_at(bytes, NUMBER).ok_or_else(short)?;
+    let count = u32_at(bytes, COUNT).ok_or_else(short)? as usize;
+    let flags = u32_at(bytes, FLAGS).ok_or_else(short)?;
+    let zero = u32_at(bytes, ZERO).ok_or_else(short)?;
+    if own_len != len {
+        return Err(Damage::new(LEN.start, format!("block {}: length {own_len}, the index says {len}", id.number)));
+    }
+    if (db_id, table_id, number) != (id.db_id, id.table_id, id.number) {
+        return Err(Damage::new(
+            DB.start,
+            format!(
+                "block {number} of table {table_id} of database {db_id:016x} where block {} of table {} of database {:016x} belongs",
+                id.number, id.table_id, id.db_id
+            ),
+        ));
+    }
+    Ok((count, flags, zero))
+}
+
+/// Writes the checksum of a block that is complete.
+pub(super) fn seal(block: &mut [u8]) {
+    let crc = crc32fast::hash(&block[LEN.start..]);
+    block[CRC].copy_from_slice(&crc.to_le_bytes());
+}
+
+pub(super) fn verify_crc(block: &[u8]) -> Result<(), Damage> {
+    let stored = u32_at(block, CRC).unwrap_or_default();
+    let found = crc32fast::hash(block.get(LEN.start..).unwrap_or_default());
+    if stored != found {
+        return Err(Damage::new(CRC.start, format!("checksum {found:08x}, {stored:08x} is stored")));
+    }
+    Ok(())
+}
+
 /// The tag of a key with this filter's hash ([`super::bloom::hash`]).
 pub fn tag_of(hash: u64) -> u8 {
     hash as u8
@@ -196,8 +237,7 @@ impl BlockBuilder {
         self.bytes.extend_from_slice(&self.tags);
         self.bytes.extend_from_slice(self.offsets.as_flattened());
         self.bytes.extend_from_slice(&self.entries);
-        let crc = crc32fast::hash(&self.bytes[LEN.start..]);
-        self.bytes[CRC].copy_from_slice(&crc.to_le_bytes());
+        seal(&mut self.bytes);
         &self.bytes
     }
 
@@ -283,26 +323,8 @@ pub struct BlockRef<'a> {
 impl<'a> BlockRef<'a> {
     /// `bytes` begin with the block and may go on behind it; `len` is what the index says.
     pub fn open(bytes: &'a [u8], len: u32, id: BlockId) -> Result<BlockRef<'a>, Damage> {
-        let short = || Damage::new(0, format!("block {}: {} bytes are no header", id.number, bytes.len()));
-        let own_len = u32_at(bytes, LEN).ok_or_else(short)?;
-        let db_id = u64_at(bytes, DB).ok_or_else(short)?;
-        let table_id = u64_at(bytes, TABLE).ok_or_else(short)?;
-        let number = u32_at(bytes, NUMBER).ok_or_else(short)?;
-        let count = u32_at(bytes, COUNT).ok_or_else(short)? as usize;
-        let flags = u32_at(bytes, FLAGS).ok_or_else(short)?;
-        let zero = u32_at(bytes, ZERO).ok_or_else(short)?;
-        if own_len != len {
-            return Err(Damage::new(LEN.start, format!("block {}: length {own_len}, the index says {len}", id.number)));
-        }
-        if (db_id, table_id, number) != (id.db_id, id.table_id, id.number) {
-            return Err(Damage::new(
-                DB.start,
-                format!(
-                    "block {number} of table {table_id} of database {db_id:016x} where block {} of table {} of database {:016x} belongs",
-                    id.number, id.table_id, id.db_id
-                ),
-            ));
-        }
+        let (count, flags, zero) = check_frame(bytes, len, id)?;
+        let number = id.number;
         if flags != 0 || zero != 0 {
             return Err(Damage::new(FLAGS.start, format!("block {number}: unknown flags {flags:#x}, {zero:#x}")));
         }
@@ -315,14 +337,9 @@ impl<'a> BlockRef<'a> {
         })
     }
 
-    /// The block with which these bytes begin, and its number, if one of this table does, whole and right. For whoever has no index.
-    pub fn found(bytes: &'a [u8], db_id: u64, table_id: u64) -> Option<(u32, BlockRef<'a>)> {
-        if BlockRef::owner(bytes)? != (db_id, table_id) {
-            return None;
-        }
-        let (len, number) = (u32_at(bytes, LEN)?, u32_at(bytes, NUMBER)?);
-        let block = BlockRef::open(bytes, len, BlockId { db_id, table_id, number }).ok()?;
-        (block.verify_crc().is_ok() && block.count() > 0).then_some((number, block))
+    /// The number and the length that a block's header names, unchecked. For readers without an index.
+    pub fn claims(bytes: &[u8]) -> Option<(u32, u32)> {
+        Some((u32_at(bytes, NUMBER)?, u32_at(bytes, LEN)?))
     }
 
     /// The database and the table that a block's header names.
@@ -354,12 +371,7 @@ impl<'a> BlockRef<'a> {
     }
 
     pub fn verify_crc(&self) -> Result<(), Damage> {
-        let stored = u32_at(self.bytes, CRC).unwrap_or_default();
-        let found = crc32fast::hash(self.bytes.get(LEN.start..).unwrap_or_default());
-        if stored != found {
-            return Err(Damage::new(CRC.start, format!("checksum {found:08x}, {stored:08x} is stored")));
-        }
-        Ok(())
+        verify_crc(self.bytes)
     }
 
     pub fn count(&self) -> usize {

@@ -16,7 +16,8 @@
 //! ```
 //!
 //! `crc` covers all the bytes before it. A file is: data blocks, each beginning at a multiple of 4096 with zeroes
-//! between; the index; the filter; zeroes; the footer, at the last multiple of 4096.
+//! between (a packed block follows without a gap); the index;
+//! the filter; zeroes; the footer, at the last multiple of 4096.
 
 use std::ops::Range;
 

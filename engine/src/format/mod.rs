@@ -26,6 +26,7 @@ pub mod le;
 pub mod manifest;
 pub mod member;
 pub mod mirror;
+pub mod packed;
 pub mod page;
 pub mod peer;
 pub mod placement;

@@ -7,11 +7,13 @@ use std::sync::Arc;
 use super::target::Target;
 use super::{Key, Losses, Origin};
 use crate::error::{Error, Result};
-use crate::format::block::BlockRef;
+use crate::format::block::{BlockId, BlockRef};
 use crate::format::manifest::{Manifest, TableMeta};
+use crate::format::packed::Opened;
 use crate::ids::{CommitTs, Keyspace, ShardId};
 use crate::layout::{ShardPaths, parse_table_name, table_name};
-use crate::runtime::{BLOCK, Fs, Mapping, OpenMode};
+use crate::options::Compression;
+use crate::runtime::{Fs, Mapping, OpenMode};
 use crate::table::file::{Table, TableIdentity};
 use crate::table::gap::{Gap, Held, write_gap};
 use crate::table::table_set::{Run, open_table};
@@ -141,7 +143,7 @@ fn writer_of(fs: &Arc<dyn Fs>, table: &Path) -> Option<u64> {
 struct Whole {
     bytes: Option<Mapping>,
     /// Where they begin, with their lengths.
-    blocks: Vec<(usize, usize)>,
+    blocks: Vec<(usize, u32, BlockId)>,
     gaps: Vec<(u64, Gap)>,
 }
 
@@ -172,11 +174,13 @@ impl Whole {
         let first_key =
             || meta.map_or((Keyspace(0), Vec::new()), |meta| (meta.lower.keyspace, meta.lower.prefix().to_vec()));
         while at < bytes.len() {
-            let block = BlockRef::found(&bytes[at..], identity.db_id, identity.id);
-            let Some((number, block)) = block.filter(|(number, _)| *number >= next) else {
-                at += BLOCK;
+            // Packed blocks begin at any byte.
+            let Some((len, id, opened)) = block_of(&bytes[at..], identity).filter(|(_, id, _)| id.number >= next)
+            else {
+                at += 1;
                 continue;
             };
+            let (number, block) = (id.number, opened.block());
             let key = |i| block.entry(i).map(|entry| (entry.keyspace, entry.key.to_vec()));
             if number > next {
                 let lower = last.take().map_or_else(first_key, behind);
@@ -185,8 +189,8 @@ impl Whole {
             }
             last = key(block.count() - 1);
             entries += block.count() as u64;
-            found.blocks.push((at, block.bytes().len()));
-            at += block.bytes().len().next_multiple_of(BLOCK);
+            found.blocks.push((at, len, id));
+            at += len as usize;
             (end, next) = (at, number + 1);
         }
         if let Some(meta) = meta.filter(|meta| entries < meta.entries) {
@@ -203,10 +207,12 @@ impl Whole {
     async fn write(&self, target: &Target, shard: ShardId) -> Result<Option<Arc<Table>>> {
         let Some(bytes) = self.bytes.as_ref().filter(|_| !self.blocks.is_empty()) else { return Ok(None) };
         let (identity, dir) = (target.identity(shard), ShardPaths::of(shard).tables);
-        let mut writer = TableWriter::create(Rc::clone(&target.executor), &*target.fs, &dir, identity, 1)?;
+        let mut writer =
+            TableWriter::create(Rc::clone(&target.executor), &*target.fs, &dir, identity, 1, Compression::default())?;
         let mut last: Option<Key> = None;
-        for (at, len) in &self.blocks {
-            let Some(block) = BlockRef::reopen_whole(&bytes[*at..at + len]) else { continue };
+        for (at, len, id) in &self.blocks {
+            let Ok(opened) = Opened::of(&bytes[*at..], *len, *id) else { continue };
+            let block = opened.block();
             for entry in (0..block.count()).filter_map(|i| block.entry(i)) {
                 let is_first =
                     last.as_ref().is_none_or(|(keyspace, key)| (*keyspace, &key[..]) != (entry.keyspace, entry.key));
@@ -219,6 +225,14 @@ impl Whole {
         let meta = writer.finish().await?;
         open_table(&*target.fs, &dir, target.db_id, shard, &meta).map(Some)
     }
+}
+
+/// The block of this table with which the bytes begin, if it is whole, and its length there.
+fn block_of(bytes: &[u8], table: TableIdentity) -> Option<(u32, BlockId, Opened<'_>)> {
+    BlockRef::owner(bytes).filter(|owner| *owner == (table.db_id, table.id))?;
+    let (number, len) = BlockRef::claims(bytes)?;
+    let id = BlockId { db_id: table.db_id, table_id: table.id, number };
+    Some((len, id, Opened::of(bytes, len, id).ok().filter(|opened| opened.block().count() > 0)?))
 }
 
 /// The first key behind one.

@@ -15,6 +15,7 @@ use crate::ids::{CommitTs, Keyspace, ShardId};
 use crate::layout::{SUPERBLOCK_FILE, ShardPaths};
 use crate::mirror::MirrorFile;
 use crate::now::Now;
+use crate::options::Compression;
 use crate::options::Options;
 use crate::ring::{Ring, VNODES};
 use crate::runtime::host::{Machine, has_entries};
@@ -118,6 +119,7 @@ impl Target {
             ring_version: manifest.ring_version,
             next_file: &mut || self.next_file(),
             table_bytes: TABLE_BYTES,
+            compression: Compression::default(),
             progress: None,
             extent: Extent::Whole,
         };

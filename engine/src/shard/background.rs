@@ -195,8 +195,20 @@ pub async fn checkpointer(tasks: Rc<ShardTasks>) {
 /// Memory of memtables that are gone is kept so long for others to come.
 const MEMORY_KEPT: Duration = Duration::from_secs(10);
 
-/// Has memory ready before memtables need it.
+/// Has memory ready before memtables need it, and takes it back from unpacked blocks.
 pub async fn memory_keeper(tasks: Rc<ShardTasks>) {
+    or(prepare_memory(&tasks), thin_shelves(&tasks)).await;
+}
+
+async fn thin_shelves(tasks: &ShardTasks) {
+    loop {
+        let excess = tasks.keeper.shelves_excess().await;
+        let publish = |tables| tasks.handle.with_core(|core| core.reshelved(tables));
+        tasks.keeper.thin_shelves(&*tasks.executor, excess, publish).await;
+    }
+}
+
+async fn prepare_memory(tasks: &ShardTasks) {
     let memory = tasks.handle.with_core(|core| core.memory_kept());
     loop {
         memory.is_wanted().await;

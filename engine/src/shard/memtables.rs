@@ -253,6 +253,12 @@ impl ShardCore {
         self.outbox.replies.extend(self.merge_waiters.drain(..waiters).map(|reply| (reply, answer())));
     }
 
+    /// The same tables, with fewer unpacked blocks.
+    pub fn reshelved(&mut self, tables: Arc<TableSet>) {
+        self.tables = tables;
+        self.publish();
+    }
+
     /// Memory of memtables that are gone.
     pub fn memory_kept(&self) -> Arc<ChunkPool> {
         Arc::clone(self.memory.pool())

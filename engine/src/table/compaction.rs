@@ -25,6 +25,7 @@ use crate::format::block::{EntryRef, Op};
 use crate::format::manifest::TableMeta;
 use crate::ids::{CommitTs, Keyspace, ShardId};
 use crate::now::Now;
+use crate::options::Compression;
 use crate::runtime::{Executor, Fs};
 
 /// A table ends with the first key at which it has this length.
@@ -47,6 +48,7 @@ pub struct RunTarget<'a> {
     pub next_file: &'a mut dyn FnMut() -> u64,
     /// See [`TABLE_BYTES`].
     pub table_bytes: u64,
+    pub compression: Compression,
     /// Is told how far the run has come, if somebody wants to know.
     pub progress: Option<&'a Progress<'a>>,
     pub extent: Extent,
@@ -311,7 +313,8 @@ fn create(target: &mut RunTarget<'_>, ids: &mut Vec<u64>) -> Result<TableWriter>
     let id = (target.next_file)();
     let identity = TableIdentity { db_id: target.db_id, shard: target.shard, id };
     let executor = Rc::clone(&target.executor);
-    let writer = TableWriter::create(executor, target.fs, target.dir, identity, target.ring_version)?;
+    let writer =
+        TableWriter::create(executor, target.fs, target.dir, identity, target.ring_version, target.compression)?;
     ids.push(id);
     Ok(writer)
 }

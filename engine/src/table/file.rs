@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
@@ -14,12 +15,14 @@ use parking_lot::Mutex;
 use super::Lookup;
 use super::fence::Fences;
 use super::merge::Direction;
+use super::shelf::Shelf;
 use crate::error::{Error, Result};
 use crate::format::block::{BlockId, BlockRef, Entries};
 use crate::format::bloom::{self, BloomRef};
 use crate::format::damage::Damage;
 use crate::format::footer::{FOOTER_LEN, Footer, FooterFault, TABLE_VERSION};
 use crate::format::manifest::TableMeta;
+use crate::format::packed::{Opened, Packed, Unpacked, is_packed};
 use crate::format::table_index::{BlockPlace, IndexEntry, IndexRef};
 use crate::ids::{CommitTs, Keyspace, ShardId};
 pub use crate::layout::table_name as file_name;
@@ -53,6 +56,21 @@ pub struct TableIdentity {
 
 /// An open table. Shared by all readers; its file may be removed while they read.
 pub struct Table {
+    file: Arc<TableFile>,
+    shelf: Shelf,
+}
+
+impl std::ops::Deref for Table {
+    type Target = TableFile;
+
+    #[inline(always)]
+    fn deref(&self) -> &TableFile {
+        &self.file
+    }
+}
+
+/// What stays the same when a table gets another shelf.
+pub struct TableFile {
     path: PathBuf,
     map: Mapping,
     footer: Footer,
@@ -75,7 +93,7 @@ impl Table {
         map.fetch_ahead(footer.index.start.min(footer.bloom.start) as usize..map.len());
         let blocks = footer.blocks as usize;
         let checked = (0..blocks.div_ceil(64)).map(|_| AtomicU64::new(0)).collect();
-        let mut table = Table {
+        let file = TableFile {
             path,
             map,
             footer,
@@ -84,6 +102,7 @@ impl Table {
             damaged: Mutex::default(),
             found: AtomicU8::new(0),
         };
+        let mut table = Table { file: Arc::new(file), shelf: Shelf::new(0) };
         let TableIdentity { db_id, id, .. } = expected;
         let at = &table.footer;
         let index = IndexRef::open(table.part(&at.index), db_id, id).map_err(|e| table.damaged(at.index.start, e))?;
@@ -103,8 +122,28 @@ impl Table {
         }
         let lower = (at.meta.lower.keyspace, at.meta.lower.prefix());
         let fences = Fences::new(lower, &fenced);
-        table.fences = fences;
+        Arc::get_mut(&mut table.file).expect("it is new").fences = fences;
+        table.shelf = Shelf::new(blocks);
         Ok(table)
+    }
+
+    pub fn shelf(&self) -> &Shelf {
+        &self.shelf
+    }
+
+    /// The same table with other unpacked blocks.
+    pub fn with_shelf(&self, shelf: Shelf) -> Arc<Table> {
+        Arc::new(Table { file: Arc::clone(&self.file), shelf })
+    }
+
+    /// Whether both are one table, whatever their shelves.
+    pub(super) fn is(&self, other: &Table) -> bool {
+        Arc::ptr_eq(&self.file, &other.file)
+    }
+
+    /// Whether nobody has it with another shelf.
+    pub(super) fn is_unshared(&mut self) -> bool {
+        Arc::get_mut(&mut self.file).is_some()
     }
 
     pub fn path(&self) -> &Path {
@@ -164,9 +203,44 @@ impl Table {
         BlockId { db_id: self.footer.db_id, table_id: self.footer.meta.id, number: number as u32 }
     }
 
-    /// The block at a place, its frame checked and its checksum as asked.
-    pub(super) fn block_at(&self, place: BlockPlace, number: usize, check: CheckCrc) -> Result<BlockRef<'_>> {
-        self.read_block(place, number, check).map_err(|error| self.note_damage(number, error))
+    /// A block for a read of one key. It was checked, and stays where it is as long as the table lives.
+    #[inline(always)]
+    pub(super) fn block_at(&self, place: BlockPlace, number: usize) -> Result<BlockRef<'_>> {
+        match self.shelf.get(number) {
+            Some(unpacked) => Ok(unpacked.block()),
+            None if self.fetch(place, number) => Ok(self.shelf.put(number, self.unpack(place, number)?).block()),
+            None => self.plain_block(place, number),
+        }
+    }
+
+    /// A block for a reader that soon goes on to the next. Unpacked, it may be that reader's alone.
+    #[inline]
+    pub(super) fn block_in_passing(&self, place: BlockPlace, number: usize, by: Passer) -> Result<Opened<'_>> {
+        let shelved = if by == Passer::Scan { self.shelf.get(number) } else { self.shelf.peek(number) };
+        if let Some(unpacked) = shelved {
+            return Ok(Opened::InPlace(unpacked.block()));
+        }
+        if !self.fetch(place, number) {
+            return self.plain_block(place, number).map(Opened::InPlace);
+        }
+        let unpacked = self.unpack(place, number)?;
+        if by == Passer::Scan && self.shelf.takes_from_scan(number) {
+            return Ok(Opened::InPlace(self.shelf.put(number, unpacked).block()));
+        }
+        Ok(Opened::Own(unpacked))
+    }
+
+    /// A block as the file has it now, whatever was found of it before.
+    pub(super) fn block_anew(&self, place: BlockPlace, number: usize) -> Result<Opened<'_>> {
+        self.fetch(place, number);
+        let opened = Opened::of(self.stored(place), place.len, self.block_id(number));
+        opened.map_err(|damage| self.note_damage(number, self.damaged(place.at, damage)))
+    }
+
+    /// The bytes of the file from a block on.
+    #[inline(always)]
+    pub(super) fn stored(&self, place: BlockPlace) -> &[u8] {
+        self.map.get(place.at as usize..).unwrap_or_default()
     }
 
     #[cold]
@@ -186,32 +260,46 @@ impl Table {
         if self.is_gap() { 1 } else { self.damaged.lock().len() as u64 }
     }
 
+    /// Has a block's bytes in memory. Says whether it is packed.
     #[inline(always)]
-    fn read_block(&self, place: BlockPlace, number: usize, check: CheckCrc) -> Result<BlockRef<'_>> {
-        let is_first = !self.is_checked(number);
-        if is_first || self.map.is_short_of_memory() {
+    fn fetch(&self, place: BlockPlace, number: usize) -> bool {
+        if !self.is_checked(number) || self.map.is_short_of_memory() {
             self.map.fetch(bytes_of(place));
         }
-        let block = self.framed_block(place, number)?;
-        if check == CheckCrc::Always || is_first {
-            self.check_crc(place, number, &block)?;
-        }
-        Ok(block)
+        is_packed(self.stored(place))
     }
 
     #[inline(always)]
-    fn framed_block(&self, place: BlockPlace, number: usize) -> Result<BlockRef<'_>> {
-        let bytes = self.map.get(place.at as usize..).unwrap_or_default();
-        BlockRef::open(bytes, place.len, self.block_id(number)).map_err(|e| self.damaged(place.at, e))
+    fn plain_block(&self, place: BlockPlace, number: usize) -> Result<BlockRef<'_>> {
+        if !self.is_checked(number) {
+            self.check_crc(place, number).map_err(|error| self.note_damage(number, error))?;
+        }
+        let block = BlockRef::open(self.stored(place), place.len, self.block_id(number));
+        block.map_err(|damage| self.note_damage(number, self.damaged(place.at, damage)))
     }
 
     #[inline(never)]
-    fn check_crc(&self, place: BlockPlace, number: usize, block: &BlockRef<'_>) -> Result<()> {
-        block.verify_crc().map_err(|e| self.damaged(place.at, e))?;
+    fn unpack(&self, place: BlockPlace, number: usize) -> Result<Unpacked> {
+        let unpacked = Packed::open(self.stored(place), place.len, self.block_id(number)).and_then(|it| it.unpack());
+        let unpacked = unpacked.map_err(|damage| self.note_damage(number, self.damaged(place.at, damage)))?;
+        self.set_checked(number);
+        Ok(unpacked)
+    }
+
+    #[inline(never)]
+    fn check_crc(&self, place: BlockPlace, number: usize) -> Result<()> {
+        let (bytes, id) = (self.stored(place), self.block_id(number));
+        let checked = match is_packed(bytes) {
+            true => Packed::open(bytes, place.len, id).map(drop),
+            false => BlockRef::open(bytes, place.len, id).and_then(|block| block.verify_crc()),
+        };
+        checked.map(|()| self.set_checked(number)).map_err(|damage| self.damaged(place.at, damage))
+    }
+
+    fn set_checked(&self, number: usize) {
         if let Some(word) = self.checked.get(number / 64) {
             word.fetch_or(1 << (number % 64), Ordering::Relaxed);
         }
-        Ok(())
     }
 
     fn is_checked(&self, number: usize) -> bool {
@@ -220,9 +308,9 @@ impl Table {
 
     /// For whoever reads in order and comes to this block: has the disk begin with what lies `ahead`.
     pub(super) fn fetch_ahead(&self, number: usize, ahead: Direction) {
-        let Some(BlockPlace { at, len }) = self.fences.place(number) else { return };
+        let Some(BlockPlace { at, .. }) = self.fences.place(number) else { return };
         // With what is left empty behind it: few blocks end just with their page.
-        let end = (at + u64::from(len)).next_multiple_of(BLOCK as u64);
+        let end = self.fences.place(number + 1).map_or(self.footer.data_len, |next| next.at);
         if at / STEP == end / STEP && at > 0 && end < self.footer.data_len {
             return;
         }
@@ -235,9 +323,21 @@ impl Table {
 
     /// Asks memory for the front of a block, if there is one of this number: it will likely be read soon.
     pub(super) fn prefetch_block(&self, number: usize) {
-        if let Some(bytes) = self.fences.place(number).and_then(|place| self.map.get(place.at as usize..)) {
+        let shelved = self.shelf.peek(number).map(Unpacked::bytes);
+        if let Some(bytes) = shelved.or_else(|| Some(self.stored(self.fences.place(number)?))) {
             prefetch_front(bytes);
         }
+    }
+
+    /// How far the next block that way likely lies from this one in memory. It wraps where that is before.
+    pub(super) fn distance(&self, number: usize, place: BlockPlace, moving: Direction) -> usize {
+        let len = (place.len as usize).next_multiple_of(BLOCK);
+        let (next, in_file) = match moving {
+            Direction::Forward => (number + 1, len),
+            Direction::Reverse => (number.wrapping_sub(1), len.wrapping_neg()),
+        };
+        let address = |number| Some(self.shelf.peek(number)?.bytes().as_ptr().addr());
+        address(number).and_then(|here| Some(address(next)?.wrapping_sub(here))).unwrap_or(in_file)
     }
 
     /// The second step: asks for the entries themselves.
@@ -262,7 +362,7 @@ impl Table {
         let mut number = first;
         while let Some(place) = self.fences.place(number).filter(|place| place.at + u64::from(place.len) <= upto) {
             self.prefetch_block(number + 1);
-            self.check_crc(place, number, &self.framed_block(place, number)?)?;
+            self.check_crc(place, number)?;
             number += 1;
         }
         Ok(number)
@@ -344,10 +444,10 @@ impl Table {
         at: CommitTs,
     ) -> Result<Lookup<'_>> {
         let Some(place) = self.fences.place(number) else { return Ok(Lookup::Missing) };
-        if hash.is_multiple_of(LOOKS) {
+        if hash.is_multiple_of(LOOKS) && self.shelf.peek(number).is_none() {
             self.map.fetch(bytes_of(place));
         }
-        let block = self.block_at(place, number, CheckCrc::Once)?;
+        let block = self.block_at(place, number)?;
         let found = block.find(keyspace, key, hash, at).map_err(|e| self.damaged(place.at, e))?;
         Ok(found.map_or(Lookup::Missing, |entry| Lookup::of(entry.ts, entry.op)))
     }
@@ -375,6 +475,9 @@ impl Table {
 
     /// A block that is read soon: what of it memory is to be asked for first, with [`prefetch_front`]. None if the disk was asked for all of it.
     pub(super) fn expect_block(&self, number: usize) -> Option<&[u8]> {
+        if let Some(unpacked) = self.shelf.peek(number) {
+            return Some(unpacked.bytes());
+        }
         let place = self.fences.place(number)?;
         if self.is_checked(number) && !self.map.is_short_of_memory() {
             return self.map.get(place.at as usize..);
@@ -400,9 +503,12 @@ impl Table {
         }
     }
 
-    /// A block that was checked before.
+    /// A block that was checked before, unless it would have to be unpacked.
     fn used_block(&self, number: usize) -> Option<BlockRef<'_>> {
-        BlockRef::reopen_whole(self.map.get(bytes_of(self.fences.place(number)?))?)
+        if let Some(unpacked) = self.shelf.peek(number) {
+            return Some(unpacked.block());
+        }
+        BlockRef::reopen_whole(self.map.get(bytes_of(self.fences.place(number)?)).filter(|bytes| !is_packed(bytes))?)
     }
 
     /// [`bloom::hash`], for `get`.
@@ -437,12 +543,13 @@ pub(super) fn prefetch_entries(entries: Entries<'_>) {
     }
 }
 
-/// When a block's checksum is computed.
+/// Who passes through blocks.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum CheckCrc {
-    /// At its first use.
-    Once,
-    Always,
+pub enum Passer {
+    /// Others like it may follow.
+    Scan,
+    /// A merge or a sample, which says nothing of what readers want.
+    Background,
 }
 
 fn read_footer(map: &[u8], path: &Path, expected: TableIdentity) -> Result<Footer> {

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use super::file::{CheckCrc, Table, TableIdentity};
+use super::file::{Table, TableIdentity};
 use super::table_set::Run;
 use super::writer::write_parts;
 use crate::error::{Error, Result};
@@ -213,8 +213,8 @@ impl Table {
     /// Reads a block, whatever was found of it before. Says where it lies and what is wrong with it, if something is.
     pub fn check_block(&self, number: usize) -> std::result::Result<(), (u64, String)> {
         let place = self.place(number).map_err(|error| (0, error.to_string()))?;
-        match self.block_at(place, number, CheckCrc::Always) {
-            Ok(block) => block.verify_entries().map_err(|damage| (place.at, damage.what)),
+        match self.block_anew(place, number) {
+            Ok(block) => block.block().verify_entries().map_err(|damage| (place.at, damage.what)),
             Err(Error::Corrupt { what, .. }) => Err((place.at, what)),
             Err(error) => Err((place.at, error.to_string())),
         }

@@ -1,7 +1,7 @@
 //! One scan over all shards, in key order, at one moment.
 //!
 //! Guards: every key that has a value at that moment and belongs to the shard it was found in comes exactly once;
-//! deletes and expired values are passed over. All bytes that it gave stay where they are as long as the scan lives.
+//! deletes and expired values are passed over.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -13,6 +13,7 @@ use super::read_state::ReadState;
 use super::source::{Cursor, heard};
 use super::voids::Barren;
 use crate::error::Result;
+use crate::format::packed::Unpacked;
 use crate::ids::{CommitTs, Keyspace};
 use crate::now::Now;
 use crate::value::ValueRef;
@@ -35,6 +36,8 @@ struct ShardCursor<'a> {
     part: usize,
     at: CommitTs,
     owns: Option<Owns<'a>>,
+    /// Blocks that it unpacked, of which rows are still looked at.
+    kept: Vec<Unpacked>,
 }
 
 impl AsRef<Cursor> for ShardCursor<'_> {
@@ -76,7 +79,7 @@ enum Settled {
 /// See the module. `Send`, and owns what it reads.
 pub struct MergedScan<'a> {
     range: Range,
-    /// Those of all shards, of each the newest first. They keep what they have come to.
+    /// Those of all shards, of each the newest first.
     cursors: Vec<ShardCursor<'a>>,
     picker: Picker,
     /// What rises up to here is before the range's end.
@@ -120,7 +123,7 @@ impl<'a> MergedScan<'a> {
         for (part, ScanPart { state, at, owns }) in parts.into_iter().enumerate() {
             for mut cursor in state.cursors(at)? {
                 cursor.pass_damage();
-                cursors.push(ShardCursor { cursor, part, at, owns: owns.clone() });
+                cursors.push(ShardCursor { cursor, part, at, owns: owns.clone(), kept: Vec::new() });
             }
         }
         range.start_all(&mut cursors)?;
@@ -224,11 +227,34 @@ impl<'a> MergedScan<'a> {
     #[allow(clippy::should_implement_trait)] // what it gives is borrowed from it
     #[inline]
     pub fn next(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
-        let found = match self.advance_plainly() {
-            None => self.advance()?,
-            found => found,
-        };
+        let found = self.next_cursor()?;
         Ok(found.and_then(|i| self.cursors.get(i)?.place()).map(Place::row))
+    }
+
+    /// As [`MergedScan::next`]; the bytes stay where they are until [`MergedScan::release`].
+    #[inline]
+    pub fn next_kept(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
+        let Some(source) = self.next_cursor()?.and_then(|i| self.cursors.get_mut(i)) else { return Ok(None) };
+        if let Cursor::Run(run) = &source.cursor
+            && let Some(block) = run.own_block()
+            && source.kept.last().is_none_or(|last| !std::ptr::eq(last.bytes(), block.bytes()))
+        {
+            source.kept.push(block.clone());
+        }
+        Ok(source.cursor.place().map(Place::row))
+    }
+
+    /// No row that it gave is looked at any more.
+    pub fn release(&mut self) {
+        self.cursors.iter_mut().for_each(|source| source.kept.clear());
+    }
+
+    #[inline(always)]
+    fn next_cursor(&mut self) -> Result<Option<usize>> {
+        match self.advance_plainly() {
+            None => self.advance(),
+            found => Ok(found),
+        }
     }
 
     /// As [`MergedScan::advance`], for what most rows are on the way forward: at hand already, and with a fence of their own. None: it is not so,

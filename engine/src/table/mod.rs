@@ -22,6 +22,7 @@ mod place;
 pub mod range;
 pub mod read_state;
 pub mod sample;
+pub mod shelf;
 mod skiplist;
 mod sorted;
 pub mod source;

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use super::Lookup;
+use super::file::Passer;
 use super::mem_cursor::MemCursor;
 use super::memtable::Memtable;
 use super::merge::Placed;
@@ -125,7 +126,7 @@ impl ReadState {
         for table in self.memtables(at) {
             cursors.push(Cursor::Mem(MemCursor::new(Arc::clone(table))?));
         }
-        cursors.extend(runs.iter().map(|run| Cursor::Run(RunCursor::new(run.clone()))));
+        cursors.extend(runs.iter().map(|run| Cursor::Run(RunCursor::new(run.clone(), Passer::Scan))));
         Ok(cursors)
     }
 

@@ -3,7 +3,7 @@
 //! Guards: each key that has a value is as likely as any other: a place is drawn among all where a version may lie, and counts only if it has the
 //! newest one of its key. Tables whose blocks have very different numbers of entries bend that a little.
 
-use super::file::{CheckCrc, Table};
+use super::file::Table;
 use super::memtable::Memtable;
 use super::read_state::ReadState;
 use crate::error::Result;
@@ -99,7 +99,7 @@ impl<'a> Origin<'a> {
             Origin::Memtable(memtable) => Ok(memtable.newest_at(place as usize)),
             Origin::Table { table, first, per_block } => {
                 let (number, entry) = (first + (place / per_block) as usize, (place % per_block) as usize);
-                Ok(table.block_at(table.place(number)?, number, CheckCrc::Once)?.entry(entry))
+                Ok(table.block_at(table.place(number)?, number)?.entry(entry))
             }
         }
     }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::file::Passer;
 use super::gap::Gap;
 use super::mem_cursor::MemCursor;
 use super::memtable::Memtable;
@@ -32,7 +33,7 @@ impl Source {
     pub fn cursor(&self) -> Result<Cursor> {
         Ok(match self {
             Source::Memtable(table) => Cursor::Mem(MemCursor::new(Arc::clone(table))?),
-            Source::Run(run) => Cursor::Run(RunCursor::new(run.clone())),
+            Source::Run(run) => Cursor::Run(RunCursor::new(run.clone(), Passer::Background)),
         })
     }
 }

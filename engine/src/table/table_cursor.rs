@@ -1,21 +1,21 @@
 //! A place in the versions of a run of tables.
 //!
-//! Guards: a cursor owns its tables, so that it is `Send` and outlives the call that made it, and keeps all bytes that it has come to; an entry is
+//! Guards: a cursor owns its tables, so that it is `Send` and outlives the call that made it, and keeps the bytes of the block that it is in; an entry is
 //! decoded, and every length in it checked, before the cursor moves there. Some are decoded at once, so that misses of memory overlap.
 
 #![allow(unsafe_code)]
 
-use super::file::{CheckCrc, Table, prefetch_entries, prefetch_front};
+use super::file::{Passer, Table, prefetch_entries, prefetch_front};
 use super::gap::Gap;
 use super::merge::Direction;
 use super::place::{Kept, Place};
 use super::table_set::Run;
 use crate::error::{Error, Result};
 use crate::format::block::{Entries, Offset};
+use crate::format::packed::{Opened, Unpacked};
 use crate::format::table_index::BlockPlace;
 use crate::ids::{CommitTs, Keyspace};
 use crate::prefetch::prefetch_lines;
-use crate::runtime::BLOCK;
 
 /// So many entries are decoded at once at first, for those who look at few, and then twice as many each time.
 const DECODED_FIRST: usize = 4;
@@ -26,13 +26,15 @@ const WALKED: usize = 16;
 const PREFETCHED_LINES: usize = 2;
 
 /// A block of one of the run's tables, its frame and checksum checked.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 struct InBlock {
     table: usize,
     block: usize,
     at: BlockPlace,
     offsets: Kept<Offset>,
     bytes: Kept,
+    /// Keeps these, if the table does not.
+    own: Option<Unpacked>,
 }
 
 impl InBlock {
@@ -73,11 +75,12 @@ pub struct RunCursor {
     passes: bool,
     /// What it has passed over.
     gaps: Vec<Gap>,
+    passer: Passer,
 }
 
 impl RunCursor {
     /// A cursor at no version.
-    pub fn new(run: Run) -> RunCursor {
+    pub fn new(run: Run, passer: Passer) -> RunCursor {
         let (decoded, gaps) = (Vec::new(), Vec::new());
         RunCursor {
             run,
@@ -90,6 +93,7 @@ impl RunCursor {
             expected: None,
             passes: false,
             gaps,
+            passer,
         }
     }
 
@@ -121,7 +125,7 @@ impl RunCursor {
     /// Older versions of the key at hand are in a block that was passed over.
     #[cold]
     fn lose_older(&mut self) {
-        let (Some(place), Some(block)) = (self.place(), self.block) else { return };
+        let (Some(place), Some(block)) = (self.place(), &self.block) else { return };
         let gap = Gap::of_older(&self.run.tables()[block.table], (place.keyspace, place.key().to_vec()));
         if !self.gaps.contains(&gap) {
             self.gaps.push(gap);
@@ -155,25 +159,35 @@ impl RunCursor {
         self.decoded.get(self.at)
     }
 
+    /// The block at hand, if its bytes go when the cursor leaves it.
+    #[inline]
+    pub fn own_block(&self) -> Option<&Unpacked> {
+        self.block.as_ref()?.own.as_ref()
+    }
+
     fn enter(&self, number: usize, table: &Table, block: usize) -> Result<InBlock> {
-        let at = table.place(block)?;
-        let opened = table.block_at(at, block, CheckCrc::Once)?;
-        if opened.count() == 0 {
-            return Err(table.damaged(at.at, opened.entries().broken(0)));
+        if let Some(here) = self.block.as_ref().filter(|here| (here.table, here.block) == (number, block)) {
+            return Ok(here.clone());
         }
-        // SAFETY: bytes of a table's mapping, which is never moved or written; the cursor keeps the table by its run.
-        let (offsets, bytes) = unsafe { (Kept::new(opened.entries().offsets), Kept::new(opened.entries().bytes)) };
+        let at = table.place(block)?;
+        let opened = table.block_in_passing(at, block, self.passer)?;
+        let entries = opened.block().entries();
+        if entries.offsets.is_empty() {
+            return Err(table.damaged(at.at, entries.broken(0)));
+        }
+        // SAFETY: the bytes are never moved or written. Those of a mapping or a shelf live as long as the table, which
+        // the cursor keeps by its run. Others are kept by `own`, and places in them are cleared before the block goes.
+        let (offsets, bytes) = unsafe { (Kept::new(entries.offsets), Kept::new(entries.bytes)) };
+        let own = if let Opened::Own(own) = opened { Some(own) } else { None };
         table.prefetch_block(block + 1);
-        Ok(InBlock { table: number, block, at, offsets, bytes })
+        Ok(InBlock { table: number, block, at, offsets, bytes, own })
     }
 
     #[cold]
-    fn broken(&self, block: InBlock, entry: usize) -> Error {
+    fn broken(&self, block: &InBlock, entry: usize) -> Error {
         let table = &self.run.tables()[block.table];
-        match table.block_at(block.at, block.block, CheckCrc::Always) {
-            Ok(opened) => table.damaged(block.at.at, opened.entries().broken(entry)),
-            Err(error) => error,
-        }
+        let rot = table.block_anew(block.at, block.block).err();
+        rot.unwrap_or_else(|| table.damaged(block.at.at, block.entries().broken(entry)))
     }
 
     /// The entry of this number's table where one comes in who moves that way; none if there is no such table.
@@ -206,13 +220,13 @@ impl RunCursor {
 
     /// The entry next to those decoded, on the side to which one moves that way; none at the run's end.
     fn neighbour(&self, moving: Direction) -> Result<Option<(InBlock, usize)>> {
-        let Some(block) = self.block else { return Ok(None) };
+        let Some(block) = &self.block else { return Ok(None) };
         let (number, tables) = (block.table, self.run.tables());
         match moving {
             Direction::Forward => {
                 let behind = self.first + self.decoded.len();
                 if behind < block.count() {
-                    return Ok(Some((block, behind)));
+                    return Ok(Some((block.clone(), behind)));
                 }
                 match tables.get(number) {
                     Some(table) if block.block + 1 < table.block_count() => {
@@ -222,7 +236,7 @@ impl RunCursor {
                 }
             }
             Direction::Reverse => match (self.first.checked_sub(1), block.block.checked_sub(1), tables.get(number)) {
-                (Some(before), ..) => Ok(Some((block, before))),
+                (Some(before), ..) => Ok(Some((block.clone(), before))),
                 (None, Some(before), Some(table)) => self.end_of_block(number, table, before, moving),
                 _ => number.checked_sub(1).map_or(Ok(None), |number| self.end_of_table(number, moving)),
             },
@@ -242,11 +256,8 @@ impl RunCursor {
         };
         // Whoever looks at few does not come to the next block. Where that is like this one, each entry has its like as far ahead as this is long.
         let goes_on = self.ask > DECODED_FIRST;
-        let len = if goes_on { (block.at.len as usize).next_multiple_of(BLOCK) } else { 0 };
-        let to_its_like = match moving {
-            Direction::Forward => len,
-            Direction::Reverse => len.wrapping_neg(),
-        };
+        let to_its_like =
+            if goes_on { self.run.tables()[block.table].distance(block.block, block.at, moving) } else { 0 };
         self.ask = DECODED_MAX.min(2 * self.ask);
         self.decoded.reserve(end - start);
         self.decoded.extend((start..end).map_while(|entry| {
@@ -258,7 +269,7 @@ impl RunCursor {
         if self.decoded.len() <= entry - start {
             let broken = start + self.decoded.len();
             self.decoded.clear();
-            return Err(self.broken(block, broken));
+            return Err(self.broken(&block, broken));
         }
         (self.at, self.first, self.block) = (entry - start, start, Some(block));
         Ok(())
@@ -286,18 +297,18 @@ impl RunCursor {
         let found = match self.neighbour(moving) {
             Ok(found) => found,
             Err(error) => {
-                let next = self.block.and_then(|from| self.beside((from.table, from.block), moving));
+                let next = self.block.as_ref().and_then(|from| self.beside((from.table, from.block), moving));
                 let found = self.pass(error, next, moving)?;
                 // The versions of a key lie in one table.
-                if !leave && next.map(|(table, _)| table) == self.block.map(|from| from.table) {
+                if !leave && next.map(|(table, _)| table) == self.block.as_ref().map(|from| from.table) {
                     self.lose_older();
                 }
                 found
             }
         };
-        let is_same = match (found, self.place()) {
+        let is_same = match (&found, self.place()) {
             (Some((block, entry)), Some(from)) => {
-                block.entry(entry).ok_or_else(|| self.broken(block, entry))?.is_same_key(from)
+                block.entry(*entry).ok_or_else(|| self.broken(block, *entry))?.is_same_key(from)
             }
             _ => false,
         };

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use super::Lookup;
 use super::file::{Table, TableIdentity, file_name};
+use super::shelf::Shelf;
 use crate::error::{Error, Result};
 use crate::format::manifest::{BOUND_LEN_MAX, Manifest, TableMeta};
 use crate::ids::{CommitTs, Keyspace, ShardId};
@@ -81,11 +82,11 @@ impl Run {
     /// Whether nobody else has the run or one of its tables.
     pub fn is_unshared(&mut self) -> bool {
         Arc::get_mut(&mut self.tables)
-            .is_some_and(|tables| tables.iter_mut().all(|table| Arc::get_mut(table).is_some()))
+            .is_some_and(|tables| tables.iter_mut().all(|table| Arc::get_mut(table).is_some_and(Table::is_unshared)))
     }
 
     fn is_same(&self, other: &Run) -> bool {
-        Arc::ptr_eq(&self.tables, &other.tables)
+        self.tables.len() == other.tables.len() && self.tables.iter().zip(other.tables()).all(|(a, b)| a.is(b))
     }
 
     /// The tables that may have the key, by their bounds. These keep only the beginning of long keys, so that there may be several.
@@ -167,7 +168,7 @@ impl TableSet {
 
     /// Blocks that were found damaged so far.
     pub fn damaged_blocks(&self) -> u64 {
-        self.runs.iter().flat_map(Run::tables).map(|table| table.damaged_blocks()).sum()
+        self.tables().map(|table| table.damaged_blocks()).sum()
     }
 
     pub fn max_ts(&self) -> CommitTs {
@@ -183,6 +184,18 @@ impl TableSet {
     #[must_use]
     pub fn with_newest(&self, run: Run) -> TableSet {
         TableSet::new(std::iter::once(run).chain(self.runs.iter().cloned()).collect())
+    }
+
+    /// Of all runs.
+    pub fn tables(&self) -> impl Iterator<Item = &Arc<Table>> {
+        self.runs.iter().flat_map(Run::tables)
+    }
+
+    /// The same tables. Those for which `shelf` gives one have it in the place of their own.
+    #[must_use]
+    pub fn reshelved(&self, mut shelf: impl FnMut(&Table) -> Option<Shelf>) -> TableSet {
+        let mut table = |old: &Arc<Table>| shelf(old).map_or_else(|| Arc::clone(old), |shelf| old.with_shelf(shelf));
+        TableSet { runs: self.runs.iter().map(|run| Run::new(run.tables.iter().map(&mut table).collect())).collect() }
     }
 
     /// The set with neighbouring runs replaced by what they were merged into, newest first. Runs that came meanwhile stay before it.

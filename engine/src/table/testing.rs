@@ -18,6 +18,7 @@ use super::table_set::Run;
 use crate::error::Result;
 use crate::ids::{CommitTs, ShardId};
 use crate::now::Now;
+use crate::options::Compression;
 use crate::runtime::{
     BLOCK, Blocking, DurableWay, Executor, File, Fs, IoDone, IoOp, LocalFuture, LockError, Mapping, OpenMode,
     SharedRegion, Space, TaskClass,
@@ -249,6 +250,7 @@ pub struct Bench {
     pub executor: Rc<TestExecutor>,
     pub next: u64,
     pub table_bytes: u64,
+    pub compression: Compression,
 }
 
 pub const DB: u64 = 0xdb;
@@ -256,7 +258,7 @@ pub const SHARD: ShardId = ShardId(3);
 
 impl Bench {
     pub fn new(table_bytes: u64) -> Bench {
-        Bench { fs: MemFs::default(), executor: Rc::default(), next: 0, table_bytes }
+        Bench { fs: MemFs::default(), executor: Rc::default(), next: 0, table_bytes, compression: Compression::None }
     }
 
     pub fn identity(id: u64) -> TableIdentity {
@@ -308,7 +310,7 @@ impl Bench {
         retention: &Retention<'_>,
         progress: Option<&Progress<'_>>,
     ) -> Result<Written> {
-        let Bench { fs, executor, next, table_bytes } = self;
+        let Bench { fs, executor, next, table_bytes, compression } = self;
         let executor: Rc<dyn Executor> = Rc::clone(executor) as Rc<dyn Executor>;
         let mut next_file = || {
             *next += 1;
@@ -323,6 +325,7 @@ impl Bench {
             ring_version: 9,
             next_file: &mut next_file,
             table_bytes: *table_bytes,
+            compression: *compression,
             progress,
             extent: Extent::Whole,
         };

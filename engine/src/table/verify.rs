@@ -5,7 +5,7 @@
 
 use std::cmp::Ordering;
 
-use super::file::{CheckCrc, Table};
+use super::file::Table;
 use super::merge::Direction;
 use crate::error::{Error, Result};
 use crate::format::block::{Op, cmp_versions};
@@ -13,6 +13,7 @@ use crate::format::bloom::{self, BloomRef};
 use crate::format::damage::Damage;
 use crate::format::footer::FOOTER_LEN;
 use crate::format::manifest::{KeyBound, TableMeta};
+use crate::format::packed::is_packed;
 use crate::format::table_index::IndexRef;
 use crate::ids::{CommitTs, Keyspace};
 
@@ -73,12 +74,14 @@ impl Table {
         sum: &mut Sum,
     ) -> Result<u64> {
         let (place, last) = self.index_entry(index, number)?;
-        if place.at != begin.next_multiple_of(crate::runtime::BLOCK as u64) {
+        let opened = self.block_anew(place, number)?;
+        let alignment = if is_packed(self.stored(place)) { 1 } else { crate::runtime::BLOCK as u64 };
+        if place.at != begin.next_multiple_of(alignment) {
             let what = format!("block {number} begins at {}, the one before ended at {begin}", place.at);
             return Err(Error::corrupt(self.path(), place.at, what));
         }
         self.verify_zero(begin, place.at)?;
-        let block = self.block_at(place, number, CheckCrc::Always)?;
+        let block = opened.block();
         let wrong = |what: String| self.damaged(place.at, Damage::new(0, what));
         block.verify_entries().map_err(|error| self.damaged(place.at, error))?;
         for i in 0..block.count() {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::Lookup;
-use super::file::{CheckCrc, Table};
+use super::file::{Passer, Table};
 use super::read_state::ReadState;
 use super::table_set::Run;
 use crate::error::Result;
@@ -56,7 +56,8 @@ fn is_hidden_in(table: &Table, at: u64, state: &ReadState, snapshots: &[CommitTs
         return Ok(false);
     }
     let number = (at as u128 * table.block_count() as u128 / u128::from(table.meta().bytes)) as usize;
-    let Ok(block) = table.block_at(table.place(number)?, number, CheckCrc::Once) else { return Ok(false) };
+    let Ok(block) = table.block_in_passing(table.place(number)?, number, Passer::Background) else { return Ok(false) };
+    let block = block.block();
     let Some(entry) = block.entry(block.count() / 2) else { return Ok(false) };
     let is_gone = match entry.op {
         Op::Delete => true,

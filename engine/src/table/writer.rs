@@ -14,8 +14,10 @@ use crate::format::block::{BlockBuilder, BlockId, EntryRef, HEADER_LEN, Op, larg
 use crate::format::bloom::{self, BloomBuilder};
 use crate::format::footer::{FOOTER_LEN, Footer};
 use crate::format::manifest::{KeyBound, TableMeta};
+use crate::format::packed::Packer;
 use crate::format::table_index::{BlockPlace, IndexBuilder};
 use crate::ids::CommitTs;
+use crate::options::Compression;
 use crate::runtime::{AlignedBuf, BLOCK, Executor, File, Fs, IoBuf, IoDone, IoOp, LocalFuture, OpenMode, UNSYNCED_MAX};
 
 /// Bytes of one write: large enough for the disk's full rate, small enough not to hold up others' syncs.
@@ -146,6 +148,9 @@ pub struct TableWriter {
     identity: TableIdentity,
     ring_version: u64,
     block: BlockBuilder,
+    packer: Packer,
+    /// What the blocks that ended would take if none was packed.
+    plain_bytes: u64,
     index: IndexBuilder,
     /// The last key of the last block that ended.
     upper: Option<KeyBound>,
@@ -161,6 +166,7 @@ impl TableWriter {
         dir: &Path,
         identity: TableIdentity,
         ring_version: u64,
+        compression: Compression,
     ) -> Result<TableWriter> {
         let path: PathBuf = dir.join(file_name(identity.id));
         let file = fs.open(&path, OpenMode::CreateNewDirect).map_err(|error| Error::io("create", &path, error))?;
@@ -169,6 +175,8 @@ impl TableWriter {
             identity,
             ring_version,
             block: BlockBuilder::new(),
+            packer: Packer::new(compression),
+            plain_bytes: 0,
             index: IndexBuilder::default(),
             upper: None,
             hashes: Vec::new(),
@@ -183,9 +191,9 @@ impl TableWriter {
         })
     }
 
-    /// Bytes of data and index so far.
+    /// Bytes of data and index so far, before packing: so the memory for its filter is bounded, too.
     pub fn bytes(&self) -> u64 {
-        self.out.position() + (self.block.len() + self.index.len()) as u64
+        self.plain_bytes + (self.block.len() + self.index.len()) as u64
     }
 
     /// Adds a version behind the one before, which is of the same key, or else the first of its key.
@@ -250,11 +258,15 @@ impl TableWriter {
             return Ok(());
         }
         let id = self.next_block();
-        let at = self.out.position();
-        let bytes = self.block.finish(id);
-        let len = bytes.len();
+        let plain = self.block.finish(id);
+        self.plain_bytes += plain.len().next_multiple_of(BLOCK) as u64;
+        let bytes = match self.packer.pack(plain) {
+            Some(packed) => packed,
+            // It is read where it lies, from as few pages as can be.
+            None => self.out.pad().await.map(|()| plain)?,
+        };
+        let (at, len) = (self.out.position(), bytes.len());
         self.out.append(bytes).await?;
-        self.out.pad().await?;
         let last = self.block.last().expect("a block has an entry");
         self.upper = Some(Self::index_block(&mut self.index, at, len, &last));
         self.block.clear();
@@ -269,10 +281,11 @@ impl TableWriter {
             self.out.executor.yield_now().await;
         }
         let head = large_block_head(self.next_block(), entry, self.last_hash(), |whole| whole.combine(&crc));
+        self.out.pad().await?;
         let at = self.out.position();
         self.out.append(&head).await?;
         self.out.append(value).await?;
-        self.out.pad().await?;
+        self.plain_bytes += (head.len() + value.len()).next_multiple_of(BLOCK) as u64;
         self.upper = Some(Self::index_block(&mut self.index, at, HEADER_LEN + entry.encoded_len(), entry));
         Ok(())
     }
@@ -313,6 +326,7 @@ async fn finish(
     meta: TableMeta,
 ) -> Result<TableMeta> {
     let TableIdentity { db_id, id, shard } = identity;
+    out.pad().await?;
     let data_len = out.position();
     let blocks = index.count() as u32;
     out.append(&index.finish(db_id, id)).await?;

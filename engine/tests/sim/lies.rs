@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use corering_engine::runtime::Host;
 use corering_engine::runtime::sim::{CrashKind, Disk, Fault, FaultRule, Faults, Sim, SimConfig, When};
-use corering_engine::{Durability, Engine, Error, Keyspace, Options, WriteOptions};
+use corering_engine::{Compression, Durability, Engine, Error, Keyspace, Options, WriteOptions};
 
 const KS: Keyspace = Keyspace::DEFAULT;
 const VALUE_LEN: usize = 40_000;
@@ -22,8 +22,15 @@ fn text(e: impl std::fmt::Display) -> String {
     e.to_string()
 }
 
+/// Packed, these values would make a table of one write.
 fn options(shards: u16) -> Options {
-    Options { shards: Some(shards), segment_bytes: 8 << 20, memtable_bytes: 16 << 20, ..Options::default() }
+    Options {
+        shards: Some(shards),
+        segment_bytes: 8 << 20,
+        memtable_bytes: 16 << 20,
+        compression: Compression::None,
+        ..Options::default()
+    }
 }
 
 async fn put_all(engine: &Engine, model: &Model, fill: u8) -> Result<(), String> {

@@ -523,6 +523,7 @@ def open_database(
     history_bytes: Optional[int] = None,
     memory_bytes: Optional[int] = None,
     keep_log: Optional[Union[str, os.PathLike[str]]] = None,
+    compression: str = "lz4",
 ) -> Database:
     """Opens the database in a directory, and makes it if there is none. Close it, or use `with`.
 
@@ -542,8 +543,12 @@ def open_database(
     - `memory_bytes`: memory for all shards, which bounds what waits to be written as tables; writers wait when it is full.
     - `history_bytes`: how much of each shard's log is kept beyond what recovery needs, for watches from further back.
     - `keep_log`: a directory in which every commit is kept, too, so that `restore` can go on from an image to any second.
+    - `compression`: of tables that are written from now on: `"lz4"`, `"zstd"` (smaller, slower) or `"none"`.
 
     What is not given is chosen by the engine."""
+    codecs = {"lz4": 0, "zstd": lib.CORERING_OPEN_COMPRESS_ZSTD, "none": lib.CORERING_OPEN_COMPRESS_NONE}
+    if compression not in codecs:
+        raise ValueError(f"compression is {compression!r}; give 'lz4', 'zstd' or 'none'")
     options = ffi.new("corering_options *")
     check(lib.corering_options_init(options, ffi.sizeof("corering_options")))
     level = settings.as_durability(durability)
@@ -554,6 +559,7 @@ def open_database(
         | (lib.CORERING_OPEN_MUST_NOT_EXIST if must_not_exist else 0)
         | (lib.CORERING_OPEN_PIN_THREADS if pin_threads else 0)
         | (lib.CORERING_OPEN_READ_ONLY if read_only else 0)
+        | codecs[compression]
     )
     given = {
         "shards": shards,

@@ -5,7 +5,7 @@
 //! it. That may be the same collection with a later expiry, whose value in tables has expired and is gone; or a delete, which need not be durable.
 //! Such pages stay until tables have it.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
 use crate::canary::{Canary, planted};
@@ -14,23 +14,38 @@ use crate::format::page::{Generation, PAGES, generation_of, parse_page_key};
 use crate::ids::{CommitTs, Keyspace, Kind};
 use crate::table::Lookup;
 use crate::table::read_state::ReadState;
+use crate::table::shelf::Shelf;
 use crate::table::table_set::TableSet;
 
 pub struct LivePages<'a> {
     /// `None`: everything is in tables.
     memory: Option<Arc<ReadState>>,
-    tables: Arc<TableSet>,
+    /// With shelves of their own: readers do not want what is unpacked here.
+    tables: RefCell<TableSet>,
+    looks: Cell<u64>,
     snapshots: &'a [CommitTs],
     /// Pages of one collection come one after the other: what was found of the last one's, by what their keys have in common.
     last: RefCell<(Vec<u8>, bool)>,
 }
 
 const NUMBER_LEN: usize = 8;
+/// What was unpacked is let go after so many looks. Keys come in order, so it is of no more use.
+const LOOKS_KEPT: u64 = 1024;
+
+fn bare(tables: &TableSet) -> TableSet {
+    tables.reshelved(|table| Some(Shelf::new(table.block_count())))
+}
 
 impl<'a> LivePages<'a> {
     /// `tables` are those in force, and were taken after `memory`; `snapshots` are the moments that somebody still reads.
-    pub fn new(memory: Option<Arc<ReadState>>, tables: Arc<TableSet>, snapshots: &'a [CommitTs]) -> LivePages<'a> {
-        LivePages { memory, tables, snapshots, last: RefCell::default() }
+    pub fn new(memory: Option<Arc<ReadState>>, tables: &TableSet, snapshots: &'a [CommitTs]) -> LivePages<'a> {
+        LivePages {
+            memory,
+            tables: RefCell::new(bare(tables)),
+            looks: Cell::new(0),
+            snapshots,
+            last: RefCell::default(),
+        }
     }
 
     /// False for the page of a collection that is gone.
@@ -56,9 +71,14 @@ impl<'a> LivePages<'a> {
         if self.memory.as_ref().is_some_and(|memory| memory.changed_in_memory(keyspace, key) > CommitTs::ZERO) {
             return Ok(true);
         }
+        let mut tables = self.tables.borrow_mut();
+        self.looks.set(self.looks.get() + 1);
+        if self.looks.get().is_multiple_of(LOOKS_KEPT) {
+            *tables = bare(&tables);
+        }
         for at in self.snapshots.iter().chain([&CommitTs::MAX]) {
             // Also one that has expired: the clock may go back.
-            if let Lookup::Found(value) = self.tables.get(keyspace, key, *at)?
+            if let Lookup::Found(value) = tables.get(keyspace, key, *at)?
                 && value.kind >= Kind::FIRST_COLLECTION
                 && generation_of(value.bytes) == Some(generation)
             {

@@ -10,6 +10,7 @@ mod parts;
 mod removal;
 mod reshard;
 pub mod room;
+mod shelves;
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -20,6 +21,7 @@ use garbage::LivePages;
 use named::{decode_manifest, forget_future_tables, open_run, open_tables, remove_unnamed_files};
 use parts::Parts;
 use room::table_bytes;
+use shelves::Shelves;
 
 use super::recover::{Home, sync_dir};
 use super::view::ShardView;
@@ -54,6 +56,7 @@ pub struct Keeper {
     paths: ShardPaths,
     mirror_is_back: Event,
     failed_sync: FailedSync,
+    shelves: Shelves,
 }
 
 struct State {
@@ -141,7 +144,8 @@ impl Keeper {
             keeper_mirror.save(&manifest.encode()?)?;
         }
         remove_unnamed_files(&home.fs, &paths, &manifest)?;
-        let tables = Arc::new(open_tables(home, shard, &manifest)?);
+        let shelves = Shelves::new(home.options.unpacked_bytes(home.shards));
+        let tables = shelves.adopt(open_tables(home, shard, &manifest)?);
         let state =
             State { mirror: Some(keeper_mirror), manifest, tables, serving: None, retired: Vec::new(), parts: None };
         Ok(Keeper {
@@ -151,6 +155,7 @@ impl Keeper {
             paths,
             mirror_is_back: Event::default(),
             failed_sync: FailedSync::default(),
+            shelves,
         })
     }
 
@@ -197,7 +202,7 @@ impl Keeper {
     fn live_pages<'a>(&self, snapshots: &'a [CommitTs]) -> LivePages<'a> {
         let memory = self.state.borrow().serving.as_ref().and_then(|serving| serving.view.clone());
         let memory = memory.map(|view| Arc::clone(&view.latest().0));
-        LivePages::new(memory, self.tables(), snapshots)
+        LivePages::new(memory, &self.tables(), snapshots)
     }
 
     fn serving(&self) -> Serving {
@@ -353,6 +358,7 @@ impl Keeper {
             ring_version,
             next_file: &mut next_id,
             table_bytes: table_bytes(&*self.home.fs),
+            compression: self.home.options.compression,
             progress,
             extent,
         };
@@ -456,7 +462,7 @@ impl Keeper {
     ) -> Result<(Manifest, Vec<u8>, Arc<TableSet>)> {
         let state = self.state.borrow();
         let mut manifest = state.manifest.clone();
-        let tables = Arc::new(change(&mut manifest, &state.tables));
+        let tables = self.shelves.adopt(change(&mut manifest, &state.tables));
         let bytes = manifest.encode()?;
         Ok((manifest, bytes, tables))
     }

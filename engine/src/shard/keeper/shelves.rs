@@ -1,0 +1,67 @@
+//! Keeps the unpacked blocks of a shard's tables within their allowance.
+//!
+//! Guards: tables take turns, and a block that was read again since its table's last turn stays
+//! (the clock algorithm). Which tables are in force does not change.
+
+use std::cell::Cell;
+use std::sync::Arc;
+
+use super::Keeper;
+use crate::runtime::{Executor, off_core};
+use crate::table::shelf::Allowance;
+use crate::table::table_set::TableSet;
+
+/// Shelves with about so many bytes are thinned before other tasks run.
+const BYTES_A_STEP: u64 = 16 << 20;
+
+pub(super) struct Shelves {
+    allowance: Arc<Allowance>,
+    /// The place of the table whose turn is next.
+    hand: Cell<usize>,
+}
+
+impl Shelves {
+    pub fn new(bytes_max: u64) -> Shelves {
+        Shelves { allowance: Arc::new(Allowance::new(bytes_max)), hand: Cell::new(0) }
+    }
+
+    /// These tables come into force.
+    pub fn adopt(&self, tables: TableSet) -> Arc<TableSet> {
+        tables.tables().for_each(|table| table.shelf().charge_to(&self.allowance));
+        Arc::new(tables)
+    }
+}
+
+impl Keeper {
+    /// See [`Allowance::excess`].
+    pub async fn shelves_excess(&self) -> u64 {
+        self.shelves.allowance.excess().await
+    }
+
+    /// Gives up so many bytes of unpacked blocks. `publish` shows the tables to readers.
+    pub async fn thin_shelves(&self, executor: &dyn Executor, mut excess: u64, publish: impl Fn(Arc<TableSet>)) {
+        // The second round takes what the first one spared.
+        let mut turns = 2 * self.tables().table_count();
+        while excess > 0 && turns > 0 && !self.tables().is_empty() {
+            let old = self.tables();
+            let (mut place, mut looked_at) = (0, 0);
+            let first = self.shelves.hand.get() % old.table_count() as usize;
+            let new = Arc::new(old.reshelved(|table| {
+                place += 1;
+                if place <= first || excess == 0 || looked_at >= BYTES_A_STEP {
+                    return None;
+                }
+                self.shelves.hand.set(place);
+                turns = turns.saturating_sub(1);
+                let before = table.shelf().bytes();
+                let thinned = (before > 0).then(|| table.shelf().thinned())?;
+                looked_at += before;
+                excess = excess.saturating_sub(before.saturating_sub(thinned.bytes()));
+                Some(thinned)
+            }));
+            self.state.borrow_mut().tables = Arc::clone(&new);
+            publish(new);
+            off_core(executor, move || drop(old)).await;
+        }
+    }
+}
