@@ -27,7 +27,7 @@ const MEMTABLE_BYTES_FITTED_MIN: u64 = 256 << 10;
 /// as much as another three for tables that are written, read and merged meanwhile.
 const MEMTABLES: u64 = 10;
 /// A new database that a program embeds has no more shards than this, unless the program says so. The program has work of its own for its
-/// processors, and often several databases; a shard takes some 18 MB of disk and two to four threads. Durable writes hardly gain from more
+/// processors, and often several databases; a busy shard takes some 18 MB of disk and two to four threads. Durable writes hardly gain from more
 /// shards, because those of all shards share one write of the journal.
 pub const EMBEDDED_SHARDS_MAX: u16 = 4;
 

@@ -259,7 +259,11 @@ pub trait Fs: Send + Sync {
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
     /// Memory backed by the file at `path` (created with `len` bytes if missing), which outlives the process: what was
     /// stored there before a SIGKILL is there at the next opening. A crash of the machine may keep any of its pages.
-    fn shared_region(&self, path: &Path, len: usize) -> io::Result<Arc<SharedRegion>>;
+    fn shared_region(&self, path: &Path, len: usize) -> io::Result<Arc<SharedRegion>> {
+        self.shared_region_at(path, 0, len)
+    }
+    /// The same of the bytes from `from` on, a multiple of [`BLOCK`]. A file that is too short grows.
+    fn shared_region_at(&self, path: &Path, from: u64, len: usize) -> io::Result<Arc<SharedRegion>>;
     /// Take the directory for this engine alone until the guard is dropped.
     fn lock(&self, path: &Path) -> Result<Box<dyn Any + Send + Sync>, LockError>;
     /// Keep engines out until the guard is dropped, and change nothing. Others may read, too.

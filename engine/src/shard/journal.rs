@@ -5,8 +5,10 @@
 //! Does not: say what goes in (`wal/log/`) or where (`wal/journal.rs`).
 
 use std::cell::Cell;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
+
+use parking_lot::Mutex;
 
 use super::core::{Outbox, ShardCore};
 use super::entries::Entries;
@@ -19,7 +21,7 @@ use crate::runtime::{AlignedBuf, BLOCK, IoBuf};
 use crate::wal::FlushPlan;
 use crate::wal::flush::FlushError;
 use crate::wal::journal::{Journal, Room};
-use crate::wal::journal_file::JournalFile;
+use crate::wal::journal_file::{JournalFile, extend};
 
 /// See the module.
 pub struct SharedJournal {
@@ -32,6 +34,10 @@ pub struct SharedJournal {
     pulse: Option<Arc<Pulse>>,
     /// Of a copy of a group: makes durable what the journal would.
     entries: Option<Arc<Entries>>,
+    /// The file as far as it was written. It is taken out while it is extended.
+    to_extend: Mutex<Option<JournalFile>>,
+    /// Bytes that it was extended to. The next record makes them durable.
+    extended: AtomicU64,
 }
 
 const EACH: usize = usize::MAX;
@@ -50,17 +56,20 @@ struct Load {
     /// The shards of which it has something.
     shards: Vec<Arc<ShardHandle>>,
     waiting: usize,
+    /// The file has so many bytes once the plan is performed.
+    grows_to: Option<u64>,
 }
 
 impl SharedJournal {
     /// `salt` is one that no record in the file has.
     pub fn new(file: Option<JournalFile>, salt: u64, shards: usize) -> SharedJournal {
+        let (to_extend, extended) = (Mutex::new(file.clone()), AtomicU64::new(0));
         let journal = file.map(|file| {
             let journal = Journal::new(file.bytes, salt, shards);
             (file, journal)
         });
         let (journal, writer) = (Turn::new(journal), AtomicUsize::new(EACH));
-        SharedJournal { journal, shards: OnceLock::new(), writer, pulse: None, entries: None }
+        SharedJournal { journal, shards: OnceLock::new(), writer, pulse: None, entries: None, to_extend, extended }
     }
 
     pub fn with_pulse(self, pulse: Option<Arc<Pulse>>) -> SharedJournal {
@@ -78,6 +87,20 @@ impl SharedJournal {
 
     pub fn entries(&self) -> Option<&Arc<Entries>> {
         self.entries.as_ref()
+    }
+
+    /// Whether its file has less than so many bytes, and nobody extends it.
+    pub fn is_shorter_than(&self, bytes: u64) -> bool {
+        self.to_extend.lock().as_ref().is_some_and(|file| file.bytes < bytes)
+    }
+
+    /// Extends the file to so many bytes, behind the records that are written meanwhile.
+    pub fn extend_blocking(&self, bytes: u64) -> crate::Result<()> {
+        let Some(mut file) = self.to_extend.lock().take_if(|file| file.bytes < bytes) else { return Ok(()) };
+        let outcome = extend(&*file.file, file.bytes, bytes).map(|_| file.bytes = bytes);
+        self.extended.store(file.bytes, Ordering::Release);
+        *self.to_extend.lock() = Some(file);
+        outcome
     }
 
     /// Something was written, here or to a log.
@@ -155,7 +178,7 @@ impl SharedJournal {
         let room = journal.room();
         let most = if room == Room::LastBlock { BLOCK } else { buf.len() };
         let mut record = RecordWriter::new(&mut buf[..most]);
-        let mut load = Load { plan: None, shards: Vec::new(), waiting: 0 };
+        let mut load = Load { plan: None, shards: Vec::new(), waiting: 0, grows_to: None };
         let mut ends = Vec::new();
         for shard in self.shards().filter(|shard| shard.wants_journal()) {
             let copied = shard.with_core(|core| {
@@ -181,7 +204,10 @@ impl SharedJournal {
             return None;
         }
         let (offset, len) = journal.plan(record, load.shards.iter().map(|shard| shard.view.id).zip(ends));
-        load.plan = Some(FlushPlan::durable_write(Arc::clone(&file.file), offset, IoBuf::heap(buf, len)));
+        let write = FlushPlan::durable_write(Arc::clone(&file.file), offset, IoBuf::heap(buf, len));
+        // Only the writer of a record syncs the file, so no failed sync goes unnoticed by a record.
+        load.grows_to = Some(self.extended.load(Ordering::Acquire)).filter(|bytes| *bytes > file.bytes);
+        load.plan = Some(FlushPlan { sync: load.grows_to.map(|_| Arc::clone(&file.file)), ..write });
         Some(load)
     }
 
@@ -189,6 +215,7 @@ impl SharedJournal {
     pub fn end(&self) -> bool {
         let Some(mut journal) = self.journal.try_take() else { return false };
         let was_there = journal.tools().take().is_some();
+        self.to_extend.lock().take();
         drop(journal);
         if was_there {
             self.leave();
@@ -265,8 +292,13 @@ impl Flight<'_> {
                 return true;
             }
         };
-        let (_, records) = journal.tools().as_mut().expect("it is there while it is written");
+        let (file, records) = journal.tools().as_mut().expect("it is there while it is written");
         records.finish(written.buf.into_heap());
+        if let Some(bytes) = load.grows_to {
+            file.bytes = bytes;
+            records.grow(bytes);
+            of.shards().for_each(|shard| shard.with_core(|core| core.log_mut().use_journal(records.part_max())));
+        }
         let mut next = None;
         let mut outboxes: Vec<Outbox> = Vec::new();
         for (at, shard) in load.shards.iter().enumerate() {

@@ -10,6 +10,7 @@ pub mod ephemeral;
 mod following;
 mod gate;
 mod gather;
+mod growth;
 pub mod handle;
 mod inbox;
 mod internal;

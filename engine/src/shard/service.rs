@@ -30,7 +30,7 @@ use crate::table::read_state::ReadState;
 use crate::txn::snapshots::Snapshots;
 use crate::txn::timestamps::Timestamps;
 use crate::wal::Log;
-use crate::wal::stage::{SLOTS, stage_bytes};
+use crate::wal::stage::{SLOTS, first_stage_bytes, stage_bytes};
 
 /// What a shard needs to serve.
 pub struct ServeOrder {
@@ -125,14 +125,12 @@ impl Offline {
         let ephemerals = self.ephemerals(&ring)?;
         ephemerals.sessions().for_each(|session| locks.end_first(session));
         let reserve = Reserve { root, timestamps: Arc::clone(&timestamps) };
-        let len = stage_bytes(home.options.segment_bytes);
         let region = if journal.is_of_entries() {
             // The next opening must find nothing of it: it may not have been agreed.
-            SharedRegion::in_memory(len)
+            SharedRegion::in_memory(stage_bytes(home.options.segment_bytes))
         } else {
-            self.renew_stage(len as u64)?;
             let shown = home.fs.root().join(&self.paths.stage);
-            home.fs.shared_region(&self.paths.stage, len).map_err(|e| Error::io("map the stage", &shown, e))?
+            self.map_stage(home.options.segment_bytes).map_err(|e| Error::io("map the stage", &shown, e))?
         };
         let slots = region.take_slots(SLOTS);
         let applied = self.keeper.replay_from();
@@ -177,19 +175,28 @@ impl Offline {
         Ok((handle, tasks))
     }
 
-    /// A stage of another size than this opening uses is replaced; what it held is in the log by now.
-    fn renew_stage(&self, len: u64) -> Result<()> {
-        let shown = self.fs.root().join(&self.paths.stage);
-        let problem = |e| Error::io("renew the stage", &shown, e);
-        if !self.fs.exists(&self.paths.stage).map_err(problem)? {
-            return Ok(());
+    /// The stage as far as it has grown, so that an opening needs no room on a full disk. One of
+    /// other options is replaced; what it held is in the log by now.
+    fn map_stage(&self, segment_bytes: u64) -> std::io::Result<Arc<SharedRegion>> {
+        let path = &self.paths.stage;
+        let first = first_stage_bytes(segment_bytes);
+        let has_grown = self.log_dir.has_grown(&self.recovered.segments.active);
+        let wanted = if has_grown { stage_bytes(segment_bytes) } else { first };
+        if self.fs.exists(path)? {
+            let size = self.fs.open(path, crate::runtime::OpenMode::Read)?.size()?;
+            for (from, len) in [(0, first), (0, wanted), (first as u64, wanted)] {
+                if size == from + len as u64 && (from == 0 || len > first) {
+                    return self.fs.shared_region_at(path, from, len);
+                }
+            }
+            self.fs.remove_file(path)?;
         }
-        let size =
-            self.fs.open(&self.paths.stage, crate::runtime::OpenMode::Read).and_then(|f| f.size()).map_err(problem)?;
-        if size != len {
-            self.fs.remove_file(&self.paths.stage).map_err(problem)?;
+        match self.fs.shared_region(path, wanted) {
+            Err(e) if e.kind() == std::io::ErrorKind::StorageFull && wanted > first => {
+                self.fs.shared_region(path, first)
+            }
+            mapped => mapped,
         }
-        Ok(())
     }
 }
 

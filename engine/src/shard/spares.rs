@@ -111,6 +111,7 @@ impl Course {
         if let Some(spare) = made {
             self.most = self.most.max(bytes.saturating_mul(2));
             tasks.install(spare);
+            tasks.grow_files().await;
         }
         Ok(())
     }

@@ -161,7 +161,7 @@ impl Fs for MemFs {
     fn sync_dir(&self, _: &Path) -> io::Result<()> {
         Ok(())
     }
-    fn shared_region(&self, _: &Path, _: usize) -> io::Result<Arc<SharedRegion>> {
+    fn shared_region_at(&self, _: &Path, _: u64, _: usize) -> io::Result<Arc<SharedRegion>> {
         Err(io::ErrorKind::Unsupported.into())
     }
     fn lock(&self, _: &Path) -> std::result::Result<Box<dyn Any + Send + Sync>, LockError> {

@@ -84,6 +84,13 @@ impl Journal {
         }
     }
 
+    /// The file has so many bytes now, durably. No record is under way.
+    pub fn grow(&mut self, bytes: u64) {
+        assert!(bytes > self.bytes && self.buf.is_some(), "a journal grows between two records");
+        self.bytes = bytes;
+        self.buf = Some(AlignedBuf::zeroed(record_max(bytes)));
+    }
+
     /// The most that one shard should put into a record.
     pub fn part_max(&self) -> usize {
         record_max(self.bytes) / 2

@@ -25,13 +25,16 @@ const _: () = assert!(PART >= RECORD_MAX && RECORD_MAX.is_multiple_of(BLOCK));
 /// The shorter it is, the more often the logs take over: at 1 MiB, 64 threads lost a tenth of their writes.
 const BYTES_MIN: u64 = 64 << 10;
 const BYTES_MAX: u64 = 4 << 20;
+/// A new one has no more. It grows with the logs' segments.
+const BYTES_FIRST: u64 = 128 << 10;
 
-/// Bytes of a journal beside logs with segments of `segment_bytes`.
-fn bytes_for(segment_bytes: u64) -> u64 {
+/// Bytes of a full-grown journal beside logs with segments of `segment_bytes`.
+pub fn bytes_for(segment_bytes: u64) -> u64 {
     (segment_bytes / 16).clamp(BYTES_MIN, BYTES_MAX) / BLOCK as u64 * BLOCK as u64
 }
 
 /// A file all of which was written before, so that writing there again costs one write.
+#[derive(Clone)]
 pub struct JournalFile {
     pub file: Arc<dyn File>,
     pub bytes: u64,
@@ -47,10 +50,16 @@ impl JournalFile {
             let shown = shown.clone();
             move |e| Error::io(op, shown, e)
         };
-        let bytes = bytes_for(segment_bytes);
+        let most = bytes_for(segment_bytes);
+        let first = most.min(BYTES_FIRST);
         if fs.exists(path).map_err(io("look for"))? {
             let file = fs.open(path, OpenMode::Direct).map_err(io("open"))?;
-            if file.size().map_err(io("size of"))? == bytes {
+            let bytes = file.size().map_err(io("size of"))?;
+            if (first..=most).contains(&bytes) && bytes.is_multiple_of(BLOCK as u64) {
+                if bytes > first {
+                    // Whoever had it grow may have been killed before its length was durable.
+                    file.sync_data_blocking().map_err(io("sync"))?;
+                }
                 // Whoever made it may have been killed before its name was durable.
                 fs.sync_dir(Path::new("")).map_err(io("sync directory of"))?;
                 let waits = file.await_late_writes() == Space::Reserved;
@@ -63,19 +72,25 @@ impl JournalFile {
             fs.remove_file(unfinished).map_err(io("remove"))?;
         }
         let file = fs.open(unfinished, OpenMode::CreateNewDirect).map_err(io("create"))?;
-        let space = file.allocate(bytes).map_err(io("allocate"))?;
-        let zeros = AlignedBuf::zeroed(usize::try_from(BYTES_MIN).unwrap_or(BLOCK));
-        for at in (0..bytes).step_by(zeros.len()) {
-            let len = zeros.len().min(usize::try_from(bytes - at).unwrap_or(zeros.len()));
-            file.write_blocking(at, &zeros[..len]).map_err(io("write"))?;
-        }
+        let space = extend(&*file, 0, first)?;
         file.sync_data_blocking().map_err(io("sync"))?;
         drop(file);
         fs.rename(unfinished, path).map_err(io("rename"))?;
         fs.sync_dir(Path::new("")).map_err(io("sync directory of"))?;
         let file = fs.open(path, OpenMode::Direct).map_err(io("open"))?;
-        Ok((space == Space::Reserved).then_some(JournalFile { file, bytes }))
+        Ok((space == Space::Reserved).then_some(JournalFile { file, bytes: first }))
     }
+}
+
+/// Makes a file of `from` bytes one of `to` bytes, by zeros that are not durable yet.
+pub fn extend(file: &dyn File, from: u64, to: u64) -> Result<Space> {
+    let space = file.allocate(to).map_err(|e| Error::io("allocate", file.path(), e))?;
+    let zeros = AlignedBuf::zeroed(usize::try_from(BYTES_MIN).unwrap_or(BLOCK));
+    for at in (from..to).step_by(zeros.len()) {
+        let len = zeros.len().min(usize::try_from(to - at).unwrap_or(zeros.len()));
+        file.write_blocking(at, &zeros[..len]).map_err(|e| Error::io("write", file.path(), e))?;
+    }
+    Ok(space)
 }
 
 /// What a journal has, by shard.

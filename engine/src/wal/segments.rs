@@ -24,7 +24,9 @@ use crate::layout::{segment_name, unfinished_segment_name};
 use crate::runtime::{AlignedBuf, BLOCK, Executor, File, Fs, IoBuf, OpenMode, Space, off_core};
 
 /// The first segment of a shard is small, so that small databases are; each of the next is twice as large.
-const FIRST_SEGMENT_BYTES: u64 = 4 << 20;
+const FIRST_SEGMENT_BYTES: u64 = 128 << 10;
+/// A log that has come to segments of this size is in earnest use, and does not go back to smaller ones.
+const GROWN_SEGMENT_BYTES: u64 = 4 << 20;
 
 /// A file of the log with its place in it.
 #[derive(Clone)]
@@ -186,9 +188,14 @@ impl SegmentDir {
         self.bytes_of(sequence).min(most).max(batch_bytes + SEGMENT_HEADER_LEN as u64)
     }
 
-    /// Bytes of the smallest segments, unless a batch needs more.
+    /// Bytes of the smallest segments of a log that has grown, unless a batch needs more.
     pub fn bytes_min(&self) -> u64 {
-        self.bytes_of(1)
+        GROWN_SEGMENT_BYTES.min(self.segment_bytes) / BLOCK as u64 * BLOCK as u64
+    }
+
+    /// Whether a log that writes this segment has left its first, small ones behind.
+    pub fn has_grown(&self, active: &Segment) -> bool {
+        self.bytes_of(active.sequence).max(active.capacity + SEGMENT_HEADER_LEN as u64) >= self.bytes_min()
     }
 
     pub fn header(&self, sequence: u64, base: Lsn, life: Life) -> IoBuf {

@@ -42,6 +42,8 @@ pub const SLOT_BATCH_AT: usize = BLOCK;
 pub const SLOTS: usize = 8;
 /// The largest batch built on the stage; at this size a write costs little more than its bytes.
 const BATCH_BYTES_MAX: usize = 512 << 10;
+/// Two of its slots fit into half of the first segment.
+const FIRST_STAGE_BYTES: usize = 256 << 10;
 
 /// Bytes of the batch in each slot, for segments of `segment_bytes`.
 pub fn slot_batch_bytes(segment_bytes: u64) -> usize {
@@ -52,6 +54,11 @@ pub fn slot_batch_bytes(segment_bytes: u64) -> usize {
 /// Bytes of the whole stage.
 pub fn stage_bytes(segment_bytes: u64) -> usize {
     SLOTS * (SLOT_BATCH_AT + slot_batch_bytes(segment_bytes))
+}
+
+/// Bytes of the stage with which a new log begins. The whole one is added behind it later.
+pub fn first_stage_bytes(segment_bytes: u64) -> usize {
+    stage_bytes(segment_bytes).min(FIRST_STAGE_BYTES)
 }
 
 /// Whose log this is.

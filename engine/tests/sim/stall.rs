@@ -83,8 +83,11 @@ fn a_write_that_need_not_be_durable_waits_for_nobody_who_waits_for_the_disk() {
     for seed in 0..8 {
         let sim = Sim::new(seed);
         let host = sim.host();
+        let timer = sim.executor("timer");
         let outcome = sim.block_on(async move {
             let engine = Engine::open_on(host, Options { shards: Some(1), ..Options::default() }).await.unwrap();
+            // Until the second segment is made: the first is small.
+            timer.sleep(Duration::from_secs(1)).await;
             let client = engine.client();
             let options = WriteOptions { durability: Some(Durability::None), ..WriteOptions::default() };
             let put = |i: u32| client.put(KS, &i.to_be_bytes(), b"value", options);

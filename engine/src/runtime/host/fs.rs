@@ -246,9 +246,9 @@ impl Fs for HostFs {
         sys::sync_once(&self.open_dir(path)?)
     }
 
-    fn shared_region(&self, path: &Path, len: usize) -> io::Result<Arc<SharedRegion>> {
+    fn shared_region_at(&self, path: &Path, from: u64, len: usize) -> io::Result<Arc<SharedRegion>> {
         if region::stores_always_succeed(&self.dir) {
-            return region::open(len, || self.open_at(path, OFlags::RDWR | OFlags::CREATE));
+            return region::open(from, len, || self.open_at(path, OFlags::RDWR | OFlags::CREATE));
         }
         // One of another build, or copied from another file system: nothing will be stored there.
         match self.remove_file(path) {

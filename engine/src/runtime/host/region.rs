@@ -48,15 +48,15 @@ fn of_map(mut map: MmapMut) -> io::Result<SharedRegion> {
     Ok(unsafe { SharedRegion::from_raw(base, len, Box::new(map)) })
 }
 
-pub fn open(len: usize, open_file: impl FnOnce() -> io::Result<File>) -> io::Result<Arc<SharedRegion>> {
+pub fn open(from: u64, len: usize, open_file: impl FnOnce() -> io::Result<File>) -> io::Result<Arc<SharedRegion>> {
     check_len(len)?;
     let file = open_file()?;
     let before = file.metadata()?.len();
     // Also for a file that is long enough: a copy made by a tool may have holes.
-    allocate_or_undo(&file, len as u64)?;
-    write_zeros(&file, before, len as u64)?;
+    allocate_or_undo(&file, from + len as u64)?;
+    write_zeros(&file, before, from + len as u64)?;
     // SAFETY: the file belongs to this database alone (its directory is locked), and nobody shortens it.
-    let map: MmapMut = unsafe { MmapOptions::new().len(len).map_mut(&file) }?;
+    let map: MmapMut = unsafe { MmapOptions::new().offset(from).len(len).map_mut(&file) }?;
     Ok(Arc::new(of_map(map)?))
 }
 

@@ -11,7 +11,7 @@ use super::points::OpKind;
 use super::region::LiveRegion;
 use super::state::{OpInfo, Rules, Shared, State, dead};
 use super::transfer::{eio, enospc};
-use crate::runtime::{DiskSpace, File, Fs, LockError, OpenMode, SharedRegion};
+use crate::runtime::{BLOCK, DiskSpace, File, Fs, LockError, OpenMode, SharedRegion};
 
 pub(super) struct SimFs {
     pub shared: Arc<Shared>,
@@ -156,16 +156,16 @@ impl Fs for SimFs {
         })
     }
 
-    fn shared_region(&self, path: &Path, len: usize) -> io::Result<Arc<SharedRegion>> {
+    fn shared_region_at(&self, path: &Path, from: u64, len: usize) -> io::Result<Arc<SharedRegion>> {
         let path = &self.below.join(path);
         let missing = self.look(|state| Ok(state.disk.names.file(path).is_err()))?;
         let kind = if missing { OpKind::Create } else { OpKind::Open };
         self.perform(kind, path, |state| {
-            let ino = if missing { new_region_file(state, path, len)? } else { state.disk.names.file(path)? };
-            let mapped = state.regions.iter().any(|region| region.ino == ino);
+            let ino = region_file(state, path, from + len as u64)?;
+            let first = usize::try_from(from).expect("a region fits into memory") / BLOCK;
+            let mapped = state.regions.iter().any(|region| region.ino == ino && region.end() > first);
             assert!(!mapped, "{} is mapped as a region twice", path.display());
-            let len = usize::try_from(state.disk.inode(ino).len().max(len as u64)).expect("a region fits into memory");
-            let (live, region) = LiveRegion::map(ino, state.disk.inode(ino), len);
+            let (live, region) = LiveRegion::map(ino, state.disk.inode(ino), first, len);
             state.regions.push(live);
             Ok(region)
         })
@@ -186,14 +186,20 @@ impl Fs for SimFs {
     }
 }
 
-fn new_region_file(state: &mut State, path: &Path, len: usize) -> io::Result<u64> {
-    if !state.has_room(len as u64) {
+/// The file of a region, made or grown to have at least `len` bytes.
+fn region_file(state: &mut State, path: &Path, len: u64) -> io::Result<u64> {
+    let there = state.disk.names.file(path).ok();
+    let lacks = len.saturating_sub(there.map_or(0, |ino| state.disk.inode(ino).len()));
+    if let (Some(ino), 0) = (there, lacks) {
+        return Ok(ino);
+    }
+    if !state.has_room(lacks) {
         return Err(enospc());
     }
-    let ino = state.disk.create_file(path)?;
+    let ino = there.map_or_else(|| state.disk.create_file(path), Ok)?;
     let seq = state.disk.next_seq();
     let inode = state.disk.inode_mut(ino);
-    inode.reserve(len as u64);
-    inode.set_len(seq, len as u64);
+    inode.reserve(len);
+    inode.set_len(seq, len);
     Ok(ino)
 }

@@ -29,8 +29,8 @@ fn layout(len: usize) -> Layout {
 }
 
 impl RegionMemory {
-    /// Memory with the file's bytes; its length is that of the file in whole blocks.
-    fn of(inode: &Inode, len: usize) -> RegionMemory {
+    /// Memory with the file's bytes from the block `first` on, in whole blocks.
+    fn of(inode: &Inode, first: usize, len: usize) -> RegionMemory {
         let len = len.max(1).next_multiple_of(BLOCK);
         // SAFETY: the layout has a size above zero.
         let ptr = unsafe { alloc_zeroed(layout(len)) };
@@ -39,7 +39,7 @@ impl RegionMemory {
         for block in 0..len / BLOCK {
             // SAFETY: the block lies inside the allocation, which nobody else has yet.
             let page = unsafe { std::slice::from_raw_parts_mut(ptr.as_ptr().add(block * BLOCK), BLOCK) };
-            page.copy_from_slice(inode.page(block));
+            page.copy_from_slice(inode.page(first + block));
         }
         memory
     }
@@ -61,17 +61,24 @@ impl Drop for RegionMemory {
 /// A region that is mapped now.
 pub(super) struct LiveRegion {
     pub ino: Ino,
+    /// The block of the file with which it begins.
+    first: usize,
     memory: Arc<RegionMemory>,
 }
 
 impl LiveRegion {
     /// Map the file: the region for the engine, and our view of it.
-    pub fn map(ino: Ino, inode: &Inode, len: usize) -> (LiveRegion, Arc<SharedRegion>) {
-        let memory = Arc::new(RegionMemory::of(inode, len));
+    pub fn map(ino: Ino, inode: &Inode, first: usize, len: usize) -> (LiveRegion, Arc<SharedRegion>) {
+        let memory = Arc::new(RegionMemory::of(inode, first, len));
         let keep = Box::new(Arc::clone(&memory));
         // SAFETY: the memory is aligned to BLOCK and lives as long as `keep`; the simulation only reads it.
         let region = unsafe { SharedRegion::from_raw(memory.ptr, memory.len, keep) };
-        (LiveRegion { ino, memory }, Arc::new(region))
+        (LiveRegion { ino, first, memory }, Arc::new(region))
+    }
+
+    /// The block of the file behind it.
+    pub fn end(&self) -> usize {
+        self.first + self.memory.len / BLOCK
     }
 
     /// The engine has let go of it.
@@ -81,7 +88,7 @@ impl LiveRegion {
 
     /// The blocks that differ from what the file is known to hold.
     pub fn changes<'a>(&'a self, inode: &'a Inode) -> impl Iterator<Item = (usize, &'a [u8; BLOCK])> {
-        let blocks = (0..self.memory.len / BLOCK).map(|block| (block, self.memory.page(block)));
+        let blocks = (0..self.memory.len / BLOCK).map(|block| (self.first + block, self.memory.page(block)));
         blocks.filter(|(block, page)| inode.page(*block) != *page)
     }
 }

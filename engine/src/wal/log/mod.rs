@@ -21,7 +21,7 @@ pub use plan::{BatchWrite, FlushPlan, Next, Roll, Wants};
 use super::marks::Watermarks;
 use super::reread::Stretch;
 use super::segments::{Segment, SegmentDir, SegmentSet};
-use super::stage::{LogIdentity, SLOT_BATCH_AT, begin_slot};
+use super::stage::{LogIdentity, SLOT_BATCH_AT, SLOTS, begin_slot};
 use crate::error::Error;
 use crate::format::batch::{BATCH_HEADER_LEN, BatchHeader, batch_len};
 use crate::format::frame::{self, FRAME_HEADER_LEN, frame_len};
@@ -84,6 +84,8 @@ pub struct Log {
     segments: SegmentSet,
     building: Option<Building>,
     free: Vec<SlotBuf>,
+    /// Of the slots in use. Shorter ones are of the first stage, and go when their batches are written.
+    slot_len: usize,
     sealed: VecDeque<Sealed>,
     heap_batches: usize,
     /// For batches with zeros behind them; zeros from [`plan::SHORT_BATCH`] on. `None` before the first, and while it is written.
@@ -141,6 +143,7 @@ impl Log {
             marks: Watermarks::recovered(end, applied, trimmed),
             segments,
             building: None,
+            slot_len: slots.first().map_or(0, |slot| slot.len()),
             free: slots,
             sealed: VecDeque::new(),
             heap_batches: 0,
@@ -167,6 +170,22 @@ impl Log {
             settled: CommitTs::ZERO,
             beat: Arc::default(),
         }
+    }
+
+    /// Batches that begin from now on are built in these slots, which are longer than those so far.
+    pub fn use_slots(&mut self, slots: Vec<SlotBuf>) {
+        self.slot_len = slots.first().map_or(0, |slot| slot.len());
+        self.free = slots;
+    }
+
+    /// Bytes of all slots in use.
+    pub fn stage_bytes(&self) -> usize {
+        SLOTS * self.slot_len
+    }
+
+    /// The segment that is written.
+    pub fn active(&self) -> &Segment {
+        &self.segments.active
     }
 
     /// Batches that leave from now on carry the number that is there then.

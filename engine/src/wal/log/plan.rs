@@ -264,6 +264,7 @@ impl Log {
                 None => write.buf,
             };
             match batch.into_backing() {
+                Backing::Slot(slot) if slot.len() < self.slot_len => {}
                 Backing::Slot(slot) => self.free.push(slot),
                 Backing::Heap(_) => self.heap_batches -= 1,
             }
