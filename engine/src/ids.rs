@@ -123,6 +123,9 @@ impl Kind {
     pub const BYTES: Kind = Kind(0);
     /// From here on values are collections (`collection/`).
     pub const FIRST_COLLECTION: Kind = Kind(0x80);
+    /// Plain bytes that are stored in pieces (`collection/pieces.rs`). Reads give them as [`Kind::BYTES`],
+    /// but for those that say that they give what is stored.
+    pub const PIECES: Kind = Kind(0xff);
 }
 
 /// Wall-clock milliseconds since 1970 at which a value ceases to exist; `NEVER` is stored as zero.

@@ -49,7 +49,7 @@ pub use client::{
     Acquire, Client, Counting, Fate, Isolation, Keys, LockCursor, LockFilter, LockHandle, Look, Made, NewSession,
     PutIf, Savepoint, Scan, ScanRange, Snapshot, Transaction, TransactionId, TransactionOptions, Usage, WriteOptions,
 };
-pub use collection::{Collection, Edit, PagesOf, Tree, View};
+pub use collection::{Bytes, Collection, Edit, PagesOf, Tree, View};
 pub use crowd::{Awaited, Wakes};
 pub use engine::{Engine, Local};
 pub use error::{Error, Poisoned, Result, Stage};

@@ -137,14 +137,16 @@ impl Options {
     pub(crate) fn fitted(&self, shards: u16, granted: u64) -> Options {
         let memory = self.memory.unwrap_or(granted / 2);
         let mut fitted = Options { memory: Some(memory), ..self.clone() };
-        if self.keep_log.is_some() {
-            fitted.history_bytes = self.history_bytes.max(KEPT_BEHIND);
-        }
         if self.memtable_bytes == 0 {
             let each = memory / (u64::from(shards.max(1)) * MEMTABLES);
             fitted.memtable_bytes = each.clamp(MEMTABLE_BYTES_FITTED_MIN, MEMTABLE_BYTES);
         }
         fitted
+    }
+
+    /// Bytes of each log that are kept beyond what recovery needs: for watches, and for `keep_log`.
+    pub(crate) fn log_kept_bytes(&self) -> u64 {
+        self.history_bytes.max(if self.keep_log.is_some() { KEPT_BEHIND } else { 0 })
     }
 
     /// Memory of one shard for unpacked blocks, by [fitted](Options::fitted) options. It is half of

@@ -27,6 +27,12 @@ pub struct Value {
     pub version: CommitTs,
 }
 
+impl Value {
+    pub fn lend(&self) -> ValueRef<'_> {
+        ValueRef { bytes: &self.bytes, kind: self.kind, expiry: self.expiry, version: self.version }
+    }
+}
+
 /// A key and its value, as a scan gives them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Entry {

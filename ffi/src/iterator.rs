@@ -147,8 +147,7 @@ impl Pages {
         }
         let Entry { key, value } = &self.page[self.at];
         self.at += 1;
-        let value = ValueRef { bytes: &value.bytes, version: value.version, expiry: value.expiry, kind: value.kind };
-        Ok(Some((key, value)))
+        Ok(Some((key, value.lend())))
     }
 
     fn fill(&mut self, most: u64) -> Result<bool, Failure> {

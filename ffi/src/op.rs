@@ -259,7 +259,7 @@ impl Op {
                 Ok(Answer::Put)
             }
             Action::Delete => {
-                let existed = tx.get(keyspace, key)?.is_some();
+                let existed = tx.stored(keyspace, key)?.is_some();
                 if existed {
                     tx.delete(keyspace, key)?;
                 }

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use corering_engine::{Tx, ValueRef};
+use corering_engine::Tx;
 use futures_lite::future;
 
 use super::session::Session;
@@ -113,20 +113,17 @@ impl Session {
 
     async fn visit(&mut self, keys: &[&[u8]], mut visit: Box<dyn Visit>) -> Outcome {
         let (snapshot, keyspace) = (self.client().view()?, self.keyspace());
+        let client = self.client().clone();
         visit.begin(keys.len(), &mut self.reply());
         for (i, key) in keys.iter().enumerate() {
-            match self.client().get_at(&snapshot, keyspace, key) {
-                Ok(found) => {
-                    self.count_lookup(key, found.is_some());
-                    let found = found.as_ref().map(|value| ValueRef {
-                        bytes: &value.bytes,
-                        kind: value.kind,
-                        expiry: value.expiry,
-                        version: value.version,
-                    });
-                    visit.visit(found, &mut self.reply());
-                }
-                Err(error) => visit.fail(error.into(), &mut self.reply())?,
+            let visited = client.look_at(&snapshot, key, |look| {
+                let found = Found::of(look, keyspace, key)?;
+                self.count_lookup(key, found.value.is_some());
+                visit.visit(&found, &mut self.reply());
+                Ok(())
+            });
+            if let Err(error) = visited.flatten() {
+                visit.fail(error.into(), &mut self.reply())?;
             }
             if self.must_relieve() || Desk::is_turn_over(i + 1) {
                 self.relieve().await?;
@@ -154,7 +151,7 @@ impl Session {
         let mut seen = 0_usize;
         while let Some(next) = range {
             let mut scan = client.scan_async(&snapshot, next).await?;
-            while let Some((key, value)) = scan.next_ref()? {
+            while let Some((key, value)) = scan.next_stored()? {
                 if !walk.pass(key, value) {
                     break;
                 }

@@ -187,7 +187,7 @@ impl Tracking {
         self.items.fetch_add(1, Ordering::Relaxed);
         drop(part);
         // Should it change in between, that is told anyway.
-        if let Ok(Some(expiry)) = client.get_with(keyspace, key, |found| found.map(|value| value.expiry))
+        if let Ok(Some(expiry)) = client.expiry_of(keyspace, key)
             && !expiry.is_never()
         {
             self.expiries.set(keyspace, key, expiry);
@@ -313,7 +313,7 @@ impl Tracking {
         }
         self.keep_below_max();
         while let Some((keyspace, key)) = self.expiries.take_due(client.clock().wall_ms()) {
-            match client.get_with(keyspace, &key, |found| found.map(|value| value.expiry)) {
+            match client.expiry_of(keyspace, &key) {
                 Ok(None) => self.touched(&[Touched { keyspace, key: key.into(), expiry: Expiry::NEVER, mark: 0 }]),
                 Ok(Some(expiry)) => self.expiries.set(keyspace, &key, expiry),
                 Err(error) => self.hub.note(&error),

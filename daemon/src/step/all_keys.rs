@@ -24,7 +24,7 @@ pub async fn look_at_all(
         loop {
             let mut looked = 0;
             while looked < LOOK_MAX
-                && let Some((key, value)) = scan.next_ref()?
+                && let Some((key, value)) = scan.next_stored()?
             {
                 looked += 1;
                 look(keyspace, key, value)?;

@@ -96,9 +96,14 @@ impl<'t, 'a> Cell<'t, 'a> {
 
     /// Those who listen are told of this, whether it changed anything or not.
     pub fn tell_of(&mut self, of: Type, event: &'static str) {
+        self.tell_change(KeyEvent::Collection { name: event, class: of.class });
+    }
+
+    /// The same of any event that leaves the key its expiry.
+    fn tell_change(&mut self, event: KeyEvent) {
         if self.told.is_some() {
             let expiry = self.get().ok().flatten().map_or(Expiry::NEVER, |value| value.expiry);
-            self.tell(KeyEvent::Collection { name: event, class: of.class }, expiry);
+            self.tell(event, expiry);
         }
     }
 
@@ -110,7 +115,13 @@ impl<'t, 'a> Cell<'t, 'a> {
         Ok(())
     }
 
+    /// The value as it is stored: for its kind and expiry.
     pub fn get(&self) -> Result<Option<ValueRef<'_>>, CommandError> {
+        Ok(self.tx.stored(self.keyspace, self.key)?)
+    }
+
+    /// The value with all bytes of its string.
+    pub fn whole(&self) -> Result<Option<ValueRef<'_>>, CommandError> {
         Ok(self.tx.get(self.keyspace, self.key)?)
     }
 
@@ -129,6 +140,14 @@ impl<'t, 'a> Cell<'t, 'a> {
         }
         self.tell(event, expiry);
         Ok(())
+    }
+
+    /// Write over parts of the string, as [`Tx::patch`]; those who listen are told that it was this.
+    pub fn patch(&mut self, event: KeyEvent, parts: &[(usize, &[u8])]) -> Result<usize, CommandError> {
+        self.tell_if_new()?;
+        let len = self.tx.patch(self.keyspace, self.key, parts)?;
+        self.tell_change(event);
+        Ok(len)
     }
 
     /// Set a string that goes with a session.

@@ -269,7 +269,7 @@ impl Desk {
     }
 
     fn visit_one(&mut self, key: &[u8], visit: &mut dyn Visit) -> Outcome {
-        self.read_here(key, |found, reply| {
+        self.look_here(key, |found, reply| {
             visit.begin(1, reply);
             visit.visit(found, reply);
             visit.end(reply);

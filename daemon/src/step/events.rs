@@ -156,7 +156,7 @@ impl Expiries {
     /// A key that was found: as it is now, for what became of it since is told behind this.
     fn learn(&self, client: &Client, keyspace: Keyspace, key: &[u8]) -> corering_engine::Result<()> {
         let mut watched = self.0.lock();
-        let due_ms = client.get_with(keyspace, key, |found| found.and_then(|value| value.expiry.unix_ms()))?;
+        let due_ms = client.expiry_of(keyspace, key)?.and_then(Expiry::unix_ms);
         if due_ms.is_some() {
             watched.set(keyspace, key, due_ms);
         }
@@ -204,7 +204,7 @@ impl Hub {
             executor.spawn(TaskClass::Background, Box::pin(survey));
         }
         while let Some((keyspace, key)) = self.expiries.take_due(client.clock().wall_ms()) {
-            match client.get_with(keyspace, &key, |found| found.map(|value| value.expiry)) {
+            match client.expiry_of(keyspace, &key) {
                 Ok(None) => self.tell_event(keyspace, &key, Event::Expired),
                 // It was given another time, of which nobody was told.
                 Ok(Some(expiry)) => self.expiries.set(keyspace, &key, expiry),

@@ -51,7 +51,7 @@ pub fn in_step(keyspace: Option<Keyspace>) -> Step {
     Box::new(move |tx| {
         let mut keys = Vec::new();
         for keyspace in databases(keyspace).map(Keyspace) {
-            tx.scan(ScanRange::all(keyspace), |key, _| {
+            tx.scan_stored(ScanRange::all(keyspace), |key, _| {
                 keys.push((keyspace, key.to_vec()));
                 true
             })?;
@@ -127,7 +127,7 @@ impl<R: Fn() -> F, F: Future<Output = ()>> Sweep<'_, R> {
         let (mut batch, mut bytes) = (WriteBatch::new(), 0);
         for keyspace in self.databases.clone().map(Keyspace) {
             let mut scan = self.client.scan_async(snapshot, ScanRange::all(keyspace)).await?;
-            while let Some((key, _)) = scan.next_ref()? {
+            while let Some((key, _)) = scan.next_stored()? {
                 bytes += key.len();
                 if batch.len() == BATCH_LEN || bytes > BATCH_BYTES {
                     return Ok(None);
@@ -145,7 +145,7 @@ impl<R: Fn() -> F, F: Future<Output = ()>> Sweep<'_, R> {
         let (mut sent, mut seen) = (VecDeque::new(), 0_usize);
         for keyspace in self.databases.clone().map(Keyspace) {
             let mut scan = self.client.scan_async(snapshot, ScanRange::all(keyspace)).await?;
-            while let Some((key, value)) = scan.next_ref()? {
+            while let Some((key, value)) = scan.next_stored()? {
                 seen += 1;
                 if seen.is_multiple_of(ENTRIES_PER_TURN) {
                     (self.rest)().await;

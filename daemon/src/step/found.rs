@@ -1,6 +1,6 @@
 //! A key as a step finds it: its value, of whatever type, and its collection.
 
-use corering_engine::{Collection, Edit, Keyspace, Kind, PagesOf, ValueRef, View};
+use corering_engine::{Bytes, Collection, Edit, Keyspace, Kind, PagesOf, ValueRef, View};
 
 use super::errors::CommandError;
 use super::fields;
@@ -38,6 +38,7 @@ pub const ALL: [Type; 5] = [HASH, LIST, SET, SORTED_SET, STREAM];
 
 /// A key as it is, with what its collection has.
 pub struct Found<'a> {
+    /// As it is stored. A string is read by [`Found::string`].
     pub value: Option<ValueRef<'a>>,
     view: &'a dyn View,
     keyspace: Keyspace,
@@ -47,6 +48,27 @@ pub struct Found<'a> {
 impl<'a> Found<'a> {
     pub fn of(view: &'a dyn View, keyspace: Keyspace, key: &'a [u8]) -> corering_engine::Result<Found<'a>> {
         Ok(Found { value: view.value(keyspace, key)?, view, keyspace, key })
+    }
+
+    /// The string, an empty one if there is no key.
+    pub fn string(&self) -> Result<Bytes<'a>, CommandError> {
+        match self.value {
+            None => Ok(Bytes::default()),
+            Some(value @ ValueRef { kind: Kind::BYTES | Kind::PIECES, .. }) => {
+                Ok(Bytes::of(self.view, self.keyspace, self.key, value)?)
+            }
+            Some(_) => Err(CommandError::WRONG_TYPE),
+        }
+    }
+
+    /// Gives `f` the value with all bytes of its string.
+    pub fn with_whole<T>(&self, f: impl FnOnce(Option<ValueRef<'_>>) -> T) -> Result<T, CommandError> {
+        Ok(match self.value {
+            Some(value) if value.kind == Kind::PIECES => {
+                f(Some(ValueRef { bytes: &self.string()?.to_vec()?, kind: Kind::BYTES, ..value }))
+            }
+            value => f(value),
+        })
     }
 
     /// None: it is a string, or not there.
@@ -94,7 +116,7 @@ impl<'a> Found<'a> {
 /// What TYPE calls a kind of value.
 pub fn type_name(kind: Kind) -> &'static str {
     match kind {
-        Kind::BYTES => "string",
+        Kind::BYTES | Kind::PIECES => "string",
         _ => ALL.iter().find(|of| of.kind == kind).map_or("unknown", |of| of.name),
     }
 }

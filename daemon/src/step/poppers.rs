@@ -234,7 +234,7 @@ impl Poppers {
         own: Option<&Arc<Popper>>,
         told: &mut Vec<Told>,
     ) {
-        let found = tx.get(keyspace, key).map(|value| value.map(|value| (value.kind, value.expiry)));
+        let found = tx.stored(keyspace, key).map(|value| value.map(|value| (value.kind, value.expiry)));
         let kind = found.as_ref().ok().and_then(|found| found.map(|(kind, _)| kind));
         if kind.is_some_and(|kind| kind != STREAM.kind) {
             while let Some(popper) = self.first(keyspace, key, |popper| Some(popper.of) == kind) {
@@ -456,7 +456,7 @@ impl Place {
         self.poppers.add(&self.popper, false);
         if self.popper.is_consumer {
             for key in &self.popper.keys {
-                let expiry = tx.get(self.popper.keyspace, key).ok().flatten().map(|value| value.expiry);
+                let expiry = tx.stored(self.popper.keyspace, key).ok().flatten().map(|value| value.expiry);
                 self.popper.note_end(expiry.and_then(|expiry| expiry.unix_ms()));
             }
         }

@@ -7,6 +7,7 @@ use corering_engine::{Keyspace, ScanRange, ValueRef};
 use super::asker::Asker;
 use super::cell::Answer;
 use super::errors::{CommandError, Outcome};
+use super::found::Found;
 use super::steps::Step;
 use crate::resp::Reply;
 
@@ -16,7 +17,7 @@ pub const ENTRIES_PER_TURN: usize = 256;
 /// A look at one key after the other.
 pub trait Visit: Send {
     fn begin(&mut self, keys: usize, reply: &mut Reply<'_>);
-    fn visit(&mut self, found: Option<ValueRef<'_>>, reply: &mut Reply<'_>);
+    fn visit(&mut self, found: &Found<'_>, reply: &mut Reply<'_>);
     fn end(&mut self, _: &mut Reply<'_>) {}
     /// A key cannot be read.
     fn fail(&mut self, error: CommandError, reply: &mut Reply<'_>) -> Outcome;
@@ -56,7 +57,7 @@ pub fn visit_in_step<K: AsRef<[u8]>>(mut visit: Box<dyn Visit>, keys: &[K], aske
         let mut reply = Reply::new(&mut bytes, form);
         visit.begin(keys.len(), &mut reply);
         for key in &keys {
-            visit.visit(tx.get(keyspace, key)?, &mut reply);
+            visit.visit(&Found::of(tx, keyspace, key)?, &mut reply);
         }
         visit.end(&mut reply);
         Ok((Answer::reply(bytes, max), Vec::new()))
@@ -72,7 +73,7 @@ pub fn walk_in_step(mut walk: Box<dyn Walk>) -> Step {
         }
         let mut range = Some(walk.begin());
         while let Some(next) = range {
-            tx.scan(next, |key, value| walk.pass(key, value))?;
+            tx.scan_stored(next, |key, value| walk.pass(key, value))?;
             range = walk.next();
         }
         Ok((walk.answer(), Vec::new()))

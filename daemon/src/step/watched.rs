@@ -25,14 +25,14 @@ impl Watched {
     }
 
     pub fn look(tx: &Tx<'_>, keyspace: Keyspace, key: Vec<u8>) -> Result<Watched, Error> {
-        let version = tx.get(keyspace, &key)?.map(|value| value.version);
+        let version = tx.stored(keyspace, &key)?.map(|value| value.version);
         let last_change = tx.last_change(keyspace, &key)?;
         Ok(Watched { keyspace, key, version, last_change })
     }
 
     /// A key that was not there, was set and is gone again has changed too, unless all trace of that is gone from the tables.
     pub fn has_changed(&self, tx: &Tx<'_>) -> Result<bool, Error> {
-        let version = tx.get(self.keyspace, &self.key)?.map(|value| value.version);
+        let version = tx.stored(self.keyspace, &self.key)?.map(|value| value.version);
         Ok(version != self.version || tx.last_change(self.keyspace, &self.key)? > self.last_change)
     }
 }

@@ -350,7 +350,9 @@ fn put_all(request: Request<'_>, asker: &Asker) -> Step {
 pub fn step_of<K: AsRef<[u8]>>(kind: Kind<'_>, keys: &[K], adds: bool, asker: &Asker) -> Step {
     let key = || keys.first().map(|key| key.as_ref().to_vec()).unwrap_or_default();
     match kind {
-        Kind::Read(mut f) => look_in_step(key(), asker, move |found, reply| f(found.value, reply)),
+        Kind::Read(mut f) => {
+            look_in_step(key(), asker, move |found, reply| found.with_whole(|value| f(value, reply))?)
+        }
         Kind::Look(f) => look_in_step(key(), asker, f),
         Kind::LookBy(request, f) => {
             let kept = KeptRequest::new(request);

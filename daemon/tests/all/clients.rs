@@ -348,7 +348,7 @@ fn durability_changes_while_it_runs() {
 
 #[test]
 fn a_rewrite_frees_the_space_of_what_was_deleted() {
-    let server = Server::start(&["--durability", "none"]);
+    let server = Server::start(&["--durability", "none", "--compression", "none"]);
     let mut client = server.client();
     let bytes = |client: &mut Client| -> u64 {
         let info = client.text("INFO persistence");
@@ -665,7 +665,7 @@ fn long_strings_are_kept_and_changed() {
     assert_eq!(client.text(&format!("GETRANGE k {} -1", len - 4)), "\0end!");
     client.ok("MULTI");
     client.words("SET other 1");
-    client.words("APPEND k !");
+    client.try_call(&["SET", "k", &"v".repeat(len as usize)]).unwrap();
     let refused = client.text("EXEC");
     assert!(refused.contains("134217728"), "the limit is named: {refused}");
     assert_eq!(client.integer("STRLEN k"), len + 1);

@@ -126,7 +126,7 @@ impl Check {
 }
 
 fn still_reads(tx: &Tx<'_>, (keyspace, name): &Key, seen: &Option<CommitTs>) -> Result<bool> {
-    Ok(tx.get(*keyspace, name)?.map(|value| value.version) == *seen)
+    Ok(tx.stored(*keyspace, name)?.map(|value| value.version) == *seen)
 }
 
 struct Commit {

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use arc_swap::Guard;
 
 use super::{Client, Snapshot};
+use crate::collection::View;
+use crate::collection::pieces::joined;
 use crate::error::Result;
-use crate::ids::{CommitTs, Keyspace, ShardId};
-use crate::now::Now;
-use crate::table::Lookup;
+use crate::ids::{CommitTs, Expiry, Keyspace, Kind, ShardId};
+use crate::shard::look::{Look, live};
 use crate::table::ahead::{Expected, TOGETHER, look_ahead};
 use crate::table::read_state::ReadState;
 use crate::value::{Value, ValueRef};
@@ -33,15 +34,6 @@ impl Views {
     }
 }
 
-/// What a reader may see of what was looked up.
-pub(super) fn live(found: Lookup<'_>, now: impl FnOnce() -> Now) -> Option<ValueRef<'_>> {
-    match found {
-        // The clock is read only for values that can expire.
-        Lookup::Found(value) if value.expiry.is_never() || !now().is_past(value.expiry, value.version) => Some(value),
-        Lookup::Found(_) | Lookup::Deleted { .. } | Lookup::Missing => None,
-    }
-}
-
 impl Client {
     /// The value of `key`: every write acknowledged before is seen, and nothing that a crash could take back at its level.
     pub fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Value>> {
@@ -54,7 +46,40 @@ impl Client {
         let (state, at) = self.handle_of(key).view.latest();
         self.check_latest()?;
         let found = state.get(keyspace, key, at)?;
-        Ok(f(live(found, || self.shared.clock.now())))
+        match live(found, || self.shared.clock.now()) {
+            Some(stored) if stored.kind == Kind::PIECES => self.lend_joined(&state, keyspace, key, stored, f),
+            found => Ok(f(found)),
+        }
+    }
+
+    /// When a key ends; `None` if it is not there. No long value is put together for that.
+    pub fn expiry_of(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Expiry>> {
+        self.look(key, |look| Ok(look.value(keyspace, key)?.map(|value| value.expiry)))?
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn lend_joined<T>(
+        &self,
+        state: &ReadState,
+        keyspace: Keyspace,
+        key: &[u8],
+        stored: ValueRef<'_>,
+        f: impl FnOnce(Option<ValueRef<'_>>) -> T,
+    ) -> Result<T> {
+        Ok(f(Some(self.joined(state, keyspace, key, stored)?.lend())))
+    }
+
+    /// A value that `state` has in pieces. Each change of these writes the value, too: so its version is theirs.
+    pub(super) fn joined(
+        &self,
+        state: &ReadState,
+        keyspace: Keyspace,
+        key: &[u8],
+        stored: ValueRef<'_>,
+    ) -> Result<Value> {
+        let look = Look { shard: self.shard_of(key), state, at: stored.version, clock: &*self.shared.clock };
+        joined(&look, keyspace, key, stored)
     }
 
     /// Several values, each as [`Client::get`] gives it; not one view of all (a [`Snapshot`] is).
@@ -76,7 +101,12 @@ impl Client {
             let views = self.views_of(keys);
             self.check_latest()?;
             for key in views.look_ahead(keyspace, keys) {
-                f(live(key.get()?, || self.shared.clock.now()));
+                match live(key.get()?, || self.shared.clock.now()) {
+                    Some(stored) if stored.kind == Kind::PIECES => {
+                        self.lend_joined(key.state, keyspace, key.key, stored, &mut f)?
+                    }
+                    found => f(found),
+                }
             }
         }
         Ok(())
@@ -110,6 +140,9 @@ impl Client {
         let shard = &self.handle_of(key).view;
         let (state, at) = shard.at(snapshot.mark(shard.id));
         let found = state.get(keyspace, key, at)?;
-        Ok(live(found, || self.shared.clock.now()).map(ValueRef::to_value))
+        match live(found, || self.shared.clock.now()) {
+            Some(stored) if stored.kind == Kind::PIECES => self.joined(&state, keyspace, key, stored).map(Some),
+            found => Ok(found.map(ValueRef::to_value)),
+        }
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::Client;
 use crate::error::{Error, Result};
-use crate::ids::{CommitTs, Keyspace, ShardId};
+use crate::ids::{CommitTs, Keyspace, Kind, ShardId};
 use crate::pending::{Helper, Pending, pending};
 use crate::runtime::LocalFuture;
 use crate::shard::{Request, ShardHandle};
@@ -77,32 +77,67 @@ pub struct Scan {
     /// Versions that the scan may still come to are kept as long as it lives.
     _view: Registered,
     rows: u64,
+    joiner: Joiner,
+}
+
+/// Puts together the values of a scan that are stored in pieces.
+struct Joiner {
     client: Client,
+    keyspace: Keyspace,
+    /// Those that are still looked at.
+    values: Vec<Value>,
+}
+
+impl Joiner {
+    #[cold]
+    #[inline(never)]
+    fn join(&mut self, key: &[u8], stored: ValueRef<'_>) -> Result<ValueRef<'_>> {
+        // The scan's view keeps the versions of the pieces, in whatever tables.
+        let (state, _) = self.client.handle_of(key).view.at(stored.version);
+        self.values.push(self.client.joined(&state, self.keyspace, key, stored)?);
+        Ok(self.values[self.values.len() - 1].lend())
+    }
 }
 
 impl Scan {
     /// The next entry, lent where it lies.
     pub fn next_ref(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
         self.rows += 1;
+        match self.merged.next()? {
+            Some((key, stored)) if stored.kind == Kind::PIECES => {
+                self.joiner.values.clear();
+                Ok(Some((key, self.joiner.join(key, stored)?)))
+            }
+            row => Ok(row),
+        }
+    }
+
+    /// As [`Scan::next_ref`], with the value as it is stored: see [`Kind::PIECES`].
+    pub fn next_stored(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
+        self.rows += 1;
         self.merged.next()
     }
 
     /// As [`Scan::next_ref`], for callers that hand out pointers: the bytes stay where they are,
-    /// unchanged, until [`Scan::release`] or the scan's end.
+    /// unchanged, until another call than this one, such as [`Scan::release`].
     pub fn next_kept(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
         self.rows += 1;
-        self.merged.next_kept()
+        match self.merged.next_kept()? {
+            Some((key, stored)) if stored.kind == Kind::PIECES => Ok(Some((key, self.joiner.join(key, stored)?))),
+            row => Ok(row),
+        }
     }
 
     /// No entry that it gave is looked at any more.
     pub fn release(&mut self) {
         self.merged.release();
+        self.joiner.values.clear();
     }
 }
 
 impl Drop for Scan {
     fn drop(&mut self) {
-        let shards = &self.client.shared.shards;
+        let shards = &self.joiner.client.shared.shards;
         let rows = self.rows / shards.len() as u64;
         shards.iter().for_each(|handle| handle.was_scanned(rows));
     }
@@ -219,7 +254,8 @@ impl Client {
 
     fn begin_scan(&self, range: ScanRange, view: Registered) -> Result<Scan> {
         self.check_latest()?;
-        Ok(Scan { merged: self.merged(range, &view)?, _view: view, rows: 0, client: self.clone() })
+        let joiner = Joiner { client: self.clone(), keyspace: range.keyspace, values: Vec::new() };
+        Ok(Scan { merged: self.merged(range, &view)?, _view: view, rows: 0, joiner })
     }
 
     fn merged(&self, range: ScanRange, view: &Registered) -> Result<MergedScan<'static>> {

@@ -6,6 +6,7 @@
 mod change;
 pub mod edit;
 pub mod held;
+pub mod pieces;
 pub mod recent;
 pub mod tree;
 mod view;
@@ -15,6 +16,7 @@ mod tests;
 
 pub use edit::Edit;
 pub use held::Held;
+pub use pieces::Bytes;
 pub use tree::{Pages, Tree};
 pub use view::{PagesOf, View};
 

@@ -28,6 +28,12 @@ pub struct Opened {
 }
 
 impl Opened {
+    /// A new collection of so many trees, without entries.
+    pub fn new(keyspace: Keyspace, key: &[u8], kind: Kind, trees: usize) -> Opened {
+        let (expiry, version, held) = (Expiry::NEVER, CommitTs::ZERO, Held::new(trees));
+        Opened { keyspace, key: key.to_vec(), kind, expiry, version, held }
+    }
+
     pub fn is(&self, keyspace: Keyspace, key: &[u8]) -> bool {
         self.keyspace == keyspace && self.key == key
     }

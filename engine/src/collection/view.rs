@@ -10,6 +10,7 @@ use crate::value::ValueRef;
 
 /// Keys of one shard, or of several, all of one moment.
 pub trait View {
+    /// As it is stored: see [`Kind::PIECES`](crate::Kind::PIECES).
     fn value(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<ValueRef<'_>>>;
     fn shard_of(&self, key: &[u8]) -> ShardId;
     /// Wall-clock milliseconds since 1970 by which it judges expiries.

@@ -28,7 +28,7 @@ use crate::runtime::{Fs, Host, OpenMode};
 use crate::table::gap::Gap;
 use crate::txn::fate;
 use crate::wal::journal_file::Journaled;
-use crate::{Collection, Durability, Entry, PagesOf, ScanRange, View};
+use crate::{Collection, Durability, PagesOf, ScanRange, View};
 
 type Key = (Keyspace, Vec<u8>);
 
@@ -201,17 +201,17 @@ fn look_through(to: &Path, keyspaces: &[Keyspace], losses: &mut Losses<'_>) -> R
     let mut keys = 0;
     let snapshot = client.view()?;
     for keyspace in keyspaces.iter().copied().filter(|keyspace| *keyspace < Keyspace::FIRST_INTERNAL) {
-        for entry in client.scan(&snapshot, ScanRange::all(keyspace))? {
-            let Entry { key, value } = entry?;
+        let mut scan = client.scan(&snapshot, ScanRange::all(keyspace))?;
+        while let Some((key, value)) = scan.next_stored()? {
             keys += 1;
             if value.kind < Kind::FIRST_COLLECTION {
                 continue;
             }
-            let lost = client.look_at(&snapshot, &key, |look| lost_entries(look, keyspace, &key))??;
+            let lost = client.look_at(&snapshot, key, |look| lost_entries(look, keyspace, key))??;
             if lost > 0 {
                 let what =
                     format!("{lost} entries of its collection are lost; commands that come to them answer an error");
-                let name = (keyspace, key);
+                let name = (keyspace, key.to_vec());
                 losses.list.push(Loss { path: to.to_path_buf(), offset: 0, what, keys: Some((name.clone(), name)) });
             }
         }

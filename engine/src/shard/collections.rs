@@ -13,7 +13,7 @@ use crate::format::page::{PAGE_KEY_TAIL, PAGES, page_key, set_number};
 use crate::format::record::OpRef;
 use crate::ids::{CommitTs, Expiry, Keyspace, Kind, ShardId};
 use crate::options::KEY_LEN_MAX;
-use crate::value::ValueRef;
+use crate::value::{Value, ValueRef};
 
 /// What a change leaves of a collection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -27,7 +27,7 @@ pub enum After {
 
 impl View for Tx<'_> {
     fn value(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<ValueRef<'_>>> {
-        self.get(keyspace, key)
+        self.stored(keyspace, key)
     }
 
     fn shard_of(&self, key: &[u8]) -> ShardId {
@@ -50,11 +50,20 @@ impl Tx<'_> {
         f: impl FnOnce(&mut Edit<'_>) -> std::result::Result<T, E>,
     ) -> std::result::Result<(T, After), E> {
         debug_assert!(kind >= Kind::FIRST_COLLECTION);
-        let mut opened = match self.opened.take_if(|opened| opened.is(keyspace, key)) {
-            Some(opened) => opened,
-            None => self.open_collection(keyspace, key, kind, trees)?,
-        };
+        let opened = self.open_collection(keyspace, key, kind, trees)?;
         debug_assert!(opened.kind == kind, "the caller has looked");
+        self.edit_opened(key, opened, f)
+    }
+
+    /// Change a collection, and write it under its key.
+    #[inline]
+    pub(super) fn edit_opened<T, E: From<Error>>(
+        &mut self,
+        key: &[u8],
+        mut opened: Opened,
+        f: impl FnOnce(&mut Edit<'_>) -> std::result::Result<T, E>,
+    ) -> std::result::Result<(T, After), E> {
+        let keyspace = opened.keyspace;
         let (done, is_changed) = {
             let held = opened.held.begin(self.fresh_generation());
             let pages = PagesOf::of(self, keyspace, key, held.generation());
@@ -72,11 +81,17 @@ impl Tx<'_> {
     }
 
     /// The collection as the step finds it.
-    fn open_collection(&self, keyspace: Keyspace, key: &[u8], kind: Kind, trees: usize) -> Result<Opened> {
-        let Some(value) = self.get(keyspace, key)? else {
-            let (expiry, version, held) = (Expiry::NEVER, CommitTs::ZERO, Held::new(trees));
-            return Ok(Opened { keyspace, key: key.to_vec(), kind, expiry, version, held });
-        };
+    pub(super) fn open_collection(
+        &mut self,
+        keyspace: Keyspace,
+        key: &[u8],
+        kind: Kind,
+        trees: usize,
+    ) -> Result<Opened> {
+        if let Some(opened) = self.opened.take_if(|opened| opened.is(keyspace, key)) {
+            return Ok(opened);
+        }
+        let Some(value) = self.stored(keyspace, key)? else { return Ok(Opened::new(keyspace, key, kind, trees)) };
         let ValueRef { bytes, kind, expiry, version } = value;
         if let Some(opened) = self.part(key)?.recent.borrow_mut().take(keyspace, key, version) {
             return Ok(Opened { kind, expiry, version, ..opened });
@@ -90,7 +105,7 @@ impl Tx<'_> {
     pub fn kind(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Kind>> {
         match &self.opened {
             Some(opened) if opened.is(keyspace, key) => Ok(Some(opened.kind)),
-            _ => Ok(self.get(keyspace, key)?.map(|value| value.kind)),
+            _ => Ok(self.stored(keyspace, key)?.map(|value| value.kind)),
         }
     }
 
@@ -153,11 +168,21 @@ impl Tx<'_> {
 
     /// Give `to` what `from` has, with another expiry if one is given. A collection's pages are copied, too.
     pub fn copy(&mut self, from: (Keyspace, &[u8]), to: (Keyspace, &[u8])) -> Result<bool> {
-        let Some(value) = self.get(from.0, from.1)?.map(ValueRef::to_value) else { return Ok(false) };
-        if value.kind < Kind::FIRST_COLLECTION {
-            self.put(to.0, to.1, &value.bytes, value.kind, value.expiry)?;
-            return Ok(true);
+        let Some(value) = self.stored(from.0, from.1)?.map(ValueRef::to_value) else { return Ok(false) };
+        match value.kind {
+            Kind::PIECES => self.copy_pieces(from, to, &value)?,
+            kind if kind < Kind::FIRST_COLLECTION => self.put(to.0, to.1, &value.bytes, kind, value.expiry)?,
+            _ => self.copy_collection(from, to, &value)?,
         }
+        Ok(true)
+    }
+
+    pub(super) fn copy_collection(
+        &mut self,
+        from: (Keyspace, &[u8]),
+        to: (Keyspace, &[u8]),
+        value: &Value,
+    ) -> Result<()> {
         let held = {
             let pages = PagesOf::new(self, from.0, from.1, &value.bytes);
             Edit::of(&Collection::open(&value.bytes, &pages)?).copied(self.fresh_generation())?
@@ -167,7 +192,6 @@ impl Tx<'_> {
         self.delete(to.0, to.1)?;
         let (kind, expiry, version) = (value.kind, value.expiry, CommitTs::ZERO);
         let mut copy = Opened { keyspace: to.0, key: Vec::new(), kind, expiry, version, held };
-        self.write_held(to.1, &mut copy)?;
-        Ok(true)
+        self.write_held(to.1, &mut copy).map(drop)
     }
 }

@@ -231,6 +231,6 @@ impl Tx<'_> {
         }
         // What has expired is nobody's.
         let owner = part.ephemerals.owner(keyspace, key);
-        Ok(if owner.is_some() && self.get(keyspace, key)?.is_none() { None } else { owner })
+        Ok(if owner.is_some() && self.stored(keyspace, key)?.is_none() { None } else { owner })
     }
 }

@@ -22,6 +22,8 @@ pub mod lock_counts;
 mod lock_in_place;
 mod lock_request;
 pub mod locking;
+mod long_values;
+pub(crate) mod look;
 mod mark;
 mod memtables;
 mod merging;

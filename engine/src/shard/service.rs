@@ -162,6 +162,7 @@ impl Offline {
             locks,
             ephemerals,
             read_only: home.options.read_only,
+            keeps_history: home.options.history_bytes > 0,
         });
         let handle = Arc::new(ShardHandle::new(view, core, home.options.inbox_len, journal));
         let tasks = Rc::new(ShardTasks {

@@ -6,6 +6,7 @@ use std::ops::RangeBounds;
 use std::sync::Arc;
 
 use super::ephemeral::Ephemerals;
+use super::long_values::Joined;
 use super::write_set::WriteSet;
 use crate::collection::recent::{Opened, Recent};
 use crate::error::{Error, Result};
@@ -52,6 +53,8 @@ pub struct Tx<'a> {
     pub(super) behind: Option<Behind>,
     /// The collection that it changed last, as it wrote it.
     pub(super) opened: Option<Opened>,
+    /// Values in pieces that it has read whole since it wrote last.
+    pub(super) joined: Joined,
 }
 
 /// A commit on each of some shards.
@@ -76,6 +79,8 @@ pub struct TxWorld<'a> {
     pub sessions: &'a Sessions,
     pub timestamps: &'a Timestamps,
     pub read_only: bool,
+    /// Watches are read back from the log, which has to have whole values for them.
+    pub keeps_history: bool,
 }
 
 /// The last write of a key in a step.
@@ -157,12 +162,21 @@ impl<'a> Tx<'a> {
             mark: 0,
             behind: None,
             opened: None,
+            joined: Joined::default(),
         }
     }
 
     /// The value as it is now, this step's own writes included. What is read here may not be durable yet; the answer of
     /// the step waits for it.
     pub fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<ValueRef<'_>>> {
+        match self.stored(keyspace, key)? {
+            Some(stored) if stored.kind == Kind::PIECES => self.whole(keyspace, key, stored).map(Some),
+            found => Ok(found),
+        }
+    }
+
+    /// As [`Tx::get`], with the value as it is stored: see [`Kind::PIECES`].
+    pub fn stored(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<ValueRef<'_>>> {
         let at = self.place(placed_by(keyspace, key))?;
         if let Some(own) = self.writes[at].get(keyspace, key) {
             return Ok(own_value(own).filter(|own| !own.expiry.is_past(self.now().unix_ms)));
@@ -175,7 +189,7 @@ impl<'a> Tx<'a> {
 
     /// Whether the key is there. One that cannot be read, because its block is damaged, counts as there: so it can be deleted.
     pub fn has(&self, keyspace: Keyspace, key: &[u8]) -> Result<bool> {
-        match self.get(keyspace, key) {
+        match self.stored(keyspace, key) {
             Err(Error::Corrupt { .. }) => Ok(true),
             found => Ok(found?.is_some()),
         }
@@ -184,7 +198,8 @@ impl<'a> Tx<'a> {
     /// The keys of `range` on the shards that the step holds, in key order and as they are now, own writes included, as long as `f` wants
     /// more of them. Memory must be in order ([`Client::in_order`](crate::Client::in_order)). It takes as long as there are keys, and all
     /// these shards are held up so long.
-    pub fn scan(&self, range: impl Into<Range>, mut f: impl FnMut(&[u8], ValueRef<'_>) -> bool) -> Result<()> {
+    /// Values come as they are stored: see [`Kind::PIECES`].
+    pub fn scan_stored(&self, range: impl Into<Range>, mut f: impl FnMut(&[u8], ValueRef<'_>) -> bool) -> Result<()> {
         let range = range.into();
         let ring = self.world.ring;
         let parts = self.parts.iter().map(|part| {
@@ -245,9 +260,7 @@ impl<'a> Tx<'a> {
     /// Whether `f` wants more, having been given what this step wrote, if that is a value.
     fn gives(&self, key: &[u8], value: Option<&Value>, f: &mut impl FnMut(&[u8], ValueRef<'_>) -> bool) -> bool {
         match value.filter(|value| !self.now().is_past(value.expiry, value.version)) {
-            Some(Value { bytes, kind, expiry, version }) => {
-                f(key, ValueRef { bytes, kind: *kind, expiry: *expiry, version: *version })
-            }
+            Some(value) => f(key, value.lend()),
             None => true,
         }
     }
@@ -347,6 +360,7 @@ impl<'a> Tx<'a> {
 
     /// Write to one of its shards what there is room for.
     pub(super) fn write_at(&mut self, at: usize, op: OpRef<'_>) {
+        self.joined.take();
         let replaced = self.writes[at].write(op);
         self.bytes = self.bytes + op.byte_len() - replaced;
         self.written = self.written.wrapping_add(1);
@@ -488,6 +502,7 @@ impl<'a> Tx<'a> {
             self.writes[at.expect("the shards of a draft's keys are held")] = writes;
         }
         self.opened = None;
+        self.joined.take();
         self.bytes = bytes;
         self.written = written;
         self.names_owners = names_owners;
@@ -507,6 +522,7 @@ impl<'a> Tx<'a> {
 
     /// What it writes to each of its shards, which is forgotten here.
     pub(super) fn take_writes(&mut self) -> Vec<WriteSet> {
+        self.joined.take();
         let mut taken: Vec<WriteSet> = self.writes.iter_mut().map(|writes| writes.take(self.mark)).collect();
         if let Some(opened) = self.opened.take().filter(|opened| opened.held.is_worth_keeping())
             && let Ok(at) = self.place(&opened.key)

@@ -18,9 +18,9 @@ const MEMTABLES: u8 = 2;
 
 /// A key that is read soon, at some moment.
 pub struct Expected<'a> {
-    state: &'a ReadState,
+    pub state: &'a ReadState,
     keyspace: Keyspace,
-    key: &'a [u8],
+    pub key: &'a [u8],
     at: CommitTs,
     hash: u64,
     place: Likely<'a>,

@@ -174,6 +174,10 @@ impl<'a> ShardLog<'a> {
                                 }
                             })
                             .map_err(bad)?;
+                        if changes.iter().any(|change| change.is_in_pieces()) {
+                            // The log has only the piece that changed, and none is kept for watches.
+                            return Err(Error::Compacted { oldest: self.upto });
+                        }
                         if !changes.is_empty() {
                             self.events.push_back(WatchEvent { at, changes });
                         }

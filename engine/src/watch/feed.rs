@@ -11,10 +11,13 @@ use super::follow::{Follower, Following, Report};
 use super::hub::Hub;
 use super::{Change, What};
 use crate::canary::{Canary, planted};
+use crate::collection::View;
+use crate::collection::pieces::joined;
 use crate::format::block::Op;
 use crate::format::record::OpRef;
 use crate::ids::{CommitTs, Keyspace, ShardId};
 use crate::sync::Mutex;
+use crate::value::ValueRef;
 
 /// Bytes that may wait for the dispatcher.
 const SHOWN_MAX: u64 = 64 << 20;
@@ -136,6 +139,26 @@ impl Feed {
         }
         let told = |op: &OpRef<'_>| !(planted(Canary::LeaveOutDeletes) && matches!(op.change, Op::Delete));
         self.unseen.extend(Part::of(at, ops.filter(told)));
+    }
+
+    /// Whether this commit, which was noted last, has values in pieces that watchers are to get whole.
+    pub fn has_pieces(&self, at: CommitTs) -> bool {
+        self.unseen.back().is_some_and(|part| part.at == at && part.changes.iter().any(|change| change.is_in_pieces()))
+    }
+
+    /// Puts them together, by the shard as that commit left it. Of one with a damaged piece watchers
+    /// learn that it changed, as of a collection.
+    #[cold]
+    pub fn join_pieces(&mut self, view: &dyn View) {
+        let Some(Part { at, changes }) = self.unseen.back_mut() else { return };
+        for change in changes.iter_mut().filter(|change| change.is_in_pieces()) {
+            if let Change { keyspace, key, what: What::Put { value, kind, expiry } } = Arc::make_mut(change)
+                && let stored = (ValueRef { bytes: value, kind: *kind, expiry: *expiry, version: *at })
+                && let Ok(whole) = joined(view, *keyspace, key, stored)
+            {
+                (*value, *kind) = (whole.bytes, whole.kind);
+            }
+        }
     }
 
     /// Everything up to `at` is visible: who follows is told once the shard is free.

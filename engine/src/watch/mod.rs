@@ -47,6 +47,11 @@ pub enum What {
 }
 
 impl Change {
+    /// Its value is as a record has it: the top of its pieces.
+    fn is_in_pieces(&self) -> bool {
+        matches!(self.what, What::Put { kind: Kind::PIECES, .. })
+    }
+
     /// Memory that it takes, about.
     fn bytes(&self) -> u64 {
         let value = match &self.what {

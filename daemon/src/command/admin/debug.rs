@@ -300,7 +300,7 @@ async fn digest(session: &mut Session) -> Outcome {
         let client = session.client().clone();
         let snapshot = client.snapshot_async().await?;
         let (mut keys, mut scan) = (Vec::new(), client.scan_async(&snapshot, ScanRange::all(keyspace)).await?);
-        while let Some((key, value)) = scan.next_ref()? {
+        while let Some((key, value)) = scan.next_stored()? {
             keys.push((key.to_vec(), value.expiry));
         }
         drop(scan);

@@ -54,10 +54,10 @@ fn move_key<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
         return Err(CommandError::fixed("ERR source and destination objects are the same"));
     }
     Work::step_adding(vec![request.arg(1)], move |tx| {
-        let Some(expiry) = tx.get(from, &key)?.map(|value| value.expiry) else {
+        let Some(expiry) = tx.stored(from, &key)?.map(|value| value.expiry) else {
             return Ok((Answer::Integer(0), Vec::new()));
         };
-        if tx.get(into, &key)?.is_some() {
+        if tx.stored(into, &key)?.is_some() {
             return Ok((Answer::Integer(0), Vec::new()));
         }
         tx.copy((from, &key), (into, &key))?;
@@ -93,7 +93,7 @@ fn swapdb<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
 
 fn keys(tx: &Tx<'_>, keyspace: Keyspace) -> Result<Vec<Vec<u8>>, Error> {
     let mut keys = Vec::new();
-    tx.scan(ScanRange::all(keyspace), |key, _| {
+    tx.scan_stored(ScanRange::all(keyspace), |key, _| {
         keys.push(key.to_vec());
         true
     })?;

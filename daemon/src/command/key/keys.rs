@@ -133,8 +133,8 @@ pub const COMMANDS: &[Command] = &[
 ];
 
 fn type_of<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
-    Work::read(request.arg(1), |found, reply| {
-        reply.simple(found.map_or("none", |value| type_name(value.kind)));
+    Work::look(request.arg(1), |found, reply| {
+        reply.simple(found.value.map_or("none", |value| type_name(value.kind)));
         Ok(())
     })
 }
@@ -233,8 +233,8 @@ fn about_expiry<'a>(
     request: Request<'a>,
     answer: impl Fn(u64) -> i64 + Copy + Send + 'static,
 ) -> Wanted<'a> {
-    Work::read(request.arg(1), move |found, reply| {
-        reply.integer(match found.map(|value| value.expiry.unix_ms()) {
+    Work::look(request.arg(1), move |found, reply| {
+        reply.integer(match found.value.map(|value| value.expiry.unix_ms()) {
             None => -2,
             Some(None) => -1,
             Some(Some(ms)) => answer(ms),

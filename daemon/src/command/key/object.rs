@@ -71,7 +71,7 @@ pub fn encoding_of(found: &Found<'_>) -> Result<&'static str, CommandError> {
     if let Some(of) = found.collection_type() {
         return found.with(of, |collection| collection::encoding(of, &collection.tree(0)?));
     }
-    Ok(match found.value.map_or(&b""[..], |value| value.bytes) {
+    Ok(match &*found.string()?.read(0..EMBSTR_LEN_MAX + 1)? {
         bytes if parse_i64(bytes).is_some() => "int",
         bytes if bytes.len() <= EMBSTR_LEN_MAX => "embstr",
         _ => "raw",
@@ -80,8 +80,8 @@ pub fn encoding_of(found: &Found<'_>) -> Result<&'static str, CommandError> {
 
 fn idletime<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     let (hub, now_s) = (Arc::clone(asker.hub()), asker.monotonic_ms() / 1000);
-    Work::read(request.arg(2), move |found, reply| {
-        match found {
+    Work::look(request.arg(2), move |found, reply| {
+        match found.value {
             None => reply.null(),
             Some(value) => reply.integer(hub.ages.since(value.version, now_s) as i64),
         }
@@ -90,8 +90,8 @@ fn idletime<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
 }
 
 fn refcount<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
-    Work::read(request.arg(2), |found, reply| {
-        match found {
+    Work::look(request.arg(2), |found, reply| {
+        match found.value {
             None => reply.null(),
             Some(_) => reply.integer(1),
         }
@@ -100,8 +100,8 @@ fn refcount<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
 }
 
 fn freq<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
-    Work::read(request.arg(2), |found, reply| {
-        if found.is_some() {
+    Work::look(request.arg(2), |found, reply| {
+        if found.value.is_some() {
             return Err(CommandError::fixed(
                 "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when switching \
                  between policies at runtime LRU and LFU data will take some time to adjust.",
@@ -129,7 +129,7 @@ pub fn usage<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
                 return Ok(());
             }
             (Some(_), Some(of)) => found.with(of, |collection| collection::byte_len(of, collection, samples))?,
-            (Some(value), None) => value.bytes.len() as u64,
+            (Some(_), None) => found.string()?.len() as u64,
         };
         reply.integer((key_len as u64 + bytes) as i64 + ENTRY_OVERHEAD);
         Ok(())

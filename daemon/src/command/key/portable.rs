@@ -15,8 +15,10 @@ use crate::step::found::{Found, HASH, LIST, SET, SORTED_SET, STREAM};
 
 /// None: there is no such key.
 pub fn read(found: &Found<'_>) -> Result<Option<Value>, CommandError> {
-    let Some(value) = found.value else { return Ok(None) };
-    let Some(of) = found.collection_type() else { return Ok(Some(Value::String(value.bytes.to_vec()))) };
+    if found.value.is_none() {
+        return Ok(None);
+    }
+    let Some(of) = found.collection_type() else { return Ok(Some(Value::String(found.string()?.to_vec()?))) };
     found
         .with(of, |collection| {
             let entries = collection.tree(if of == SORTED_SET { IN_ORDER } else { 0 })?;

@@ -1,12 +1,14 @@
 //! Commands on the bits of strings, counted from the highest bit of the first byte on.
 
-use corering_engine::{Expiry, Kind, VALUE_LEN_MAX};
+use std::collections::BTreeMap;
 
-use crate::command::args::{integer, string};
+use corering_engine::{Bytes, Expiry, Kind, VALUE_LEN_MAX};
+
+use crate::command::args::integer;
 use crate::command::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
-use crate::resp::{Form, KeptRequest, Reply, Request};
+use crate::resp::{KeptRequest, Reply, Request};
 use crate::step::asker::Asker;
-use crate::step::cell::{Answer, Cell};
+use crate::step::cell::Answer;
 use crate::step::errors::CommandError;
 use crate::step::events::Event as KeyEvent;
 use crate::step::steps::Told;
@@ -83,19 +85,33 @@ fn set_bit(bytes: &mut [u8], at: u64, on: bool) {
     }
 }
 
-/// The string of a key, with room for so many bits; its expiry; whether it had that room.
-fn grown(cell: &Cell<'_, '_>, bits: u64) -> Result<(Vec<u8>, Expiry, bool), CommandError> {
-    let (mut bytes, expiry) = match cell.get()? {
-        Some(value) => (string(value)?.bytes.to_vec(), value.expiry),
-        None => (Vec::new(), Expiry::NEVER),
-    };
+/// The bytes that so many bits from `at` on lie in, with zeros where the string has ended.
+fn window(string: &Bytes<'_>, at: u64, bits: u32) -> Result<Vec<u8>, CommandError> {
+    let range = bytes_of(&(at..at + u64::from(bits)));
+    let mut bytes = string.read(range.clone())?.into_owned();
+    bytes.resize(range.len(), 0);
+    Ok(bytes)
+}
+
+fn bytes_of(bits: &std::ops::Range<u64>) -> std::ops::Range<usize> {
+    (bits.start / 8) as usize..bits.end.div_ceil(8) as usize
+}
+
+/// Whether the string has to grow to have so many bits.
+fn is_too_short(string: &Bytes<'_>, bits: u64) -> Result<bool, CommandError> {
     let len = bits.div_ceil(8);
     if len > VALUE_LEN_MAX as u64 {
         return Err(CommandError::too_long(len, VALUE_LEN_MAX as u64));
     }
-    let had_room = bytes.len() as u64 >= len;
-    bytes.resize(bytes.len().max(len as usize), 0);
-    Ok((bytes, expiry, had_room))
+    Ok((string.len() as u64) < len)
+}
+
+/// A long stretch is read so many bits at a time.
+const BITS_AT_ONCE: u64 = 8 << 16;
+
+/// A stretch of bits, part by part.
+fn parts(bits: std::ops::Range<u64>) -> impl Iterator<Item = std::ops::Range<u64>> {
+    bits.clone().step_by(BITS_AT_ONCE as usize).map(move |start| start..bits.end.min(start + BITS_AT_ONCE))
 }
 
 const SET_BIT: KeyEvent = KeyEvent::Collection { name: "setbit", class: '$' };
@@ -107,11 +123,12 @@ fn setbit<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     }
     Work::change(request, |cell, request| {
         let (at, on) = (offset(request.arg(2), None, u64::MAX)?, request.arg(3) == b"1");
-        let (mut bytes, expiry, had_room) = grown(cell, at + 1)?;
-        let was = bit(&bytes, at);
-        if was != on || !had_room {
-            set_bit(&mut bytes, at, on);
-            cell.put_as(SET_BIT, &bytes, expiry)?;
+        let string = cell.found()?.string()?;
+        let mut byte = window(&string, at, 1)?;
+        let was = bit(&byte, at % 8);
+        if is_too_short(&string, at + 1)? || was != on {
+            set_bit(&mut byte, at % 8, on);
+            cell.patch(SET_BIT, &[((at / 8) as usize, &byte)])?;
         }
         Ok(Answer::Integer(i64::from(was)))
     })
@@ -119,9 +136,8 @@ fn setbit<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
 
 fn getbit<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     let at = offset(request.arg(2), None, asker.settings().proto_max_bulk_len)?;
-    Work::read(request.arg(1), move |found, reply| {
-        let bytes = found.map(string).transpose()?.map_or(&[][..], |value| value.bytes);
-        reply.integer(i64::from(bit(bytes, at)));
+    Work::look(request.arg(1), move |found, reply| {
+        reply.integer(i64::from(bit(&window(&found.string()?, at, 1)?, at % 8)));
         Ok(())
     })
 }
@@ -147,10 +163,9 @@ fn stretch(words: Request<'_>, len: usize) -> Result<std::ops::Range<u64>, Comma
 
 /// The bytes that a stretch of bits touches; those of its first and last byte that do not belong to it are `outside`.
 fn masked(bytes: &[u8], bits: &std::ops::Range<u64>, outside: u8) -> impl Iterator<Item = u8> {
-    let (first, last) = ((bits.start / 8) as usize, (bits.end.div_ceil(8)) as usize);
     let (head, tail) = (0xffu8 >> (bits.start % 8), 0xffu8.checked_shl(((8 - bits.end % 8) % 8) as u32).unwrap_or(0));
-    let len = last.saturating_sub(first);
-    bytes.get(first..last).unwrap_or_default().iter().enumerate().map(move |(i, byte)| {
+    let len = bytes.len();
+    bytes.iter().enumerate().map(move |(i, byte)| {
         let mask = if i == 0 { head } else { 0xff } & if i + 1 == len { tail } else { 0xff };
         byte & mask | outside & !mask
     })
@@ -158,12 +173,12 @@ fn masked(bytes: &[u8], bits: &std::ops::Range<u64>, outside: u8) -> impl Iterat
 
 fn bitcount<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     let kept = KeptRequest::new(request.skip(1));
-    Work::read(request.arg(1), move |found, reply| {
-        let Some(value) = found else {
+    Work::look(request.arg(1), move |found, reply| {
+        if found.value.is_none() {
             reply.integer(0);
             return Ok(());
-        };
-        let (bytes, words) = (string(value)?.bytes, kept.request().skip(1));
+        }
+        let (bytes, words) = (found.string()?, kept.request().skip(1));
         if words.len() == 1 || words.len() > 3 {
             return Err(CommandError::SYNTAX);
         }
@@ -173,7 +188,11 @@ fn bitcount<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
             start < 0 && end < 0 && start > end
         };
         let bits = if reversed { 0..0 } else { stretch(words, bytes.len())? };
-        reply.integer(masked(bytes, &bits, 0).map(|byte| i64::from(byte.count_ones())).sum());
+        let mut ones = 0;
+        for part in parts(bits) {
+            ones += masked(&bytes.read(bytes_of(&part))?, &part, 0).map(u8::count_ones).sum::<u32>() as i64;
+        }
+        reply.integer(ones);
         Ok(())
     })
 }
@@ -185,28 +204,28 @@ fn bitpos<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
         _ => return Err(CommandError::fixed("ERR The bit argument must be 1 or 0.")),
     };
     let kept = KeptRequest::new(request.skip(1));
-    Work::read(request.arg(1), move |found, reply| {
-        let Some(value) = found else {
+    Work::look(request.arg(1), move |found, reply| {
+        if found.value.is_none() {
             // As if it was zeros without end.
             reply.integer(if on { -1 } else { 0 });
             return Ok(());
-        };
-        let (bytes, words) = (string(value)?.bytes, kept.request().skip(2));
+        }
+        let (bytes, words) = (found.string()?, kept.request().skip(2));
         if words.len() > 3 {
             return Err(CommandError::SYNTAX);
         }
         let bits = stretch(words, bytes.len())?;
         let skipped = if on { 0 } else { 0xff };
-        let found = masked(bytes, &bits, skipped).enumerate().find(|(_, byte)| *byte != skipped);
-        reply.integer(match found {
-            Some((at, byte)) => {
+        for part in parts(bits.clone()) {
+            let read = bytes.read(bytes_of(&part))?;
+            if let Some((at, byte)) = masked(&read, &part, skipped).enumerate().find(|(_, byte)| *byte != skipped) {
                 let within = if on { byte.leading_zeros() } else { byte.leading_ones() };
-                (bits.start / 8 * 8) as i64 + at as i64 * 8 + i64::from(within)
+                reply.integer((part.start / 8 * 8) as i64 + at as i64 * 8 + i64::from(within));
+                return Ok(());
             }
-            // Behind a string whose end nobody named there are zeros.
-            None if !on && words.len() < 2 && !bits.is_empty() => bytes.len() as i64 * 8,
-            None => -1,
-        });
+        }
+        // Behind a string whose end nobody named there are zeros.
+        reply.integer(if !on && words.len() < 2 && !bits.is_empty() { bytes.len() as i64 * 8 } else { -1 });
         Ok(())
     })
 }
@@ -261,7 +280,7 @@ fn bitop<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
         let told = if len > 0 {
             tx.put(keyspace, target, &result, Kind::BYTES, Expiry::NEVER)?;
             Some(KeyEvent::Set)
-        } else if tx.get(keyspace, target)?.is_some() {
+        } else if tx.stored(keyspace, target)?.is_some() {
             tx.delete(keyspace, target)?;
             Some(KeyEvent::Del)
         } else {
@@ -381,60 +400,55 @@ fn fields(mut words: Request<'_>, max_bulk: u64, only_reads: bool) -> Result<Vec
     Ok(fields)
 }
 
-/// Take each step in turn; gives the answers, and whether anything was written.
-fn run(fields: &[Field], bytes: &mut [u8], form: Form) -> (Vec<u8>, bool) {
-    let (mut answers, mut wrote) = (Vec::new(), false);
-    let mut reply = Reply::new(&mut answers, form);
+/// Take each step in turn, and answer it. Gives the bytes that are others afterwards, by their places.
+fn run(fields: &[Field], string: &Bytes<'_>, reply: &mut Reply<'_>) -> Result<BTreeMap<usize, u8>, CommandError> {
+    let mut changed = BTreeMap::new();
     reply.array(fields.len());
     for Field { width, at, step } in fields {
-        let before = width.get(bytes, *at);
+        let (first, mut bytes) = ((at / 8) as usize, window(string, *at, width.bits)?);
+        changed.range(first..first + bytes.len()).for_each(|(at, byte): (&usize, _)| bytes[at - first] = *byte);
+        let before = width.get(&bytes, at % 8);
         let (next, answers_next) = match *step {
-            Step::Get => {
-                reply.integer(before as i64);
-                continue;
-            }
+            Step::Get => (Some(before), false),
             // Without a sign, a negative number is as large as its bits say.
             Step::Set(value, overflow) if width.signed => (width.fit(i128::from(value), overflow), false),
             Step::Set(value, overflow) => (width.fit(i128::from(value as u64), overflow), false),
             Step::Add(by, overflow) => (width.fit(before + i128::from(by), overflow), true),
         };
-        match next {
-            None => reply.null(),
-            Some(next) => {
-                width.put(bytes, *at, next);
-                wrote = true;
-                reply.integer(if answers_next { next } else { before } as i64);
-            }
+        let Some(next) = next else {
+            reply.null();
+            continue;
+        };
+        reply.integer(if answers_next { next } else { before } as i64);
+        if next != before {
+            width.put(&mut bytes, at % 8, next);
+            changed.extend((first..).zip(bytes));
         }
     }
-    (answers, wrote)
+    Ok(changed)
 }
 
-fn read_fields<'a>(asker: &Asker, key: &'a [u8], fields: Vec<Field>) -> Wanted<'a> {
-    let form = asker.form();
-    Work::read(key, move |found, reply| {
-        let bytes = found.map(string).transpose()?.map_or(&[][..], |value| value.bytes);
-        // Nothing is written, so that what is copied are the bytes that are read.
-        let end = fields.iter().map(|field| field.at + u64::from(field.width.bits)).max().unwrap_or(0).div_ceil(8);
-        let mut copy = bytes[..bytes.len().min(end as usize)].to_vec();
-        reply.raw(&run(&fields, &mut copy, form).0);
-        Ok(())
-    })
+fn read_fields(key: &[u8], fields: Vec<Field>) -> Wanted<'_> {
+    Work::look(key, move |found, reply| run(&fields, &found.string()?, reply).map(drop))
 }
 
 fn bitfield<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     let fields = fields(request.skip(2), asker.settings().proto_max_bulk_len, false)?;
     let written = fields.iter().filter(|field| !matches!(field.step, Step::Get));
     let Some(end) = written.map(|field| field.at + u64::from(field.width.bits)).max() else {
-        return read_fields(asker, request.arg(1), fields);
+        return read_fields(request.arg(1), fields);
     };
     let form = asker.form();
     Work::update(request.arg(1), move |cell| {
-        let (mut bytes, expiry, had_room) = grown(cell, end)?;
-        let (answers, wrote) = run(&fields, &mut bytes, form);
+        let (string, mut answers) = (cell.found()?.string()?, Vec::new());
+        let mut changed = run(&fields, &string, &mut Reply::new(&mut answers, form))?;
         // The string grows as Redis's does, also where nothing fitted into its number.
-        if wrote || !had_room {
-            cell.put_as(SET_BIT, &bytes, expiry)?;
+        if is_too_short(&string, end)? {
+            changed.entry(((end - 1) / 8) as usize).or_insert(0);
+        }
+        if !changed.is_empty() {
+            let parts: Vec<_> = changed.iter().map(|(at, byte)| (*at, std::slice::from_ref(byte))).collect();
+            cell.patch(SET_BIT, &parts)?;
         }
         Ok(Answer::Raw(answers))
     })
@@ -442,5 +456,5 @@ fn bitfield<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
 
 fn bitfield_ro<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     let fields = fields(request.skip(2), asker.settings().proto_max_bulk_len, true)?;
-    read_fields(asker, request.arg(1), fields)
+    read_fields(request.arg(1), fields)
 }

@@ -12,6 +12,7 @@ use crate::step::asker::Asker;
 use crate::step::cell::Answer;
 use crate::step::errors::{CommandError, Outcome};
 use crate::step::events::{Event as KeyEvent, KeyEvents};
+use crate::step::found::Found;
 use crate::step::steps::Told;
 use crate::step::walk::Visit;
 use crate::step::work::{Wanted, Work, pairs};
@@ -62,8 +63,10 @@ impl Visit for Strings {
         reply.array(keys);
     }
 
-    fn visit(&mut self, found: Option<ValueRef<'_>>, reply: &mut Reply<'_>) {
-        reply_string(found, reply);
+    fn visit(&mut self, found: &Found<'_>, reply: &mut Reply<'_>) {
+        if let Err(error) = found.with_whole(|value| reply_string(value, reply)) {
+            reply.error(error.as_bytes());
+        }
     }
 
     /// The array's length is out already: the error takes this element's place.
@@ -85,8 +88,8 @@ impl Visit for Count {
         self.0 = 0;
     }
 
-    fn visit(&mut self, found: Option<ValueRef<'_>>, _: &mut Reply<'_>) {
-        self.0 += i64::from(found.is_some());
+    fn visit(&mut self, found: &Found<'_>, _: &mut Reply<'_>) {
+        self.0 += i64::from(found.value.is_some());
     }
 
     fn end(&mut self, reply: &mut Reply<'_>) {
@@ -144,7 +147,7 @@ fn msetnx<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     Work::step(keys(request, 2), bytes, move |tx| {
         let pairs = pairs(kept.request());
         for (key, _) in pairs.clone() {
-            if tx.get(keyspace, key)?.is_some() {
+            if tx.stored(keyspace, key)?.is_some() {
                 return Ok((Answer::Integer(0), Vec::new()));
             }
         }
@@ -168,10 +171,10 @@ fn move_key<'a>(asker: &Asker, request: Request<'a>, only_if_absent: bool) -> Wa
     let (keys, keyspace) = (keys(request, 1), asker.keyspace());
     let (from, to): (Box<[u8]>, Box<[u8]>) = (request.arg(1).into(), request.arg(2).into());
     Work::step_adding(keys, move |tx| {
-        let Some(expiry) = tx.get(keyspace, &from)?.map(|value| value.expiry) else {
+        let Some(expiry) = tx.stored(keyspace, &from)?.map(|value| value.expiry) else {
             return Ok((Answer::Failed(CommandError::NO_SUCH_KEY), Vec::new()));
         };
-        if only_if_absent && tx.get(keyspace, &to)?.is_some() {
+        if only_if_absent && tx.stored(keyspace, &to)?.is_some() {
             return Ok((Answer::Integer(0), Vec::new()));
         }
         let done = if only_if_absent { Answer::Integer(1) } else { Answer::Ok };
@@ -201,10 +204,10 @@ pub fn copy<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
         return Err(CommandError::fixed("ERR source and destination objects are the same"));
     }
     Work::step_adding(vec![request.arg(1), request.arg(2)], move |tx| {
-        let Some(expiry) = tx.get(keyspace, &from)?.map(|value| value.expiry) else {
+        let Some(expiry) = tx.stored(keyspace, &from)?.map(|value| value.expiry) else {
             return Ok((Answer::Integer(0), Vec::new()));
         };
-        if !replace && tx.get(into, &to)?.is_some() {
+        if !replace && tx.stored(into, &to)?.is_some() {
             return Ok((Answer::Integer(0), Vec::new()));
         }
         tx.copy((keyspace, &from), (into, &to))?;

@@ -28,7 +28,7 @@ pub const COMMANDS: &[Command] = &[
 fn pfdebug<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     let kept = KeptRequest::new(request);
     Work::update(request.arg(2), move |cell| {
-        let value = cell.get()?.ok_or(CommandError::fixed("ERR The specified key does not exist"))?;
+        let value = cell.whole()?.ok_or(CommandError::fixed("ERR The specified key does not exist"))?;
         let (bytes, expiry) = (string(value)?.bytes.to_vec(), value.expiry);
         let sketch = Sketch::open(value)?;
         let is_sparse = bytes.get(4).ok_or(NO_SKETCH)? == &1;

@@ -258,7 +258,7 @@ fn sigma(mut x: f64) -> f64 {
 
 fn pfadd<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     Work::change(request, |cell, request| {
-        let found = cell.get()?;
+        let found = cell.whole()?;
         let (is_new, expiry) = (found.is_none(), found.map_or(Expiry::NEVER, |value| value.expiry));
         let mut sketch = found.map_or_else(|| Ok(Sketch::new()), Sketch::open)?;
         let mut is_changed = is_new;

@@ -115,11 +115,8 @@ fn get<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
 }
 
 fn strlen<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
-    Work::read(request.arg(1), |found, reply| {
-        reply.integer(match found {
-            Some(value) => string(value)?.bytes.len() as i64,
-            None => 0,
-        });
+    Work::look(request.arg(1), |found, reply| {
+        reply.integer(found.string()?.len() as i64);
         Ok(())
     })
 }
@@ -127,28 +124,22 @@ fn strlen<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
 fn getrange<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     let start = integer(request.arg(2))?;
     let end = integer(request.arg(3))?;
-    Work::read(request.arg(1), move |found, reply| {
-        let bytes = match found {
-            Some(value) => string(value)?.bytes,
-            None => &[],
-        };
-        reply.bulk(range(bytes, start, end));
+    Work::look(request.arg(1), move |found, reply| {
+        let string = found.string()?;
+        reply.bulk(&string.read(range(string.len(), start, end))?);
         Ok(())
     })
 }
 
-/// Bytes from `start` to `end`, both included, counted from the end where negative.
-fn range(bytes: &[u8], start: i64, end: i64) -> &[u8] {
+/// Of `len` bytes those from `start` to `end`, both included, counted from the end where negative.
+fn range(len: usize, start: i64, end: i64) -> std::ops::Range<usize> {
     if start < 0 && end < 0 && start > end {
-        return &[];
+        return 0..0;
     }
-    let len = bytes.len() as i64;
+    let len = len as i64;
     let place = |at: i64| if at < 0 { (len.saturating_add(at)).max(0) } else { at };
     let (start, end) = (place(start), place(end).min(len - 1));
-    if start > end {
-        return &[];
-    }
-    bytes.get(start as usize..=end as usize).unwrap_or_default()
+    if start > end { 0..0 } else { start as usize..end as usize + 1 }
 }
 
 fn set<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
@@ -171,7 +162,7 @@ fn set_if(
     options: &StringOptions<'_>,
     expiry: Option<Expiry>,
 ) -> Result<Answer, CommandError> {
-    let found = cell.get()?;
+    let found = if options.get || options.when.compares() { cell.whole()? } else { cell.get()? };
     let before = match found {
         Some(value) if options.get => Some(string(value)?.bytes.to_vec()),
         _ => None,
@@ -217,7 +208,7 @@ fn psetex<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
 fn getset<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     let value = request.arg(2).to_vec();
     Work::update(request.arg(1), move |cell| {
-        let before = match cell.get()? {
+        let before = match cell.whole()? {
             Some(before) => Answer::Bulk(string(before)?.bytes.to_vec()),
             None => Answer::Null,
         };
@@ -228,7 +219,7 @@ fn getset<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
 
 fn getdel<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     Work::update(request.arg(1), |cell| {
-        let Some(before) = cell.get()? else { return Ok(Answer::Null) };
+        let Some(before) = cell.whole()? else { return Ok(Answer::Null) };
         let before = string(before)?.bytes.to_vec();
         cell.delete()?;
         Ok(Answer::Bulk(before))
@@ -238,7 +229,7 @@ fn getdel<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
 /// Delete a key if its string is as asked; answers whether it was.
 fn delete_if<'a>(_: &Asker, key: &'a [u8], when: When) -> Wanted<'a> {
     Work::update(key, move |cell| {
-        let Some(found) = cell.get()? else { return Ok(Answer::Integer(0)) };
+        let Some(found) = cell.whole()? else { return Ok(Answer::Integer(0)) };
         if !when.allows(Some(string(found)?.bytes)) {
             return Ok(Answer::Integer(0));
         }
@@ -274,7 +265,7 @@ fn getex<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
         return Work::read(request.arg(1), reply_string);
     }
     Work::update(request.arg(1), move |cell| {
-        let Some(found) = cell.get()? else { return Ok(Answer::Null) };
+        let Some(found) = cell.whole()? else { return Ok(Answer::Null) };
         let (bytes, current) = (string(found)?.bytes.to_vec(), found.expiry);
         let wanted = expiry.clone()?.unwrap_or(Expiry::NEVER);
         if wanted.is_past(cell.now_ms()) {
@@ -290,20 +281,26 @@ fn append<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     let tail = request.arg(2).to_vec();
     let max = asker.settings().value_len_max();
     Work::update(request.arg(1), move |cell| {
-        let Some(found) = cell.get()? else {
-            cell.put_as(KeyEvent::Append, &tail, Expiry::NEVER)?;
-            return Ok(Answer::Integer(tail.len() as i64));
-        };
-        let (head, expiry) = (string(found)?.bytes, found.expiry);
-        let len = (head.len() + tail.len()) as u64;
-        if len > max {
-            return Err(CommandError::too_long(len, max));
-        }
-        let whole = [head, &tail].concat();
+        let end = cell.found()?.string()?.len() as u64;
         // Redis appends nothing without a trace; so do we, at the price of a write that changes nothing.
-        cell.put_as(KeyEvent::Append, &whole, expiry)?;
-        Ok(Answer::Integer(whole.len() as i64))
+        write_part(cell, KeyEvent::Append, end, &tail, max)
     })
+}
+
+/// Answers the length of the string afterwards, which may be up to `max`.
+fn write_part(
+    cell: &mut Cell<'_, '_>,
+    event: KeyEvent,
+    at: u64,
+    part: &[u8],
+    max: u64,
+) -> Result<Answer, CommandError> {
+    let end = at.saturating_add(part.len() as u64);
+    if end > max {
+        return Err(CommandError::too_long(end, max));
+    }
+    let len = cell.patch(event, &[(at as usize, part)])?;
+    Ok(Answer::Integer(len as i64))
 }
 
 fn setrange<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
@@ -312,25 +309,11 @@ fn setrange<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     let part = request.arg(3).to_vec();
     let max = asker.settings().value_len_max();
     Work::update(request.arg(1), move |cell| {
-        let found = cell.get()?;
-        let (bytes, expiry) = match found {
-            Some(value) => (string(value)?.bytes, value.expiry),
-            None => (&[][..], Expiry::NEVER),
-        };
+        let len = cell.found()?.string()?.len();
         if part.is_empty() {
-            return Ok(Answer::Integer(bytes.len() as i64));
+            return Ok(Answer::Integer(len as i64));
         }
-        let end = offset.saturating_add(part.len() as u64);
-        if end > max {
-            return Err(CommandError::too_long(end, max));
-        }
-        let mut whole = bytes.to_vec();
-        whole.resize(whole.len().max(end as usize), 0);
-        if let Some(place) = whole.get_mut(offset as usize..end as usize) {
-            place.copy_from_slice(&part);
-        }
-        cell.put_as(KeyEvent::SetRange, &whole, expiry)?;
-        Ok(Answer::Integer(whole.len() as i64))
+        write_part(cell, KeyEvent::SetRange, offset, &part, max)
     })
 }
 
@@ -354,7 +337,7 @@ fn decrby<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
 
 fn add<'a>(_: &Asker, key: &'a [u8], by: i64) -> Wanted<'a> {
     Work::update(key, move |cell| {
-        let (number, expiry) = match cell.get()? {
+        let (number, expiry) = match cell.whole()? {
             Some(value) => (parse_i64(string(value)?.bytes).ok_or(CommandError::NOT_AN_INTEGER)?, value.expiry),
             None => (0, Expiry::NEVER),
         };
@@ -367,7 +350,7 @@ fn add<'a>(_: &Asker, key: &'a [u8], by: i64) -> Wanted<'a> {
 fn incrbyfloat<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     let by = LongDouble::parse(request.arg(2));
     Work::update(request.arg(1), move |cell| {
-        let (number, expiry) = match cell.get()? {
+        let (number, expiry) = match cell.whole()? {
             Some(value) => (LongDouble::parse(string(value)?.bytes).ok_or(CommandError::NOT_A_FLOAT)?, value.expiry),
             None => (LongDouble::ZERO, Expiry::NEVER),
         };
@@ -398,8 +381,8 @@ mod tests {
             (i64::MIN, i64::MAX, "This is a string"),
             (i64::MAX, i64::MIN, ""),
         ] {
-            assert_eq!(range(text, start, end), part.as_bytes(), "{start} {end}");
+            assert_eq!(&text[range(text.len(), start, end)], part.as_bytes(), "{start} {end}");
         }
-        assert_eq!(range(b"", 0, -1), b"");
+        assert_eq!(range(0, 0, -1), 0..0);
     }
 }

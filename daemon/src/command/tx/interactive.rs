@@ -9,7 +9,7 @@ use std::time::Duration;
 use corering_engine::runtime::LocalFuture;
 use corering_engine::{
     Error, Expiry, Fate, Guard, Isolation, Kind, Pending, Savepoint, ScanRange, TransactionId, TransactionOptions,
-    Value, ValueRef,
+    Value,
 };
 
 use crate::client::session::Session;
@@ -187,13 +187,9 @@ fn begin_options(session: &Session, request: Request<'_>) -> Result<(Transaction
     Ok((options, isolation))
 }
 
-fn lent(value: &Value) -> ValueRef<'_> {
-    ValueRef { bytes: &value.bytes, kind: value.kind, expiry: value.expiry, version: value.version }
-}
-
 fn reply_value(reply: &mut Reply<'_>, found: Option<&Value>) -> Outcome {
     match found {
-        Some(value) => reply.bulk(string(lent(value))?.bytes),
+        Some(value) => reply.bulk(string(value.lend())?.bytes),
         None => reply.null(),
     }
     Ok(())
@@ -345,7 +341,7 @@ fn set<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Ou
             }
             let found = own.open()?.get(keyspace, key)?;
             if options.get || options.when.compares() {
-                found.as_ref().map(lent).map(string).transpose()?;
+                found.as_ref().map(Value::lend).map(string).transpose()?;
             }
             let allowed = options.when.allows(found.as_ref().map(|value| &value.bytes[..]));
             if allowed {

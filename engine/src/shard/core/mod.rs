@@ -151,6 +151,7 @@ pub struct ShardCore {
     pub(super) order: Order,
     closing: bool,
     read_only: bool,
+    keeps_history: bool,
     pub(super) memtable_bytes: u64,
     timestamps: Arc<Timestamps>,
     ring: Arc<Ring>,
@@ -185,12 +186,13 @@ pub struct CoreParts {
     pub locks: Locks,
     pub ephemerals: Ephemerals,
     pub read_only: bool,
+    pub keeps_history: bool,
 }
 
 impl ShardCore {
     pub fn new(parts: CoreParts) -> ShardCore {
         let CoreParts { view, log, memory, sealed, tables, memtable_bytes, .. } = parts;
-        let CoreParts { timestamps, ring, clock, locks, ephemerals, read_only, .. } = parts;
+        let CoreParts { timestamps, ring, clock, locks, ephemerals, read_only, keeps_history, .. } = parts;
         let memory_from = sealed.back().map_or(log.marks().applied(), |last| last.end);
         let mut core = ShardCore {
             view,
@@ -217,6 +219,7 @@ impl ShardCore {
             order: Order::Deferred,
             closing: false,
             read_only,
+            keeps_history,
             memtable_bytes,
             timestamps,
             ring,
@@ -248,6 +251,7 @@ impl ShardCore {
             sessions: self.locks.sessions(),
             timestamps: &self.timestamps,
             read_only: self.read_only,
+            keeps_history: self.keeps_history,
         }
     }
 

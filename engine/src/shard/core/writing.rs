@@ -9,6 +9,7 @@ use crate::ids::{CommitTs, ShardId};
 use crate::options::Durability;
 use crate::shard::ephemeral::names_owners;
 use crate::shard::line::Need;
+use crate::shard::look::Look;
 use crate::shard::request::Reply;
 use crate::shard::stages::{self, SAMPLED};
 use crate::table::{NewVersion, insert_all};
@@ -137,6 +138,10 @@ impl ShardCore {
             insert_all(&mut self.memory, ops.map(|op| (op.keyspace, op.key, NewVersion { ts: commit, op: op.change })));
         } else {
             self.insert_counted(commit, ops);
+        }
+        if let Some(feed) = self.feed.as_mut().filter(|feed| feed.has_pieces(commit)) {
+            let (state, _) = self.view.latest();
+            feed.join_pieces(&Look { shard: self.view.id, state: &state, at: commit, clock: &*self.clock });
         }
         self.counters.writes += 1;
         self.counters.write_bytes += len as u64;

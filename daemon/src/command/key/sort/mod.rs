@@ -192,7 +192,7 @@ fn elsewhere(
         Some(_) if found.is_another(HASH) => Ok(None),
         Some(field) => found.with(HASH, |hash| Ok(hash.tree(0)?.get(field)?.map(<[u8]>::to_vec))),
         None if found.collection_type().is_some() => Ok(None),
-        None => Ok(found.value.map(|value| value.bytes.to_vec())),
+        None => found.with_whole(|value| value.map(|value| value.bytes.to_vec())),
     }
 }
 

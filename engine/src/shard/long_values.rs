@@ -1,0 +1,105 @@
+//! A step changes a part of a value, at the cost of that part.
+//!
+//! Guards: whether a value lies in pieces changes no answer. Where pieces cannot be written, because
+//! the key or the record would be too long, the value is written whole.
+
+use std::cell::OnceCell;
+
+use elsa::FrozenBTreeMap;
+
+use super::tx::{Tx, check_sizes};
+use crate::collection::Bytes;
+use crate::collection::pieces::{self, PIECE, joined};
+use crate::collection::recent::Opened;
+use crate::error::{Error, Result};
+use crate::format::page::PAGE_KEY_TAIL;
+use crate::ids::{Expiry, Keyspace, Kind};
+use crate::options::KEY_LEN_MAX;
+use crate::table::range::Range;
+use crate::value::{Value, ValueRef};
+
+/// A shorter value is written whole, for little more than a piece and the pages above it take.
+const LONG: usize = 8 * PIECE;
+/// Bytes that a piece takes beside its own and its key, with its share of the pages above, at most.
+const BESIDE_A_PIECE: usize = 256;
+/// The pages from the top down to a piece are fewer than this, also when each is divided.
+const PAGES_ABOVE_MAX: usize = 16;
+
+/// Values that a step has put together. It is made when there is the first.
+pub(super) type Joined = OnceCell<Box<FrozenBTreeMap<(Keyspace, Vec<u8>), Box<Value>>>>;
+
+impl Tx<'_> {
+    /// Writes each part over a key's plain bytes from its place on, and gives their length then. A value
+    /// that is shorter or not there is filled up with zeros. It keeps its expiry, and stays whose it is.
+    pub fn patch(&mut self, keyspace: Keyspace, key: &[u8], parts: &[(usize, &[u8])]) -> Result<usize> {
+        let (old, kind, expiry) = match self.stored(keyspace, key)? {
+            None => (Bytes::default(), Kind::BYTES, Expiry::NEVER),
+            Some(stored @ ValueRef { kind: kind @ (Kind::BYTES | Kind::PIECES), expiry, .. }) => {
+                (Bytes::of(self, keyspace, key, stored)?, kind, expiry)
+            }
+            Some(_) => return Err(Error::invalid("only plain bytes can be changed in part")),
+        };
+        let len = parts.iter().map(|(at, bytes)| at.saturating_add(bytes.len())).fold(old.len(), usize::max);
+        check_sizes(key, len)?;
+        let to_cut = if kind == Kind::PIECES { 0 } else { old.len() };
+        let touched: usize = parts.iter().map(|(_, bytes)| bytes.len() + 2 * PIECE).sum();
+        if len < LONG || !self.takes_pieces(key, len.min(to_cut + touched)) {
+            let mut whole = old.to_vec()?;
+            parts.iter().for_each(|(at, bytes)| pieces::overwrite(&mut whole, *at, bytes));
+            return self.update(keyspace, key, &whole, Kind::BYTES, expiry).map(|()| len);
+        }
+        let whole = old.read(0..to_cut)?.into_owned();
+        let opened = match kind {
+            Kind::PIECES => self.open_collection(keyspace, key, kind, pieces::TREES)?,
+            _ => Opened { expiry, ..Opened::new(keyspace, key, Kind::PIECES, pieces::TREES) },
+        };
+        self.edit_opened(key, opened, |edit| {
+            pieces::write(edit, 0, &whole)?;
+            parts.iter().try_for_each(|(at, bytes)| pieces::write(edit, *at, bytes))?;
+            pieces::set_len(edit, len)
+        })?;
+        Ok(len)
+    }
+
+    /// Whether so many bytes may be written as pieces under this key.
+    fn takes_pieces(&self, key: &[u8], bytes: usize) -> bool {
+        let pages = bytes / PIECE + PAGES_ABOVE_MAX;
+        !self.world.keeps_history
+            && key.len() + PAGE_KEY_TAIL <= KEY_LEN_MAX
+            && self.has_room(pages * (PIECE + BESIDE_A_PIECE + 2 * key.len()))
+    }
+
+    /// Gives `to` the value that `from` has in pieces.
+    pub(super) fn copy_pieces(&mut self, from: (Keyspace, &[u8]), to: (Keyspace, &[u8]), stored: &Value) -> Result<()> {
+        match self.copy_collection(from, to, stored) {
+            Err(Error::BatchTooLarge { .. } | Error::KeyTooLarge { .. }) => {
+                let whole = joined(self, from.0, from.1, stored.lend())?;
+                self.put(to.0, to.1, &whole.bytes, whole.kind, whole.expiry)
+            }
+            copied => copied,
+        }
+    }
+
+    #[cold]
+    pub(super) fn whole(&self, keyspace: Keyspace, key: &[u8], stored: ValueRef<'_>) -> Result<ValueRef<'_>> {
+        let (all, name) = (self.joined.get_or_init(Box::default), (keyspace, key.to_vec()));
+        Ok(match all.get(&name) {
+            Some(known) => known.lend(),
+            None => all.insert(name, Box::new(joined(self, keyspace, key, stored)?)).lend(),
+        })
+    }
+
+    /// As [`Tx::scan_stored`], with each value whole.
+    pub fn scan(&self, range: impl Into<Range>, mut f: impl FnMut(&[u8], ValueRef<'_>) -> bool) -> Result<()> {
+        let range = range.into();
+        let (keyspace, mut outcome) = (range.keyspace, Ok(true));
+        self.scan_stored(range, |key, stored| {
+            outcome = match stored.kind {
+                Kind::PIECES => joined(self, keyspace, key, stored).map(|whole| f(key, whole.lend())),
+                _ => Ok(f(key, stored)),
+            };
+            matches!(outcome, Ok(true))
+        })?;
+        outcome.map(drop)
+    }
+}

@@ -1,0 +1,41 @@
+//! A shard as a reader sees it at one moment.
+
+use crate::collection::View;
+use crate::error::Result;
+use crate::ids::{CommitTs, Keyspace, ShardId};
+use crate::now::Now;
+use crate::runtime::Clock;
+use crate::table::Lookup;
+use crate::table::read_state::ReadState;
+use crate::value::ValueRef;
+
+/// What a reader may see of what was looked up.
+pub(crate) fn live(found: Lookup<'_>, now: impl FnOnce() -> Now) -> Option<ValueRef<'_>> {
+    match found {
+        // The clock is read only for values that can expire.
+        Lookup::Found(value) if value.expiry.is_never() || !now().is_past(value.expiry, value.version) => Some(value),
+        Lookup::Found(_) | Lookup::Deleted { .. } | Lookup::Missing => None,
+    }
+}
+
+/// What is visible of a shard.
+pub struct Look<'a> {
+    pub(crate) shard: ShardId,
+    pub(crate) state: &'a ReadState,
+    pub(crate) at: CommitTs,
+    pub(crate) clock: &'a dyn Clock,
+}
+
+impl View for Look<'_> {
+    fn value(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<ValueRef<'_>>> {
+        Ok(live(self.state.get(keyspace, key, self.at)?, || self.clock.now()))
+    }
+
+    fn shard_of(&self, _: &[u8]) -> ShardId {
+        self.shard
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.clock.wall_ms()
+    }
+}
