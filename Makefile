@@ -42,6 +42,6 @@ lint:
 	bash scripts/lint.sh
 
 references:
-	CORERING_BLESS=1 cargo test --workspace --test all the_committed
+	CORERING_BLESS=1 cargo test --workspace --features corering-sim/canaries --test all the_committed
 
 -include mk/install.mk mk/fuzz.mk

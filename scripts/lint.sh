@@ -7,7 +7,7 @@ tools=${CARGO_TARGET_DIR:-$PWD/target}/lint-tools
 
 lint_rust() {
     cargo fmt --all --check
-    cargo clippy --workspace --all-targets -- -D warnings
+    cargo clippy --workspace --features corering-sim/canaries --all-targets -- -D warnings
 }
 
 # Shell, Python. Types of the Python package are checked where it is installed (scripts/python-test.sh).

@@ -26,17 +26,14 @@ export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
 
 step_prepare() { bash scripts/prepare.sh; }
 step_format() { cargo fmt --all --check; }
-step_clippy() { cargo clippy "${jobs[@]}" --workspace --all-targets -- -D warnings; }
-# Always of the whole workspace: another choice of packages has other features of the libraries, and cargo would build those, the
-# engine and the daemon again.
-step_rust() { cargo test "${jobs[@]}" --workspace --no-fail-fast; }
+# Always of the whole workspace, and with the mistakes that tests can plant in the engine: for another choice of packages or
+# features cargo would build the libraries, the engine and the daemon again.
+of_all() { cargo "$1" "${jobs[@]}" --workspace --features corering-sim/canaries "${@:2}"; }
+step_clippy() { of_all clippy --all-targets -- -D warnings; }
+step_rust() { of_all test --no-fail-fast; }
 # The daemon and the library as the tests have them.
-build_debug() { cargo build "${jobs[@]}" --workspace --all-targets; }
-# Mistakes planted in the engine, each of which the simulation must find.
-step_canaries() {
-    cargo test "${jobs[@]}" --workspace --features corering-sim/canaries --test canaries --test planted --no-fail-fast
-}
-step_benches() { cargo test "${jobs[@]}" --workspace --bench micro; }
+build_debug() { of_all build --all-targets; }
+step_benches() { of_all test --bench micro; }
 # Instructions of the steps of a put and a get, which no busy machine changes.
 step_count() {
     cargo build "${jobs[@]}" --release -p corering-benches --bin count && "${CARGO_TARGET_DIR:-target}/release/count"
@@ -55,7 +52,7 @@ step_readme() {
     build_debug && "${PYTHON:-python3}" scripts/readme-test.py && "${PYTHON:-python3}" scripts/manual-test.py
 }
 # C and C++ are compiled and run by the tests of the crate corering-ffi, in the step `rust`.
-all_steps=(prepare format scripts clippy rust canaries benches count python node surface install readme)
+all_steps=(prepare format scripts clippy rust benches count python node surface install readme)
 
 steps=("$@")
 summary=()
@@ -68,7 +65,7 @@ for step in "${steps[@]}"; do
 done
 
 for step in "${all_steps[@]}"; do export -f "step_${step?}"; done
-export -f build_debug
+export -f of_all build_debug
 export root target
 
 # In a process group of its own, so that what it started ends with it.

@@ -1,6 +1,6 @@
 //! Mistakes that can be planted on purpose, so that the simulation can be shown to find each of them.
 //!
-//! Guards: without the feature `canaries`, which nothing but those tests turns on, [`planted`] is a constant and costs nothing.
+//! Guards: without the feature `canaries`, which nothing but the tests turns on, [`planted`] is a constant and costs nothing.
 //! The choice is one per thread, because a simulation is one thread: many of them can run at once, each with its own mistake.
 
 /// One planted mistake; the names say what the engine then does.
@@ -38,43 +38,43 @@ pub enum Canary {
     LeaveOutDeletes,
     /// Nothing that a transaction read or scanned is looked at again when it commits.
     SkipReadCheck,
-    /// Blocks behind a cut are left readable, and recovery takes batches of an earlier life for the log's next (`tests/planted.rs`).
+    /// Blocks behind a cut are left readable, and recovery takes batches of an earlier life for the log's next (`tests/sim/planted.rs`).
     AcceptEarlierLife,
-    /// Watches are told of what one shard shows without a look at what others have under way (`tests/planted.rs`).
+    /// Watches are told of what one shard shows without a look at what others have under way (`tests/sim/planted.rs`).
     HandOutEarly,
-    /// A merge leaves out pages of collections that are there (`tests/planted.rs`).
+    /// A merge leaves out pages of collections that are there (`tests/sim/planted.rs`).
     DropLivePages,
-    /// A commit may outlive what it came behind on a shard to which it wrote nothing (`tests/planted.rs`).
+    /// A commit may outlive what it came behind on a shard to which it wrote nothing (`tests/sim/planted.rs`).
     OutliveEarlier,
-    /// The last in a line is served first (`tests/planted.rs`).
+    /// The last in a line is served first (`tests/sim/planted.rs`).
     ServeOutOfTurn,
-    /// No note is made of the segment in which a log goes on (`tests/planted.rs`).
+    /// No note is made of the segment in which a log goes on (`tests/sim/planted.rs`).
     ForgetSegment,
-    /// An image is put in force before the names of its tables are durable (`tests/planted.rs`).
+    /// An image is put in force before the names of its tables are durable (`tests/sim/planted.rs`).
     PublishEarly,
-    /// The shards of an image are of one moment after the other (`tests/planted.rs`).
+    /// The shards of an image are of one moment after the other (`tests/sim/planted.rs`).
     ShardByShard,
-    /// The leader counts itself among those that have an entry before its own write has returned (`tests/planted.rs`).
+    /// The leader counts itself among those that have an entry before its own write has returned (`tests/sim/planted.rs`).
     CountSelfEarly,
-    /// A copy says that it has entries before its disk does (`tests/planted.rs`).
+    /// A copy says that it has entries before its disk does (`tests/sim/planted.rs`).
     HaveBeforeDisk,
-    /// A copy votes before its disk has the vote (`tests/planted.rs`).
+    /// A copy votes before its disk has the vote (`tests/sim/planted.rs`).
     VoteBeforeDisk,
-    /// A copy that was started again votes at once (`tests/planted.rs`).
+    /// A copy that was started again votes at once (`tests/sim/planted.rs`).
     VoteAtOnce,
-    /// A leader's lease counts from the answers to its question (`tests/planted.rs`).
+    /// A leader's lease counts from the answers to its question (`tests/sim/planted.rs`).
     LeaseFromAnswer,
-    /// A new copy goes on from a later place than its tables have come to (`tests/planted.rs`).
+    /// A new copy goes on from a later place than its tables have come to (`tests/sim/planted.rs`).
     HoldLate,
-    /// A copy that led answers reads whether it still leads or not (`tests/planted.rs`).
+    /// A copy that led answers reads whether it still leads or not (`tests/sim/planted.rs`).
     AnswerWithoutLease,
-    /// A leader goes on under its lease while it hands over (`tests/planted.rs`).
+    /// A leader goes on under its lease while it hands over (`tests/sim/planted.rs`).
     LeaseWhileHandingOver,
-    /// A copy keeps entries in whose place the leader has others (`tests/planted.rs`).
+    /// A copy keeps entries in whose place the leader has others (`tests/sim/planted.rs`).
     KeepConflict,
-    /// A copy's leader answers once an entry is on its way (`tests/planted.rs`).
+    /// A copy's leader answers once an entry is on its way (`tests/sim/planted.rs`).
     AnswerBeforeAgreement,
-    /// An entry takes one shard's commits after the other's, without a last one (`tests/planted.rs`).
+    /// An entry takes one shard's commits after the other's, without a last one (`tests/sim/planted.rs`).
     CutAtWork,
 }
 

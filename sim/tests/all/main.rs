@@ -1,5 +1,7 @@
-//! What `make test` runs of the scenarios. (`canaries.rs` is a program of its own: it needs an engine that can be told to be wrong.)
+//! What `make test` runs of the scenarios.
 
+#[cfg(feature = "canaries")]
+mod canaries;
 mod crashes;
 mod fence;
 mod rot;

@@ -235,7 +235,7 @@ fn no_walk_breaks_what_is_agreed() {
     assert!(agreed > seeds && leads > seeds && leases > seeds && changes > 0);
 }
 
-/// The walks can fail. Rarer schedules are left to the simulation of machines (`tests/planted.rs`).
+/// The walks can fail. Rarer schedules are left to the simulation of machines (`tests/sim/planted.rs`).
 #[cfg(feature = "canaries")]
 #[test]
 fn walks_find_each_mistake() {

@@ -2,33 +2,11 @@
 //! can fail: a log that takes frames of an earlier life, a watch that does not wait for what other shards have under way, a commit that outlives what
 //! it came behind, a line that is served from its end, a merge that takes too much, a leader that answers alone, a vote that is forgotten. Each within
 //! the seeds of `make test`.
-//!
-//! A program of its own, so that the engine that can be told to be wrong is linked with no more than this.
 
 use corering_engine::canary::{Canary, plant};
 use corering_engine::runtime::sim::harness::{run_seeds, seeds_asked};
 
-#[path = "sim/backup.rs"]
-mod backup;
-#[path = "sim/collections.rs"]
-mod collections;
-#[path = "sim/consensus.rs"]
-mod consensus;
-#[path = "sim/copies.rs"]
-mod copies;
-#[path = "sim/joining.rs"]
-mod joining;
-#[path = "sim/lock_history.rs"]
-mod lock_history;
-#[path = "sim/lost_segment.rs"]
-mod lost_segment;
-#[path = "sim/order.rs"]
-mod order;
-mod support;
-#[path = "sim/wal.rs"]
-mod wal;
-#[path = "sim/watch.rs"]
-mod watch;
+use crate::{backup, collections, consensus, copies, joining, lock_history, lost_segment, order, wal, watch};
 
 /// One of the seeds, or of those that were asked for, fails with the mistake planted.
 fn find<T: Send>(canary: Canary, seeds: std::ops::Range<u64>, run: fn(u64) -> Result<T, String>) {
