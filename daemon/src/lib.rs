@@ -33,8 +33,9 @@ pub mod moment;
 pub mod offline;
 pub mod process;
 pub mod rdb;
-pub mod resp;
 pub mod salvage_cli;
 pub mod script;
 pub mod server;
 pub mod step;
+
+pub use corering_resp as resp;

@@ -1,4 +1,4 @@
-//! The daemon's `resp/number.rs` against the standard library's numbers.
+//! The daemon's `resp/src/number.rs` against the standard library's numbers.
 
 use corering_daemon::resp::number::{parse_bytes, parse_i64};
 

@@ -1,4 +1,4 @@
-//! The daemon's `resp/reader.rs`: a server's replies, in whatever pieces they come; and that what `resp/reply.rs` writes
+//! The daemon's `resp/src/reader.rs`: a server's replies, in whatever pieces they come; and that what `resp/src/reply.rs` writes
 //! is read back.
 
 use corering_daemon::resp::reader::BadReply;

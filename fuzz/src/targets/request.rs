@@ -1,4 +1,4 @@
-//! The daemon's `resp/request.rs` (and `resp/inline.rs` behind it): requests out of a stream, in whatever pieces it comes.
+//! The daemon's `resp/src/request.rs` (and `resp/src/inline.rs` behind it): requests out of a stream, in whatever pieces it comes.
 
 use corering_daemon::resp::{Decoder, Limits, Next, ProtocolError, Refusal};
 

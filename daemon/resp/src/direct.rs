@@ -52,7 +52,7 @@ fn several(count: usize, mut rest: &[u8]) -> Option<(Vec<Value>, &[u8])> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::resp::{Form, Protocol, Reply, ReplyReader};
+    use crate::{Form, Protocol, Reply, ReplyReader};
 
     #[test]
     fn reads_what_a_client_would() {

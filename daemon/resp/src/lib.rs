@@ -2,7 +2,10 @@
 //!
 //! Guards: whatever bytes a peer sends, and however they are cut into pieces, the memory held for it is bounded by
 //! [`Limits`], no call recurses, and the same bytes give the same requests.
-//! Knows no engine and no command.
+//! Knows no engine and no command. It is a crate of its own, so that its instructions are counted
+//! without a build of the daemon, Lua and TLS.
+
+#![deny(unsafe_code)]
 
 pub mod ahead;
 mod c_float;
