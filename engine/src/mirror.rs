@@ -11,10 +11,16 @@ use crate::error::{Error, Result};
 use crate::format::mirror::{COPY_LEN, CopyAt, MIRROR_PAYLOAD_MAX, MirrorState, decode, encode, judge};
 use crate::runtime::{File, Fs, OpenMode};
 
+/// So much of each copy's room has blocks on the disk at first. The rest is a hole until a record comes
+/// near it: a manifest of about a hundred tables.
+const FIRST_LEN: usize = 32 << 10;
+
 pub struct MirrorFile {
     file: Arc<dyn File>,
     path: PathBuf,
     sequence: u64,
+    /// All of the file is known to have blocks.
+    is_allocated: bool,
 }
 
 impl MirrorFile {
@@ -22,11 +28,13 @@ impl MirrorFile {
     pub fn create(fs: &Arc<dyn Fs>, path: &Path) -> Result<MirrorFile> {
         let shown = fs.root().join(path);
         let file = fs.open(path, OpenMode::CreateNew).map_err(|e| Error::io("create", &shown, e))?;
-        file.allocate(2 * COPY_LEN as u64).map_err(|e| Error::io("allocate", &shown, e))?;
+        for at in [0, COPY_LEN as u64] {
+            file.write_blocking(at, &vec![0; FIRST_LEN]).map_err(|e| Error::io_at("write", &shown, at, e))?;
+        }
         file.sync_data_blocking().map_err(|e| Error::io("sync", &shown, e))?;
         let parent = path.parent().unwrap_or(Path::new(""));
         fs.sync_dir(parent).map_err(|e| Error::io("sync directory of", &shown, e))?;
-        Ok(MirrorFile { file, path: shown, sequence: 0 })
+        Ok(MirrorFile { file, path: shown, sequence: 0, is_allocated: false })
     }
 
     /// Both copies as they stand; changes nothing.
@@ -52,7 +60,7 @@ impl MirrorFile {
         let shown = fs.root().join(path);
         let file = fs.open(path, OpenMode::ReadWrite).map_err(|e| Error::io("open", &shown, e))?;
         let state = read_both(&file, &shown)?;
-        let mut mirror = MirrorFile { file, path: shown, sequence: 0 };
+        let mut mirror = MirrorFile { file, path: shown, sequence: 0, is_allocated: false };
         match state {
             MirrorState::NeverWritten => Ok((mirror, None)),
             MirrorState::Unreadable => Err(unreadable(&mirror.path)),
@@ -93,8 +101,20 @@ impl MirrorFile {
         // A number of its own for every attempt: what a failed one left must be older than the next.
         self.sequence += 1;
         let bytes = encode(self.sequence, payload);
+        self.make_room(bytes.len())?;
         for copy in [0, COPY_LEN as u64] {
             self.write_copy(copy, &bytes)?;
+        }
+        Ok(())
+    }
+
+    /// A full disk must not tear a copy. Blocks are asked for well before they are needed.
+    fn make_room(&mut self, len: usize) -> Result<()> {
+        if len > FIRST_LEN / 2 && !self.is_allocated {
+            match self.file.allocate(2 * COPY_LEN as u64) {
+                Err(e) if len > FIRST_LEN => return Err(Error::io("allocate", &self.path, e)),
+                allocated => self.is_allocated = allocated.is_ok(),
+            }
         }
         Ok(())
     }
@@ -128,4 +148,24 @@ fn read_up_to(file: &Arc<dyn File>, path: &Path, at: u64, len: usize) -> Result<
     let mut bytes = vec![0; usize::try_from(there).map_or(len, |there| there.min(len))];
     file.read_all_blocking(at, &mut bytes).map_err(problem)?;
     Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::runtime::sim::{Disk, Sim, SimConfig};
+
+    #[test]
+    fn a_record_that_outgrows_its_blocks_is_saved_or_refused_before_a_copy_is_touched() {
+        let (short, long) = (vec![1; FIRST_LEN * 3 / 4], vec![2; 20 * FIRST_LEN]);
+        for (capacity, fits) in [(1 << 20, false), (3 << 20, true)] {
+            let sim = Sim::with(1, SimConfig { capacity: Some(capacity), ..SimConfig::of_seed(1) }, Disk::new());
+            let (fs, path) = (sim.host().fs(), Path::new("record"));
+            let mut mirror = MirrorFile::create(&fs, path).unwrap();
+            mirror.save(&short).unwrap();
+            assert_eq!(mirror.save(&long).is_ok(), fits);
+            let [a, b] = MirrorFile::copies(&fs, path).unwrap();
+            assert!(a == b && MirrorFile::peek(&fs, path).unwrap().as_ref() == Some(if fits { &long } else { &short }));
+        }
+    }
 }

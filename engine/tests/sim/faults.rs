@@ -353,7 +353,7 @@ fn a_shard_that_stopped_keeps_nobody_waiting_for_room() {
 }
 
 fn bytes_used(sim: &Sim) -> u64 {
-    sim.disk(|disk| disk.files().iter().map(|(_, len)| len).sum())
+    sim.disk(|disk| disk.bytes_used())
 }
 
 /// A full disk refuses puts and nothing else; with room, work goes on.

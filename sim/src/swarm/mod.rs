@@ -286,7 +286,7 @@ async fn verify(world: &Rc<World>, engine: &Engine) -> Result<(), String> {
 
 /// The disk has little room from now on, and enough again later.
 fn fill_up(world: &Rc<World>, rng: &mut Rng) {
-    let used = world.sim.disk(|disk| disk.files().iter().map(|(_, len)| len).sum::<u64>());
+    let used = world.sim.disk(|disk| disk.bytes_used());
     world.full.set(true);
     world.sim.set_capacity(Some(used + rng.below(200_000)));
     let (executor, sim, us) = (world.sim.executor("janitor"), world.sim.clone(), rng.between(1_000, 3_000_000));

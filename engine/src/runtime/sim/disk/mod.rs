@@ -85,6 +85,11 @@ impl Disk {
         self.names.create(seq, path, Node::Dir(id))
     }
 
+    /// Bytes in use by files that have a name. Holes take none.
+    pub fn bytes_used(&self) -> u64 {
+        self.used(|_| false)
+    }
+
     /// Bytes in use by files that have a name or that `open` says are open.
     pub(super) fn used(&self, open: impl Fn(Ino) -> bool) -> u64 {
         let linked = self.names.linked();
