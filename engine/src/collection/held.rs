@@ -10,6 +10,7 @@ use hashbrown::HashMap;
 use super::edit::PAGE_BYTES;
 use crate::format::damage::Damage;
 use crate::format::page::{Generation, Page, PageRef, Root, encode_root};
+use crate::prefetch::{CACHE_LINE, prefetch_lines};
 
 /// A larger page has an entry that is large, and is read anew each time.
 const HELD_BYTES: usize = 2 * PAGE_BYTES;
@@ -124,6 +125,8 @@ impl HeldPages {
     /// none that a page of the level `above` may name.
     pub fn take(&mut self, number: u64, above: u8) -> Option<Option<Page>> {
         let page = self.slots.get_mut(&number)?.page.as_mut();
+        // Each entry says where the next begins: left alone, their lines would come one after the other.
+        page.iter().for_each(|page| prefetch_lines(page.view().bytes().as_ptr(), PAGE_BYTES / CACHE_LINE));
         Some(page.filter(|page| page.view().is_below(above)).map(std::mem::take))
     }
 
