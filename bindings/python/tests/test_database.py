@@ -265,3 +265,16 @@ def test_the_interpreter_goes_on_while_a_call_blocks(db: corering.Database) -> N
         done.set()
         counter.join()
     assert counted > 50
+
+
+def test_tables_are_compressed_as_chosen_and_read_whatever_is_chosen_later(tmp_path: Path) -> None:
+    orders = {b"order:%05d" % n: b'{"number": %d, "state": "paid", "currency": "EUR"}' % n * 4 for n in range(5000)}
+    sizes = []
+    for compression in ("none", "lz4", "zstd"):
+        with corering.open(tmp_path / compression, shards=1, compression=compression) as db:
+            db.update(orders)
+            db.checkpoint()
+        sizes.append(sum(table.stat().st_size for table in (tmp_path / compression).rglob("*.table")))
+        with corering.open(tmp_path / compression, compression="none") as db:
+            assert dict(db.scan()) == orders
+    assert sizes[0] / 2 > sizes[1] > sizes[2] > 0

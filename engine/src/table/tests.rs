@@ -25,9 +25,11 @@ use crate::format::block::Op;
 use crate::format::manifest::Manifest;
 use crate::ids::{Expiry, Keyspace, Kind, Lsn, ShardId};
 use crate::now::Now;
+use crate::options::Compression;
 
 const NOW: u64 = 1000;
 const SHARDS: usize = 3;
+const COMPRESSIONS: [Compression; 3] = [Compression::None, Compression::Lz4, Compression::Zstd];
 
 type Key = (u16, Vec<u8>);
 /// Value and expiry; none for a delete.
@@ -232,7 +234,8 @@ proptest! {
         table_bytes in prop_oneof![Just(1_u64), Just(20_000), Just(1 << 30)],
     ) {
         let mut shard = Shard::new(if kept { Order::Kept } else { Order::Deferred }, table_bytes);
-        for step in steps {
+        for (nth, step) in steps.into_iter().enumerate() {
+            shard.bench.compression = COMPRESSIONS[nth % COMPRESSIONS.len()];
             match step {
                 Step::Write(key, written) => shard.write(&key, written),
                 Step::Snapshot => shard.snapshots.push(CommitTs(shard.ts)),
@@ -267,6 +270,7 @@ proptest! {
     ) {
         let order = if kept { Order::Kept } else { Order::Deferred };
         let mut shards: [Shard; SHARDS] = std::array::from_fn(|_| Shard::new(order, table_bytes));
+shards.iter_mut().zip(COMPRESSIONS).for_each(|(shard, compression)| shard.bench.compression = compression);
         let mut ts = 0;
         for (i, step) in steps {
             match step {
@@ -368,8 +372,9 @@ fn an_ordered_read_of_an_active_unordered_memtable_is_refused_unless_all_of_it_i
 }
 
 /// Several blocks, versions, a delete, an expiry and a block of one large value.
-fn small_table() -> (Shard, Vec<u8>) {
+fn small_table(compression: Compression) -> (Shard, Vec<u8>) {
     let mut shard = Shard::new(Order::Deferred, 1 << 30);
+    shard.bench.compression = compression;
     for i in 0..60_u8 {
         shard.write(&(1, vec![b'k', i]), Some((vec![i; 300], 0)));
     }
@@ -417,7 +422,7 @@ fn read_all(shard: &Shard, bytes: Vec<u8>) -> Result<Vec<Row>, Error> {
 
 #[test]
 fn every_flipped_bit_gives_the_right_answer_or_a_refusal() {
-    let (shard, bytes) = small_table();
+    let (shard, bytes) = small_table(Compression::None);
     let right = read_all(&shard, bytes.clone()).unwrap();
     assert!(right.len() > 200);
     // A bit of every byte but the middle of the large value, of which every 997th; in debug builds, of every third byte.
@@ -450,8 +455,24 @@ fn every_flipped_bit_gives_the_right_answer_or_a_refusal() {
 }
 
 #[test]
+fn a_flipped_bit_in_a_packed_block_is_refused_and_costs_no_other_block() {
+    let (shard, bytes) = small_table(Compression::Lz4);
+    let table = shard.bench.open(1).unwrap();
+    let place = table.place(1).unwrap();
+    assert!(place.at + u64::from(place.len) < 2048, "two blocks are packed side by side: {place:?}");
+    for at in place.at as usize..place.at as usize + place.len as usize {
+        let mut broken = bytes.clone();
+        broken[at] ^= 1 << (at % 8);
+        assert!(matches!(read_all(&shard, broken), Err(Error::Corrupt { .. })), "byte {at}");
+        let table = shard.bench.open(1).unwrap();
+        let damaged: Vec<_> = (0..table.block_count()).filter(|block| table.check_block(*block).is_err()).collect();
+        assert_eq!(damaged, [1], "byte {at}");
+    }
+}
+
+#[test]
 fn swapped_pages_cut_files_and_strangers_are_refused() {
-    let (shard, bytes) = small_table();
+    let (shard, bytes) = small_table(Compression::None);
     let right = read_all(&shard, bytes.clone()).unwrap();
     let pages = bytes.len() / 4096;
     for (a, b) in (0..pages).flat_map(|a| (a + 1..pages).map(move |b| (a, b))).step_by(3) {
@@ -479,7 +500,7 @@ fn swapped_pages_cut_files_and_strangers_are_refused() {
 
 #[test]
 fn a_table_of_a_later_version_is_called_incompatible() {
-    let (shard, mut bytes) = small_table();
+    let (shard, mut bytes) = small_table(Compression::None);
     let footer = bytes.len() - 4096;
     bytes[footer + 8] = 2;
     let crc = crc32fast::hash(&bytes[footer..footer + 4092]);
@@ -489,7 +510,7 @@ fn a_table_of_a_later_version_is_called_incompatible() {
 
 #[test]
 fn tables_are_opened_by_a_manifest_and_must_be_what_it_says() {
-    let (shard, _) = small_table();
+    let (shard, _) = small_table(Compression::None);
     let manifest = Manifest {
         db_id: DB,
         shard: SHARD,
@@ -515,7 +536,7 @@ fn tables_are_opened_by_a_manifest_and_must_be_what_it_says() {
 
 #[test]
 fn verify_tells_of_every_byte_it_read() {
-    let (shard, bytes) = small_table();
+    let (shard, bytes) = small_table(Compression::None);
     let mut read = 0;
     shard.bench.open(1).unwrap().verify(&mut |bytes| read += bytes).unwrap();
     assert_eq!(read, bytes.len() as u64);

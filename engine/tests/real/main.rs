@@ -3,6 +3,7 @@
 
 mod basics;
 mod check;
+mod compression;
 mod copy_on_write;
 mod counts;
 #[path = "../support/course.rs"]
@@ -17,6 +18,7 @@ mod hermitage;
 mod history;
 mod lock_races;
 mod locks;
+mod long_values;
 mod map;
 mod merged;
 mod pending;

@@ -10,6 +10,7 @@ mod course;
 mod engine;
 mod expiry;
 mod faults;
+mod growth;
 mod history;
 mod joining;
 mod kept_log;

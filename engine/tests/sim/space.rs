@@ -9,7 +9,7 @@ use std::time::Duration;
 use corering_engine::runtime::sim::harness::{run_seeds, seeds_asked};
 use corering_engine::runtime::sim::{CrashKind, Disk, Rng, Sim, SimConfig};
 use corering_engine::runtime::{Executor, Host};
-use corering_engine::{Durability, Engine, Error, Keyspace, Options, WriteOptions};
+use corering_engine::{Compression, Durability, Engine, Error, Keyspace, Options, WriteOptions};
 
 const KS: Keyspace = Keyspace::DEFAULT;
 const CAPACITY: u64 = 24 << 20;
@@ -19,8 +19,15 @@ const PATIENCE_S: u64 = 60;
 /// A disk is full when writes are refused for so long.
 const FULL_S: u64 = 10;
 
+/// Values are one byte many times. Packed, they would fill no disk.
 fn options() -> Options {
-    Options { shards: Some(2), segment_bytes: 1 << 20, memtable_bytes: 1 << 20, ..Options::default() }
+    Options {
+        shards: Some(2),
+        segment_bytes: 1 << 20,
+        memtable_bytes: 1 << 20,
+        compression: Compression::None,
+        ..Options::default()
+    }
 }
 
 fn text(e: impl std::fmt::Display) -> String {

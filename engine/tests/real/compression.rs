@@ -1,0 +1,68 @@
+//! Compressed tables: what they save, and the memory that reading them takes.
+
+use std::time::{Duration, Instant};
+
+use corering_engine::{Compression, Durability, Engine, Keyspace, Options, ScanRange, WriteOptions};
+use tempfile::TempDir;
+
+const KS: Keyspace = Keyspace(0);
+const MEMORY: u64 = 8 << 20;
+
+fn value(n: u32) -> Vec<u8> {
+    let line = |i: u32| format!(r#"{{"order":{n},"item":{},"state":"shipped"}},"#, n.wrapping_mul(i + 77) % 1000);
+    (0..24).map(line).collect::<String>().into_bytes()
+}
+
+fn open(dir: &TempDir, compression: Compression) -> Engine {
+    let options = Options { shards: Some(1), durability: Durability::None, compression, ..Options::default() };
+    Engine::open(dir.path(), Options { memory: Some(MEMORY), ..options }).unwrap()
+}
+
+fn fill(engine: &Engine, keys: u32) {
+    let client = engine.client();
+    (0..keys).for_each(|n| _ = client.put(KS, &n.to_be_bytes(), &value(n), WriteOptions::default()).wait().unwrap());
+    engine.compact().unwrap();
+}
+
+fn read(engine: &Engine, keys: impl Iterator<Item = u32>) {
+    keys.for_each(|n| assert_eq!(engine.client().get(KS, &n.to_be_bytes()).unwrap().unwrap().bytes, value(n)));
+}
+
+#[test]
+fn tables_of_each_kind_are_read_and_a_merge_writes_the_chosen_one() {
+    let dir = TempDir::new().unwrap();
+    fill(&open(&dir, Compression::Lz4), 2000);
+    let [none, zstd, lz4] = [Compression::None, Compression::Zstd, Compression::Lz4].map(|compression| {
+        let engine = open(&dir, compression);
+        read(&engine, 0..2000);
+        engine.compact().unwrap();
+        engine.stats().sum(|shard| shard.table_bytes)
+    });
+    assert!(zstd < lz4 && lz4 < none / 3, "none {none}, lz4 {lz4}, zstd {zstd}");
+}
+
+#[test]
+fn unpacked_blocks_stay_within_the_memory_and_rows_outlive_them() {
+    const KEYS: u32 = 16_000;
+    let dir = TempDir::new().unwrap();
+    let engine = open(&dir, Compression::Lz4);
+    fill(&engine, KEYS);
+    let (client, unpacked) = (engine.client(), || engine.stats().sum(|shard| shard.unpacked_bytes));
+    let scan = || client.scan(&client.view().unwrap(), ScanRange::all(KS)).unwrap();
+    assert_eq!(scan().count(), KEYS as usize);
+    assert!(unpacked() < 256 << 10, "one scan leaves no blocks: {}", unpacked());
+
+    read(&engine, 0..100);
+    let before = scan();
+    std::thread::scope(|scope| {
+        scope.spawn(|| read(&engine, (0..KEYS).rev()));
+        scope.spawn(|| engine.compact().unwrap());
+    });
+    read(&engine, 0..KEYS);
+    let began = Instant::now();
+    while unpacked() > MEMORY / 8 {
+        assert!(began.elapsed() < Duration::from_secs(30), "{} bytes stay unpacked", unpacked());
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    assert!(before.map(|entry| entry.unwrap().value.bytes).eq((0..KEYS).map(value)));
+}

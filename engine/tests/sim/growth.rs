@@ -1,0 +1,95 @@
+//! A new database is small. Its segments, journal and stage grow while they are written, and a death
+//! at any point of that loses nothing that was promised.
+
+use std::sync::Arc;
+
+use corering_engine::runtime::LocalFuture;
+use corering_engine::runtime::sim::harness::{Life, Plan, SEEDS_VARIABLE, Summary, enumerate};
+use corering_engine::runtime::sim::{CrashKind, Sim, SimConfig};
+use corering_engine::{Durability, Engine, Keyspace, Options, WriteOptions};
+
+use crate::support::{check_what_a_crash_left, recovers_for_each_seed};
+
+const KS: Keyspace = Keyspace::DEFAULT;
+/// Enough to come to a segment of 4 MiB, and to go on in it.
+const WRITES: u32 = 330;
+
+/// So many keys were answered, and so many of these are durable.
+#[derive(Clone, Default, Debug)]
+struct Model {
+    answered: u32,
+    durable: u32,
+}
+
+/// Most fit the first journal, some the first stage, and some neither.
+fn value(n: u32) -> Vec<u8> {
+    vec![n as u8; [100, 3000, 20_000, 500, 40_000][n as usize % 5]]
+}
+
+fn text(e: impl std::fmt::Display) -> String {
+    e.to_string()
+}
+
+fn bytes_of(sim: &Sim, name: &str) -> u64 {
+    sim.disk(|disk| disk.files().iter().filter(|(path, _)| path.ends_with(name)).map(|(_, len)| *len).sum())
+}
+
+async fn visit(life: &Life<Model>, writes: u32) -> Result<(), String> {
+    let options = Options { shards: Some(1), ..Options::default() };
+    let engine = Engine::open_on(Arc::clone(&life.host), options).await.map_err(text)?;
+    let (client, first) = (engine.client(), life.model.borrow().answered);
+    let outcome = async {
+        for n in 0..first {
+            if client.get(KS, &n.to_be_bytes()).map_err(text)?.map(|value| value.bytes) != Some(value(n)) {
+                return Err(format!("write {n} of {first} is lost"));
+            }
+        }
+        for n in first..first + writes {
+            let level = if n % 3 == 0 { Durability::None } else { Durability::Sync };
+            let options = WriteOptions { durability: Some(level), ..WriteOptions::default() };
+            client.put(KS, &n.to_be_bytes(), &value(n), options).await.map_err(text)?;
+            let mut model = life.model.borrow_mut();
+            model.answered = n + 1;
+            if level == Durability::Sync {
+                model.durable = n + 1;
+            }
+        }
+        Ok(())
+    };
+    outcome.await.and(engine.close_async().await.map_err(text))
+}
+
+async fn scenario(life: Life<Model>) -> Result<(), String> {
+    visit(&life, 2).await?;
+    let small = life.sim.disk(|disk| disk.bytes_used());
+    visit(&life, WRITES).await?;
+    let grown = ["stage", "journal"].map(|name| bytes_of(&life.sim, name));
+    if small > 1_000_000 || grown.iter().any(|bytes| *bytes < 4 << 20) {
+        return Err(format!("{small} bytes at first; stage and journal have grown to {grown:?}"));
+    }
+    Ok(())
+}
+
+async fn check(life: Life<Model>) -> Result<(), String> {
+    if life.died_of == Some(CrashKind::Machine) {
+        let mut model = life.model.borrow_mut();
+        model.answered = model.durable;
+    }
+    check_what_a_crash_left(&life.host).await?;
+    visit(&life, 5).await
+}
+
+fn run(seed: u64) -> Result<Summary, String> {
+    let mut plan = Plan::new("files_grow_and_lose_nothing_at_any_death", seed);
+    plan.config = SimConfig { step_budget: 2_000_000, region_points: false, ..plan.config };
+    plan.points_max = std::env::var(SEEDS_VARIABLE).is_err().then_some(12);
+    (plan.damages, plan.recovery_deaths) = (1, 0);
+    let scenario = |life: Life<Model>| -> LocalFuture<'static, _> { Box::pin(scenario(life)) };
+    let check = |life: Life<Model>| -> LocalFuture<'static, _> { Box::pin(check(life)) };
+    enumerate(&plan, Model::default(), scenario, check).map_err(|failure| failure.to_string())
+}
+
+#[test]
+fn files_grow_and_lose_nothing_at_any_death() {
+    recovers_for_each_seed(0..2, run);
+}
