@@ -41,10 +41,11 @@ pub fn no_array(form: Form) -> Vec<u8> {
 fn count_option(rest: Request<'_>) -> Result<u64, CommandError> {
     match rest.len() {
         0 => Ok(1),
-        2 if rest.arg(0).eq_ignore_ascii_case(b"count") => {
+        len @ 2.. if rest.arg(0).eq_ignore_ascii_case(b"count") => {
             let count =
                 integer(rest.arg(1)).ok().and_then(|count| u64::try_from(count).ok()).filter(|count| *count > 0);
-            count.ok_or(CommandError::fixed("ERR count should be greater than 0"))
+            let count = count.ok_or(CommandError::fixed("ERR count should be greater than 0"))?;
+            if len == 2 { Ok(count) } else { Err(CommandError::SYNTAX) }
         }
         _ => Err(CommandError::SYNTAX),
     }
@@ -119,8 +120,8 @@ pub fn take_many<'a, E: End>(asker: &Asker, request: Request<'a>) -> Wanted<'a> 
 
 /// BLMPOP and BZMPOP.
 pub fn take_many_later<'a, E: End>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    let until = deadline(asker, request.arg(1))?;
     let (keys, end, count) = parse_many::<E>(request.skip(2))?;
+    let until = deadline(asker, request.arg(1))?;
     let take = take_first(asker, &keys, (end, count), E::reply_many);
     Work::wait(keys, wait(asker, E::OF, until, take))
 }

@@ -263,7 +263,10 @@ fn delete<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a,
 fn flush<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
     Box::pin(async move {
         let how = request.get(2).unwrap_or(b"SYNC");
-        if request.len() > 3 || !(how.eq_ignore_ascii_case(b"sync") || how.eq_ignore_ascii_case(b"async")) {
+        if request.len() > 3 {
+            return Err(CommandError::subcommand(request));
+        }
+        if !(how.eq_ignore_ascii_case(b"sync") || how.eq_ignore_ascii_case(b"async")) {
             return Err(refused("FUNCTION FLUSH only supports SYNC|ASYNC option"));
         }
         change(session, |functions| functions.with(Vec::new(), Policy::Flush)).await?;

@@ -116,6 +116,8 @@ impl Desk {
         match &work.kind {
             Kind::PutAll(request) => self.may_join(pairs(*request)),
             Kind::Said(_) | Kind::Guards => None,
+            // Whether a key is new is seen by who sets it alone.
+            Kind::Put(..) if self.asker.settings.notify_keyspace_events.tells_new() => None,
             _ if is_short => self.may_join_pipeline(work.keys.only()?, request),
             _ => None,
         }

@@ -20,6 +20,14 @@ impl PartialEq for CommandError {
 }
 
 impl CommandError {
+    /// The subcommand is none, or its words do not fit it.
+    pub fn subcommand(request: crate::resp::Request<'_>) -> CommandError {
+        let (command, name) = (request.arg(0).to_ascii_uppercase(), request.arg(1));
+        let parts =
+            [b"ERR unknown subcommand or wrong number of arguments for '", name, b"'. Try ", &command, b" HELP."];
+        CommandError::bytes(parts.concat())
+    }
+
     pub const SYNTAX: CommandError = CommandError::fixed("ERR syntax error");
     pub const NOT_AN_INTEGER: CommandError = CommandError::fixed("ERR value is not an integer or out of range");
     pub const NOT_A_FLOAT: CommandError = CommandError::fixed("ERR value is not a valid float");

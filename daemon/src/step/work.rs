@@ -336,14 +336,25 @@ pub fn pairs(request: Request<'_>) -> impl Iterator<Item = (&[u8], &[u8])> + Clo
 
 fn put_all(request: Request<'_>, asker: &Asker) -> Step {
     let (kept, keyspace, tells) = (KeptRequest::new(request), asker.keyspace(), asker.tells());
-    Box::new(move |tx| {
-        let pairs = pairs(kept.request());
-        for (key, value) in pairs.clone() {
-            tx.put(keyspace, key, value, corering_engine::Kind::BYTES, Expiry::NEVER)?;
+    Box::new(move |tx| Ok((Answer::Ok, set_all(tx, keyspace, pairs(kept.request()), tells)?)))
+}
+
+/// Set strings, whatever their keys held. Gives what there is to tell of that, if anybody listens.
+pub fn set_all<'p>(
+    tx: &mut Tx<'_>,
+    keyspace: Keyspace,
+    pairs: impl IntoIterator<Item = (&'p [u8], &'p [u8])>,
+    tells: bool,
+) -> Result<Vec<Told>, Error> {
+    let mut told = Vec::new();
+    for (key, value) in pairs {
+        if tells {
+            told.extend((!tx.has(keyspace, key)?).then(|| Told::one(keyspace, key, Event::New)));
+            told.push(Told::one(keyspace, key, Event::Set));
         }
-        let told = pairs.filter(|_| tells).map(|(key, _)| Told::one(keyspace, key, Event::Set)).collect();
-        Ok((Answer::Ok, told))
-    })
+        tx.put(keyspace, key, value, corering_engine::Kind::BYTES, Expiry::NEVER)?;
+    }
+    Ok(told)
 }
 
 /// The program of one kind of work on these keys.

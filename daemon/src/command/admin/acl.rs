@@ -37,7 +37,7 @@ const SUBCOMMANDS: &[Command] = &[
     sub("cat", -2, "6.0.0", OWN, Handler::Now(cat))
         .usage("[<category>]")
         .complexity("O(1) since the categories and commands are a fixed set.")
-        .summary("Return the categories of commands, or the commands of one."),
+        .summary("Return the categories of commands, or the commands of one.").differs("Commands that Redis lacks have categories of their own."),
     sub("deluser", -3, "6.0.0", ADMIN, Handler::Now(deluser))
         .usage("<username> [<username> ...]")
         .complexity("O(1) amortized time considering the typical user.")
@@ -88,7 +88,7 @@ fn at_most_one(request: Request<'_>) -> Outcome {
     if request.len() <= 3 {
         return Ok(());
     }
-    Err(error(&[b"ERR unknown subcommand or wrong number of arguments for '", request.arg(1), b"'. Try ACL HELP."]))
+    Err(CommandError::subcommand(request))
 }
 
 fn whoami(session: &mut Session, _: Request<'_>) -> Outcome {

@@ -172,9 +172,7 @@ fn reply(session: &mut Session, request: Request<'_>) -> Outcome {
 
 fn unblock(session: &mut Session, request: Request<'_>) -> Outcome {
     if request.len() > 4 {
-        return Err(CommandError::fixed(
-            "ERR unknown subcommand or wrong number of arguments for 'UNBLOCK'. Try CLIENT HELP.",
-        ));
+        return Err(CommandError::subcommand(request));
     }
     let how = match request.arg(3).to_ascii_lowercase().as_slice() {
         b"" if request.len() == 3 => Waited::TimedOut,

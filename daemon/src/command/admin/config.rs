@@ -69,7 +69,7 @@ fn get(session: &mut Session, request: Request<'_>) -> Outcome {
 fn set(session: &mut Session, request: Request<'_>) -> Outcome {
     let pairs = request.skip(2);
     if !pairs.len().is_multiple_of(2) {
-        return Err(CommandError::arity("config|set"));
+        return Err(CommandError::SYNTAX);
     }
     let mut changes: Vec<(Known, &str)> = Vec::new();
     for (i, name) in pairs.iter().enumerate().step_by(2) {

@@ -162,16 +162,7 @@ fn debug<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
                     String::from_utf8_lossy(&sub).to_ascii_uppercase()
                 )));
             }
-            _ => {
-                return Err(CommandError::bytes(
-                    [
-                        b"ERR unknown subcommand or wrong number of arguments for '",
-                        request.arg(1),
-                        b"'. Try DEBUG HELP.",
-                    ]
-                    .concat(),
-                ));
-            }
+            _ => return Err(CommandError::subcommand(request)),
         }
         Ok(())
     })

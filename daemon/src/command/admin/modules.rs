@@ -31,10 +31,12 @@ const MODULE: &[Command] = &[
         .tips(&["nondeterministic_output_order"])
         .complexity("O(N) where N is the number of loaded modules.")
         .summary("Return the modules: there are none."),
-    row("load", -3, "4.0.0", LOADS, Handler::Now(refuse)).usage("<path> [<arg> ...]").summary("Refused."),
+    row("load", -3, "4.0.0", LOADS, Handler::Now(refuse))
+        .usage("<path> [<arg> ...]")
+        .summary("Refused: modules are built for the insides of Redis."),
     row("loadex", -3, "7.0.0", LOADS, Handler::Now(refuse))
         .usage("<path> [CONFIG <name> <value> ...] [ARGS <arg> ...]")
-        .summary("Refused."),
+        .summary("Refused: modules are built for the insides of Redis."),
     row("unload", 3, "4.0.0", LOADS, Handler::Now(unload)).usage("<name>").summary("Refused: there is none."),
 ];
 

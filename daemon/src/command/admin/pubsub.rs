@@ -182,10 +182,7 @@ fn shardchannels(session: &mut Session, request: Request<'_>) -> Outcome {
 
 fn reply_channels(session: &mut Session, of: Audience, request: Request<'_>) -> Outcome {
     if request.len() > 3 {
-        let name = String::from_utf8_lossy(request.arg(1)).into_owned();
-        return Err(CommandError::text(format!(
-            "ERR unknown subcommand or wrong number of arguments for '{name}'. Try PUBSUB HELP."
-        )));
+        return Err(CommandError::subcommand(request));
     }
     let names = session.pubsub().channels(of, request.get(2));
     let mut reply = session.reply();

@@ -68,7 +68,7 @@ pub const COMMANDS: &[Command] = &[
 
 #[rustfmt::skip]
 const CLUSTER: &[Command] = &[
-    of_server("help", 2, "5.0.0", Flags::LOADING.or(Flags::STALE), Handler::Now(help)).summary("Print this help."),
+    of_server("help", 2, "5.0.0", Flags::LOADING.or(Flags::STALE), Handler::Now(help)).summary("Print this help.").differs("It answers without a cluster, too: it tells how to start one."),
     off("addslots", -3, "3.0.0", NODE).summary("Assign new hash slots to receiving node: refused, for there is no cluster."),
     off("addslotsrange", -4, "7.0.0", NODE).summary("Assign new hash slots to receiving node: refused, for there is no cluster."),
     off("bumpepoch", 2, "3.0.0", NODE).tips(VARIES).summary("Advance the cluster config epoch: refused, for there is no cluster."),

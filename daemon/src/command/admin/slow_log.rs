@@ -39,7 +39,7 @@ fn get(session: &mut Session, request: Request<'_>) -> Outcome {
         (3, Some(Some(-1))) => usize::MAX,
         (3, Some(Some(count @ 0..))) => count as usize,
         (3, _) => return Err(CommandError::fixed("ERR count should be greater than or equal to -1")),
-        _ => return Err(CommandError::arity("slowlog|get")),
+        _ => return Err(CommandError::subcommand(request)),
     };
     let last = session.stats().slow_log.last(count);
     let mut reply = session.reply();

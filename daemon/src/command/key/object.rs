@@ -41,7 +41,9 @@ const OBJECT: &[Command] = &[
     look("idletime", "2.2.3", Handler::Keys(idletime))
         .summary("Return the seconds since the key was last written.")
         .differs("Reads do not count, nor does the time before the server's start."),
-    look("refcount", "2.2.3", Handler::Keys(refcount)).summary("Return 1 for a key that exists."),
+    look("refcount", "2.2.3", Handler::Keys(refcount))
+        .summary("Return 1 for a key that exists.")
+        .differs("No value is shared, not even a small integer."),
 ];
 
 /// What an entry takes beside its key's and value's own bytes: version, expiry, lengths and its place in the index.

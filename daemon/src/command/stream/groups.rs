@@ -209,22 +209,17 @@ impl Options {
             match word.to_ascii_lowercase().as_slice() {
                 b"mkstream" if is_create => options.makes_stream = true,
                 b"entriesread" => {
-                    let read = integer(words.next().ok_or_else(|| wrong_words(request))?)?;
+                    let read = integer(words.next().ok_or_else(|| CommandError::subcommand(request))?)?;
                     if read < -1 {
                         return Err(CommandError::fixed("ERR value for ENTRIESREAD must be positive or -1"));
                     }
                     options.read = u64::try_from(read).ok();
                 }
-                _ => return Err(wrong_words(request)),
+                _ => return Err(CommandError::subcommand(request)),
             }
         }
         Ok(options)
     }
-}
-
-fn wrong_words(request: Request<'_>) -> CommandError {
-    let text = [b"ERR unknown subcommand or wrong number of arguments for '", request.arg(1), b"'. Try XGROUP HELP."];
-    CommandError::bytes(text.concat())
 }
 
 const NO_STREAM: CommandError = CommandError::fixed(

@@ -62,11 +62,7 @@ fn stream<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
             0 => Some(u64::MAX),
             count => Some(u64::try_from(count).unwrap_or(TOLD_AT_MOST)),
         },
-        _ => {
-            let text =
-                [b"ERR unknown subcommand or wrong number of arguments for '", request.arg(1), b"'. Try XINFO HELP."];
-            return Err(CommandError::bytes(text.concat()));
-        }
+        _ => return Err(CommandError::subcommand(request)),
     };
     Work::look(request.arg(2), move |found, reply| {
         if found.value.is_none() {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use corering_engine::{Bytes, Expiry, Kind, VALUE_LEN_MAX};
+use corering_engine::{Bytes, Kind, VALUE_LEN_MAX};
 
 use crate::command::args::integer;
 use crate::command::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
@@ -12,7 +12,7 @@ use crate::step::cell::Answer;
 use crate::step::errors::CommandError;
 use crate::step::events::Event as KeyEvent;
 use crate::step::steps::Told;
-use crate::step::work::{Wanted, Work};
+use crate::step::work::{Wanted, Work, set_all};
 
 const READ: Flags = Flags::READONLY;
 const WRITE: Flags = Flags::WRITE.or(Flags::DENYOOM);
@@ -278,16 +278,14 @@ fn bitop<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
             }
         }
         let told = if len > 0 {
-            tx.put(keyspace, target, &result, Kind::BYTES, Expiry::NEVER)?;
-            Some(KeyEvent::Set)
+            set_all(tx, keyspace, [(target, &result[..])], true)?
         } else if tx.stored(keyspace, target)?.is_some() {
             tx.delete(keyspace, target)?;
-            Some(KeyEvent::Del)
+            vec![Told::one(keyspace, target, KeyEvent::Del)]
         } else {
-            None
+            Vec::new()
         };
-        let told = told.map(|event| Told::one(keyspace, target, event));
-        Ok((Answer::Integer(len as i64), told.into_iter().collect()))
+        Ok((Answer::Integer(len as i64), told))
     })
 }
 

@@ -3,7 +3,7 @@
 //! Guards: each is one step over the shards of all its keys, or with others part of one, and its events are told after it; reads of many keys see
 //! one state.
 
-use corering_engine::{Expiry, KEY_LEN_MAX, Kind, ValueRef};
+use corering_engine::{KEY_LEN_MAX, Kind, ValueRef};
 
 use crate::command::args::database;
 use crate::command::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
@@ -15,7 +15,7 @@ use crate::step::events::{Event as KeyEvent, KeyEvents};
 use crate::step::found::Found;
 use crate::step::steps::Told;
 use crate::step::walk::Visit;
-use crate::step::work::{Wanted, Work, pairs};
+use crate::step::work::{Wanted, Work, pairs, set_all};
 
 const PER_KEY: &str = "O(N) where N is the number of keys given";
 
@@ -151,11 +151,7 @@ fn msetnx<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
                 return Ok((Answer::Integer(0), Vec::new()));
             }
         }
-        for (key, value) in pairs.clone() {
-            tx.put(keyspace, key, value, Kind::BYTES, Expiry::NEVER)?;
-        }
-        let told = pairs.filter(|_| tells).map(|(key, _)| Told::one(keyspace, key, KeyEvent::Set)).collect();
-        Ok((Answer::Integer(1), told))
+        Ok((Answer::Integer(1), set_all(tx, keyspace, pairs, tells)?))
     })
 }
 

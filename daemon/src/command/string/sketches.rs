@@ -9,16 +9,16 @@
 //! Each element's hash names a register, which keeps the longest run of zeros seen there (P. Flajolet and others, 2007); the estimate is that of
 //! O. Ertl, "New cardinality estimation algorithms for HyperLogLog sketches", 2017.
 
-use corering_engine::{Expiry, Keyspace, Kind, Tx, ValueRef};
+use corering_engine::{Expiry, Keyspace, Tx, ValueRef};
 
 use crate::command::args::string;
 use crate::command::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
 use crate::resp::{KeptRequest, Request};
 use crate::step::asker::Asker;
-use crate::step::cell::Answer;
+use crate::step::cell::{Answer, Cell};
 use crate::step::errors::CommandError;
 use crate::step::events::Event as KeyEvent;
-use crate::step::steps::{Told, whole};
+use crate::step::steps::whole;
 use crate::step::work::{Wanted, Work};
 
 const fn row(name: &'static str, arity: i32, flags: Flags, handler: Handler) -> Command {
@@ -305,8 +305,9 @@ fn pfmerge<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
         let (request, target) = (kept.request(), kept.request().arg(1));
         let all = all_of(tx, keyspace, request)?;
         let expiry = tx.get(keyspace, target)?.map_or(Expiry::NEVER, |value| value.expiry);
-        tx.update(keyspace, target, &all.into_bytes(), Kind::BYTES, expiry)?;
-        Ok((Answer::Ok, vec![Told::one(keyspace, target, EVENT)]))
+        let mut cell = Cell::new(tx, keyspace, target, true);
+        cell.put_as(EVENT, &all.into_bytes(), expiry)?;
+        Ok((Answer::Ok, cell.into_told().into_iter().collect()))
     };
     Work::step(keys, 0, move |tx| whole(merge(tx)))
 }
@@ -330,7 +331,7 @@ mod tests {
             assert_eq!(bytes.len() == DENSE_LEN, elements >= 2_000, "{elements}: {}", bytes.len());
             let value = ValueRef {
                 bytes: &bytes,
-                kind: Kind::BYTES,
+                kind: corering_engine::Kind::BYTES,
                 expiry: Expiry::NEVER,
                 version: corering_engine::CommitTs(1),
             };
