@@ -25,6 +25,8 @@ has_sanitizers() {
 
 has_rocksdb() { [ -e /usr/include/rocksdb/c.h ]; }
 has_lmdb() { [ -e /usr/include/lmdb.h ]; }
+has_hiredis() { [ -e /usr/include/hiredis/hiredis.h ]; }
+has_exporter() { has_program prometheus-redis-exporter; }
 
 # Where a plain user's PATH does not look.
 has_mkfs() { PATH=$PATH:/usr/sbin:/sbin command -v mkfs.ext4 > /dev/null 2>&1; }
@@ -48,6 +50,8 @@ has_program redis-cli    |redis-tools    |the README's commands
 has_program openssl      |openssl        |the manual's certificate
 has_program curl         |curl           |the manual's look at the metrics
 has_program redis-server |redis-server   |the comparison of replies with Redis
+has_hiredis              |libhiredis-dev |a client of Redis in C
+has_exporter             |prometheus-redis-exporter |what monitoring reads of a Redis
 has_mkfs                 |e2fsprogs      |the tests on full and failing disks, where they may mount one
 has_program "$python"    |python3        |the Python binding and its tests
 has_venv                 |python3-venv   |the environment in which the Python wheel is tested
@@ -87,14 +91,16 @@ install_packages() {
             "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
                 "${packages[@]}" > /dev/null
     } || status=$?
-    if [[ " ${packages[*]} " == *" redis-server "* ]]; then
+    local service
+    for service in redis-server prometheus-redis-exporter; do
+        [[ " ${packages[*]} " == *" $service "* ]] || continue
         # Nor where another policy allowed it, nor at the next start of the machine: only the program is wanted.
         if [ -d /run/systemd/system ]; then
-            "${as_root[@]}" systemctl disable --now redis-server.service > /dev/null 2>&1 || true
+            "${as_root[@]}" systemctl disable --now "$service.service" > /dev/null 2>&1 || true
         else
-            "${as_root[@]}" service redis-server stop > /dev/null 2>&1 || true
+            "${as_root[@]}" service "$service" stop > /dev/null 2>&1 || true
         fi
-    fi
+    done
     return "$status"
 }
 

@@ -33,7 +33,7 @@ export CARGO_TARGET_DIR
 # The wheel and the wheels of what it needs.
 "$work/tools/bin/pip" --disable-pip-version-check --quiet wheel --wheel-dir "$work/dist" "$binding"
 "$work/tools/bin/pip" --disable-pip-version-check --quiet wheel --wheel-dir "$work/test-dist" \
-    'pytest>=8,<9' 'mypy>=1.11,<2' 'redis>=6.1,<7' 'celery>=5.5,<6' 'rq>=2.6,<4' 'huey>=2.5,<4' 'django>=4.2,<7' 'django-cacheops>=7,<9'
+    'pytest>=8,<9' 'mypy>=1.11,<2' 'redis>=6.1,<7' 'celery>=5.5,<6' 'rq>=2.6,<4' 'huey>=2.5,<4' 'django>=4.2,<7' 'django-cacheops>=7,<9' 'hiredis>=3.2,<4'
 
 "$python" -m venv "$work/clean"
 install="$work/clean/bin/pip --disable-pip-version-check --quiet install --no-index"
@@ -57,4 +57,7 @@ if [ -z "${CORERING_TEST_SERVER:-}" ]; then
     export CORERING_TEST_SERVER
 fi
 cd "$root/daemon/tests/redis_py"
-PYTHONDONTWRITEBYTECODE=1 "$work/clean/bin/python" -m pytest -q -p no:cacheprovider -W error
+PYTHONDONTWRITEBYTECODE=1 "$work/clean/bin/python" -m pytest -q -p no:cacheprovider -W error --ignore test_own_cache.py
+# Once it is there, redis-py reads all replies by it.
+$install --find-links "$work/test-dist" hiredis
+PYTHONDONTWRITEBYTECODE=1 "$work/clean/bin/python" -m pytest -q -p no:cacheprovider -W error test_own_cache.py test_collections.py

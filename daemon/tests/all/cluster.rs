@@ -3,128 +3,16 @@
 //!
 //! `CORERING_TEST_TAKE_OVERS=300` has so many in place of three, and prints how long clients at other nodes could not write.
 
-use std::net::TcpListener;
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use corering_daemon::resp::Value;
 
+use crate::common::cluster::{Cluster, NODES};
 use crate::common::{Client, Server, corering, until};
 
-const NODES: usize = 3;
 const WRITERS: usize = 3;
 const PATIENCE: Duration = Duration::from_secs(30);
-const FLAGS: &[&str] = &["--shards", "2", "--shutdown-timeout", "1"];
-
-struct Cluster {
-    home: tempfile::TempDir,
-    /// For clients and for other nodes.
-    ports: Vec<(u16, u16)>,
-    nodes: Vec<Option<Server>>,
-}
-
-/// Ports that nobody has now, of those that no connection gets by chance while their node is away.
-fn free_ports() -> Vec<(u16, u16)> {
-    let first = 12_000 + (std::process::id() % 1000 * 16) as u16;
-    let free = (first..).filter(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok());
-    let ports: Vec<u16> = free.take(2 * NODES).collect();
-    ports.chunks(2).map(|pair| (pair[0], pair[1])).collect()
-}
-
-impl Cluster {
-    fn new() -> Cluster {
-        let mut cluster = Cluster {
-            home: tempfile::tempdir().unwrap(),
-            ports: free_ports(),
-            nodes: (0..NODES).map(|_| None).collect(),
-        };
-        cluster.start(0, &[]);
-        let printed = corering(&["cluster", "start", "--port", &cluster.ports[0].0.to_string()]);
-        assert!(printed.status.success(), "{printed:?}");
-        let text = String::from_utf8(printed.stdout).unwrap();
-        let invitation = text.split_whitespace().skip_while(|word| *word != "--join").nth(1).expect("an invitation");
-        for at in 1..NODES {
-            cluster.start(at, &["--join", invitation]);
-        }
-        cluster.await_votes(NODES);
-        cluster
-    }
-
-    fn dir(&self, at: usize) -> PathBuf {
-        self.home.path().join(format!("node-{at}"))
-    }
-
-    fn start(&mut self, at: usize, flags: &[&str]) {
-        let (port, cluster_port) = self.ports[at];
-        let cluster_port = cluster_port.to_string();
-        let flags = [FLAGS, &["--cluster-port", &cluster_port], flags].concat();
-        let started = Server::start_at(port, &self.dir(at), self.home.path(), &flags);
-        self.nodes[at] = Some(started.unwrap_or_else(|(status, log)| panic!("node {at} ended with {status}:\n{log}")));
-    }
-
-    /// The end of each node's log.
-    fn logs(&self) -> String {
-        let end = |at: usize| {
-            let log = self.dir(at).with_extension("log");
-            let text = std::fs::read_to_string(log).unwrap_or_default();
-            let lines: Vec<&str> = text.lines().rev().take(20).collect();
-            format!("node {at}:\n{}\n", lines.into_iter().rev().collect::<Vec<_>>().join("\n"))
-        };
-        (0..NODES).map(end).collect()
-    }
-
-    fn port(&self, at: usize) -> u16 {
-        self.ports[at].0
-    }
-
-    /// What the leader says, through any node.
-    fn status(&self) -> Option<Value> {
-        let at = self.nodes.iter().position(Option::is_some)?;
-        let mut client = Client::try_connect(self.port(at)).ok()?;
-        client.try_call(&["HELLO", "3"]).ok()?;
-        client.try_call(&["CLUSTER", "STATUS"]).ok().filter(|status| matches!(status, Value::Map(_)))
-    }
-
-    /// Who does what, in the order of the numbers.
-    fn does(&self) -> Vec<String> {
-        let Some(status) = self.status() else { return Vec::new() };
-        let text = |node: &Value| String::from_utf8_lossy(field(node, "does").as_bytes().unwrap()).into_owned();
-        field(&status, "nodes").as_array().unwrap().iter().map(text).collect()
-    }
-
-    fn await_votes(&self, count: usize) {
-        until("the nodes vote", || self.does().iter().filter(|does| *does != "follows").count() == count);
-    }
-
-    /// What people type, at a node that serves.
-    fn order(&self, what: &str, node: usize) {
-        let at = self.nodes.iter().position(Option::is_some).unwrap();
-        let printed = corering(&["cluster", what, &node.to_string(), "--port", &self.port(at).to_string()]);
-        assert!(printed.status.success(), "{what} {node}: {printed:?}\n{}", self.logs());
-    }
-
-    fn stop(&mut self, at: usize) {
-        let mut node = self.nodes[at].take().unwrap();
-        let status = node.stop();
-        assert!(status.success(), "node {at} ended with {status}:\n{}", node.log_text());
-    }
-
-    fn leader(&self) -> usize {
-        let mut leader = None;
-        until("a node leads", || {
-            leader = self.does().iter().position(|does| does == "leads");
-            leader.is_some()
-        });
-        // Numbers are given in the order of joining, and no two join at once here.
-        leader.unwrap()
-    }
-}
-
-fn field<'a>(value: &'a Value, name: &str) -> &'a Value {
-    let Value::Map(pairs) = value else { panic!("{value:?}") };
-    &pairs.iter().find(|(key, _)| key.as_bytes() == Some(name.as_bytes())).expect(name).1
-}
 
 #[derive(Default)]
 struct Shared {
@@ -182,7 +70,7 @@ fn write(who: usize, ports: &[(u16, u16)], shared: &Shared) -> Written {
 #[test]
 fn three_nodes_are_one_database_and_the_loss_of_a_leader_loses_nothing() {
     let take_overs = std::env::var("CORERING_TEST_TAKE_OVERS").ok().map_or(3, |text| text.parse().unwrap());
-    let mut cluster = Cluster::new();
+    let mut cluster = Cluster::new(&[]);
     let ports = cluster.ports.clone();
     let shared = Shared::default();
     let written: Vec<Written> = std::thread::scope(|scope| {

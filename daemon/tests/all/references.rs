@@ -102,7 +102,7 @@ fn write_command(text: &mut String, command: &Command, full_name: &str) {
     _ = write!(text, "{indent}- ");
     wrap(text, &format!("{indent}  "), &said);
     // Each container has a HELP.
-    for sub in command.subcommands.iter().filter(|sub| sub.name != "help") {
+    for sub in command.subcommands.iter().filter(|sub| sub.name != "help" || !sub.differs.is_empty()) {
         write_command(text, sub, &format!("{}|{}", command.name, sub.name));
     }
 }

@@ -2,6 +2,7 @@
 
 use corering_daemon::resp::Value;
 
+use crate::common::cluster::{Cluster, NODES};
 use crate::common::redis::Redis;
 use crate::common::{Client, Server, until};
 
@@ -30,18 +31,23 @@ fn error(reply: &Value) -> Option<String> {
 }
 
 struct Tried {
-    server: Server,
+    port: u16,
     admin: Client,
 }
 
 impl Tried {
-    fn new() -> Tried {
+    fn alone() -> (Server, Tried) {
         let server = Server::start(&["--shards", "2", "--durability", "none"]);
-        let mut admin = server.client();
+        let tried = Tried::at(server.port);
+        (server, tried)
+    }
+
+    fn at(port: u16) -> Tried {
+        let mut admin = Client::connect(port);
         let library =
             "#!lua name=l\nredis.register_function('run', function(keys, args) return redis.call(unpack(args)) end)";
         assert_eq!(error(&admin.call(&["FUNCTION", "LOAD", library])), None);
-        Tried { server, admin }
+        Tried { port, admin }
     }
 
     fn set_user(&mut self, name: &str, rules: &str) {
@@ -51,7 +57,7 @@ impl Tried {
     }
 
     fn client_of(&self, name: &str) -> Client {
-        let mut client = self.server.client();
+        let mut client = Client::connect(self.port);
         client.ok(&format!("AUTH {name} x"));
         client
     }
@@ -191,7 +197,21 @@ const ALONE: &[(&str, &str, bool)] = &[
 
 #[test]
 fn rights_hold_for_every_way_in() {
-    let mut tried = Tried::new();
+    let (_server, mut tried) = Tried::alone();
+    try_every_way_in(&mut tried);
+    try_steps_of_a_transaction(&mut tried);
+}
+
+#[test]
+fn rights_hold_for_every_way_in_through_a_node_that_relays() {
+    // No take-over is to end the connections, however busy the machine is.
+    let cluster = Cluster::new(&["--failover", "5000"]);
+    let mut tried = Tried::at(cluster.port((cluster.leader() + 1) % NODES));
+    try_every_way_in(&mut tried);
+    try_steps_of_a_transaction(&mut tried);
+}
+
+fn try_every_way_in(tried: &mut Tried) {
     let mut wrong = Vec::new();
     for (rules, command, allowed) in ATTEMPTS {
         for way in WAYS {
@@ -227,9 +247,7 @@ fn rights_hold_for_every_way_in() {
     assert!(wrong.is_empty(), "{} attempts ended otherwise:\n{}", wrong.len(), wrong.join("\n"));
 }
 
-#[test]
-fn steps_of_a_transaction_need_rights_each() {
-    let mut tried = Tried::new();
+fn try_steps_of_a_transaction(tried: &mut Tried) {
     tried.set_user("u", "+@transaction %R~r* %W~w* %W~g");
     let mut client = tried.client_of("u");
     let id = client.text("TX.BEGIN");
@@ -257,7 +275,7 @@ fn steps_of_a_transaction_need_rights_each() {
 
 #[test]
 fn connections_end_or_stay_as_their_users_change() {
-    let mut tried = Tried::new();
+    let (_server, mut tried) = Tried::alone();
     tried.set_user("u", "+@all ~* &a &b");
     tried.set_user("v", "+@all ~* &*");
     let [mut idle, mut listener, mut watcher] = [0; 3].map(|_| tried.client_of("u"));
@@ -362,7 +380,7 @@ fn users_in_the_settings_and_passwords_that_nobody_sees() {
 
 #[test]
 fn refusals_are_logged_and_counted() {
-    let mut tried = Tried::new();
+    let (_server, mut tried) = Tried::alone();
     tried.set_user("u", "+get +multi +eval ~a");
     let mut client = tried.client_of("u");
     client.words("GET b");

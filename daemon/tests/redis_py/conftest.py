@@ -14,9 +14,11 @@ SERVER = os.environ["CORERING_TEST_SERVER"]
 
 
 @pytest.fixture
-def port(tmp_path: Path) -> Iterator[int]:
+def port(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[int]:
+    """Of a new server, which gets the test module's `FLAGS`, too."""
     port_file = tmp_path / "port"
     arguments = ["--dir", str(tmp_path / "data"), "--shards", "2", "--port", "0", "--port-file", str(port_file)]
+    arguments += getattr(request.module, "FLAGS", [])
     with open(tmp_path / "log", "wb") as log:
         server = subprocess.Popen([SERVER, "serve", *arguments], stdin=subprocess.DEVNULL, stdout=log, stderr=log)
     try:

@@ -1,0 +1,125 @@
+//! Three nodes that are one database, as processes on this machine.
+
+use std::net::TcpListener;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU16, Ordering};
+
+use corering_daemon::resp::Value;
+
+use super::{Client, Server, corering, until};
+
+pub const NODES: usize = 3;
+const FLAGS: &[&str] = &["--shards", "2", "--shutdown-timeout", "1"];
+
+pub struct Cluster {
+    home: tempfile::TempDir,
+    flags: &'static [&'static str],
+    /// For clients and for other nodes.
+    pub ports: Vec<(u16, u16)>,
+    pub nodes: Vec<Option<Server>>,
+}
+
+/// Ports that nobody has now, of those that no connection gets by chance while their node is away.
+fn free_ports() -> Vec<(u16, u16)> {
+    static CLUSTERS: AtomicU16 = AtomicU16::new(0);
+    let first = 12_000 + (std::process::id() % 100 * 160) as u16 + 16 * CLUSTERS.fetch_add(1, Ordering::Relaxed);
+    let free = (first..).filter(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok());
+    let ports: Vec<u16> = free.take(2 * NODES).collect();
+    ports.chunks(2).map(|pair| (pair[0], pair[1])).collect()
+}
+
+impl Cluster {
+    /// Every node gets these flags.
+    pub fn new(flags: &'static [&'static str]) -> Cluster {
+        let mut cluster = Cluster {
+            home: tempfile::tempdir().unwrap(),
+            ports: free_ports(),
+            flags,
+            nodes: (0..NODES).map(|_| None).collect(),
+        };
+        cluster.start(0, &[]);
+        let printed = corering(&["cluster", "start", "--port", &cluster.ports[0].0.to_string()]);
+        assert!(printed.status.success(), "{printed:?}");
+        let text = String::from_utf8(printed.stdout).unwrap();
+        let invitation = text.split_whitespace().skip_while(|word| *word != "--join").nth(1).expect("an invitation");
+        for at in 1..NODES {
+            cluster.start(at, &["--join", invitation]);
+        }
+        cluster.await_votes(NODES);
+        cluster
+    }
+
+    pub fn dir(&self, at: usize) -> PathBuf {
+        self.home.path().join(format!("node-{at}"))
+    }
+
+    pub fn start(&mut self, at: usize, flags: &[&str]) {
+        let (port, cluster_port) = self.ports[at];
+        let cluster_port = cluster_port.to_string();
+        let flags = [FLAGS, self.flags, &["--cluster-port", &cluster_port], flags].concat();
+        let started = Server::start_at(port, &self.dir(at), self.home.path(), &flags);
+        self.nodes[at] = Some(started.unwrap_or_else(|(status, log)| panic!("node {at} ended with {status}:\n{log}")));
+    }
+
+    /// The end of each node's log.
+    pub fn logs(&self) -> String {
+        let end = |at: usize| {
+            let log = self.dir(at).with_extension("log");
+            let text = std::fs::read_to_string(log).unwrap_or_default();
+            let lines: Vec<&str> = text.lines().rev().take(20).collect();
+            format!("node {at}:\n{}\n", lines.into_iter().rev().collect::<Vec<_>>().join("\n"))
+        };
+        (0..NODES).map(end).collect()
+    }
+
+    pub fn port(&self, at: usize) -> u16 {
+        self.ports[at].0
+    }
+
+    /// What the leader says, through any node.
+    pub fn status(&self) -> Option<Value> {
+        let at = self.nodes.iter().position(Option::is_some)?;
+        let mut client = Client::try_connect(self.port(at)).ok()?;
+        client.try_call(&["HELLO", "3"]).ok()?;
+        client.try_call(&["CLUSTER", "STATUS"]).ok().filter(|status| matches!(status, Value::Map(_)))
+    }
+
+    /// Who does what, in the order of the numbers.
+    pub fn does(&self) -> Vec<String> {
+        let Some(status) = self.status() else { return Vec::new() };
+        let text = |node: &Value| String::from_utf8_lossy(field(node, "does").as_bytes().unwrap()).into_owned();
+        field(&status, "nodes").as_array().unwrap().iter().map(text).collect()
+    }
+
+    pub fn await_votes(&self, count: usize) {
+        until("the nodes vote", || self.does().iter().filter(|does| *does != "follows").count() == count);
+    }
+
+    /// What people type, at a node that serves.
+    pub fn order(&self, what: &str, node: usize) {
+        let at = self.nodes.iter().position(Option::is_some).unwrap();
+        let printed = corering(&["cluster", what, &node.to_string(), "--port", &self.port(at).to_string()]);
+        assert!(printed.status.success(), "{what} {node}: {printed:?}\n{}", self.logs());
+    }
+
+    pub fn stop(&mut self, at: usize) {
+        let mut node = self.nodes[at].take().unwrap();
+        let status = node.stop();
+        assert!(status.success(), "node {at} ended with {status}:\n{}", node.log_text());
+    }
+
+    pub fn leader(&self) -> usize {
+        let mut leader = None;
+        until("a node leads", || {
+            leader = self.does().iter().position(|does| does == "leads");
+            leader.is_some()
+        });
+        // Numbers are given in the order of joining, and no two join at once here.
+        leader.unwrap()
+    }
+}
+
+fn field<'a>(value: &'a Value, name: &str) -> &'a Value {
+    let Value::Map(pairs) = value else { panic!("{value:?}") };
+    &pairs.iter().find(|(key, _)| key.as_bytes() == Some(name.as_bytes())).expect(name).1
+}
