@@ -3,6 +3,7 @@
 # table, and writes benches/results/*.json, a drawing of each, and benches/results/REPORT.md.
 #
 # Usage: bash scripts/bench.sh quick|full [--resume] [--rounds N] [the name of a workload or group ...]
+#        bash scripts/bench.sh quick changes      only the daemon's instructions and benches/results/CHANGES.md
 #
 # What cannot be measured (a library, a server or the network is missing) is said in the table, and the rest goes on.
 # CORERING_BENCH_DIR: where databases lie meanwhile; on a real disk.
@@ -25,6 +26,12 @@ cargo build --release -p corering -p corering-ffi -p corering-peers || {
     echo "bench: the peers need RocksDB's and LMDB's libraries: apt-get install librocksdb-dev liblmdb-dev" >&2
     exit 1
 }
+
+if [ $# = 0 ] || [ "$*" = changes ]; then
+    "${PYTHON:-python3}" benches/server/changes.py | tee "$target/CHANGES.md" && mv "$target/CHANGES.md" benches/results/
+    "${PYTHON:-python3}" benches/server/count.py || echo "bench: the daemon's instructions are not those of benches/instructions.toml" >&2
+    [ $# = 0 ] || exit 0
+fi
 
 # Our binding beside those of the peers. Made anew only when ours has changed, and something of it is measured: nothing was named, or Python was.
 names=" $* "

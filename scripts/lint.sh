@@ -19,8 +19,10 @@ lint_scripts() {
     fi
     "$tools/bin/ruff" check --quiet .
     "$tools/bin/mypy" --strict scripts/*.py
-    # Its files import each other by their names, as they do when it runs.
-    (cd scripts/surface && "$tools/bin/mypy" --strict ./*.py)
+    # Their files import each other by their names, as they do when they run.
+    for folder in scripts/surface benches/server; do
+        (cd "$folder" && "$tools/bin/mypy" --strict ./*.py)
+    done
 }
 
 [ $# != 0 ] || set -- rust scripts

@@ -86,6 +86,9 @@ fn update() -> Result<(), String> {
         // Writing to a string does not fail.
         let _ = writeln!(text, "{name} = {instructions:.1}");
     }
+    // Those are counted by benches/server/count.py.
+    let before = std::fs::read_to_string(path()).unwrap_or_default();
+    text.push_str(before.find("\n[server]").map_or("", |at| &before[at..]));
     std::fs::write(path(), text).map_err(|error| format!("{}: {error}", path().display()))
 }
 

@@ -9,7 +9,6 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use corering_benches::data::{KS, VALUE, at, key};
-use corering_daemon::resp::{Decoder, Limits, Next};
 use corering_engine::format::block::Op;
 use corering_engine::format::frame::{self, frame_len};
 use corering_engine::format::record::{self, OpRef, RecordRef};
@@ -18,9 +17,10 @@ use corering_engine::ring::{Ring, VNODES};
 use corering_engine::runtime::Host;
 use corering_engine::runtime::sim::{Disk, Latency, Pace, Policy, Sim, SimConfig};
 use corering_engine::{
-    Acquire, Client, CommitTs, Durability, Engine, Expiry, FencingToken, Kind, Life, LockHandle, Lsn, Mode, NewSession,
-    Options, Pending, Scan, ScanRange, SessionId, SessionKey, Wait, WriteBatch, WriteOptions,
+    Acquire, Client, CommitTs, Compression, Durability, Engine, Expiry, FencingToken, Kind, Life, LockHandle, Lsn,
+    Mode, NewSession, Options, Pending, Scan, ScanRange, SessionId, SessionKey, Wait, WriteBatch, WriteOptions,
 };
+use corering_resp::{Decoder, Limits, Next};
 
 /// Keys of the database: just above a growth of the index and the insertions that it is spread over, so that none falls into a step.
 const KEYS: u64 = 26_000;
@@ -55,11 +55,21 @@ pub const STEPS: &[(&str, u64)] = &[
     ("get_table", TIMES as u64),
     ("scan_table", ROWS),
     ("merge", 2 * KEYS),
+    ("checkpoint_lz4", KEYS),
+    ("get_table_lz4", TIMES as u64),
+    ("collection_put", TIMES as u64),
+    ("long_value_patch", TIMES as u64),
 ];
 
 /// Do all of them, in this order.
 pub fn run() {
     bytes();
+    let keys: Vec<[u8; 16]> = (0..TIMES as u64).map(|i| key(i * 97 % KEYS)).collect();
+    with_engine(Compression::None, |sim, engine| plain(sim, engine, &keys));
+    with_engine(Compression::Lz4, |sim, engine| packed(sim, engine, &keys));
+}
+
+fn with_engine(compression: Compression, steps: impl FnOnce(&Sim, &Engine)) {
     let config = SimConfig {
         processors: 1,
         latency: Latency {
@@ -76,18 +86,40 @@ pub fn run() {
     };
     let sim = Sim::with(1, config, Disk::new());
     let host: Arc<dyn Host> = sim.host();
-    let options = Options { shards: Some(1), memtable_bytes: 1 << 30, ..Options::default() };
+    let options = Options { shards: Some(1), memtable_bytes: 1 << 30, compression, ..Options::default() };
     let engine = wait(&sim, Engine::open_on(host, options)).expect("a new database");
-    let client = engine.client();
-    let keys: Vec<[u8; 16]> = (0..TIMES as u64).map(|i| key(i * 97 % KEYS)).collect();
-    wait(&sim, from_memory(&client, &keys));
-    counted_checkpoint(&sim, &engine);
-    wait(&sim, from_tables(&client, &keys));
-    wait(&sim, load(&client));
-    wait(&sim, engine.checkpoint_async()).expect("a checkpoint");
-    counted_merge(&sim, &engine);
+    steps(&sim, &engine);
     wait(&sim, engine.close_async()).expect("a close");
     sim.power_off();
+}
+
+fn plain(sim: &Sim, engine: &Engine, keys: &[[u8; 16]]) {
+    let client = engine.client();
+    wait(sim, from_memory(&client, keys));
+    counted_checkpoint(sim, engine);
+    wait(sim, from_tables(&client, keys));
+    wait(sim, load(&client));
+    wait(sim, engine.checkpoint_async()).expect("a checkpoint");
+    counted_merge(sim, engine);
+}
+
+fn packed(sim: &Sim, engine: &Engine, keys: &[[u8; 16]]) {
+    let client = engine.client();
+    wait(sim, load(&client));
+    counted_checkpoint_lz4(sim, engine);
+    get_found(&client, keys);
+    counted_get_table_lz4(&client, keys);
+    wait(sim, async {
+        for i in 0..KEYS {
+            put_entry(&client, key(i)).await.expect("a change");
+        }
+        settle(&client).await;
+        counted_collection_put(&client, keys);
+        client.put(KS, b"long", &vec![1; 1 << 20], at(Durability::None)).await.expect("a put");
+        patch(&client, 0).await.expect("a change");
+        settle(&client).await;
+        counted_long_value_patch(&client);
+    });
 }
 
 fn wait<T>(sim: &Sim, future: impl Future<Output = T>) -> T {
@@ -376,4 +408,40 @@ fn get_found(client: &Client, keys: &[[u8; 16]]) {
     for key in keys {
         assert!(client.get_with(KS, key, |value| value.is_some()).expect("a get"));
     }
+}
+
+#[inline(never)]
+fn counted_checkpoint_lz4(sim: &Sim, engine: &Engine) {
+    wait(sim, engine.checkpoint_async()).expect("a checkpoint that packs");
+}
+
+/// Of blocks that were unpacked before.
+#[inline(never)]
+fn counted_get_table_lz4(client: &Client, keys: &[[u8; 16]]) {
+    black_box("get_table_lz4");
+    get_found(client, keys);
+}
+
+/// Another value for an entry of a large collection, in a step of its own.
+#[inline(never)]
+fn counted_collection_put(client: &Client, fields: &[[u8; 16]]) {
+    fields.iter().for_each(|field| assert!(put_entry(client, *field).is_ready(), "it was done in place"));
+}
+
+fn put_entry(client: &Client, field: [u8; 16]) -> Pending<()> {
+    client.run(b"hash", at(Durability::None), move |tx| {
+        let mut value = VALUE;
+        value[..8].copy_from_slice(&tx.last_commit().0.to_le_bytes());
+        tx.edit(KS, b"hash", Kind::FIRST_COLLECTION, 1, |edit| edit.put_if(0, &field, &value, |_| true)).map(drop)
+    })
+}
+
+/// One byte of a value of 1 MiB.
+#[inline(never)]
+fn counted_long_value_patch(client: &Client) {
+    (0..TIMES).for_each(|i| assert!(patch(client, i * 5000).is_ready(), "it was done in place"));
+}
+
+fn patch(client: &Client, place: usize) -> Pending<usize> {
+    client.run(b"long", at(Durability::None), move |tx| tx.patch(KS, b"long", &[(place, b"x")]))
 }

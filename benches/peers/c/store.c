@@ -25,6 +25,7 @@ void *store_open(const char *path, uint64_t memtable_bytes, char *error, size_t 
     corering_db *db = NULL;
     corering_options_init(&options, sizeof options);
     options.memtable_bytes = memtable_bytes;
+    options.flags = CORERING_OPEN_COMPRESS_NONE; /* as the peers */
     if (corering_open(CORERING_ABI_VERSION, path, &options, &db) != CORERING_OK) {
         size_t needed;
         corering_error_message(error, error_len, &needed);

@@ -22,8 +22,10 @@ impl Cramped {
             .find_map(|line| Some(("/sys/fs/cgroup/memory", "memory.limit_in_bytes", line.split_once(":memory:")?.1)))
             .or_else(|| told.lines().find_map(|line| Some(("/sys/fs/cgroup", "memory.max", line.strip_prefix("0::")?))))
             .ok_or("no control groups here")?;
-        let group = Path::new(root).join(format!("corering-peers-{}", std::process::id()));
-        let cramped = Cramped { before: Path::new(root).join(place.trim_start_matches('/')), group };
+        let before = Path::new(root).join(place.trim_start_matches('/'));
+        // Below its own group, whose limit goes on to hold. With one hierarchy for all, a group with processes has none below it.
+        let above = if limit == "memory.max" { Path::new(root) } else { &before };
+        let cramped = Cramped { group: above.join(format!("corering-peers-{}", std::process::id())), before };
         fs::create_dir(&cramped.group).map_err(|error| format!("{}: {error}", cramped.group.display()))?;
         write(&cramped.group.join(limit), &bytes.to_string())?;
         enter(&cramped.group)?;

@@ -99,6 +99,19 @@ pub fn run<W: Worker>(threads: u64, times: Times, start: impl Fn(u64) -> Outcome
     })
 }
 
+/// So many steps, without a warm-up, that do so many operations together.
+pub fn timed(steps: u64, operations: u64, mut step: impl FnMut() -> Outcome<()>) -> Outcome<Measured> {
+    let (cpu, began, mut latencies) = (cpu_time(), Instant::now(), histogram());
+    for _ in 0..steps {
+        let step_began = Instant::now();
+        step()?;
+        latencies.saturating_record(step_began.elapsed().as_nanos() as u64);
+    }
+    let per_second = operations as f64 / began.elapsed().as_secs_f64();
+    let cpu_us = Some((cpu_time() - cpu).as_secs_f64() * 1e6 / operations as f64);
+    Ok(Measured { per_second, operations, latencies, cpu_us })
+}
+
 /// Pass through the phases; the begin of the one that counts, and its processor time.
 fn watch(phase: &AtomicU8, times: Times) -> (Instant, Duration) {
     std::thread::sleep(times.warm);

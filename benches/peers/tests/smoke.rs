@@ -10,7 +10,7 @@ fn every_system_is_measured_and_a_page_is_made() {
     let page = dir.path().join("page.md");
     let done = Command::new(env!("CARGO_BIN_EXE_peers"))
         .args(["run", "--size", "tiny", "--rounds", "1", "put_durable_1", "scan_1m", "multi_get16_1m", "recovery"])
-        .args(["ycsbt", "tpcc"])
+        .args(["ycsbt", "tpcc", "scan_first", "queue_fresh"])
         .arg("--results")
         .arg(dir.path().join("results"))
         .arg("--page")
@@ -30,6 +30,9 @@ fn every_system_is_measured_and_a_page_is_made() {
         ("put_durable_1", "disk"),
         ("scan_1m", "corering-tables"),
         ("scan_1m", "lmdb"),
+        ("scan_1m", "corering-lz4"),
+        ("scan_first", "rocksdb"),
+        ("queue_fresh", "lmdb"),
         ("multi_get16_1m", "rocksdb"),
         ("multi_get16_1m", "memory"),
         ("ycsbt", "corering-kept"),

@@ -5,7 +5,9 @@ use std::ops::Bound;
 use std::path::Path;
 use std::time::Instant;
 
-use corering_engine::{Client, Durability, Engine, Keyspace, Options, Pending, ScanRange, WriteBatch, WriteOptions};
+use corering_engine::{
+    Client, Compression, Durability, Engine, Keyspace, Options, Pending, ScanRange, WriteBatch, WriteOptions,
+};
 
 use super::{AsyncRun, Level, Opening, Outcome, Session, Store, touch};
 use crate::data::{Key, key};
@@ -17,6 +19,8 @@ const KS: Keyspace = Keyspace::DEFAULT;
 pub enum Rest {
     Memory,
     Tables,
+    /// In compressed tables. Others are not compressed, as those of the peers are not.
+    Packed,
 }
 
 pub struct Corering {
@@ -31,9 +35,11 @@ impl Corering {
         let defaults = Options::default();
         let memtable_bytes = match rest {
             Rest::Memory if opening.resident => opening.memory / shards,
-            Rest::Memory | Rest::Tables => defaults.memtable_bytes,
+            Rest::Memory | Rest::Tables | Rest::Packed => defaults.memtable_bytes,
         };
-        let engine = Engine::open(dir, Options { memtable_bytes, ..defaults }).map_err(|error| error.to_string())?;
+        let compression = if rest == Rest::Packed { Compression::Lz4 } else { Compression::None };
+        let engine = Engine::open(dir, Options { memtable_bytes, compression, ..defaults })
+            .map_err(|error| error.to_string())?;
         Ok(Box::new(Corering { engine, rest, memtable_bytes }))
     }
 }
@@ -59,6 +65,7 @@ impl Store for Corering {
             match self.rest {
                 Rest::Memory => "data where these leave it, compacted if that is in tables",
                 Rest::Tables => "data in tables (a compaction after loading)",
+                Rest::Packed => "data in tables that LZ4 has compressed",
             }
         )
     }
@@ -77,7 +84,7 @@ impl Store for Corering {
         }
         client.sync().wait().map_err(|error| error.to_string())?;
         // What did not fit into memory would be merged sooner or later.
-        if self.rest == Rest::Tables || self.engine.stats().sum(|shard| shard.tables) > 0 {
+        if self.rest != Rest::Memory || self.engine.stats().sum(|shard| shard.tables) > 0 {
             self.engine.compact().map_err(|error| error.to_string())?;
         }
         Ok(())
@@ -116,6 +123,15 @@ struct Own {
 }
 
 impl Session for Own {
+    fn take_first(&mut self) -> Option<Outcome<()>> {
+        let take = || {
+            let mut scan = self.client.scan(&self.client.view()?, ScanRange::all(KS))?;
+            let (key, _) = scan.next_ref()?.expect("the queue is not empty");
+            self.client.delete(KS, key, at(Level::NoWait)).wait().map(drop)
+        };
+        Some(take().map_err(|error| error.to_string()))
+    }
+
     fn put(&mut self, key: &[u8], value: &[u8], level: Level) -> Outcome<()> {
         finish(Some(self.client.put(KS, key, value, at(level))))
     }

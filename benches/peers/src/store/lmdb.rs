@@ -36,6 +36,7 @@ unsafe extern "C" {
     fn mdb_get(txn: Object, dbi: c_uint, key: *mut Val, data: *mut Val) -> c_int;
     fn mdb_put(txn: Object, dbi: c_uint, key: *mut Val, data: *mut Val, flags: c_uint) -> c_int;
     fn mdb_cursor_open(txn: Object, dbi: c_uint, cursor: *mut Object) -> c_int;
+    fn mdb_cursor_del(cursor: Object, flags: c_uint) -> c_int;
     fn mdb_cursor_close(cursor: Object);
     fn mdb_cursor_get(cursor: Object, key: *mut Val, data: *mut Val, op: c_uint) -> c_int;
 }
@@ -199,6 +200,19 @@ impl Drop for Own<'_> {
 }
 
 impl Session for Own<'_> {
+    fn take_first(&mut self) -> Option<Outcome<()>> {
+        let (mut txn, mut cursor, mut key, mut data) = (ptr::null_mut(), ptr::null_mut(), Val::NONE, Val::NONE);
+        // SAFETY: the transaction is begun and ended here, and its cursor ends with it.
+        Some(unsafe {
+            checked(mdb_txn_begin(self.store.env, ptr::null_mut(), 0, &raw mut txn)).and_then(|()| {
+                checked(mdb_cursor_open(txn, self.store.dbi, &raw mut cursor))
+                    .and_then(|()| checked(mdb_cursor_get(cursor, &raw mut key, &raw mut data, FIRST)))
+                    .and_then(|()| checked(mdb_cursor_del(cursor, 0)))
+                    .and(checked(mdb_txn_commit(txn)))
+            })
+        })
+    }
+
     fn put(&mut self, key: &[u8], value: &[u8], _level: Level) -> Outcome<()> {
         self.write(std::iter::once(key), value)
     }

@@ -76,6 +76,10 @@ pub trait Session {
     fn multi_get(&mut self, keys: &[Key]) -> Outcome<usize>;
     /// Read at most `rows` rows in key order from `from` on; how many there were.
     fn scan(&mut self, from: &[u8], rows: u64) -> Outcome<u64>;
+    /// Find the first key and delete it, without waiting for the disk. `None`: it is not compared in that.
+    fn take_first(&mut self) -> Option<Outcome<()>> {
+        None
+    }
 }
 
 /// A sum that needs the value's first and last bytes.
@@ -103,6 +107,8 @@ pub enum System {
     Corering,
     /// The same with all data in tables on disk, as after a restart.
     CoreringTables,
+    /// The same in compressed tables. All values are alike, so this says nothing of what compression saves.
+    CoreringLz4,
     /// The same through the C ABI of libcorering.so.
     CoreringC,
     RocksDb,
@@ -112,9 +118,10 @@ pub enum System {
 }
 
 impl System {
-    pub const ALL: [System; 7] = [
+    pub const ALL: [System; 8] = [
         System::Corering,
         System::CoreringTables,
+        System::CoreringLz4,
         System::CoreringC,
         System::RocksDb,
         System::Lmdb,
@@ -126,6 +133,7 @@ impl System {
         match self {
             System::Corering => "corering",
             System::CoreringTables => "corering-tables",
+            System::CoreringLz4 => "corering-lz4",
             System::CoreringC => "corering-c",
             System::RocksDb => "rocksdb",
             System::Lmdb => "lmdb",
@@ -148,6 +156,7 @@ impl System {
         match self {
             System::Corering => corering::Corering::open(dir, opening, corering::Rest::Memory),
             System::CoreringTables => corering::Corering::open(dir, opening, corering::Rest::Tables),
+            System::CoreringLz4 => corering::Corering::open(dir, opening, corering::Rest::Packed),
             System::CoreringC => c_abi::CoreringC::open(dir, opening),
             System::RocksDb => rocksdb::RocksDb::open(dir, opening),
             System::Lmdb => lmdb::Lmdb::open(dir, opening),

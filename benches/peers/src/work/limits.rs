@@ -10,14 +10,13 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
 
 use super::recovery::LOGS;
 use super::together::Together;
 use super::{Group, Size};
 use crate::child::Reporter;
 use crate::data::{Choice, Numbers};
-use crate::measure::{Measured, cpu_time, histogram, run};
+use crate::measure::{run, timed};
 use crate::store::Outcome;
 
 const BLOCK: usize = 4096;
@@ -78,23 +77,20 @@ pub fn disk(group: Group, size: Size, dir: &Path, reporter: &mut Reporter) -> Ou
                 });
             }
         }
-        Group::Recovery => {
+        Group::Recovery | Group::Scans => {
             let bytes = size.recovery_bytes("disk").max(FILE_BYTES);
             let file = zeroed(&dir.join("raw"), bytes)?;
             // All of it, as an opening does: a disk that is shared gives twice as much for a moment.
             let mut read_through = || {
-                let mut buffer = Aligned::filled(1 << 20);
-                let (cpu, began, mut latencies) = (cpu_time(), Instant::now(), histogram());
-                for at in (0..bytes).step_by(1 << 20) {
-                    let step = Instant::now();
-                    read(&file, at, buffer.bytes_mut())?;
-                    latencies.saturating_record(step.elapsed().as_nanos() as u64);
-                }
-                let per_second = bytes as f64 / began.elapsed().as_secs_f64();
-                let cpu_us = Some((cpu_time() - cpu).as_secs_f64() * 1e6 / bytes as f64);
-                Ok(Some(Measured { per_second, operations: bytes, latencies, cpu_us }))
+                let (mut buffer, mut end) = (Aligned::filled(1 << 20), 0);
+                let step = || {
+                    end += 1 << 20;
+                    read(&file, end - (1 << 20), buffer.bytes_mut())
+                };
+                timed(bytes >> 20, bytes, step).map(Some)
             };
-            for (workload, _) in LOGS {
+            let workloads = if group == Group::Scans { &["scan_scarce"][..] } else { &LOGS.map(|(name, _)| name) };
+            for workload in workloads {
                 reporter.measure(workload, &mut read_through);
             }
         }

@@ -4,6 +4,7 @@
 
 pub mod limits;
 pub mod recovery;
+pub mod scans;
 pub mod store;
 mod together;
 pub mod transactions;
@@ -20,6 +21,7 @@ pub enum Group {
     Small,
     Large,
     Cold,
+    Scans,
     Ycsb,
     Transactions,
     Recovery,
@@ -28,12 +30,13 @@ pub enum Group {
 }
 
 impl Group {
-    pub const ALL: [Group; 10] = [
+    pub const ALL: [Group; 11] = [
         Group::Durable,
         Group::NoWait,
         Group::Small,
         Group::Large,
         Group::Cold,
+        Group::Scans,
         Group::Ycsb,
         Group::Transactions,
         Group::Recovery,
@@ -48,6 +51,7 @@ impl Group {
             Group::Small => "get1m",
             Group::Large => "get10m",
             Group::Cold => "cold",
+            Group::Scans => "scans",
             Group::Ycsb => "ycsb",
             Group::Transactions => "transactions",
             Group::Recovery => "recovery",
@@ -61,10 +65,19 @@ impl Group {
         match self {
             Group::Durable => &["corering", "corering-c", "rocksdb", "lmdb", "redb", "fjall", "disk"],
             Group::NoWait => &["corering", "corering-c", "rocksdb", "lmdb", "redb", "fjall"],
-            Group::Small | Group::Large => {
-                &["corering", "corering-tables", "corering-c", "rocksdb", "lmdb", "redb", "fjall", "memory"]
-            }
+            Group::Small | Group::Large => &[
+                "corering",
+                "corering-tables",
+                "corering-lz4",
+                "corering-c",
+                "rocksdb",
+                "lmdb",
+                "redb",
+                "fjall",
+                "memory",
+            ],
             Group::Cold => &["corering-tables", "rocksdb", "lmdb", "redb", "fjall", "disk"],
+            Group::Scans => &["corering-tables", "rocksdb", "lmdb", "disk"],
             Group::Ycsb => &["corering", "rocksdb", "lmdb", "redb", "fjall"],
             Group::Transactions => &["corering", "corering-kept", "rocksdb", "rocksdb-optimistic", "etcd"],
             Group::Recovery => &["corering", "rocksdb", "lmdb", "redb", "fjall", "disk"],
@@ -121,6 +134,20 @@ pub const WORKLOADS: &[Workload] = &[
     workload("get_cold_4", Group::Cold, "gets", "gets of what is not in the page cache, 4 threads"),
     workload("get_scarce_1", Group::Cold, "gets", "gets from a database of which memory holds a part, 1 thread"),
     workload("get_scarce_4", Group::Cold, "gets", "gets from a database of which memory holds a part, 4 threads"),
+    workload("scan_first", Group::Scans, "rows", "the first scan of all keys, right after a million puts"),
+    workload(
+        "queue_fresh",
+        Group::Scans,
+        "turns",
+        "the first key goes and a new last one comes: the first 3,000 turns",
+    ),
+    workload("queue_aged", Group::Scans, "turns", "the same, 3,000 turns after 30,000"),
+    workload(
+        "scan_scarce",
+        Group::Scans,
+        "bytes",
+        "a scan of rows of 400 bytes from the disk, with memory for less than half",
+    ),
     workload(
         "ycsb_a",
         Group::Ycsb,
@@ -208,7 +235,7 @@ impl Size {
     /// How often each system has its turn in a group.
     pub fn rounds(self, group: Group) -> u32 {
         match group {
-            Group::Large | Group::Cold | Group::Recovery => self.pick(1, 1, 3),
+            Group::Large | Group::Cold | Group::Scans | Group::Recovery => self.pick(1, 1, 3),
             Group::Ycsb | Group::Transactions => self.pick(1, 1, 3),
             _ => self.pick(1, 3, 5),
         }
@@ -219,6 +246,7 @@ impl Size {
         match group {
             Group::Large => self.pick(2000, 10_000_000, 10_000_000),
             Group::Cold => self.pick(2000, 2_000_000, 10_000_000),
+            Group::Scans => self.pick(2000, 2_000_000, 8_000_000),
             Group::Ycsb => self.pick(2000, 100_000, 1_000_000),
             Group::Python => self.pick(2000, 200_000, 200_000),
             _ => self.pick(2000, 1_000_000, 1_000_000),
@@ -265,7 +293,7 @@ impl Size {
         let times = self.times();
         let measuring = (times.warm + times.count) * workloads as u32 * 2;
         let loading = match group {
-            Group::Large | Group::Cold => self.pick(20, 180, 400),
+            Group::Large | Group::Cold | Group::Scans => self.pick(20, 180, 400),
             Group::Ycsb => self.pick(20, 60, 240),
             // RocksDB needs a quarter of a minute for each opening.
             Group::Recovery => self.pick(20, 240, 240),

@@ -42,6 +42,7 @@ pub fn measure(system: System, group: Group, size: Size, dir: &Path, reporter: &
             gets(&*store, group, size, dir, reporter)
         }
         Group::Cold => cold(system, size, dir, reporter),
+        Group::Scans => super::scans::measure(system, size, dir, reporter),
         Group::Ycsb => {
             let store = loaded(system, group, size, dir, opening(Level::NoWait, false), YCSB_VALUE_LEN)?;
             reporter.settings(store.settings());

@@ -1,0 +1,70 @@
+//! Scans where they are hard: right after a load, behind many deleted keys, and from the disk.
+
+use std::path::Path;
+
+use super::store::forget;
+use super::{Group, Size};
+use crate::child::Reporter;
+use crate::cramped::Cramped;
+use crate::data::{Key, VALUE_LEN, key, value};
+use crate::measure::{Measured, timed};
+use crate::store::{Level, Opening, Outcome, Session, Store, System};
+
+const ROW: usize = 400;
+const QUEUED: u64 = 1000;
+const TURNS: u64 = 3000;
+
+pub fn measure(system: System, size: Size, dir: &Path, reporter: &mut Reporter) -> Outcome<()> {
+    let opening = Opening { level: Level::NoWait, memory: 4 << 30, resident: false };
+    let empty = || {
+        let _ = std::fs::remove_dir_all(dir);
+        system.open(dir, opening)
+    };
+    reporter.settings(empty()?.settings());
+    reporter.measure("scan_first", || first_scan(&*empty()?, size.keys(Group::Small)).map(Some));
+    reporter.measure("queue_fresh", || queue(&mut *empty()?.session()?, 0));
+    reporter.measure("queue_aged", || queue(&mut *empty()?.session()?, 10 * TURNS));
+    let (rows, mut is_loaded) = (size.keys(Group::Scans), false);
+    reporter.measure("scan_scarce", || {
+        // Ours is compared with RocksDB, which keeps sorted tables, too.
+        if system == System::Lmdb {
+            return Ok(None);
+        }
+        if !std::mem::replace(&mut is_loaded, true) {
+            empty()?.load(rows, &value(ROW - size_of::<Key>()))?;
+        }
+        forget(dir)?;
+        let (bytes, memory) = (rows * ROW as u64, 64 << 20);
+        let _cramped = Cramped::to(memory + bytes * 45 / 100)?;
+        let store = system.open(dir, Opening { memory, ..opening })?;
+        let mut session = store.session()?;
+        timed(1, bytes, || scan_all(&mut *session, rows)).map(Some)
+    });
+    Ok(())
+}
+
+fn first_scan(store: &dyn Store, rows: u64) -> Outcome<Measured> {
+    let (mut session, value) = (store.session()?, value(VALUE_LEN));
+    (0..rows).try_for_each(|row| session.put(&key(row), &value, Level::NoWait))?;
+    timed(1, rows, || scan_all(&mut *session, rows))
+}
+
+fn scan_all(session: &mut dyn Session, rows: u64) -> Outcome<()> {
+    let seen = session.scan(&[], u64::MAX)?;
+    if seen == rows { Ok(()) } else { Err(format!("{seen} rows of {rows}")) }
+}
+
+fn queue(session: &mut dyn Session, turns_before: u64) -> Outcome<Option<Measured>> {
+    let (value, mut last) = (value(VALUE_LEN), QUEUED);
+    (0..=last).try_for_each(|number| session.put(&number.to_be_bytes(), &value, Level::NoWait))?;
+    if session.take_first().transpose()?.is_none() {
+        return Ok(None);
+    }
+    let mut turn = || {
+        last += 1;
+        session.take_first().transpose()?;
+        session.put(&last.to_be_bytes(), &value, Level::NoWait)
+    };
+    (0..turns_before).try_for_each(|_| turn())?;
+    timed(TURNS, TURNS, turn).map(Some)
+}
