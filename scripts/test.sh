@@ -8,7 +8,7 @@ cd "$(dirname "$0")/.." || exit 1
 root=$PWD
 
 # No step may take longer, so that a test that hangs is named rather than waited for.
-STEP_SECONDS_MAX=2400
+STEP_SECONDS_MAX=3600
 
 target=${CARGO_TARGET_DIR:-$root/target}
 logs=$target/test-logs
@@ -39,7 +39,11 @@ step_count() {
     cargo build "${jobs[@]}" --release -p corering-benches --bin count && "${CARGO_TARGET_DIR:-target}/release/count"
 }
 step_scripts() { bash scripts/lint.sh scripts && "${PYTHON:-python3}" scripts/notices.py --check; }
-step_python() { build_debug && CORERING_TEST_SERVER=$target/debug/corering sh scripts/python-test.sh; }
+# The wheel with the engine's checks on, and not optimised: that would take longer than all its tests.
+step_python() {
+    build_debug && CORERING_TEST_SERVER=$target/debug/corering \
+        MATURIN_PEP517_ARGS="--profile plain" sh scripts/python-test.sh
+}
 step_node() { build_debug && CORERING_TEST_SERVER=$target/debug/corering bash scripts/node-test.sh; }
 # What programs written for a release rely on; the package for Python is the one that the step `python` installed.
 step_surface() {
