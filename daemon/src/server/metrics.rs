@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::fmt::{Display, Write as _};
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -15,6 +16,7 @@ use corering_engine::ShardStats;
 use corering_engine::shard::stages::Stage;
 use parking_lot::Mutex;
 
+use crate::client::nodes::{Cluster, ClusterReport, Does};
 use crate::client::shared::Shared;
 use crate::exit;
 use crate::exit::Failure;
@@ -76,13 +78,26 @@ impl Peers {
     }
 }
 
-/// The server whose metrics are told; none while a node of a cluster does not lead.
+/// What metrics are read from.
 #[derive(Clone, Default)]
-pub struct Current(Arc<Mutex<Weak<Shared>>>);
+struct Sources {
+    /// Gone while a node of a cluster does not lead.
+    server: Weak<Shared>,
+    /// With its directory.
+    node: Option<(Weak<dyn Cluster>, PathBuf)>,
+}
+
+/// Whose metrics are told.
+#[derive(Clone, Default)]
+pub struct Current(Arc<Mutex<Sources>>);
 
 impl Current {
     pub fn set(&self, shared: &Arc<Shared>) {
-        *self.0.lock() = Arc::downgrade(shared);
+        self.0.lock().server = Arc::downgrade(shared);
+    }
+
+    pub fn set_node(&self, node: Weak<dyn Cluster>, dir: PathBuf) {
+        self.0.lock().node = Some((node, dir));
     }
 }
 
@@ -101,10 +116,10 @@ pub fn serve(listener: TcpListener, current: Current) {
                 continue;
             };
             peers.enter(id, known);
-            let (shared, of_thread) = (Weak::clone(&current.0.lock()), Arc::clone(&peers));
+            let (sources, of_thread) = (current.0.lock().clone(), Arc::clone(&peers));
             let started = std::thread::Builder::new().name("metrics-peer".to_owned()).spawn(move || {
                 // Who scrapes will do so again.
-                let _ = answer(stream, &shared);
+                let _ = answer(stream, &sources);
                 of_thread.leave(id);
             });
             if started.is_err() {
@@ -117,15 +132,15 @@ pub fn serve(listener: TcpListener, current: Current) {
     }
 }
 
-fn answer(mut stream: TcpStream, shared: &Weak<Shared>) -> io::Result<()> {
+fn answer(mut stream: TcpStream, sources: &Sources) -> io::Result<()> {
     let request = read_head(&mut stream, Instant::now() + REQUEST_TIME)?;
     let mut words = request.split(|byte| *byte == b' ' || *byte == b'\r');
     let (method, path) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
     let path = path.split(|byte| *byte == b'?').next().unwrap_or_default();
     let (status, body) = match (method, path) {
-        (b"GET" | b"HEAD", b"/metrics") => match shared.upgrade() {
-            Some(shared) => ("200 OK", text_of(&shared)),
-            None => ("503 Service Unavailable", "Another node leads, and has the metrics.\n".to_owned()),
+        (b"GET" | b"HEAD", b"/metrics") => match text_of(sources) {
+            Some(text) => ("200 OK", text),
+            None => ("503 Service Unavailable", "The server is starting or stopping.\n".to_owned()),
         },
         (b"GET" | b"HEAD", _) => ("404 Not Found", "The metrics are at /metrics.\n".to_owned()),
         _ => ("405 Method Not Allowed", "Only GET is answered here.\n".to_owned()),
@@ -201,13 +216,54 @@ impl Text {
 const COUNTER: &str = "counter";
 const GAUGE: &str = "gauge";
 
-fn text_of(shared: &Shared) -> String {
+fn text_of(sources: &Sources) -> Option<String> {
     let mut text = Text::default();
-    of_server(shared, &mut text);
-    of_commands(shared, &mut text);
-    of_process(shared, &mut text);
-    of_engine(shared, &mut text);
-    text.0
+    if let Some(shared) = sources.server.upgrade() {
+        of_server(&shared, &mut text);
+        of_commands(&shared, &mut text);
+        of_process(&shared.hub.settings.load().dir, &mut text);
+        of_engine(&shared, &mut text);
+    } else {
+        of_process(&sources.node.as_ref()?.1, &mut text);
+    }
+    if let Some((node, _)) = &sources.node {
+        of_cluster(&node.upgrade()?.report(), &mut text);
+    }
+    Some(text.0)
+}
+
+fn of_cluster(report: &ClusterReport, text: &mut Text) {
+    let leader = report.nodes.iter().find(|node| node.does == Does::Leads);
+    let leads = leader.is_some_and(|node| node.id == report.own_id);
+    let voters = || report.nodes.iter().filter(|node| node.does != Does::Follows);
+    text.one("corering_cluster_leads", GAUGE, "1 while this node leads.", u8::from(leads));
+    text.one("corering_cluster_has_leader", GAUGE, "1 while this node knows who leads.", u8::from(leader.is_some()));
+    text.one("corering_cluster_term", GAUGE, "Rises with each election.", report.term);
+    text.one("corering_cluster_nodes", GAUGE, "Nodes of the cluster.", report.nodes.len());
+    text.one("corering_cluster_voters", GAUGE, "Those that count for a majority.", voters().count());
+    text.one("corering_cluster_agreed_entry", GAUGE, "The last entry that a majority is known to have.", report.agreed);
+    // Only the leader hears from all.
+    if !leads {
+        return;
+    }
+    let spare = voters().filter(|node| node.behind.is_some()).count().saturating_sub(voters().count() / 2 + 1);
+    text.one("corering_cluster_spare_voters", GAUGE, "So many more nodes may fail, and writes go on.", spare);
+    text.family("corering_cluster_node_heard", GAUGE, "1 while that node answers the leader.");
+    for node in &report.nodes {
+        text.sample(
+            "corering_cluster_node_heard",
+            &[("node", &node.number.to_string())],
+            u8::from(node.behind.is_some()),
+        );
+    }
+    text.family(
+        "corering_cluster_node_behind_entries",
+        GAUGE,
+        "Entries that a node which answers has not acknowledged.",
+    );
+    for (number, behind) in report.nodes.iter().filter_map(|node| Some((node.number, node.behind?))) {
+        text.sample("corering_cluster_node_behind_entries", &[("node", &number.to_string())], behind);
+    }
 }
 
 fn of_server(shared: &Shared, text: &mut Text) {
@@ -271,7 +327,7 @@ fn of_commands(shared: &Shared, text: &mut Text) {
     text.one("corering_refuses_writes", GAUGE, "1 while writes are refused because the disk is full.", refuses);
 }
 
-fn of_process(shared: &Shared, text: &mut Text) {
+fn of_process(dir: &Path, text: &mut Text) {
     let (memory, times) = (Process::memory(), Process::cpu_times());
     text.one("process_resident_memory_bytes", GAUGE, "Memory that the process has.", memory.rss);
     text.one("process_virtual_memory_bytes", GAUGE, "Addresses that the process uses.", memory.addresses);
@@ -289,7 +345,7 @@ fn of_process(shared: &Shared, text: &mut Text) {
     let descriptors = Process::descriptors();
     text.one("process_open_fds", GAUGE, "Open files.", descriptors.open);
     text.one("process_max_fds", GAUGE, "Files that may be open.", descriptors.max);
-    if let Some(disk) = Process::disk(&shared.hub.settings.load().dir) {
+    if let Some(disk) = Process::disk(dir) {
         text.one("corering_disk_free_bytes", GAUGE, "Room that is left on the disk of the data.", disk.free);
         text.one("corering_disk_size_bytes", GAUGE, "Size of that disk.", disk.size);
     }

@@ -58,6 +58,7 @@ pub fn live(program: &mut Program) -> Result<(), Failure> {
     program.settings.port = Sockets::bind(&program.settings, 1, Whose::Alone)?.port;
     let addresses = addresses(&program.settings)?;
     let door = listeners(&program.settings, addresses.cluster_port)?;
+    let metrics = program.metrics()?;
     let dir = program.settings.dir.clone();
     if join::must_join(&dir)? {
         let stops = || program.events.try_iter().any(|event| matches!(event, Event::Stop { .. }));
@@ -72,6 +73,7 @@ pub fn live(program: &mut Program) -> Result<(), Failure> {
         failover: settings.failover,
         control: program.control.clone(),
     })?;
+    metrics.set_node(Arc::<Node>::downgrade(&node), settings.dir.clone());
     door::open(door, &node)?;
     join::tell_place(&node, &addresses);
     let relay = Relay::start(&node, settings, users::at_start(settings).map_err(Failure::usage)?)?;

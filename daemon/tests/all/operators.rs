@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use corering_daemon::resp::Value;
 
+use crate::common::cluster::Cluster;
 use crate::common::redis::Redis;
 use crate::common::{Client, Server, until};
 
@@ -272,4 +273,27 @@ fn a_service_manager_may_listen_in_the_abstract() {
             said = String::from_utf8_lossy(&buffer[..count]).into_owned();
         }
     }
+}
+
+#[test]
+fn every_node_of_a_cluster_has_metrics_and_the_leader_tells_of_a_lost_one() {
+    let mut cluster = Cluster::new(&["--metrics", "127.0.0.1:0"]);
+    let ports: Vec<u16> = cluster.nodes.iter().flatten().map(metrics_port).collect();
+    let says = |at: usize, line: &str| scrape(ports[at]).contains(&format!("\ncorering_{line}"));
+    until("one leads, and all know it", || {
+        (0..3).all(|at| says(at, "cluster_has_leader 1") && says(at, "disk_free_bytes "))
+            && (0..3).filter(|at| says(*at, "cluster_leads 1")).count() == 1
+            && says(cluster.leader(), "cluster_spare_voters 1")
+    });
+    let page = include_str!("../../../docs/cluster.md");
+    for name in page.split(|c: char| c != '_' && !c.is_alphanumeric()).filter_map(|word| word.strip_prefix("corering_"))
+    {
+        until(name, || says(cluster.leader(), name));
+    }
+    let lost = cluster.leader();
+    cluster.stop(lost);
+    let silent = format!("cluster_node_heard{{node=\"{lost}\"}} 0");
+    until("the loss is told", || {
+        (0..3).any(|at| at != lost && says(at, &silent) && says(at, "cluster_spare_voters 0"))
+    });
 }
