@@ -12,7 +12,7 @@ pub enum Canary {
     SkipDirectorySync,
     /// A write of the log that moved fewer bytes than it was given counts as whole.
     IgnoreShortWrite,
-    /// A sync that failed is tried once more, and believed.
+    /// A sync that failed is tried once more, and believed (`tests/sim/planted.rs`).
     RetryFailedSync,
     /// Recovery ends the log at damage below the durable mark as if nothing had been behind it.
     StopAtDamage,
@@ -80,11 +80,10 @@ pub enum Canary {
 
 impl Canary {
     /// Those that the scenarios of the crate `corering-sim` find; the others are found by tests that say so.
-    pub const ALL: [Canary; 16] = [
+    pub const ALL: [Canary; 15] = [
         Canary::AcknowledgeBeforeSync,
         Canary::SkipDirectorySync,
         Canary::IgnoreShortWrite,
-        Canary::RetryFailedSync,
         Canary::StopAtDamage,
         Canary::CutOneRecordEarly,
         Canary::ForgetExpiry,

@@ -140,7 +140,7 @@ async fn fill(engine: &Engine, model: &Model) -> Result<(), String> {
 }
 
 /// A log that fails stops its shard for good.
-fn a_broken_log(seed: u64) -> Result<u64, String> {
+pub fn a_broken_log(seed: u64) -> Result<u64, String> {
     let sim = machine(seed, Disk::new());
     let (host, model) = (sim.host(), Model::default());
     let (fault, kind) = [
@@ -189,6 +189,9 @@ fn a_broken_log(seed: u64) -> Result<u64, String> {
         }
     });
     let stopped = ran.map_err(text)??;
+    if stopped == 0 && sim.counters().fault(Fault::SyncError) > 0 {
+        return Err("a sync of the log failed, and no shard stopped".into());
+    }
     sim.set_faults(Faults::default());
     sim.crash(kind);
     sim.block_on(verify_reopened(&sim.host(), &model)).map_err(text)??;

@@ -6,7 +6,7 @@
 use corering_engine::canary::{Canary, plant};
 use corering_engine::runtime::sim::harness::{run_seeds, seeds_asked};
 
-use crate::{backup, collections, consensus, copies, joining, lock_history, lost_segment, order, wal, watch};
+use crate::{backup, collections, consensus, copies, faults, joining, lock_history, lost_segment, order, wal, watch};
 
 /// One of the seeds, or of those that were asked for, fails with the mistake planted.
 fn find<T: Send>(canary: Canary, seeds: std::ops::Range<u64>, run: fn(u64) -> Result<T, String>) {
@@ -23,6 +23,11 @@ fn find<T: Send>(canary: Canary, seeds: std::ops::Range<u64>, run: fn(u64) -> Re
         Some(failure) => println!("found by seed {}: {}", failure.seed, failure.message),
         None => panic!("no seed of {seeds:?} finds it"),
     }
+}
+
+#[test]
+fn a_failed_sync_that_is_tried_again_is_found() {
+    find(Canary::RetryFailedSync, 0..16, faults::a_broken_log);
 }
 
 #[test]
@@ -62,7 +67,7 @@ fn an_image_of_several_moments_is_found() {
 
 #[test]
 fn an_answer_before_the_group_agreed_is_found() {
-    find(Canary::AnswerBeforeAgreement, 9..10, copies::run);
+    find(Canary::AnswerBeforeAgreement, 12..13, copies::run);
 }
 
 #[test]

@@ -48,7 +48,6 @@ found! {
     an_acknowledgement_before_the_sync_is_found: AcknowledgeBeforeSync,
     a_directory_sync_that_is_left_out_is_found: SkipDirectorySync,
     a_short_write_that_is_ignored_is_found: IgnoreShortWrite,
-    a_failed_sync_that_is_tried_again_is_found: RetryFailedSync,
     an_end_at_damage_in_the_middle_of_the_log_is_found: StopAtDamage,
     a_log_cut_one_record_early_is_found: CutOneRecordEarly,
     a_forgotten_expiry_is_found: ForgetExpiry,
