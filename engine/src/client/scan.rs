@@ -89,6 +89,14 @@ struct Joiner {
 }
 
 impl Joiner {
+    /// The row, when no earlier one is looked at any more.
+    #[cold]
+    #[inline(never)]
+    fn join_alone<'a>(&'a mut self, key: &'a [u8], stored: ValueRef<'_>) -> Result<Option<(&'a [u8], ValueRef<'a>)>> {
+        self.values.clear();
+        Ok(Some((key, self.join(key, stored)?)))
+    }
+
     #[cold]
     #[inline(never)]
     fn join(&mut self, key: &[u8], stored: ValueRef<'_>) -> Result<ValueRef<'_>> {
@@ -101,13 +109,11 @@ impl Joiner {
 
 impl Scan {
     /// The next entry, lent where it lies.
+    #[inline]
     pub fn next_ref(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
         self.rows += 1;
         match self.merged.next()? {
-            Some((key, stored)) if stored.kind == Kind::PIECES => {
-                self.joiner.values.clear();
-                Ok(Some((key, self.joiner.join(key, stored)?)))
-            }
+            Some((key, stored)) if stored.kind == Kind::PIECES => self.joiner.join_alone(key, stored),
             row => Ok(row),
         }
     }

@@ -98,7 +98,7 @@ impl Picker {
 
     /// The cursor that was chosen last, alone, was moved to a key with this fence, on a way forward. Chooses the one that comes next, if no other has a key with
     /// the same fence; else none is chosen.
-    #[inline]
+    #[inline(always)]
     pub fn choose_alone<C: Placed>(&mut self, fence: u128, cursors: &[C]) -> Option<usize> {
         debug_assert_eq!((self.tied, self.direction), (1, Direction::Forward));
         self.put(0, Head { rising: fence, cursor: self.heads[0].cursor }, cursors);

@@ -225,7 +225,7 @@ impl<'a> MergedScan<'a> {
 
     /// The next key and its value; none at the end. After an error the scan is of no more use.
     #[allow(clippy::should_implement_trait)] // what it gives is borrowed from it
-    #[inline]
+    #[inline(always)]
     pub fn next(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
         let found = self.next_cursor()?;
         Ok(found.and_then(|i| self.cursors.get(i)?.place()).map(Place::row))
@@ -259,7 +259,7 @@ impl<'a> MergedScan<'a> {
 
     /// As [`MergedScan::advance`], for what most rows are on the way forward: at hand already, and with a fence of their own. None: it is not so,
     /// and `advance` goes on from here.
-    #[inline]
+    #[inline(always)]
     fn advance_plainly(&mut self) -> Option<usize> {
         if self.range.direction == Direction::Reverse || self.has_gaps {
             return None;

@@ -426,7 +426,7 @@ impl RunCursor {
     }
 
     /// To the next version, if that is decoded, and has another fence, lower than `end`. Says which.
-    #[inline]
+    #[inline(always)]
     pub fn next_plain(&mut self, end: u128) -> Option<u128> {
         let [from, to] = self.decoded.get(self.at..self.at + 2)? else { return None };
         let fence = to.fence;
