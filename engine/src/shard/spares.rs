@@ -69,7 +69,9 @@ pub async fn spare_keeper(tasks: Rc<ShardTasks>) {
                     tracing::warn!(shard, %error, "cannot prepare a log segment; will try again until it succeeds");
                 }
                 course.failures += 1;
-                if error.is_no_space() || course.failures >= ATTEMPTS {
+                // Deletes alone wait for more attempts: a merge may be about to give its room back.
+                let takes_puts = tasks.handle.with_core(|core| !core.log().refuses_puts());
+                if (error.is_no_space() && takes_puts) || course.failures >= ATTEMPTS {
                     tasks.handle.with_core(|core| core.log_mut().cannot_make_spare(error));
                     tasks.handle.pump().set();
                 }

@@ -17,7 +17,7 @@ const KEPT: u64 = 32;
 const KEPT_MAX: u64 = 1 << 30;
 /// A table takes at most one part in so many of the disk, so that a merge frees room as it goes.
 const TABLES_MIN: u64 = 256;
-const TABLE_BYTES_MIN: u64 = 1 << 20;
+const TABLE_BYTES_MIN: u64 = 256 << 10;
 
 /// One for all shards of a database.
 #[derive(Default)]
@@ -86,9 +86,10 @@ impl DiskRoom {
     }
 }
 
-/// What merges may use when all else is full: a table that is written, and the one that it is written from.
+/// What merges may use when all else is full: some tables, since each run that is merged keeps one
+/// of which a part is written already.
 fn kept(whole: u64) -> u64 {
-    (whole / KEPT).min(KEPT_MAX).max(2 * table_bytes_of(whole))
+    (whole / KEPT).min(KEPT_MAX).max(TABLES_MIN / KEPT * table_bytes_of(whole))
 }
 
 /// How large tables become on this disk.
