@@ -251,7 +251,7 @@ async fn write_tables(
         if pause.is_due(written) {
             pause.take().await;
         }
-        let is_full = writer.as_ref().is_some_and(|writer| writer.bytes() >= target.table_bytes);
+        let is_full = writer.as_ref().is_some_and(|writer| writer.has_reached(target.table_bytes, TABLE_BYTES));
         if is_full && is_part {
             done.up_to =
                 picker.tied().next().and_then(|i| cursors[i].key()).map(|(keyspace, key)| (keyspace, key.to_vec()));

@@ -270,7 +270,7 @@ proptest! {
     ) {
         let order = if kept { Order::Kept } else { Order::Deferred };
         let mut shards: [Shard; SHARDS] = std::array::from_fn(|_| Shard::new(order, table_bytes));
-shards.iter_mut().zip(COMPRESSIONS).for_each(|(shard, compression)| shard.bench.compression = compression);
+        shards.iter_mut().zip(COMPRESSIONS).for_each(|(shard, compression)| shard.bench.compression = compression);
         let mut ts = 0;
         for (i, step) in steps {
             match step {
@@ -540,4 +540,17 @@ fn verify_tells_of_every_byte_it_read() {
     let mut read = 0;
     shard.bench.open(1).unwrap().verify(&mut |bytes| read += bytes).unwrap();
     assert_eq!(read, bytes.len() as u64);
+}
+
+#[test]
+fn values_that_pack_well_make_no_crowd_of_tiny_tables() {
+    let tables = [Compression::None, Compression::Lz4].map(|compression| {
+        let mut shard = Shard::new(Order::Deferred, 99_000);
+        shard.bench.compression = compression;
+        (0..20).for_each(|i| shard.write(&(1, vec![i]), Some((vec![i; 50_000], 0))));
+        shard.seal();
+        shard.checkpoint(1);
+        shard.tables.table_count()
+    });
+    assert_eq!(tables, [10, 1]);
 }

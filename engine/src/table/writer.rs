@@ -191,9 +191,11 @@ impl TableWriter {
         })
     }
 
-    /// Bytes of data and index so far, before packing: so the memory for its filter is bounded, too.
-    pub fn bytes(&self) -> u64 {
-        self.plain_bytes + (self.block.len() + self.index.len()) as u64
+    /// Whether data and index take `stored` bytes of the disk, or `plain` before packing. The second
+    /// bounds the memory for its filter.
+    pub fn has_reached(&self, stored: u64, plain: u64) -> bool {
+        let rest = (self.block.len() + self.index.len()) as u64;
+        self.out.position() + rest >= stored || self.plain_bytes + rest >= plain
     }
 
     /// Adds a version behind the one before, which is of the same key, or else the first of its key.
