@@ -52,7 +52,8 @@ fn a_pause_of_all_is_over_by_itself() {
     let (mut a, mut b, mut watcher) = (server.client(), server.client(), server.client());
     watcher.words("PING");
     let began = Instant::now();
-    a.ok("CLIENT PAUSE 400");
+    // The server counts from the start of the present millisecond.
+    a.ok("CLIENT PAUSE 401");
     a.send(&["CLIENT", "PAUSE", "10", "WRITE"]).unwrap();
     b.send(&["GET", "k"]).unwrap();
     b.reply().unwrap();
