@@ -166,6 +166,14 @@ fn account(what: &'static str, done: Suffered) -> Account {
     account
 }
 
+/// Every exchange of blocks that lie at the same place of two tables, and so are most alike.
+pub fn exchanges_between_tables() -> Result<Suffered, String> {
+    let closed = CLOSED.with(Rc::clone);
+    let pairs = swaps(&closed.disk).into_iter();
+    let alike = pairs.filter(|(a, b)| a.1 == b.1 && a.0.contains("/tables/") && b.0.contains("/tables/"));
+    suffer_all(&closed, alike.map(|(a, b)| Rot::Swap { a, b }))
+}
+
 /// A part of everything for a quick run: bits and exchanges drawn over all places.
 pub fn sample(seeds: Range<u64>) -> Result<[Suffered; 2], String> {
     let closed = CLOSED.with(Rc::clone);

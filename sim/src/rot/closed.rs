@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use corering_engine::runtime::sim::{Disk, Sim, SimConfig};
+use corering_engine::runtime::sim::{Disk, Rng, Sim, SimConfig};
 use corering_engine::{
     Acquire, Client, CommitTs, Durability, Engine, Error, Expiry, Fate, FencingToken, Keyspace, Mode, NewSession,
     Options, ScanRange, SessionId, SessionInfo, TransactionId, TransactionOptions, Wait, WriteOptions,
@@ -94,7 +94,10 @@ async fn fill(engine: &Engine, client: &Client) -> Result<(), Error> {
                 client.delete(KS, &name(key), options).await?;
             } else {
                 let len = [9, 60, 300, 1_500, 5_000][((key + round) % 5) as usize];
-                client.put(KS, &name(key), &vec![(key * 3 + round) as u8; len], options).await?;
+                // The second tables have packed blocks, the first plain ones.
+                let (mut rng, kinds) = (Rng::new(key * 3 + round), if round == 1 { 1 } else { 256 });
+                let value: Vec<u8> = (0..len).map(|_| (key * 3 + round + rng.below(kinds)) as u8).collect();
+                client.put(KS, &name(key), &value, options).await?;
             }
         }
         if round < 2 {

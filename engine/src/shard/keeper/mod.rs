@@ -108,6 +108,10 @@ struct Keeps<'a> {
     ring_version: u64,
 }
 
+/// Each shard numbers its new tables in a range of its own. Blocks, index and filter name their table
+/// and not its shard, so those that a disk puts into another shard's table are known by this alone.
+const NUMBERS_PER_SHARD: u64 = 1_000_000_000_000;
+
 impl Keeper {
     /// Make the manifest of an empty shard.
     pub fn create(home: &Home, shard: ShardId) -> Result<()> {
@@ -144,6 +148,7 @@ impl Keeper {
             keeper_mirror.save(&manifest.encode()?)?;
         }
         remove_unnamed_files(&home.fs, &paths, &manifest)?;
+        manifest.next_file = manifest.next_file.max(u64::from(shard.0) * NUMBERS_PER_SHARD + 1);
         let shelves = Shelves::new(home.options.unpacked_bytes(home.shards));
         let tables = shelves.adopt(open_tables(home, shard, &manifest)?);
         let state =
