@@ -4,12 +4,12 @@
 //! that moment leaves. Each opening gets a copy of its own; only the opening is timed.
 
 use std::fs;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use corering_benches::data::{self, Database};
 use corering_benches::{place, trial};
 use corering_engine::Engine;
+use corering_proof::files;
 use criterion::{Criterion, SamplingMode, Throughput};
 use tempfile::TempDir;
 
@@ -32,14 +32,18 @@ pub fn benches(c: &mut Criterion) {
 fn killed(records: u64) -> TempDir {
     let database = Database::loaded("log", records);
     let image = place::new_dir("image");
-    copy(database.dir.path(), image.path());
+    files::copy_as_killed(database.dir.path(), image.path());
     image
 }
 
 /// How long the opening took, and how many bytes of log it replayed.
 fn open_copy(image: &TempDir, records: u64) -> (Duration, u64) {
     let dir = place::new_dir("replay");
-    copy(image.path(), dir.path());
+    files::copy(image.path(), dir.path());
+    // The copy must not be written to the disk while the opening is timed.
+    for name in files::names(dir.path()) {
+        fs::File::open(dir.path().join(name)).and_then(|file| file.sync_all()).expect("a sync");
+    }
     let began = Instant::now();
     let engine = Engine::open(dir.path(), data::options()).unwrap_or_else(|e| panic!("cannot open the copy: {e}"));
     let took = began.elapsed();
@@ -47,23 +51,4 @@ fn open_copy(image: &TempDir, records: u64) -> (Duration, u64) {
     let bytes = engine.report().bytes_replayed();
     drop(engine);
     (took, bytes)
-}
-
-/// The tree at `from`, on disk at `to`: its writing is not to be done while the opening is timed.
-fn copy(from: &Path, to: &Path) {
-    for entry in fs::read_dir(from).expect("a directory") {
-        let entry = entry.expect("a name");
-        let target = to.join(entry.file_name());
-        if entry.file_type().expect("a kind of file").is_dir() {
-            fs::create_dir(&target).expect("a new directory");
-            copy(&entry.path(), &target);
-        } else {
-            match fs::copy(entry.path(), &target) {
-                Ok(_) => fs::File::open(&target).and_then(|file| file.sync_all()).expect("a sync"),
-                // A segment that was being prepared has got its name meanwhile; replay needs none.
-                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-                Err(error) => panic!("cannot copy {}: {error}", entry.path().display()),
-            }
-        }
-    }
 }

@@ -467,7 +467,7 @@ fn tokens_grow_over_a_copy_that_is_put_back() {
     let copy = TempDir::new().unwrap();
     let first = take(&db);
     db.engine.take().unwrap().close().unwrap();
-    copy_all(db.dir.path(), copy.path());
+    corering_proof::files::copy(db.dir.path(), copy.path());
     db.open();
     let lost = take(&db);
     assert!(lost > first);
@@ -478,19 +478,6 @@ fn tokens_grow_over_a_copy_that_is_put_back() {
     let session = db.session(DAY);
     let next = client.acquire(b"lock 1", ask(session)).wait().unwrap().token;
     assert!(next > lost, "{next:?} after {lost:?}");
-}
-
-fn copy_all(from: &std::path::Path, to: &std::path::Path) {
-    for entry in std::fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        let target = to.join(entry.file_name());
-        if entry.file_type().unwrap().is_dir() {
-            std::fs::create_dir(&target).unwrap();
-            copy_all(&entry.path(), &target);
-        } else {
-            std::fs::copy(entry.path(), target).unwrap();
-        }
-    }
 }
 
 #[test]

@@ -68,9 +68,7 @@ fn a_database_that_is_only_read_does_not_change() {
     put(300..400);
     assert!(matches!(Engine::open(&live, to_read()), Err(Error::Locked { .. })), "somebody writes there");
     // As a kill leaves it once nothing is written, with keys that the log alone has.
-    std::thread::sleep(Duration::from_millis(100));
-    let copied = std::process::Command::new("cp").arg("-r").args([&live, &killed]).status().unwrap();
-    assert!(copied.success());
+    corering_proof::files::copy_as_killed(&live, &killed);
     engine.close().unwrap();
     look(&live, 400);
     look(&killed, 400);

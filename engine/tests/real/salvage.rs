@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use corering_engine::salvage::salvage;
 use corering_engine::{Durability, Engine, Expiry, Keyspace, Options, ScanRange, WriteOptions};
+use corering_proof::files;
 
 const KS: Keyspace = Keyspace(3);
 const KEYS: u32 = 600;
@@ -50,43 +51,9 @@ fn made(dir: &Path) -> Rows {
     }
     (0..KEYS).step_by(4).for_each(|key| write(&engine, &mut rows, key, 3));
     engine.client().sync().wait().unwrap();
-    // It still writes tables and logs: a copy counts if nothing changed meanwhile.
-    let (live, whole) = (dir.join("live"), dir.join("whole"));
-    while {
-        let _ = fs::remove_dir_all(&whole);
-        copy(&live, &whole);
-        contents(&live) != contents(&whole)
-    } {}
+    files::copy_as_killed(&dir.join("live"), &dir.join("whole"));
     engine.close().unwrap();
     rows
-}
-
-fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
-        let to = to.join(entry.file_name());
-        if entry.file_type().unwrap().is_dir() {
-            copy(&entry.path(), &to);
-        } else if let Err(error) = fs::copy(entry.path(), to) {
-            // A log file that is of no use any more may go at any time.
-            assert_eq!(error.kind(), std::io::ErrorKind::NotFound, "{error}");
-        }
-    }
-}
-
-/// The files' names and what they hold, as far as they are there.
-fn contents(dir: &Path) -> Vec<(PathBuf, Option<Vec<u8>>)> {
-    let relative = |path: &PathBuf| path.strip_prefix(dir).unwrap().to_owned();
-    files(dir).iter().map(|path| (relative(path), fs::read(path).ok())).collect()
-}
-
-fn files(dir: &Path) -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
-        if entry.file_type().unwrap().is_dir() { found.extend(files(&entry.path())) } else { found.push(entry.path()) }
-    }
-    found.sort();
-    found
 }
 
 /// Salvage the database in `dir/damaged`. How many places were named, and what came back.
@@ -107,7 +74,7 @@ fn salvaged(dir: &Path) -> (usize, Rows) {
 fn damaged(dir: &Path) -> PathBuf {
     let damaged = dir.join("damaged");
     let _ = fs::remove_dir_all(&damaged);
-    copy(&dir.join("whole"), &damaged);
+    files::copy(&dir.join("whole"), &damaged);
     damaged
 }
 
@@ -117,8 +84,7 @@ fn one_flipped_byte_costs_what_lies_beside_it() {
     let rows = made(dir.path());
     let whole = damaged(dir.path());
     assert_eq!(salvaged(dir.path()), (0, rows.clone()), "an undamaged one");
-    let names: Vec<PathBuf> =
-        files(&whole).iter().map(|path| path.strip_prefix(&whole).unwrap().to_path_buf()).collect();
+    let names: Vec<PathBuf> = files::names(&whole);
     let mut lossy = 0;
     for (nth, name) in names.iter().enumerate().filter(|(_, name)| !name.ends_with("LOCK")) {
         let damaged = damaged(dir.path()).join(name);
