@@ -9,9 +9,8 @@ use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::io;
 use std::net::Shutdown;
-use std::pin::Pin;
 use std::rc::Rc;
-use std::task::Poll;
+use std::task::{Poll, ready};
 
 use socket2::Socket;
 
@@ -51,18 +50,19 @@ pub struct Parted {
     peer: Address,
 }
 
-/// Wait for the operation in flight and take it.
-async fn outcome(place: &RefCell<Option<Ticket>>) -> Option<NetOp> {
-    let op = poll_fn(|context| match place.borrow_mut().as_mut() {
-        None => Poll::Ready(None),
-        Some(ticket) => Pin::new(ticket).poll(context).map(Some),
+/// Wait for the operation in flight, and give what `take` makes of it. `None`: there is none.
+#[inline(always)]
+fn outcome<T>(place: &RefCell<Option<Ticket>>, take: impl Fn(&mut NetOp) -> T) -> impl Future<Output = Option<T>> {
+    poll_fn(move |context| {
+        let mut place = place.borrow_mut();
+        let Some(ticket) = &mut *place else { return Poll::Ready(None) };
+        let taken = ready!(ticket.poll_outcome(context, |op| match op {
+            Op::Net(op) => take(op),
+            _ => unreachable!("an operation keeps its kind"),
+        }));
+        *place = None;
+        Poll::Ready(Some(taken))
     })
-    .await?;
-    place.take();
-    match op {
-        Op::Net(op) => Some(op),
-        _ => unreachable!("an operation keeps its kind"),
-    }
 }
 
 impl Stream {
@@ -138,15 +138,13 @@ impl Stream {
         }
         if self.receive.borrow().is_none() {
             self.start_receive(NetOp::receive(&self.socket, buf));
-            let Some(op) = outcome(&self.receive).await else { return (Ok(0), Vec::new()) };
-            let (received, buf) = op.into_moved();
+            let (received, buf) = outcome(&self.receive, NetOp::take_moved).await.unwrap_or((Ok(0), Vec::new()));
             let is_short = received.as_ref().is_ok_and(|count| *count <= PIECE);
             self.short.set(if is_short { self.short.get().saturating_add(1) } else { 0 });
             return (received, buf);
         }
         // A receive that an earlier, dropped call began, with a buffer of its own.
-        let Some(op) = outcome(&self.receive).await else { return (Ok(0), buf) };
-        let (result, received) = op.into_moved();
+        let Some((result, received)) = outcome(&self.receive, NetOp::take_moved).await else { return (Ok(0), buf) };
         match result {
             Ok(count) => {
                 let start = received.len() - count;
@@ -185,7 +183,7 @@ impl Stream {
         }
         self.goes_on.set(false);
         self.short.set(0);
-        match outcome(&self.receive).await?.into_end() {
+        match outcome(&self.receive, NetOp::take_end).await? {
             Ok(false) => None,
             Ok(true) => Some(Ok(0)),
             Err(error) => Some(Err(error)),
@@ -208,6 +206,9 @@ impl Stream {
 
     fn take_left_over(&self, buf: &mut Vec<u8>) -> usize {
         let mut left_over = self.left_over.borrow_mut();
+        if left_over.is_empty() {
+            return 0;
+        }
         let count = left_over.len().min(buf.capacity() - buf.len());
         buf.extend(left_over.drain(..count));
         count
@@ -217,7 +218,7 @@ impl Stream {
     /// Calls are served one after the other.
     pub async fn send(&self, buf: Vec<u8>) -> io::Result<Vec<u8>> {
         let _turn = self.sending.take().await;
-        let (sent, earlier) = outcome(&self.send).await.map_or((Ok(0), Vec::new()), NetOp::into_moved);
+        let (sent, earlier) = outcome(&self.send, NetOp::take_moved).await.unwrap_or((Ok(0), Vec::new()));
         sent?;
         if !buf.is_empty() {
             *self.send.borrow_mut() = Some(self.ring.start(Op::Net(NetOp::send(&self.socket, buf))));

@@ -14,26 +14,35 @@ pub struct Turns {
 pub struct Turn<'a>(&'a Turns);
 
 impl Turns {
-    pub async fn take(&self) -> Turn<'_> {
+    #[inline]
+    pub fn take(&self) -> impl Future<Output = Turn<'_>> {
         poll_fn(|context| {
             if !self.taken.replace(true) {
-                return Poll::Ready(());
+                return Poll::Ready(Turn(self));
             }
-            self.waiting.borrow_mut().push(context.waker().clone());
+            self.wait(context.waker());
             Poll::Pending
         })
-        .await;
-        Turn(self)
+    }
+
+    #[cold]
+    fn wait(&self, waker: &Waker) {
+        self.waiting.borrow_mut().push(waker.clone());
+    }
+
+    /// One alone might have been dropped meanwhile, and would wake nobody else.
+    #[cold]
+    fn wake_all(&self) {
+        self.waiting.take().into_iter().for_each(Waker::wake);
     }
 }
 
 impl Drop for Turn<'_> {
+    #[inline]
     fn drop(&mut self) {
         self.0.taken.set(false);
-        // All of them: one alone might have been dropped meanwhile, and would wake nobody else.
-        let waiting = self.0.waiting.take();
-        for waker in waiting {
-            waker.wake();
+        if !self.0.waiting.borrow().is_empty() {
+            self.0.wake_all();
         }
     }
 }

@@ -148,6 +148,11 @@ impl KernelQueue {
     pub fn push(&mut self, key: usize, calls: Calls) {
         let (first, second) = calls;
         let first = entry(first).user_data(user_data(key, Part::Transfer));
+        // SAFETY: as in `fill_queue`.
+        if second.is_none() && self.backlog.is_empty() && unsafe { self.io.submission().push(&first) }.is_ok() {
+            self.unsubmitted += 1;
+            return;
+        }
         let second = second.map(|call| entry(call).user_data(user_data(key, Part::Sync)));
         let first = if second.is_some() { first.flags(squeue::Flags::IO_LINK) } else { first };
         self.unsubmitted += 1 + usize::from(second.is_some());

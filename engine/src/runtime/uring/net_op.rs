@@ -188,17 +188,17 @@ impl NetOp {
     }
 
     /// Whether a receive that went on by itself came to the end of the stream.
-    pub fn into_end(self) -> io::Result<bool> {
-        self.failure.map_or(Ok(self.answer == 0), Err)
+    pub fn take_end(&mut self) -> io::Result<bool> {
+        self.failure.take().map_or(Ok(self.answer == 0), Err)
     }
 
     /// Bytes moved by a receive or a send, and the buffer back.
-    pub fn into_moved(self) -> (io::Result<usize>, Vec<u8>) {
-        let (count, buf) = match self.kind {
+    #[inline]
+    pub fn take_moved(&mut self) -> (io::Result<usize>, Vec<u8>) {
+        let (count, buf) = match &mut self.kind {
             Kind::Accept { .. } | Kind::Receives { .. } => (0, Vec::new()),
-            Kind::Receive { buf, received } => (received, buf),
-            Kind::Send { buf, sent } => (sent, buf),
+            Kind::Receive { buf, received: count } | Kind::Send { buf, sent: count } => (*count, std::mem::take(buf)),
         };
-        (self.failure.map_or(Ok(count), Err), buf)
+        (self.failure.take().map_or(Ok(count), Err), buf)
     }
 }

@@ -274,6 +274,24 @@ impl Ticket {
         }
     }
 
+    /// Waits for the operation's end, and gives what `take` makes of it where it lies.
+    #[inline(always)]
+    pub fn poll_outcome<T>(&mut self, context: &mut Context<'_>, take: impl FnOnce(&mut Op) -> T) -> Poll<T> {
+        let key = self.key.expect("an outcome is taken once");
+        let mut state = self.ring.state.borrow_mut();
+        let slot = &mut state.slots[key];
+        if slot.state != SlotState::Complete {
+            slot.register(context);
+            return Poll::Pending;
+        }
+        let taken = take(&mut slot.op);
+        let slot = state.slots.remove(key);
+        drop(state);
+        drop(slot);
+        self.key = None;
+        Poll::Ready(taken)
+    }
+
     /// Have an operation that goes on end soon.
     pub fn end(&self) {
         let Some(key) = self.key else { return };
@@ -314,6 +332,7 @@ impl Future for Ticket {
 }
 
 impl Drop for Ticket {
+    #[inline]
     fn drop(&mut self) {
         let Some(key) = self.key else { return };
         let unwanted = self.ring.state.borrow_mut().abandon(key);
