@@ -76,6 +76,8 @@ pub enum Canary {
     AnswerBeforeAgreement,
     /// An entry takes one shard's commits after the other's, without a last one (`tests/sim/planted.rs`).
     CutAtWork,
+    /// An opening logs that edits of a collection are gone, while their pages are only in memory (`tests/sim/planted.rs`).
+    ForgetEdits,
 }
 
 impl Canary {

@@ -14,6 +14,29 @@ use crate::ids::{Expiry, Keyspace, Kind};
 /// Fewer bytes of replaced writes are not worth moving the others.
 const UNUSED_MIN: usize = 64 << 10;
 
+/// Where a write is put. Only edits of collections and their pages go to one place alone (`shard/edits.rs`).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Goes {
+    Everywhere,
+    ToLog,
+    ToMemory,
+}
+
+/// Writes, each with where it is put.
+pub(crate) trait Bound<'a>: Iterator<Item = (OpRef<'a>, Goes)> + Clone {
+    #[inline(always)]
+    fn logged(self) -> impl Iterator<Item = OpRef<'a>> + Clone {
+        self.filter_map(|(op, goes)| (goes != Goes::ToMemory).then_some(op))
+    }
+
+    #[inline(always)]
+    fn kept(self) -> impl Iterator<Item = OpRef<'a>> + Clone {
+        self.filter_map(|(op, goes)| (goes != Goes::ToLog).then_some(op))
+    }
+}
+
+impl<'a, I: Iterator<Item = (OpRef<'a>, Goes)> + Clone> Bound<'a> for I {}
+
 /// Where one write lies, and what it says beside its bytes.
 #[derive(Clone, Copy, Debug)]
 struct Place {
@@ -23,6 +46,7 @@ struct Place {
     /// None for a delete.
     put: Option<Put>,
     keyspace: Keyspace,
+    goes: Goes,
 }
 
 impl Place {
@@ -50,6 +74,8 @@ pub struct WriteBatch {
     pub(crate) mark: u64,
     /// The collection that its step leaves for those that follow.
     pub(crate) recent: Ticket,
+    /// So many of its first writes are known to be of different keys.
+    distinct: usize,
 }
 
 impl WriteBatch {
@@ -85,6 +111,11 @@ impl WriteBatch {
 
     pub fn delete(&mut self, keyspace: Keyspace, key: &[u8]) -> &mut WriteBatch {
         self.push(OpRef { keyspace, key, change: Op::Delete })
+    }
+
+    /// Says that no key stands twice among the writes so far, which saves looking for such keys. If one does, watches tell both writes.
+    pub fn promise_distinct_keys(&mut self) {
+        self.distinct = self.places.len();
     }
 
     pub(crate) fn push(&mut self, op: OpRef<'_>) -> &mut WriteBatch {
@@ -141,7 +172,7 @@ impl WriteBatch {
             }
             Op::Delete => None,
         };
-        Place { start, key_len: key.len(), put, keyspace }
+        Place { start, key_len: key.len(), put, keyspace, goes: Goes::Everywhere }
     }
 
     pub fn len(&self) -> usize {
@@ -161,6 +192,7 @@ impl WriteBatch {
     pub fn clear(&mut self) {
         self.bytes.clear();
         self.places.clear();
+        self.distinct = 0;
         self.unused = 0;
     }
 
@@ -171,6 +203,18 @@ impl WriteBatch {
 
     pub(crate) fn ops(&self) -> impl Iterator<Item = OpRef<'_>> + Clone {
         self.places.iter().map(|place| self.op(place))
+    }
+
+    pub(crate) fn bound(&self) -> impl Bound<'_> {
+        self.places.iter().map(|place| (self.op(place), place.goes))
+    }
+
+    pub(crate) fn goes(&self, at: usize) -> Goes {
+        self.places[at].goes
+    }
+
+    pub(crate) fn send(&mut self, at: usize, goes: Goes) {
+        self.places[at].goes = goes;
     }
 
     pub(crate) fn at(&self, at: usize) -> OpRef<'_> {
@@ -200,7 +244,7 @@ impl WriteBatch {
     /// Of several writes of one key only the last stays; the order of those that stay is kept. The seed, best one that nobody knows, keeps
     /// others from choosing keys that collide.
     pub(crate) fn keep_last_of_each_key(&mut self, seed: u64) {
-        if self.places.len() < 2 {
+        if self.places.len() <= self.distinct.max(1) {
             return;
         }
         let hash = |at: usize| {

@@ -102,6 +102,7 @@ for_each_target!(
     batch,
     block,
     bloom,
+    edits,
     ephemeral,
     footer,
     frame,

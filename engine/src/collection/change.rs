@@ -6,9 +6,9 @@ use std::ops::Range;
 
 use super::edit::PAGE_BYTES;
 use super::held::HeldPages;
-use super::tree::{Pages, child_of, entries_below, load, towards};
+use super::tree::{Pages, child_of, entries_below, load, missing, towards};
 use crate::error::{Error, Result};
-use crate::format::page::{Child, PAGE_HEAD, Page, PageRef};
+use crate::format::page::{Child, PAGE_HEAD, Page, PageEntry, PageRef};
 
 /// One that falls below this is put together with its neighbour, if both together have no more than [`MERGED_BYTES`].
 const SMALL_BYTES: usize = PAGE_BYTES / 4;
@@ -43,15 +43,13 @@ pub(super) struct Done {
     grew: i64,
     /// It was made at an end of its page, where the next ones are likely to follow.
     edge: Edge,
-    /// The page that was looked at has other bytes now.
-    rewrote: bool,
 }
 
 impl Done {
-    const NOTHING: Done = Done { before: None, replaced: false, grew: 0, edge: Edge::Inside, rewrote: false };
+    const NOTHING: Done = Done { before: None, replaced: false, grew: 0, edge: Edge::Inside };
 
     fn grown(edge: Edge) -> Done {
-        Done { grew: 1, edge, rewrote: true, ..Done::NOTHING }
+        Done { grew: 1, edge, ..Done::NOTHING }
     }
 
     pub fn did_something(&self) -> bool {
@@ -93,12 +91,78 @@ struct Spot {
     end: usize,
 }
 
+/// The entry that the way down follows in one page.
+#[derive(Clone, Copy)]
+pub(super) struct Turn {
+    spot: Spot,
+    child: Child,
+}
+
 impl Changed<'_> {
     /// Changes one entry of the tree with this topmost page.
     pub fn edit_tree(&mut self, root: &mut Page, place: Place<'_>, change: Change<'_>) -> Result<Done> {
-        let done = self.edit(root, place, change)?;
-        self.settle(root, done.edge)?;
+        let mut way = std::mem::take(&mut self.held.way);
+        way.clear();
+        let (mut page, mut place) = (&mut *root, place);
+        while page.view().level() > 0 {
+            let (above, turn) = (page.view().level(), turn_for(self.pages, page.view(), &mut place)?);
+            way.push(turn);
+            page = self.held.bring(turn.child.number, above, self.pages)?;
+        }
+        let done = edit_leaf(page, place, change);
+        if done.did_something() {
+            let is_fit = fits(page.view(), done.grew);
+            let edge = self.go_up(root, &way, &done, is_fit)?;
+            self.settle(root, edge)?;
+        }
+        self.held.way = way;
+        self.held.let_large_go();
         Ok(done)
+    }
+
+    /// The page at the end of `way` was changed where it lies. Those above it follow, as far as they have other bytes for that.
+    fn go_up(&mut self, root: &mut Page, mut way: &[Turn], done: &Done, mut is_fit: bool) -> Result<Edge> {
+        let (grew, mut edge, mut level) = (done.grew, done.edge, 0);
+        // Pages that have to be divided, joined or removed.
+        while !is_fit && let Some((&Turn { spot, child }, above)) = way.split_last() {
+            (way, level) = (above, level + 1);
+            let lower = self.take(child.number, level)?;
+            let number = way.last().map(|turn| turn.child.number);
+            let mut page = match number {
+                Some(number) => self.take(number, level + 1)?,
+                None => std::mem::take(root),
+            };
+            let (count, became_small) = (page.view().count(), grew < 0 && lower.view().byte_len() < SMALL_BYTES);
+            let mut rewrote =
+                self.put_back(&mut page, spot, child, child.entries.saturating_add_signed(grew), lower, edge);
+            let joined = if became_small { self.join_small(&mut page, spot.index) } else { Ok(false) };
+            edge = match edge {
+                Edge::Start if spot.index == 0 => Edge::Start,
+                Edge::End if spot.index + 1 == count => Edge::End,
+                _ => Edge::Inside,
+            };
+            is_fit = fits(page.view(), grew);
+            match number {
+                Some(number) => self.held.keep(number, page),
+                None => *root = page,
+            }
+            rewrote |= joined?;
+            if !rewrote {
+                return Ok(edge);
+            }
+        }
+        // The others keep their size, and count what lies below them.
+        if let Some(last) = way.last() {
+            self.held.touch(last.child.number);
+        }
+        while grew != 0
+            && let Some((&Turn { spot, child }, above)) = way.split_last()
+        {
+            way = above;
+            let page = way.last().map_or(&mut *root, |turn| self.held.touch(turn.child.number));
+            page.overwrite(spot.end, &Child { entries: child.entries.saturating_add_signed(grew), ..child }.encode());
+        }
+        Ok(edge)
     }
 
     /// Removes the entries at these places of the tree with this topmost page.
@@ -114,59 +178,8 @@ impl Changed<'_> {
     /// A page to be changed, which has to come back.
     fn take(&mut self, number: u64, above: u8) -> Result<Page> {
         match self.held.take(number, above) {
-            Some(page) => page.ok_or_else(|| self.damaged(format!("its page {number} is missing"))),
+            Some(page) => page.ok_or_else(|| missing(self, number)),
             None => self.load(number, above),
-        }
-    }
-
-    /// Changes one entry at or below a page.
-    fn edit(&mut self, page: &mut Page, place: Place<'_>, change: Change<'_>) -> Result<Done> {
-        if page.view().level() == 0 {
-            return Ok(edit_leaf(page, place, change));
-        }
-        let (spot, child, below) = self.child_for(page.view(), place)?;
-        let mut lower = self.take(child.number, page.view().level())?;
-        let done = self.edit(&mut lower, below, change)?;
-        if !done.rewrote {
-            self.held.keep(child.number, lower);
-            return Ok(done);
-        }
-        let Done { before, replaced, grew, edge, .. } = done;
-        let entries = child.entries.saturating_add_signed(grew);
-        let count = page.view().count();
-        let became_small = grew < 0 && lower.view().byte_len() < SMALL_BYTES;
-        let mut rewrote = self.put_back(page, spot, child, entries, lower, edge);
-        if became_small {
-            rewrote |= self.join_small(page, spot.index)?;
-        }
-        let edge = match edge {
-            Edge::Start if spot.index == 0 => Edge::Start,
-            Edge::End if spot.index + 1 == count => Edge::End,
-            _ => Edge::Inside,
-        };
-        Ok(Done { before, replaced, grew, edge, rewrote })
-    }
-
-    /// The page below which a place is, and where it is there.
-    fn child_for<'k>(&self, page: PageRef<'_>, place: Place<'k>) -> Result<(Spot, Child, Place<'k>)> {
-        let missing = || self.damaged("a page has no entries".into());
-        match place {
-            Place::Key(key) => {
-                let (index, entry) = towards(page, key).ok_or_else(missing)?;
-                Ok((Spot { index, start: entry.start, end: entry.end }, child_of(self, entry)?, place))
-            }
-            Place::After(mut left) => {
-                let last = page.count().saturating_sub(1);
-                for (index, entry) in page.entries().enumerate() {
-                    let child = child_of(self, entry)?;
-                    if left < child.entries || index == last {
-                        let spot = Spot { index, start: entry.start, end: entry.end };
-                        return Ok((spot, child, Place::After(left)));
-                    }
-                    left -= child.entries;
-                }
-                Err(missing())
-            }
         }
     }
 
@@ -339,6 +352,36 @@ impl Changed<'_> {
     }
 }
 
+/// The entry of a page above level 0 below which a place is. The place becomes what it is there.
+#[inline(always)]
+fn turn_for(pages: &dyn Pages, page: PageRef<'_>, place: &mut Place<'_>) -> Result<Turn> {
+    let turn = |index, entry: PageEntry<'_>| {
+        child_of(pages, entry).map(|child| Turn { spot: Spot { index, start: entry.start, end: entry.end }, child })
+    };
+    match place {
+        Place::Key(key) => {
+            if let Some((index, entry)) = towards(page, key) {
+                return turn(index, entry);
+            }
+        }
+        Place::After(left) => {
+            let last = page.count().saturating_sub(1);
+            for (index, entry) in page.entries().enumerate() {
+                match entry.child() {
+                    Some(child) if *left >= child.entries && index != last => *left -= child.entries,
+                    _ => return turn(index, entry),
+                }
+            }
+        }
+    }
+    Err(pages.damaged("a page has no entries".into()))
+}
+
+/// Whether a page can stay as it is, after a change that left so many more entries in it or below it.
+fn fits(page: PageRef<'_>, grew: i64) -> bool {
+    page.count() > 0 && !is_large(page) && (grew >= 0 || page.byte_len() >= SMALL_BYTES)
+}
+
 /// What tells the keys in a page from those in the one before: of level 0 no more of its first key than is needed.
 fn separator(before: PageRef<'_>, page: PageRef<'_>) -> Vec<u8> {
     let first = page.entries().next().map_or(&[][..], |entry| entry.key);
@@ -351,11 +394,7 @@ fn separator(before: PageRef<'_>, page: PageRef<'_>) -> Vec<u8> {
 fn edit_leaf(page: &mut Page, place: Place<'_>, mut change: Change<'_>) -> Done {
     let count = page.view().count();
     let (index, next) = match place {
-        Place::Key(key) => {
-            let mut entries = page.view().entries().enumerate();
-            let next = entries.find(|(_, entry)| entry.key >= key);
-            next.map_or((count, None), |(index, entry)| (index, Some(entry)))
-        }
+        Place::Key(key) => page.view().seek(key),
         Place::After(left) => (left as usize, page.view().entries().nth(left as usize)),
     };
     let at = next.map_or_else(|| page.view().byte_len(), |entry| entry.start);
@@ -382,12 +421,12 @@ fn edit_leaf(page: &mut Page, place: Place<'_>, mut change: Change<'_>) -> Done 
                 page.remove(at..end, 1);
                 page.insert(at, &key, value);
             }
-            Done { before, replaced: true, rewrote: true, ..Done::NOTHING }
+            Done { before, replaced: true, ..Done::NOTHING }
         }
         (Change::Remove, Some(entry)) => {
             let (end, before) = (entry.end, entry.value.to_vec());
             page.remove(at..end, 1);
-            Done { before: Some(before), grew: -1, rewrote: true, ..Done::NOTHING }
+            Done { before: Some(before), grew: -1, ..Done::NOTHING }
         }
         (Change::Remove, None) => Done::NOTHING,
         (Change::Insert(value), _) => {

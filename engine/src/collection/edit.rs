@@ -7,13 +7,13 @@ use std::ops::Range;
 
 use super::Collection;
 use super::change::{Change, Changed, Place};
-use super::held::Held;
+use super::held::{Edits, Held};
 use super::tree::{Pages, Tree};
 use crate::error::Result;
+use crate::format::edits::{Act, ActReader};
 use crate::format::page::{Generation, Page, Root, TREES_MAX};
 
-/// A page with more is divided. A change writes the page of its entry and the topmost one, and those between if there are more or fewer entries after it: with
-/// pages of 2 KiB a hash of 100,000 short fields took two and a half times as much log for each, and had two thirds of the changes a second.
+/// A page with more is divided. Memory gets a new version of each page that a step changes, so larger ones fill it sooner.
 pub const PAGE_BYTES: usize = 512;
 
 /// A collection that is being changed. After an error of the engine it is of no more use.
@@ -21,14 +21,38 @@ pub struct Edit<'a> {
     generation: Generation,
     trees: Vec<Page>,
     changed: Changed<'a>,
+    edits: Option<Box<Edits>>,
     is_changed: bool,
 }
 
 impl<'a> Edit<'a> {
     /// `pages` are those that were stored.
     pub fn new(held: Held, pages: &'a dyn Pages) -> Edit<'a> {
-        let Held { generation, trees, pages: held } = held;
-        Edit { generation, trees, changed: Changed { pages, held }, is_changed: false }
+        let Held { generation, trees, pages: held, edits } = held;
+        Edit { generation, trees, changed: Changed { pages, held }, edits, is_changed: false }
+    }
+
+    /// Does the acts of an edit again.
+    pub(crate) fn redo(held: Held, pages: &'a dyn Pages, acts: &[u8]) -> Result<Held> {
+        let (mut edit, mut acts) = (Edit::new(held, pages), ActReader::new(acts));
+        while let Some((tree, act)) = acts.read().map_err(|damage| pages.damaged(damage.what))? {
+            edit.grow_to(tree + 1);
+            let fits = match act {
+                Act::Put { key, value } => edit.put_if(tree, key, value, |_| true).map(|()| true)?,
+                Act::Remove { key } => edit.remove(tree, key)?.is_some(),
+                Act::Insert { place, .. } if place > edit.tree(tree).len() => false,
+                Act::Insert { place, value } => edit.insert_at(tree, place, value).map(|()| true)?,
+                Act::Replace { place, value } => edit.replace_at(tree, place, value)?.is_some(),
+                Act::Cut { places } if places.end > edit.tree(tree).len() => false,
+                Act::Cut { places } => edit.remove_range(tree, places).map(|()| true)?,
+            };
+            if !fits {
+                return Err(pages.damaged("an edit names an entry that it does not have".into()));
+            }
+        }
+        // It keeps its stub and its generation, however small its trees are in these pages.
+        edit.is_changed = false;
+        Ok(edit.finish())
     }
 
     /// Of a collection that is read: what is done to it is seen by [`Edit::look`] alone.
@@ -55,7 +79,7 @@ impl<'a> Edit<'a> {
         self.trees.resize_with(trees, || Page::new(0));
     }
 
-    /// Whether anything was done to it.
+    /// Whether anything was done to it, or begun and ended by an error.
     pub fn is_changed(&self) -> bool {
         self.is_changed
     }
@@ -67,7 +91,7 @@ impl<'a> Edit<'a> {
 
     /// Gives the value that the key had.
     pub fn put(&mut self, tree: usize, key: &[u8], value: &[u8]) -> Result<Option<Vec<u8>>> {
-        self.change(tree, Place::Key(key), Change::Put(value))
+        self.change(tree, Place::Key(key), Change::Put(value), Act::Put { key, value })
     }
 
     /// As [`Edit::put`], if `wants` says so of the value that the key has.
@@ -78,17 +102,17 @@ impl<'a> Edit<'a> {
         value: &[u8],
         mut wants: impl FnMut(Option<&[u8]>) -> bool,
     ) -> Result<()> {
-        self.change(tree, Place::Key(key), Change::PutIf(value, &mut wants)).map(drop)
+        self.change(tree, Place::Key(key), Change::PutIf(value, &mut wants), Act::Put { key, value }).map(drop)
     }
 
     pub fn remove(&mut self, tree: usize, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        self.change(tree, Place::Key(key), Change::Remove)
+        self.change(tree, Place::Key(key), Change::Remove, Act::Remove { key })
     }
 
     /// One more entry, with so many before it.
     pub fn insert_at(&mut self, tree: usize, place: u64, value: &[u8]) -> Result<()> {
         debug_assert!(place <= self.tree(tree).len());
-        self.change(tree, Place::After(place), Change::Insert(value)).map(drop)
+        self.change(tree, Place::After(place), Change::Insert(value), Act::Insert { place, value }).map(drop)
     }
 
     /// Another value for the entry with so many before it; the one it had.
@@ -96,11 +120,11 @@ impl<'a> Edit<'a> {
         if place >= self.tree(tree).len() {
             return Ok(None);
         }
-        self.change(tree, Place::After(place), Change::Put(value))
+        self.change(tree, Place::After(place), Change::Put(value), Act::Replace { place, value })
     }
 
     pub fn remove_at(&mut self, tree: usize, place: u64) -> Result<Option<Vec<u8>>> {
-        self.change(tree, Place::After(place), Change::Remove)
+        self.change(tree, Place::After(place), Change::Remove, Act::Cut { places: place..place.saturating_add(1) })
     }
 
     /// All entries at these places.
@@ -109,14 +133,25 @@ impl<'a> Edit<'a> {
         if places.is_empty() {
             return Ok(());
         }
-        self.is_changed = true;
+        self.did(tree, Act::Cut { places: places.clone() });
         self.changed.cut_tree(&mut self.trees[tree], places)
     }
 
-    fn change(&mut self, tree: usize, place: Place<'_>, change: Change<'_>) -> Result<Option<Vec<u8>>> {
-        let done = self.changed.edit_tree(&mut self.trees[tree], place, change)?;
-        self.is_changed |= done.did_something();
+    fn change(&mut self, tree: usize, place: Place<'_>, change: Change<'_>, act: Act<'_>) -> Result<Option<Vec<u8>>> {
+        let done = self.changed.edit_tree(&mut self.trees[tree], place, change);
+        let done = done.inspect_err(|_| self.is_changed = true)?;
+        if done.did_something() {
+            self.did(tree, act);
+        }
         Ok(done.before)
+    }
+
+    fn did(&mut self, tree: usize, act: Act<'_>) {
+        self.is_changed = true;
+        if let Some(edits) = &mut self.edits {
+            edits.top.take();
+            edits.acts.iter_mut().for_each(|acts| acts.push(tree, act.clone()));
+        }
     }
 
     /// All of it, to be written under another key.
@@ -130,11 +165,11 @@ impl<'a> Edit<'a> {
 
     /// What it has become, with what is to be written for that.
     pub fn finish(self) -> Held {
-        let Edit { generation, trees, changed: Changed { held: mut pages, .. }, .. } = self;
-        if trees.iter().all(|page| page.view().level() == 0) {
+        let Edit { generation, trees, changed: Changed { held: mut pages, .. }, edits, is_changed } = self;
+        if is_changed && trees.iter().all(|page| page.view().level() == 0) {
             // Others that it may have one day are of another generation.
             pages.next = 0;
         }
-        Held { generation, trees, pages }
+        Held { generation, trees, pages, edits }
     }
 }

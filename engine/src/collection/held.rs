@@ -3,13 +3,19 @@
 //! Guards: what is held is what a reader finds once the changes so far are written. Which pages have to be written for that is known until they are.
 //! A page that is not held is as it was stored.
 
+use std::cell::OnceCell;
 use std::collections::VecDeque;
 
 use hashbrown::HashMap;
+use hashbrown::hash_map::Entry;
 
+use super::change::Turn;
 use super::edit::PAGE_BYTES;
+use super::tree::{Pages, load, missing};
+use crate::error::Error;
 use crate::format::damage::Damage;
-use crate::format::page::{Generation, Page, PageRef, Root, encode_root};
+use crate::format::edits::Acts;
+use crate::format::page::{Generation, Page, PageRef, Root, TOP, Top, encode_root};
 use crate::prefetch::{CACHE_LINE, prefetch_lines};
 
 /// A larger page has an entry that is large, and is read anew each time.
@@ -22,15 +28,29 @@ pub struct Held {
     pub(super) generation: Generation,
     pub(super) trees: Vec<Page>,
     pub(super) pages: HeldPages,
+    /// While its key has a stub.
+    pub(super) edits: Option<Box<Edits>>,
+}
+
+/// The edits of a collection with a stub.
+#[derive(Default)]
+pub(super) struct Edits {
+    /// The number of the last, which may be under way.
+    last: u64,
+    /// What that has done so far, if the step logs edits.
+    pub acts: Option<Acts>,
+    /// Page [`TOP`] as it is now, once it was asked for.
+    pub top: OnceCell<Vec<u8>>,
 }
 
 impl Held {
     /// A new collection of so many trees.
     pub fn new(trees: usize) -> Held {
-        Held { generation: Generation::default(), trees: vec![Page::new(0); trees], pages: HeldPages::default() }
+        let trees = vec![Page::new(0); trees];
+        Held { generation: Generation::default(), trees, pages: HeldPages::default(), edits: None }
     }
 
-    /// The collection with this value.
+    /// The collection with this value, which is no stub.
     pub fn open(value: &[u8]) -> Result<Held, Damage> {
         Root::decode(value).map(|root| Held::of(&root))
     }
@@ -38,13 +58,71 @@ impl Held {
     pub(super) fn of(root: &Root<PageRef<'_>>) -> Held {
         let pages = HeldPages { next: root.next, written: root.next, ..HeldPages::default() };
         let trees = root.trees.iter().map(|page| page.to_page()).collect();
-        Held { generation: root.generation, trees, pages }
+        Held { generation: root.generation, trees, pages, edits: None }
+    }
+
+    pub(crate) fn of_top(top: &Top<'_>) -> Held {
+        Held { edits: Some(Box::new(Edits { last: top.edits, ..Edits::default() })), ..Held::of(&top.root) }
+    }
+
+    /// The number of its last edit. `None`: its key has no stub.
+    pub(crate) fn edits(&self) -> Option<u64> {
+        self.edits.as_ref().map(|edits| edits.last)
+    }
+
+    pub(crate) fn set_edits(&mut self, last: Option<u64>) {
+        let Some(last) = last else { return self.edits = None };
+        let edits = self.edits.get_or_insert_default();
+        (edits.last, edits.top) = (last, OnceCell::new());
+    }
+
+    /// From now on its changes are noted as acts, or not.
+    pub(crate) fn note_acts(&mut self, notes: bool) {
+        if let Some(edits) = &mut self.edits {
+            edits.acts = notes.then(|| edits.acts.take().unwrap_or_default());
+        }
+    }
+
+    pub(crate) fn notes_acts(&self) -> bool {
+        self.edits.as_ref().is_some_and(|edits| edits.acts.is_some())
+    }
+
+    /// What was noted since it was written last.
+    pub(crate) fn acts(&self) -> &[u8] {
+        self.edits.as_ref().and_then(|edits| edits.acts.as_ref()).map_or(&[], Acts::bytes)
+    }
+
+    /// Whether it has pages below the topmost.
+    pub(crate) fn has_pages(&self) -> bool {
+        self.pages.next > 0
+    }
+
+    /// A page as it is now. `None`: it is as it was written; or, within, it is gone.
+    pub(crate) fn page(&self, number: u64) -> Option<Option<&[u8]>> {
+        if number != TOP {
+            return self.pages.get(number).map(|page| page.map(Page::as_ref));
+        }
+        let edits = self.edits.as_ref()?;
+        Some(Some(edits.top.get_or_init(|| Top { edits: edits.last, root: self.root() }.encode())))
+    }
+
+    fn root(&self) -> Root<PageRef<'_>> {
+        Root { generation: self.generation, next: self.pages.next, trees: self.trees.iter().map(Page::view).collect() }
+    }
+
+    pub(crate) fn unwritten_pages(&self) -> usize {
+        self.pages.changed.len()
+    }
+
+    /// About the bytes of the pages that have to be written, each with a key of this length.
+    pub(crate) fn unwritten_bytes(&self, key_len: usize) -> usize {
+        self.pages.changed_bytes + self.pages.changed.len() * key_len
     }
 
     /// Before a step changes it. No other collection under its key has the generation `fresh`, which becomes its own if it has no pages.
     #[must_use]
     pub fn begin(mut self, fresh: Generation) -> Held {
-        debug_assert!(self.is_written(), "what was changed is written");
+        debug_assert!(self.is_written() || self.notes_acts(), "what was changed is written");
         if self.pages.next == 0 {
             self.generation = fresh;
             self.pages = HeldPages::default();
@@ -56,7 +134,7 @@ impl Held {
         self.generation
     }
 
-    /// What its key is to have; none if it has no entry left.
+    /// What its key is to have without a stub; none if it has no entry left.
     pub fn value(&self) -> Option<Vec<u8>> {
         let has_entries = self.trees.iter().any(|page| page.view().count() > 0);
         has_entries.then(|| encode_root(self.generation, self.pages.next, self.trees.iter().map(Page::as_ref)))
@@ -77,6 +155,9 @@ impl Held {
     /// They were written.
     pub fn written(&mut self) {
         self.pages.written();
+        if let Some(acts) = self.edits.as_mut().and_then(|edits| edits.acts.as_mut()) {
+            acts.clear();
+        }
     }
 
     /// How many pages it holds.
@@ -107,8 +188,14 @@ pub(super) struct HeldPages {
     slots: HashMap<u64, Slot>,
     /// Those to be written, in the order in which they were changed first. Some may be no more.
     changed: Vec<u64>,
+    /// Their bytes, as they were then.
+    changed_bytes: usize,
     /// Those of level 0, the first to be let go first. Some may be no more.
     leaves: VecDeque<u64>,
+    /// Room for the way of a change.
+    pub way: Vec<Turn>,
+    /// Those that were brought, and are too large to stay unless they are changed.
+    large: Vec<u64>,
     /// The number of the last page that it was given.
     pub next: u64,
     /// Pages with higher numbers were never written.
@@ -121,25 +208,61 @@ impl HeldPages {
         self.slots.get(&number).map(|slot| slot.page.as_ref())
     }
 
+    /// The page that one of the level `above` names, held from now on. Who changes it says so by [`HeldPages::touch`].
+    #[inline]
+    pub fn bring(&mut self, number: u64, above: u8, stored: &dyn Pages) -> Result<&mut Page, Error> {
+        let slot = match self.slots.entry(number) {
+            Entry::Occupied(slot) => slot.into_mut(),
+            Entry::Vacant(slot) => {
+                let page = load(stored, number, above)?;
+                if page.byte_len() > HELD_BYTES {
+                    self.large.push(number);
+                } else if page.level() == 0 {
+                    self.leaves.push_back(number);
+                }
+                slot.insert(Slot { page: Some(page.to_page()), is_changed: false })
+            }
+        };
+        let page = slot.page.as_mut().ok_or_else(|| missing(stored, number))?;
+        if above <= 2 {
+            // Each entry says where the next begins: left alone, their lines would come one after the other.
+            prefetch_lines(page.view().bytes().as_ptr(), PAGE_BYTES / CACHE_LINE);
+        }
+        if page.view().is_below(above) { Ok(page) } else { Err(missing(stored, number)) }
+    }
+
+    /// A page that was brought is changed where it lies.
+    #[inline]
+    pub fn touch(&mut self, number: u64) -> &mut Page {
+        let slot = self.slots.get_mut(&number).expect("it was brought");
+        let page = slot.page.as_mut().expect("it was brought");
+        if !std::mem::replace(&mut slot.is_changed, true) {
+            self.changed.push(number);
+            self.changed_bytes += page.view().byte_len();
+        }
+        page
+    }
+
+    /// After a change: lets go of the large pages that it only came by.
+    #[inline]
+    pub fn let_large_go(&mut self) {
+        while let Some(number) = self.large.pop() {
+            if self.slots.get(&number).is_some_and(|slot| !slot.is_changed) {
+                self.slots.remove(&number);
+            }
+        }
+    }
+
     /// Takes a page away to be changed: it has to come back by [`HeldPages::keep`] or [`HeldPages::write`]. None: it is as it was stored; or, within, it is
     /// none that a page of the level `above` may name.
     pub fn take(&mut self, number: u64, above: u8) -> Option<Option<Page>> {
         let page = self.slots.get_mut(&number)?.page.as_mut();
-        // Each entry says where the next begins: left alone, their lines would come one after the other.
-        page.iter().for_each(|page| prefetch_lines(page.view().bytes().as_ptr(), PAGE_BYTES / CACHE_LINE));
         Some(page.filter(|page| page.view().is_below(above)).map(std::mem::take))
     }
 
-    /// A page comes back as it was, or was read.
+    /// A page that was taken comes back as it was.
     pub fn keep(&mut self, number: u64, page: Page) {
-        if let Some(slot) = self.slots.get_mut(&number) {
-            slot.page = Some(page);
-        } else if page.view().byte_len() <= HELD_BYTES {
-            if page.view().level() == 0 {
-                self.note(number);
-            }
-            self.slots.insert(number, Slot { page: Some(page), is_changed: false });
-        }
+        self.slots.get_mut(&number).expect("it was taken").page = Some(page);
     }
 
     /// A page is to be written like this.
@@ -166,9 +289,10 @@ impl HeldPages {
         slot.page = page;
         if !std::mem::replace(&mut slot.is_changed, true) {
             self.changed.push(number);
+            self.changed_bytes += slot.page.as_ref().map_or(0, |page| page.view().byte_len());
         }
         if is_new && is_leaf {
-            self.note(number);
+            self.leaves.push_back(number);
         }
     }
 
@@ -182,14 +306,10 @@ impl HeldPages {
             }
         }
         *written = *next;
-    }
-
-    /// A page of level 0 is held from now on.
-    fn note(&mut self, number: u64) {
+        self.changed_bytes = 0;
         if self.leaves.len() > 2 * self.slots.len() + GONE_MAX {
             self.leaves.retain(|number| self.slots.contains_key(number));
         }
-        self.leaves.push_back(number);
     }
 
     /// Those of level 0 go first: there are the most of them, so that each is the least likely to be come by again.

@@ -21,7 +21,7 @@ pub use tree::{Pages, Tree};
 pub use view::{PagesOf, View};
 
 use crate::error::{Error, Result};
-use crate::format::page::{Generation, PageRef, Root, TREES_MAX};
+use crate::format::page::{Generation, PageRef, Root, Stub, TOP, TREES_MAX, Top};
 
 /// The trees of a collection, to read.
 pub struct Collection<'a> {
@@ -32,10 +32,14 @@ pub struct Collection<'a> {
 impl<'a> Collection<'a> {
     /// `value` is that of its key.
     pub fn open(value: &'a [u8], pages: &'a dyn Pages) -> Result<Collection<'a>> {
-        match Root::decode(value) {
-            Ok(root) => Ok(Collection { root, pages }),
-            Err(damage) => Err(pages.damaged(damage.what)),
-        }
+        let root = match Stub::decode(value) {
+            None => Root::decode(value).map_err(|damage| pages.damaged(damage.what))?,
+            Some(stub) => match read_top(pages, stub)? {
+                top if top.edits == stub.edits => top.root,
+                top => return Err(not_reached(pages, stub, top.edits)),
+            },
+        };
+        Ok(Collection { root, pages })
     }
 
     /// That of a key which is not there.
@@ -57,4 +61,19 @@ impl<'a> Collection<'a> {
     fn missing(&self, number: usize) -> Error {
         self.pages.damaged(format!("it has no tree {number}"))
     }
+}
+
+/// The top page of the collection with this stub.
+pub(crate) fn read_top(pages: &dyn Pages, stub: Stub) -> Result<Top<'_>> {
+    let page = pages.page(TOP)?.ok_or_else(|| pages.damaged("its top page is missing".into()))?;
+    let top = Top::decode(page).map_err(|damage| pages.damaged(damage.what))?;
+    if top.root.generation != stub.generation || top.root.next == 0 {
+        return Err(pages.damaged("its top page is that of another".into()));
+    }
+    Ok(top)
+}
+
+/// The error for pages that have come to another edit than their stub.
+pub(crate) fn not_reached(pages: &dyn Pages, stub: Stub, reached: u64) -> Error {
+    pages.damaged(format!("its pages have {reached} edits of {}, and the opening could not do the others", stub.edits))
 }

@@ -1,5 +1,6 @@
 //! Reads a tree of pages: by key, by place, and in order.
 
+use std::cmp::Ordering;
 use std::ops::Range;
 
 use crate::error::{Error, Result};
@@ -17,9 +18,15 @@ pub trait Pages {
 /// The page that one of the level above names.
 pub(super) fn load<'a>(pages: &'a dyn Pages, number: u64, above: u8) -> Result<PageRef<'a>> {
     let page = pages.page(number)?.and_then(PageRef::open).filter(|page| page.is_below(above));
-    page.ok_or_else(|| pages.damaged(format!("its page {number} is missing")))
+    page.ok_or_else(|| missing(pages, number))
 }
 
+#[cold]
+pub(super) fn missing(pages: &dyn Pages, number: u64) -> Error {
+    pages.damaged(format!("its page {number} is missing"))
+}
+
+#[inline]
 pub(super) fn child_of(pages: &dyn Pages, entry: PageEntry<'_>) -> Result<Child> {
     entry.child().ok_or_else(|| pages.damaged("an entry names no page".into()))
 }
@@ -35,9 +42,10 @@ pub(super) fn entries_below(page: PageRef<'_>) -> u64 {
 /// The entry of a page above level 0 below which a key is, if it is anywhere: the last one that does not begin behind it. Below the first is all that
 /// comes before the others, whatever key it has.
 pub(super) fn towards<'a>(page: PageRef<'a>, key: &[u8]) -> Option<(usize, PageEntry<'a>)> {
-    let mut entries = page.entries().enumerate();
+    let mut entries = page.entries();
     let first = entries.next()?;
-    Some(entries.take_while(|(_, entry)| entry.key <= key).last().unwrap_or(first))
+    let (index, last) = entries.pass(key, Ordering::is_le);
+    Some((index, last.unwrap_or(first)))
 }
 
 /// One tree of a collection. Its entries are in the order of their keys, or, without keys, as they were put.
@@ -75,8 +83,7 @@ impl<'a> Tree<'a> {
             let Some((_, entry)) = towards(page, key) else { return Ok(None) };
             page = load(self.pages, child_of(self.pages, entry)?.number, page.level())?;
         }
-        let found = page.entries().find(|entry| entry.key >= key);
-        Ok(found.filter(|entry| entry.key == key).map(|entry| entry.value))
+        Ok(page.seek(key).1.filter(|entry| entry.key == key).map(|entry| entry.value))
     }
 
     /// How many keys come before this one, and whether it is there.
@@ -89,8 +96,8 @@ impl<'a> Tree<'a> {
             }
             page = load(self.pages, child_of(self.pages, entry)?.number, page.level())?;
         }
-        let in_page = page.entries().take_while(|entry| entry.key < key).count();
-        Ok((before + in_page as u64, page.entries().nth(in_page).is_some_and(|entry| entry.key == key)))
+        let (in_page, next) = page.seek(key);
+        Ok((before + in_page as u64, next.is_some_and(|entry| entry.key == key)))
     }
 
     /// The entry with so many before it.

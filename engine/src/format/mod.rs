@@ -11,6 +11,7 @@ pub mod bloom;
 pub mod change;
 pub mod cut;
 pub mod damage;
+pub mod edits;
 pub mod entry;
 pub mod entry_log;
 pub mod ephemeral;

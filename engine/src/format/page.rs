@@ -3,6 +3,8 @@
 //! ```text
 //!  value of a collection:   0         1       2           10                 22
 //!                           | version | trees | next page | generation: 8, 4 | for each tree: length (4), its topmost page |
+//!  or its stub:             | 2       | 0     | edits     | generation: 8, 4 |
+//!  page 0 of one with a stub:  | edits that the pages have: 8 | its value, as it would be without a stub |
 //!  key of another page (0xff03):  | the collection's key ... | keyspace: 2 | generation: 8, 4 | number: 8 |, big-endian
 //!  a page:                  0       1         3
 //!                           | level | entries | entry ...
@@ -12,6 +14,7 @@
 //!
 //! Guards: a page lies on the shard of its collection's key ([`placed_by`](super::placement::placed_by)).
 
+use std::cmp::Ordering;
 use std::ops::Range;
 
 use super::damage::Damage;
@@ -21,6 +24,9 @@ use crate::ids::{CommitTs, Keyspace};
 pub const PAGES: Keyspace = Keyspace(0xff03);
 
 const VERSION_NOW: u8 = 1;
+const VERSION_STUB: u8 = 2;
+/// The number of the page that has the topmost pages of a collection with a stub.
+pub const TOP: u64 = 0;
 pub const TREES_MAX: usize = 2;
 const TREES: usize = 1;
 const NEXT: Range<usize> = 2..10;
@@ -56,8 +62,56 @@ pub struct Root<P> {
 
 /// Of a collection's value.
 pub fn generation_of(value: &[u8]) -> Option<Generation> {
-    (value.len() >= ROOTS_AT && value[0] == VERSION_NOW)
+    (value.len() >= ROOTS_AT && matches!(value[0], VERSION_NOW | VERSION_STUB))
         .then(|| Generation { after: CommitTs(fixed_u64(value, AFTER)), nth: fixed_u32(value, NTH) })
+}
+
+/// The value of a collection whose changes are logged as edits (`edits.rs`). It is short, since each edit writes it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Stub {
+    pub generation: Generation,
+    /// The number of its last edit.
+    pub edits: u64,
+}
+
+impl Stub {
+    pub fn encode(self) -> [u8; ROOTS_AT] {
+        encode_head([VERSION_STUB, 0], self.edits, self.generation)
+    }
+
+    /// `None`: the value is no stub.
+    pub fn decode(value: &[u8]) -> Option<Stub> {
+        let generation = generation_of(value).filter(|_| value.len() == ROOTS_AT && value[..2] == [VERSION_STUB, 0])?;
+        Some(Stub { generation, edits: fixed_u64(value, NEXT) })
+    }
+}
+
+fn encode_head(front: [u8; 2], number: u64, generation: Generation) -> [u8; ROOTS_AT] {
+    let mut out = [0; ROOTS_AT];
+    out[..NEXT.start].copy_from_slice(&front);
+    out[NEXT].copy_from_slice(&number.to_le_bytes());
+    out[AFTER].copy_from_slice(&generation.after.0.to_le_bytes());
+    out[NTH].copy_from_slice(&generation.nth.to_le_bytes());
+    out
+}
+
+/// Page [`TOP`] of a collection.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Top<'a> {
+    /// The number of the last edit that the pages have.
+    pub edits: u64,
+    pub root: Root<PageRef<'a>>,
+}
+
+impl<'a> Top<'a> {
+    pub fn encode(&self) -> Vec<u8> {
+        [&self.edits.to_le_bytes()[..], &self.root.encode()].concat()
+    }
+
+    pub fn decode(page: &'a [u8]) -> Result<Top<'a>, Damage> {
+        let (edits, root) = page.split_first_chunk().ok_or_else(|| Damage::new(0, "its top page is too short"))?;
+        Ok(Top { edits: u64::from_le_bytes(*edits), root: Root::decode(root)? })
+    }
 }
 
 pub fn page_key(keyspace: Keyspace, key: &[u8], generation: Generation, number: u64) -> Vec<u8> {
@@ -99,10 +153,7 @@ pub fn encode_root<'p>(
     trees: impl ExactSizeIterator<Item = &'p [u8]> + Clone,
 ) -> Vec<u8> {
     let mut out = Vec::with_capacity(ROOTS_AT + trees.clone().map(|page| 4 + page.len()).sum::<usize>());
-    out.extend_from_slice(&[VERSION_NOW, trees.len() as u8]);
-    out.extend_from_slice(&next.to_le_bytes());
-    out.extend_from_slice(&generation.after.0.to_le_bytes());
-    out.extend_from_slice(&generation.nth.to_le_bytes());
+    out.extend_from_slice(&encode_head([VERSION_NOW, trees.len() as u8], next, generation));
     for page in trees {
         out.extend_from_slice(&(page.len() as u32).to_le_bytes());
         out.extend_from_slice(page);
@@ -113,7 +164,7 @@ pub fn encode_root<'p>(
 impl<'a> Root<PageRef<'a>> {
     pub fn decode(value: &'a [u8]) -> Result<Root<PageRef<'a>>, Damage> {
         let bad = |at| Damage::new(at, format!("{} bytes are no collection", value.len()));
-        let generation = generation_of(value).ok_or_else(|| bad(0))?;
+        let generation = generation_of(value).filter(|_| value[0] == VERSION_NOW).ok_or_else(|| bad(0))?;
         let count = usize::from(value[TREES]);
         if !(1..=TREES_MAX).contains(&count) {
             return Err(bad(TREES));
@@ -219,6 +270,12 @@ impl<'a> PageRef<'a> {
         self.0
     }
 
+    /// How many keys come before this one, and the entry behind these.
+    pub fn seek(self, key: &[u8]) -> (usize, Option<PageEntry<'a>>) {
+        let mut entries = self.entries();
+        (entries.pass(key, Ordering::is_lt).0, entries.next())
+    }
+
     /// Where the entry with so many before it begins, or would.
     pub fn start_of(self, index: usize) -> usize {
         self.entries().nth(index).map_or(self.0.len(), |entry| entry.start)
@@ -232,15 +289,61 @@ impl<'a> PageRef<'a> {
     }
 }
 
+#[derive(Clone)]
 pub struct PageEntries<'a> {
     bytes: &'a [u8],
     at: usize,
 }
 
+/// A search looks at the key of one entry in so many, and then at those between: to pass an entry costs less than to compare it.
+const STRIDE: usize = 3;
+
+impl<'a> PageEntries<'a> {
+    /// Passes the entries whose keys, beside `key`, are as `is_before` wants. Gives how many they are, and the last of them.
+    #[inline(always)]
+    pub fn pass(&mut self, key: &[u8], is_before: fn(Ordering) -> bool) -> (usize, Option<PageEntry<'a>>) {
+        let (mut passed, mut last) = (0, None);
+        for (stride, times) in [(STRIDE, usize::MAX), (1, STRIDE - 1)] {
+            for _ in 0..times {
+                let mut ahead = self.clone();
+                let Some(entry) = ahead.nth(stride - 1).filter(|entry| is_before(compare(entry.key, key))) else {
+                    break;
+                };
+                (passed, last, self.at) = (passed + stride, Some(entry.start), entry.end);
+            }
+        }
+        (passed, last.and_then(|at| PageEntries { at, ..*self }.next()))
+    }
+}
+
+/// The order of two keys. Most are short, and a call would take longer than their words.
+#[inline(always)]
+fn compare(one: &[u8], other: &[u8]) -> Ordering {
+    let len = one.len().min(other.len());
+    let (a, b) = (&one[..len], &other[..len]);
+    let (Some(last_a), Some(last_b)) = (a.last_chunk(), b.last_chunk()) else { return one.cmp(other) };
+    let mut words = a.as_chunks().0.iter().zip(b.as_chunks().0);
+    let (a, b) = words.find(|(a, b)| a != b).unwrap_or((last_a, last_b));
+    u64::from_be_bytes(*a).cmp(&u64::from_be_bytes(*b)).then(one.len().cmp(&other.len()))
+}
+
 impl<'a> Iterator for PageEntries<'a> {
     type Item = PageEntry<'a>;
 
-    #[inline]
+    #[inline(always)]
+    fn nth(&mut self, before: usize) -> Option<PageEntry<'a>> {
+        for _ in 0..before {
+            match self.bytes.get(self.at..)? {
+                [key_len, value_len, ..] if (key_len | value_len) < 1 << 7 => {
+                    self.at += 2 + usize::from(*key_len) + usize::from(*value_len);
+                }
+                _ => self.at = self.next()?.end,
+            }
+        }
+        self.next()
+    }
+
+    #[inline(always)]
     fn next(&mut self) -> Option<PageEntry<'a>> {
         let rest = self.bytes.get(self.at..)?;
         let (key_len, value_len, rest) = match rest {
@@ -248,17 +351,20 @@ impl<'a> Iterator for PageEntries<'a> {
             [key_len, value_len, rest @ ..] if (key_len | value_len) < 1 << 7 => {
                 (u32::from(*key_len), u32::from(*value_len), rest)
             }
-            _ => {
-                let (key_len, rest) = split_varint(rest)?;
-                let (value_len, rest) = split_varint(rest)?;
-                (key_len, value_len, rest)
-            }
+            _ => long_lens(rest)?,
         };
         let (key, rest) = rest.split_at_checked(key_len as usize)?;
         let (value, rest) = rest.split_at_checked(value_len as usize)?;
         let start = std::mem::replace(&mut self.at, self.bytes.len() - rest.len());
         Some(PageEntry { start, end: self.at, key, value })
     }
+}
+
+#[inline(never)]
+fn long_lens(bytes: &[u8]) -> Option<(u32, u32, &[u8])> {
+    let (key_len, rest) = split_varint(bytes)?;
+    let (value_len, rest) = split_varint(rest)?;
+    Some((key_len, value_len, rest))
 }
 
 impl Page {
@@ -341,6 +447,13 @@ mod tests {
         let mut bytes = vec![1, 1, 4, 0, 0, 0, 0, 0, 0, 0, 2, 1, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 11, 0, 0, 0];
         bytes.extend_from_slice(&page.0);
         assert_eq!(root.encode(), bytes);
+        let top = [&[9, 1, 0, 0, 0, 0, 0, 0][..], &bytes].concat();
+        let decoded = Top::decode(&top).unwrap();
+        assert_eq!((decoded.edits, decoded.root.encode(), decoded.encode()), (265, bytes.clone(), top.clone()));
+        let stub = Stub { generation: root.generation, edits: 265 };
+        assert_eq!(stub.encode(), [2, 0, 9, 1, 0, 0, 0, 0, 0, 0, 2, 1, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0]);
+        assert_eq!((Stub::decode(&stub.encode()), Stub::decode(&bytes)), (Some(stub), None));
+        assert!(generation_of(&stub.encode()) == Some(root.generation) && Root::decode(&stub.encode()).is_err());
         let key = page_key(Keyspace(0x0506), b"k", root.generation, 7);
         assert_eq!(key, [b'k', 5, 6, 0, 0, 0, 0, 0, 0, 1, 2, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 7]);
         assert_eq!(parse_page_key(&key), Some((Keyspace(0x0506), &b"k"[..], root.generation)));
@@ -370,6 +483,20 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn a_search_finds_what_a_look_at_each_key_does(
+            keys in prop::collection::btree_set(prop::collection::vec(prop_oneof![9 => Just(1u8), 1 => 0u8..3], 0..20), 0..14),
+            key in prop::collection::vec(prop_oneof![9 => Just(1u8), 1 => 0u8..3], 0..20),
+        ) {
+            let mut page = Page::new(0);
+            keys.iter().for_each(|key| page.push(key, &vec![7; 15 * key.len()]));
+            for key in keys.iter().chain([&key]) {
+                let (before, next) = page.view().seek(key);
+                prop_assert_eq!(before, keys.range(..key.clone()).count());
+                prop_assert_eq!(next.map(|entry| entry.key), keys.iter().nth(before).map(Vec::as_slice));
+            }
+        }
+
         #[test]
         fn other_bytes_are_refused_or_end_early(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
             if let Ok(root) = Root::decode(&bytes) {

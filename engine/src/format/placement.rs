@@ -1,5 +1,6 @@
 //! Where a stored key lies: what the engine keeps beside a key lies on that key's shard, whatever braces the key has.
 
+use super::edits::EDITS;
 use super::ephemeral::EPHEMERALS;
 use super::page::{PAGE_KEY_TAIL, PAGES};
 use crate::ids::Keyspace;
@@ -15,7 +16,7 @@ pub fn placed_by(keyspace: Keyspace, key: &[u8]) -> &[u8] {
     }
     let tail = match keyspace {
         EPHEMERALS => KEYSPACE_LEN,
-        PAGES => PAGE_KEY_TAIL,
+        PAGES | EDITS => PAGE_KEY_TAIL,
         _ => 0,
     };
     key.get(..key.len().wrapping_sub(tail)).unwrap_or(key)

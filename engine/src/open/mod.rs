@@ -7,6 +7,7 @@ mod create;
 mod fates;
 pub mod following;
 mod moving;
+mod redo;
 pub mod reshard;
 mod serve;
 mod threads;

@@ -6,8 +6,9 @@ use std::any::Any;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use super::redo::redo_all;
 use super::threads::{Order, Started, ask_all, leave};
-use crate::client::Shared;
+use crate::client::{Client, Shared};
 use crate::error::{Error, Result};
 use crate::format::hold::StoredSession;
 use crate::ids::CommitTs;
@@ -115,10 +116,13 @@ pub async fn serve(
         answers.push(answer);
     }
     let mut shards: Vec<Arc<ShardHandle>> = Vec::new();
-    let mut failure = None;
+    let (mut edits_left, mut failure) = (Vec::new(), None);
     for answer in answers {
         match answer.await {
-            Ok(handle) => shards.push(handle),
+            Ok((handle, left)) => {
+                shards.push(handle);
+                edits_left.push(left);
+            }
             Err(error) => {
                 failure.get_or_insert(error);
             }
@@ -163,6 +167,7 @@ pub async fn serve(
         is_plain: AtomicBool::new(entries.is_none()),
         entries,
     });
+    redo_all(&Client::new(Arc::clone(&shared)), &spawns, edits_left).await;
     Ok(Serving { shared, spawns, pulse, report, running })
 }
 

@@ -16,6 +16,7 @@ use crate::pending::{Completer, Pending, pending};
 use crate::ring::Ring;
 use crate::runtime::{Clock, Executor, Host, ShardMain, ShardThread};
 use crate::shard::ShardHandle;
+use crate::shard::edits::Left;
 use crate::shard::recover::{Home, ShardReport, recover_shard};
 use crate::shard::service::{ServeOrder, SpawnTask, serve};
 use crate::txn::fate::{Unsettled, VoidFrom};
@@ -25,11 +26,7 @@ use crate::wal::journal_file::Journaled;
 /// What a shard is told while the engine opens.
 pub enum Order {
     /// What the end of the log is worth. Comes first of all.
-    Decide {
-        void_from: VoidFrom,
-        life: Life,
-        reply: Completer<()>,
-    },
+    Decide { void_from: VoidFrom, life: Life, reply: Completer<()> },
     /// Write everything as tables that hold only keys of the ring in force.
     Settle(Completer<Settled>),
     /// Copy keys that another ring gives to other shards into files of those shards.
@@ -40,7 +37,8 @@ pub enum Order {
     Take(Arc<[u8]>, Completer<CommitTs>),
     /// Tell the sessions that are this shard's by the ring given.
     Sessions(Arc<Ring>, Completer<Vec<(SessionId, CommitTs, StoredSession)>>),
-    Serve(ServeOrder, Completer<Arc<ShardHandle>>),
+    /// Tells the edits of collections that it has found, too.
+    Serve(ServeOrder, Completer<(Arc<ShardHandle>, Vec<Left>)>),
     /// End without serving.
     Leave,
 }
@@ -208,14 +206,16 @@ async fn live(
             Order::Sessions(ring, reply) => reply.complete(offline.sessions(&ring)),
             Order::Leave => return Ok(()),
             Order::Serve(order, reply) => {
-                let (handle, tasks) = match offline.into_tasks(&home, order) {
+                let left = offline.edits_left(&order.ring);
+                let ((handle, tasks), left) = match left.and_then(|left| Ok((offline.into_tasks(&home, order)?, left)))
+                {
                     Ok(made) => made,
                     Err(error) => {
                         reply.complete(Err(error));
                         return Ok(());
                     }
                 };
-                reply.complete(Ok(Arc::clone(&handle)));
+                reply.complete(Ok((Arc::clone(&handle), left)));
                 return serve(handle, tasks, ends.spawns).await;
             }
         }

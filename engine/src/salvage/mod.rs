@@ -28,7 +28,7 @@ use crate::runtime::{Fs, Host, OpenMode};
 use crate::table::gap::Gap;
 use crate::txn::fate;
 use crate::wal::journal_file::Journaled;
-use crate::{Collection, Durability, PagesOf, ScanRange, View};
+use crate::{Client, Collection, Durability, PagesOf, ScanRange, View, WriteOptions};
 
 type Key = (Keyspace, Vec<u8>);
 
@@ -207,10 +207,7 @@ fn look_through(to: &Path, keyspaces: &[Keyspace], losses: &mut Losses<'_>) -> R
             if value.kind < Kind::FIRST_COLLECTION {
                 continue;
             }
-            let lost = client.look_at(&snapshot, key, |look| lost_entries(look, keyspace, key))??;
-            if lost > 0 {
-                let what =
-                    format!("{lost} entries of its collection are lost; commands that come to them answer an error");
+            if let Some(what) = loss_of_collection(&client, keyspace, key)? {
                 let name = (keyspace, key.to_vec());
                 losses.list.push(Loss { path: to.to_path_buf(), offset: 0, what, keys: Some((name.clone(), name)) });
             }
@@ -219,6 +216,23 @@ fn look_through(to: &Path, keyspaces: &[Keyspace], losses: &mut Losses<'_>) -> R
     drop(snapshot);
     engine.close()?;
     Ok(keys)
+}
+
+/// What is wrong with a collection. One that lacks an edit becomes what it was before that.
+fn loss_of_collection(client: &Client, keyspace: Keyspace, key: &[u8]) -> Result<Option<String>> {
+    let owned = key.to_vec();
+    let edits = match client.run(key, WriteOptions::default(), move |tx| tx.give_up_edits(keyspace, &owned)).wait() {
+        Err(Error::Corrupt { .. }) => return Ok(Some("its collection is lost; commands answer an error".into())),
+        edits => edits?,
+    };
+    let entries = client.look(key, |look| lost_entries(look, keyspace, key))??;
+    let losses = [
+        (edits, "last changes of its collection are lost; it is as it was before them"),
+        (entries, "entries of its collection are lost; commands that come to them answer an error"),
+    ];
+    let told: Vec<_> =
+        losses.iter().filter(|(lost, _)| *lost > 0).map(|(lost, what)| format!("{lost} {what}")).collect();
+    Ok((!told.is_empty()).then(|| told.join("; ")))
 }
 
 fn lost_entries(view: &dyn View, keyspace: Keyspace, key: &[u8]) -> Result<u64> {

@@ -1,19 +1,22 @@
 //! Collections in a step: read with its own writes, changed by its record.
 //!
-//! Guards: what a change leaves is written before the next one begins, so that the step's other reads see it. What is kept for the next change of
+//! Guards: the step's other reads see what a change has left, and nothing of a change that was refused. What is kept for the next change of
 //! the same collection only saves reading its pages again.
+//! Does not: log changes of large collections as edits (`edits.rs`).
 
+use super::edits::each_page;
 use super::tx::{Tx, check_sizes};
 use crate::collection::recent::Opened;
-use crate::collection::{Collection, Edit, Held, Pages, PagesOf, View};
+use crate::collection::{Collection, Edit, Held, Pages, PagesOf, View, not_reached};
 use crate::error::{Error, Result};
 use crate::format::block::Op;
 use crate::format::damage::Damage;
-use crate::format::page::{PAGE_KEY_TAIL, PAGES, page_key, set_number};
+use crate::format::page::{PAGE_KEY_TAIL, PAGES, Stub, TOP, page_key};
 use crate::format::record::OpRef;
-use crate::ids::{CommitTs, Expiry, Keyspace, Kind, ShardId};
+use crate::ids::{CommitTs, Keyspace, Kind, ShardId};
 use crate::options::KEY_LEN_MAX;
 use crate::value::{Value, ValueRef};
+use crate::write_batch::Goes;
 
 /// What a change leaves of a collection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -63,21 +66,32 @@ impl Tx<'_> {
         mut opened: Opened,
         f: impl FnOnce(&mut Edit<'_>) -> std::result::Result<T, E>,
     ) -> std::result::Result<(T, After), E> {
-        let keyspace = opened.keyspace;
+        self.close_collection();
+        let acts_before = opened.held.acts().len();
         let (done, is_changed) = {
             let held = opened.held.begin(self.fresh_generation());
-            let pages = PagesOf::of(self, keyspace, key, held.generation());
+            let pages = PagesOf::of(self, opened.keyspace, key, held.generation());
             let mut edit = Edit::new(held, &pages);
-            let done = f(&mut edit)?;
+            let done = f(&mut edit);
             let is_changed = edit.is_changed();
             opened.held = edit.finish();
             (done, is_changed)
         };
-        let after = if is_changed { self.write_held(key, &mut opened)? } else { After::Same };
-        if after != After::Gone && opened.version != CommitTs::ZERO && opened.held.is_written() {
-            self.opened = Some(opened);
+        let outcome = done.and_then(|done| match is_changed {
+            false => Ok((done, After::Same)),
+            true if opened.held.notes_acts() && opened.held.has_pages() => {
+                self.note_acts(&mut opened, acts_before)?;
+                Ok((done, After::Changed))
+            }
+            true => Ok((done, self.write_held(&mut opened)?)),
+        });
+        let is_sound = opened.held.is_written() || !opened.held.acts().is_empty();
+        match &outcome {
+            Err(_) if is_changed => self.take_back(opened, acts_before),
+            Ok((_, After::Gone)) => {}
+            _ => self.opened = Some(opened).filter(|opened| is_sound && opened.version != CommitTs::ZERO),
         }
-        Ok((done, after))
+        outcome
     }
 
     /// The collection as the step finds it.
@@ -93,12 +107,36 @@ impl Tx<'_> {
         }
         let Some(value) = self.stored(keyspace, key)? else { return Ok(Opened::new(keyspace, key, kind, trees)) };
         let ValueRef { bytes, kind, expiry, version } = value;
-        if let Some(opened) = self.part(key)?.recent.borrow_mut().take(keyspace, key, version) {
-            return Ok(Opened { kind, expiry, version, ..opened });
-        }
-        let damaged = |damage: Damage| PagesOf::new(self, keyspace, key, bytes).damaged(damage.what);
-        let held = Held::open(bytes).map_err(damaged)?;
-        Ok(Opened { keyspace, key: key.to_vec(), kind, expiry, version, held })
+        let recent = self.part(key)?.recent.borrow_mut().take(keyspace, key, version);
+        let opened = |held, version| Opened { keyspace, key: key.to_vec(), kind, expiry, version, held };
+        let mut opened = match (recent, Stub::decode(bytes)) {
+            (Some(recent), _) => Opened { kind, expiry, version, ..recent },
+            (None, None) => {
+                let damaged = |damage: Damage| PagesOf::new(self, keyspace, key, bytes).damaged(damage.what);
+                opened(Held::open(bytes).map_err(damaged)?, version)
+            }
+            (None, Some(stub)) => match self.held_of(keyspace, key, stub)? {
+                held if held.edits() == Some(stub.edits) => opened(held, version),
+                held => match self.redo((keyspace, key), held, stub, usize::MAX)? {
+                    held if held.edits() == Some(stub.edits) => opened(held, CommitTs::MAX),
+                    held => {
+                        let pages = PagesOf::of(self, keyspace, key, stub.generation);
+                        return Err(not_reached(&pages, stub, held.edits().unwrap_or(0)));
+                    }
+                },
+            },
+        };
+        let logs_edits = self.logs_edits_of(&opened)?;
+        opened.held.note_acts(logs_edits);
+        Ok(opened)
+    }
+
+    /// Ends the changes of the collection that was changed last, and gives it.
+    #[inline]
+    pub(super) fn close_collection(&mut self) -> Option<Opened> {
+        let mut opened = self.opened.take()?;
+        self.write_edit(&mut opened);
+        Some(opened)
     }
 
     /// What kind of value a key has.
@@ -109,41 +147,54 @@ impl Tx<'_> {
         }
     }
 
-    /// Write what a change has left of a collection, under this key.
-    fn write_held(&mut self, key: &[u8], opened: &mut Opened) -> Result<After> {
-        let Opened { keyspace, kind, expiry, ref mut held, .. } = *opened;
-        let value = held.value();
+    /// Write what a change has left of a collection, with its pages in the log. One that has pages gets a stub, for the edits to come.
+    fn write_held(&mut self, opened: &mut Opened) -> Result<After> {
+        let Opened { keyspace, ref key, kind, ref mut held, .. } = *opened;
+        let mut value = held.value();
         self.check_held(keyspace, key, value.as_deref(), held)?;
-        let at = self.place(key)?;
-        let mut place = Vec::new();
-        for (number, page) in held.changed() {
-            if place.is_empty() {
-                place = page_key(keyspace, key, held.generation(), number);
-            }
-            set_number(&mut place, number);
-            let put = |value| Op::Put { value, kind: Kind::BYTES, expiry: Expiry::NEVER };
-            self.write_at(at, OpRef { keyspace: PAGES, key: &place, change: page.map_or(Op::Delete, put) });
+        let (at, had_stub) = (self.place(key)?, held.edits().is_some());
+        let has_stub = held.has_pages() && self.world.logs_edits && kind != Kind::PIECES;
+        held.set_edits(has_stub.then_some(0));
+        self.write_pages(at, keyspace, key, held, Goes::Everywhere);
+        if has_stub {
+            value = Some(Stub { generation: held.generation(), edits: 0 }.encode().to_vec());
+        } else if had_stub {
+            let top = page_key(keyspace, key, held.generation(), TOP);
+            self.write_to(at, OpRef { keyspace: PAGES, key: &top, change: Op::Delete }, Goes::Everywhere);
+            // A recovery may have pages of it that edits had freed: without pages, it leaves their generation.
+            *held = std::mem::replace(held, Held::new(0)).begin(self.fresh_generation());
+            value = held.value();
         }
-        held.written();
-        opened.version = CommitTs::MAX;
         match value {
-            Some(value) => {
-                if self.parts[at].ephemerals.is_empty() && !self.says_owners() && expiry.is_never() {
-                    self.write_at(at, OpRef { keyspace, key, change: Op::Put { value: &value, kind, expiry } });
-                } else {
-                    self.update(keyspace, key, &value, kind, expiry)?;
-                }
-                Ok(After::Changed)
-            }
-            None => {
-                self.delete(keyspace, key)?;
-                Ok(After::Gone)
-            }
+            Some(value) => self.write_value(opened, &value).map(|()| After::Changed),
+            None => self.delete(keyspace, key).map(|()| After::Gone),
         }
     }
 
+    /// Write the pages that were changed, and with a stub the top page.
+    pub(super) fn write_pages(&mut self, at: usize, keyspace: Keyspace, key: &[u8], held: &mut Held, goes: Goes) {
+        each_page(keyspace, key, held, |op| {
+            self.wrote_pages = true;
+            self.write_to(at, op, goes);
+        });
+    }
+
+    /// Write the value of a collection's key, which stays whose it is.
+    pub(super) fn write_value(&mut self, opened: &mut Opened, value: &[u8]) -> Result<()> {
+        let Opened { keyspace, ref key, kind, expiry, .. } = *opened;
+        self.check_writable(keyspace)?;
+        let at = self.place(key)?;
+        if self.parts[at].ephemerals.is_empty() && !self.says_owners() && expiry.is_never() {
+            self.write_to(at, OpRef { keyspace, key, change: Op::Put { value, kind, expiry } }, Goes::Everywhere);
+        } else {
+            self.update(keyspace, key, value, kind, expiry)?;
+        }
+        opened.version = CommitTs::MAX;
+        Ok(())
+    }
+
     /// Whether all of it can be written: a part of it must not be.
-    fn check_held(&self, keyspace: Keyspace, key: &[u8], value: Option<&[u8]>, held: &Held) -> Result<()> {
+    pub(super) fn check_held(&self, keyspace: Keyspace, key: &[u8], value: Option<&[u8]>, held: &Held) -> Result<()> {
         self.check_writable(keyspace)?;
         let value_len = value.map_or(0, <[u8]>::len);
         check_sizes(key, value_len)?;
@@ -191,7 +242,7 @@ impl Tx<'_> {
         // Whatever was there before and whose it was.
         self.delete(to.0, to.1)?;
         let (kind, expiry, version) = (value.kind, value.expiry, CommitTs::ZERO);
-        let mut copy = Opened { keyspace: to.0, key: Vec::new(), kind, expiry, version, held };
-        self.write_held(to.1, &mut copy).map(drop)
+        let mut copy = Opened { keyspace: to.0, key: to.1.to_vec(), kind, expiry, version, held };
+        self.write_held(&mut copy).map(drop)
     }
 }

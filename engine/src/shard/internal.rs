@@ -2,15 +2,18 @@
 //! memory to be in order: the replay sets it aside, the tables are scanned for the rest.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use super::edits::Left;
 use super::locking::Locks;
 use super::recover::Offline;
 use crate::error::Result;
 use crate::format::block::Op;
 use crate::format::damage::Damage;
+use crate::format::edits::EDITS;
 use crate::format::hold::{HOLDS, SESSIONS, StoredHold, StoredSession, parse_hold_key, parse_session_key};
-use crate::format::page::PAGES;
+use crate::format::page::{PAGES, parse_page_key};
 use crate::format::placement::placed_by;
 use crate::format::record::OpRef;
 use crate::ids::{CommitTs, Keyspace, SessionId};
@@ -26,6 +29,23 @@ use crate::table::{MemWriter, Order};
 #[derive(Default)]
 pub struct SetAside {
     last: BTreeMap<(Keyspace, Vec<u8>), Option<Entry>>,
+    /// Edits of collections are many: only their numbers are kept.
+    edits: EditNumbers,
+}
+
+/// For each collection, by what the keys of its edits have in common: the first and the last of their numbers.
+#[derive(Clone, Default)]
+struct EditNumbers(BTreeMap<Vec<u8>, RangeInclusive<u64>>);
+
+impl EditNumbers {
+    fn note(&mut self, key: &[u8]) {
+        let Some((common, number)) = key.split_last_chunk() else { return };
+        let number = u64::from_be_bytes(*number);
+        match self.0.get_mut(common) {
+            Some(known) => *known = number.min(*known.start())..=number.max(*known.end()),
+            None => drop(self.0.insert(common.to_vec(), number..=number)),
+        }
+    }
 }
 
 #[derive(Clone)]
@@ -37,6 +57,12 @@ pub(super) struct Entry {
 impl SetAside {
     pub fn note(&mut self, op: OpRef<'_>, version: CommitTs) {
         if op.keyspace < Keyspace::FIRST_INTERNAL || op.keyspace == PAGES {
+            return;
+        }
+        if op.keyspace == EDITS {
+            if let Op::Put { .. } = op.change {
+                self.edits.note(op.key);
+            }
             return;
         }
         let entry = match op.change {
@@ -75,15 +101,32 @@ impl Offline {
         damage.in_file(&self.fs.root().join(&self.paths.dir), 0)
     }
 
-    /// All that stands in an internal keyspace and is this shard's by `ring`.
-    pub(super) fn entries(&self, keyspace: Keyspace, ring: &Ring) -> Result<BTreeMap<Vec<u8>, Entry>> {
+    /// The edits of collections that the log or tables have as keys, and that are this shard's by `ring`.
+    pub(crate) fn edits_left(&self, ring: &Ring) -> Result<Vec<Left>> {
+        let (mut found, mut scan) = (self.replay.set_aside.edits.clone(), self.scan_tables(EDITS)?);
+        while let Some((key, _)) = scan.next()? {
+            found.note(key);
+        }
+        let left = found.0.into_iter().filter_map(|(common, numbers)| {
+            let first = [&common[..], &numbers.start().to_be_bytes()].concat();
+            let (keyspace, key, generation) = parse_page_key(&first)?;
+            (ring.owner_of_key(key) == self.shard).then(|| Left { keyspace, key: key.to_vec(), generation, numbers })
+        });
+        Ok(left.collect())
+    }
+
+    fn scan_tables(&self, keyspace: Keyspace) -> Result<MergedScan<'static>> {
         let state = ReadState {
             active: MemWriter::new(Order::Kept, self.hash_seed).seal(),
             sealed: Vec::new(),
             tables: self.keeper.tables(),
         };
-        let mut found = BTreeMap::new();
-        let mut scan = MergedScan::of(&state, Range::all(keyspace, Direction::Forward), CommitTs::MAX)?;
+        MergedScan::of(&state, Range::all(keyspace, Direction::Forward), CommitTs::MAX)
+    }
+
+    /// All that stands in an internal keyspace and is this shard's by `ring`.
+    pub(super) fn entries(&self, keyspace: Keyspace, ring: &Ring) -> Result<BTreeMap<Vec<u8>, Entry>> {
+        let (mut found, mut scan) = (BTreeMap::new(), self.scan_tables(keyspace)?);
         while let Some((key, value)) = scan.next()? {
             found.insert(key.to_vec(), Entry { version: value.version, value: value.bytes.to_vec() });
         }

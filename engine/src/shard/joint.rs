@@ -29,6 +29,7 @@ use crate::options::Durability;
 use crate::txn::TxNumber;
 use crate::txn::timestamps::draw_over;
 use crate::wal::Room;
+use crate::write_batch::Bound;
 
 /// What a step does.
 pub trait JointProgram: Send {
@@ -151,7 +152,7 @@ impl JointStep<'_, '_> {
             [_] => ALONE.to_vec(),
             several => several.iter().map(|share| self.cores[share.at].view.id).collect(),
         };
-        shares.iter_mut().for_each(|share| share.len = encoded_len(&named, share.writes.ops()));
+        shares.iter_mut().for_each(|share| share.len = encoded_len(&named, share.writes.bound().logged()));
         self.check_room(&shares)?;
         self.commit(&shares, &named);
         self.end_transaction();
@@ -236,7 +237,7 @@ impl JointStep<'_, '_> {
             .enumerate()
             .filter(|(at, writes)| !writes.is_empty() || rests_on(*at))
             .map(|(at, writes)| {
-                let room = room_of(writes.ops());
+                let room = room_of(writes.bound().logged());
                 Share { at, writes, room, len: 0 }
             })
             .collect()
@@ -273,7 +274,7 @@ impl JointStep<'_, '_> {
         for share in shares {
             let core = &mut self.cores[share.at];
             core.mark(share.writes.mark());
-            let need = core.write_part(commit, named, share.writes.ops(), level, share.room, share.len);
+            let need = core.write_part(commit, named, share.writes.bound(), level, share.room, share.len);
             core.keep_recent(share.writes.recent(), commit);
             needs[share.at] = (need, Some(commit));
         }

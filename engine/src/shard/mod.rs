@@ -5,6 +5,7 @@ mod collections;
 pub mod core;
 mod counting;
 mod dependent;
+pub(crate) mod edits;
 pub mod entries;
 pub mod ephemeral;
 mod following;

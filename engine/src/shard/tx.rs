@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeBounds;
 use std::sync::Arc;
 
+use super::edits::plain;
 use super::ephemeral::Ephemerals;
 use super::long_values::Joined;
 use super::write_set::WriteSet;
@@ -12,7 +13,7 @@ use crate::collection::recent::{Opened, Recent};
 use crate::error::{Error, Result};
 use crate::format::block::Op;
 use crate::format::ephemeral::{EPHEMERALS, decode_entry, encode_entry, entry_key};
-use crate::format::page::Generation;
+use crate::format::page::{Generation, PAGES};
 use crate::format::placement::placed_by;
 use crate::format::record::OpRef;
 use crate::ids::{CommitTs, Expiry, Keyspace, Kind, SessionId, ShardId};
@@ -30,7 +31,7 @@ use crate::txn::TxNumber;
 use crate::txn::key_locks::KeyLocks;
 use crate::txn::timestamps::Timestamps;
 use crate::value::{Value, ValueRef};
-use crate::write_batch::WriteBatch;
+use crate::write_batch::{Goes, WriteBatch};
 
 /// What a program sees and changes.
 pub struct Tx<'a> {
@@ -42,16 +43,20 @@ pub struct Tx<'a> {
     /// Some of the writes say whose keys are.
     names_owners: bool,
     /// To each of its shards.
-    writes: Vec<WriteSet>,
+    pub(super) writes: Vec<WriteSet>,
+    /// Some of them may be pages.
+    pub(super) wrote_pages: bool,
     /// Of the last write of each key.
     bytes: usize,
+    /// Of its edits of collections.
+    pub(super) edit_bytes: usize,
     /// Of the client that writes.
     mark: u64,
     /// How often it wrote, those writes too that others replaced.
     written: u32,
     /// What must be visible on each shard before the step's refusal is told; none: all that stands in line.
     pub(super) behind: Option<Behind>,
-    /// The collection that it changed last, as it wrote it.
+    /// The collection that it changed last. An edit of it may be under way, whose pages are not written yet.
     pub(super) opened: Option<Opened>,
     /// Values in pieces that it has read whole since it wrote last.
     pub(super) joined: Joined,
@@ -81,6 +86,8 @@ pub struct TxWorld<'a> {
     pub read_only: bool,
     /// Watches are read back from the log, which has to have whole values for them.
     pub keeps_history: bool,
+    /// Changes of large collections are logged as edits. In a group they are not: a copy that follows makes no pages.
+    pub logs_edits: bool,
 }
 
 /// The last write of a key in a step.
@@ -123,6 +130,7 @@ fn own_value(op: Op<'_>) -> Option<ValueRef<'_>> {
 pub struct Draft {
     writes: Vec<(ShardId, WriteSet)>,
     bytes: usize,
+    edit_bytes: usize,
     written: u32,
     names_owners: bool,
 }
@@ -157,7 +165,9 @@ impl<'a> Tx<'a> {
             now: OnceCell::new(),
             names_owners: false,
             writes,
+            wrote_pages: false,
             bytes: 0,
+            edit_bytes: 0,
             written: 0,
             mark: 0,
             behind: None,
@@ -177,6 +187,11 @@ impl<'a> Tx<'a> {
 
     /// As [`Tx::get`], with the value as it is stored: see [`Kind::PIECES`].
     pub fn stored(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<ValueRef<'_>>> {
+        if keyspace == PAGES
+            && let Some(page) = self.held_page(key)
+        {
+            return Ok(page.map(plain).and_then(own_value));
+        }
         let at = self.place(placed_by(keyspace, key))?;
         if let Some(own) = self.writes[at].get(keyspace, key) {
             return Ok(own_value(own).filter(|own| !own.expiry.is_past(self.now().unix_ms)));
@@ -340,7 +355,9 @@ impl<'a> Tx<'a> {
 
     fn write(&mut self, op: OpRef<'_>) -> Result<()> {
         self.check_writable(op.keyspace)?;
-        self.opened.take_if(|opened| opened.is(op.keyspace, op.key));
+        if self.opened.as_ref().is_some_and(|opened| opened.is(op.keyspace, op.key)) {
+            self.close_collection();
+        }
         // Was the clock set back, the commit must come behind that: the expiry may have been reckoned from it.
         if op.change.expires() {
             self.now();
@@ -354,16 +371,22 @@ impl<'a> Tx<'a> {
                 self.writes[at].write(OpRef { keyspace: EPHEMERALS, key: &entry, change: Op::Delete });
             }
         }
-        self.write_at(at, op);
+        self.write_to(at, op, Goes::Everywhere);
         Ok(())
     }
 
     /// Write to one of its shards what there is room for.
-    pub(super) fn write_at(&mut self, at: usize, op: OpRef<'_>) {
+    pub(super) fn write_to(&mut self, at: usize, op: OpRef<'_>, goes: Goes) {
         self.joined.take();
-        let replaced = self.writes[at].write(op);
+        let replaced = self.writes[at].write_to(op, goes);
         self.bytes = self.bytes + op.byte_len() - replaced;
         self.written = self.written.wrapping_add(1);
+    }
+
+    /// Write an edit of a collection. Its bytes are counted apart, since its pages have them, too.
+    pub(super) fn write_log_only(&mut self, at: usize, op: OpRef<'_>) {
+        self.writes[at].write_to(op, Goes::ToLog);
+        self.edit_bytes += op.byte_len();
     }
 
     /// Whether keys of this keyspace may be changed.
@@ -487,24 +510,25 @@ impl<'a> Tx<'a> {
 
     /// Take out what was written so far; the step leaves nothing of it behind.
     pub fn take_draft(&mut self) -> Draft {
-        self.opened = None;
+        self.close_collection();
+        let edit_bytes = std::mem::take(&mut self.edit_bytes);
         let (bytes, names_owners) = (std::mem::take(&mut self.bytes), std::mem::take(&mut self.names_owners));
         let written = self.written;
         let writes = self.parts.iter().zip(self.take_writes()).map(|(part, writes)| (part.shard, writes));
-        Draft { writes: writes.collect(), bytes, written, names_owners }
+        Draft { writes: writes.collect(), bytes, edit_bytes, written, names_owners }
     }
 
     /// Go on from what another step wrote, before this one writes anything. Its keys are this step's, too.
     pub fn resume(&mut self, draft: Draft) {
-        let Draft { writes, bytes, written, names_owners } = draft;
+        let Draft { writes, bytes, edit_bytes, written, names_owners } = draft;
         for (shard, writes) in writes.into_iter().filter(|(_, writes)| !writes.is_empty()) {
             let at = self.parts.iter().position(|part| part.shard == shard);
             self.writes[at.expect("the shards of a draft's keys are held")] = writes;
         }
         self.opened = None;
         self.joined.take();
-        self.bytes = bytes;
-        self.written = written;
+        (self.bytes, self.edit_bytes) = (bytes, edit_bytes);
+        (self.written, self.wrote_pages) = (written, true);
         self.names_owners = names_owners;
     }
 
@@ -517,14 +541,15 @@ impl<'a> Tx<'a> {
     pub(crate) fn discard(&mut self) {
         self.opened = None;
         drop(self.take_writes());
-        self.bytes = 0;
+        (self.bytes, self.edit_bytes) = (0, 0);
     }
 
     /// What it writes to each of its shards, which is forgotten here.
     pub(super) fn take_writes(&mut self) -> Vec<WriteSet> {
+        let opened = self.close_last_collection();
         self.joined.take();
         let mut taken: Vec<WriteSet> = self.writes.iter_mut().map(|writes| writes.take(self.mark)).collect();
-        if let Some(opened) = self.opened.take().filter(|opened| opened.held.is_worth_keeping())
+        if let Some(opened) = opened.filter(|opened| opened.held.is_worth_keeping())
             && let Ok(at) = self.place(&opened.key)
         {
             taken[at].leave(self.parts[at].recent.borrow_mut().leave(opened));

@@ -10,7 +10,7 @@ use crate::collection::recent::Ticket;
 use crate::format::block::Op;
 use crate::format::record::OpRef;
 use crate::ids::Keyspace;
-use crate::write_batch::WriteBatch;
+use crate::write_batch::{Bound, Goes, WriteBatch};
 
 /// Of so many writes a key's is found by looking at them all.
 const LOOKED_THROUGH: usize = 12;
@@ -57,12 +57,39 @@ impl WriteSet {
 
     /// Put or delete a key, whatever was written to it before; gives the bytes of that.
     pub fn write(&mut self, op: OpRef<'_>) -> usize {
+        self.write_to(op, Goes::Everywhere)
+    }
+
+    pub fn write_to(&mut self, op: OpRef<'_>, goes: Goes) -> usize {
+        let (at, replaced) = self.store(op);
+        self.batch.send(at, goes);
+        replaced
+    }
+
+    /// One of the last writes, to a key that has no other. Nobody looks for it.
+    pub fn append(&mut self, op: OpRef<'_>, goes: Goes) {
+        self.batch.push(op);
+        self.batch.send(self.batch.len() - 1, goes);
+    }
+
+    /// Make room for so many of the last writes, whose keys and values have so many bytes together.
+    pub fn reserve_last(&mut self, writes: usize, bytes: usize) {
+        self.batch.reserve(writes, bytes);
+    }
+
+    /// Where the last write of a key goes.
+    pub fn goes(&self, keyspace: Keyspace, key: &[u8]) -> Option<Goes> {
+        self.find(keyspace, key).map(|at| self.batch.goes(at))
+    }
+
+    /// Gives its place, and the bytes of what it replaced.
+    fn store(&mut self, op: OpRef<'_>) -> (usize, usize) {
         let WriteSet { batch, index, seed } = self;
         let (keyspace, key) = (op.keyspace, op.key);
         let is = |at: usize| batch.key_at(at) == (keyspace, key);
         if index.is_empty() {
             if let Some(at) = (0..batch.len()).find(|at| is(*at)) {
-                return batch.replace(at, op);
+                return (at, batch.replace(at, op));
             }
             batch.push(op);
             if batch.len() > LOOKED_THROUGH {
@@ -70,14 +97,14 @@ impl WriteSet {
                     index.insert_unique(hash_at(batch, at, *seed), at, |at| hash_at(batch, *at, *seed));
                 }
             }
-            return 0;
+            return (batch.len() - 1, 0);
         }
         match index.entry(keyspace.hash(key, *seed), |at| is(*at), |at| hash_at(batch, *at, *seed)) {
-            Entry::Occupied(known) => batch.replace(*known.get(), op),
+            Entry::Occupied(known) => (*known.get(), batch.replace(*known.get(), op)),
             Entry::Vacant(free) => {
                 free.insert(batch.len());
                 batch.push(op);
-                0
+                (batch.len() - 1, 0)
             }
         }
     }
@@ -92,6 +119,10 @@ impl WriteSet {
 
     pub fn ops(&self) -> impl Iterator<Item = OpRef<'_>> + Clone {
         self.batch.ops()
+    }
+
+    pub fn bound(&self) -> impl Bound<'_> {
+        self.batch.bound()
     }
 
     pub fn into_batch(self) -> WriteBatch {

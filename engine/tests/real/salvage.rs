@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use corering_engine::salvage::salvage;
-use corering_engine::{Durability, Engine, Expiry, Keyspace, Options, ScanRange, WriteOptions};
+use corering_engine::salvage::{Loss, salvage};
+use corering_engine::{
+    Collection, Durability, Engine, Error, Expiry, Keyspace, Kind, Options, PagesOf, ScanRange, Tx, View, WriteOptions,
+};
 use corering_proof::files;
 
 const KS: Keyspace = Keyspace(3);
@@ -135,5 +137,41 @@ fn expiries_stay_and_commits_go_on_above_the_old_ones() {
     assert_eq!((found.bytes, found.expiry, found.version), (b"value".to_vec(), expiry, last));
     let next = engine.client().put(KS, b"key", b"next", WriteOptions::default()).wait().unwrap();
     assert!(next > last);
+    engine.close().unwrap();
+}
+
+#[test]
+fn a_collection_that_lacks_an_edit_is_as_it_was_before_that() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = Engine::open(dir.path().join("live"), Options { shards: Some(1), ..Options::default() }).unwrap();
+    let element = |n: u64| format!("{:-<100}", format!("element {n} ")).into_bytes();
+    for n in 0..60 {
+        let push = move |tx: &mut Tx<'_>| {
+            tx.edit::<_, Error>(KS, b"list", Kind::FIRST_COLLECTION, 1, |list| list.insert_at(0, n, &element(n)))
+        };
+        engine.client().run(b"list", WriteOptions::default(), push).wait().unwrap();
+        // Too long for the journal: the log takes all so far, in a write of its own.
+        engine.client().put(KS, b"other", &vec![1; 200 << 10], WriteOptions::default()).wait().unwrap();
+    }
+    let damaged = dir.path().join("damaged");
+    files::copy_as_killed(&dir.path().join("live"), &damaged);
+    engine.close().unwrap();
+    for name in files::names(&damaged) {
+        let mut bytes = fs::read(damaged.join(&name)).unwrap();
+        let places: Vec<usize> = memchr::memmem::find_iter(&bytes, &element(40)).collect();
+        places.iter().for_each(|at| bytes[*at] ^= 1);
+        fs::write(damaged.join(&name), bytes).unwrap();
+    }
+    let report = salvage(&damaged, &dir.path().join("new"), &mut |_| {}).unwrap();
+    let told = |loss: &Loss| loss.what.starts_with("20 last changes of its collection are lost");
+    assert!(report.losses.iter().any(told), "{:?}", report.losses);
+    let engine = Engine::open(dir.path().join("new"), Options { shards: None, ..Options::default() }).unwrap();
+    let read = engine.client().look(b"list", |look| {
+        let value = look.value(KS, b"list").unwrap().unwrap();
+        let pages = PagesOf::new(look, KS, b"list", value.bytes);
+        let list = Collection::open(value.bytes, &pages).unwrap().tree(0).unwrap();
+        (0..list.len()).map(|n| list.at(n).unwrap().unwrap().1.to_vec()).collect::<Vec<_>>()
+    });
+    assert_eq!(read.unwrap(), (0..40).map(element).collect::<Vec<_>>());
     engine.close().unwrap();
 }

@@ -7,6 +7,7 @@ mod consensus;
 mod copies;
 #[path = "../support/course.rs"]
 mod course;
+mod edits;
 mod engine;
 mod expiry;
 mod faults;

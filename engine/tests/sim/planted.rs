@@ -6,7 +6,9 @@
 use corering_engine::canary::{Canary, plant};
 use corering_engine::runtime::sim::harness::{run_seeds, seeds_asked};
 
-use crate::{backup, collections, consensus, copies, faults, joining, lock_history, lost_segment, order, wal, watch};
+use crate::{
+    backup, collections, consensus, copies, edits, faults, joining, lock_history, lost_segment, order, wal, watch,
+};
 
 /// One of the seeds, or of those that were asked for, fails with the mistake planted.
 fn find<T: Send>(canary: Canary, seeds: std::ops::Range<u64>, run: fn(u64) -> Result<T, String>) {
@@ -43,6 +45,11 @@ fn a_commit_that_outlives_what_it_came_behind_is_found() {
 #[test]
 fn a_merge_that_takes_pages_of_what_is_there_is_found() {
     find(Canary::DropLivePages, 0..2, collections::run);
+}
+
+#[test]
+fn an_opening_that_forgets_edits_before_tables_have_their_pages_is_found() {
+    find(Canary::ForgetEdits, 0..4, edits::run);
 }
 
 #[test]

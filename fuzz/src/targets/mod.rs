@@ -3,6 +3,7 @@
 mod batch;
 mod block;
 mod bloom;
+mod edits;
 mod ephemeral;
 mod footer;
 mod frame;
@@ -34,6 +35,7 @@ pub const TARGETS: &[Target] = targets![
     batch,
     block,
     bloom,
+    edits,
     ephemeral,
     footer,
     frame,

@@ -152,6 +152,7 @@ pub struct ShardCore {
     closing: bool,
     read_only: bool,
     keeps_history: bool,
+    logs_edits: bool,
     pub(super) memtable_bytes: u64,
     timestamps: Arc<Timestamps>,
     ring: Arc<Ring>,
@@ -193,6 +194,7 @@ impl ShardCore {
     pub fn new(parts: CoreParts) -> ShardCore {
         let CoreParts { view, log, memory, sealed, tables, memtable_bytes, .. } = parts;
         let CoreParts { timestamps, ring, clock, locks, ephemerals, read_only, keeps_history, .. } = parts;
+        let logs_edits = !log.leaves_in_entries();
         let memory_from = sealed.back().map_or(log.marks().applied(), |last| last.end);
         let mut core = ShardCore {
             view,
@@ -220,6 +222,7 @@ impl ShardCore {
             closing: false,
             read_only,
             keeps_history,
+            logs_edits,
             memtable_bytes,
             timestamps,
             ring,
@@ -252,6 +255,7 @@ impl ShardCore {
             timestamps: &self.timestamps,
             read_only: self.read_only,
             keeps_history: self.keeps_history,
+            logs_edits: self.logs_edits,
         }
     }
 
@@ -501,7 +505,7 @@ impl ShardCore {
         level: Durability,
     ) -> std::result::Result<(CommitTs, Need), Unwritten> {
         self.mark(writes.mark);
-        let written = self.write(writes.ops(), level);
+        let written = self.write_bound(writes.bound(), level);
         // It may not have come to be written.
         self.mark(0);
         if let Ok((commit, _)) = written {

@@ -14,6 +14,7 @@ use crate::shard::request::Reply;
 use crate::shard::stages::{self, SAMPLED};
 use crate::table::{NewVersion, insert_all};
 use crate::wal::{Appended, Refused, Room};
+use crate::write_batch::{Bound, Goes};
 
 /// A record that is in the log.
 struct Logged {
@@ -62,22 +63,32 @@ impl ShardCore {
         ops: impl Iterator<Item = OpRef<'a>> + Clone,
         level: Durability,
     ) -> std::result::Result<(CommitTs, Need), Unwritten> {
+        self.write_bound(ops.map(|op| (op, Goes::Everywhere)), level)
+    }
+
+    /// As [`ShardCore::write`], for writes of which some go to the log or to memory alone.
+    #[inline(always)]
+    pub(super) fn write_bound<'a>(
+        &mut self,
+        ops: impl Bound<'a>,
+        level: Durability,
+    ) -> std::result::Result<(CommitTs, Need), Unwritten> {
         if self.ephemerals.is_empty() {
             return self.write_record(ops, level);
         }
-        let released = self.ephemerals.released_by(ops.clone());
+        let released = self.ephemerals.released_by(ops.clone().logged());
         let entries = released.iter().map(|entry| OpRef { keyspace: EPHEMERALS, key: entry, change: Op::Delete });
-        self.write_record(ops.map(lent).chain(entries), level)
+        self.write_record(ops.map(lent).chain(entries.map(|op| (op, Goes::Everywhere))), level)
     }
 
     fn write_record<'a>(
         &mut self,
-        ops: impl Iterator<Item = OpRef<'a>> + Clone,
+        ops: impl Bound<'a>,
         level: Durability,
     ) -> std::result::Result<(CommitTs, Need), Unwritten> {
         let began_ns = self.counters.writes.is_multiple_of(SAMPLED).then(|| self.clock.monotonic_ns());
-        let Logged { commit, len, appended } = self.append(ops.clone())?;
-        self.apply(commit, len, ops);
+        let Logged { commit, len, appended } = self.append(ops.clone().logged())?;
+        self.apply(commit, len, ops.kept());
         let need = self.need(appended, level);
         if let Some(began_ns) = began_ns {
             self.stages.record(stages::Stage::Appended, self.clock.monotonic_ns().saturating_sub(began_ns));
@@ -90,16 +101,16 @@ impl ShardCore {
         &mut self,
         commit: CommitTs,
         shards: &[ShardId],
-        ops: impl Iterator<Item = OpRef<'a>> + Clone,
+        ops: impl Bound<'a>,
         level: Durability,
         room: Room,
         len: usize,
     ) -> Need {
-        let appended = self.log.append(len, room, |out| record::encode(out, commit, shards, ops.clone()));
+        let appended = self.log.append(len, room, |out| record::encode(out, commit, shards, ops.clone().logged()));
         let appended = appended.expect("room was found, and nobody came between");
         // It may leave no version, and yet the log is trimmed behind it.
         self.memory.note(commit);
-        self.apply(commit, len, ops);
+        self.apply(commit, len, ops.kept());
         self.need(appended, level)
     }
 
@@ -193,6 +204,6 @@ impl ShardCore {
 }
 
 /// An op lent for a shorter time, beside others that live no longer.
-fn lent<'b, 'a: 'b>(op: OpRef<'a>) -> OpRef<'b> {
+fn lent<'b, 'a: 'b>(op: (OpRef<'a>, Goes)) -> (OpRef<'b>, Goes) {
     op
 }

@@ -38,6 +38,10 @@ impl Log {
         self.journal_part_max = usize::MAX;
     }
 
+    pub fn leaves_in_entries(&self) -> bool {
+        self.entries.is_some()
+    }
+
     /// From where the next opening reads the log's files, once tables have everything before `applied`.
     pub fn replay_from(&self, applied: Lsn) -> Lsn {
         self.entries.as_ref().map_or(applied, |entries| entries.files_end)

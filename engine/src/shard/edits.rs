@@ -1,0 +1,218 @@
+//! Edits of large collections: the log gets what was done, and memory the pages that come of it (docs/internals/collections.md).
+//!
+//! Guards: a collection is its pages, and the edits that its stub counts beyond its top page. Pages and top page enter memory in one
+//! commit, so tables have them together. Once a generation has an edit, no page of it is logged on a machine alone: a recovery may have
+//! older pages, divided in another way.
+//! Crash leaves: a stub that is ahead of its top page, and the edits between them as keys. The opening does them again.
+
+use std::ops::RangeInclusive;
+
+use super::tx::Tx;
+use crate::canary::{Canary, planted};
+use crate::collection::edit::PAGE_BYTES;
+use crate::collection::recent::Opened;
+use crate::collection::{Edit, Held, PagesOf, not_reached, read_top};
+use crate::error::{Error, Result};
+use crate::format::block::Op;
+use crate::format::edits::EDITS;
+use crate::format::page::{Generation, PAGE_KEY_TAIL, PAGES, Stub, TOP, page_key, parse_page_key, set_number};
+use crate::format::record::OpRef;
+use crate::ids::{CommitTs, Expiry, Keyspace, Kind};
+use crate::options::BATCH_BYTES_MAX;
+use crate::table::Lookup;
+use crate::write_batch::Goes;
+
+/// A step's changes of one collection wait for its end up to so many bytes. More are checked against the limits, and written, at once.
+const UNWRITTEN_MAX: usize = 1 << 20;
+/// About the most that a top page has.
+const TOP_BYTES: usize = 3 * PAGE_BYTES;
+/// One step of an opening does edits again until it has so many bytes of pages, and deletes no more than so many edits.
+const REDONE_MAX: usize = 16 << 20;
+const DELETED_MAX: u64 = 1 << 16;
+
+/// Edits of one collection that an opening found as keys.
+#[derive(Clone, Debug)]
+pub struct Left {
+    pub keyspace: Keyspace,
+    pub key: Vec<u8>,
+    pub generation: Generation,
+    pub numbers: RangeInclusive<u64>,
+}
+
+pub(super) fn plain(value: &[u8]) -> Op<'_> {
+    Op::Put { value, kind: Kind::BYTES, expiry: Expiry::NEVER }
+}
+
+/// Gives `write` the pages that were changed, and with a stub the top page. They count as written then.
+pub(super) fn each_page(keyspace: Keyspace, key: &[u8], held: &mut Held, mut write: impl FnMut(OpRef<'_>)) {
+    let mut place = Vec::new();
+    for (number, page) in held.changed().chain(held.page(TOP).map(|top| (TOP, top))) {
+        if place.is_empty() {
+            place = page_key(keyspace, key, held.generation(), number);
+        }
+        set_number(&mut place, number);
+        write(OpRef { keyspace: PAGES, key: &place, change: page.map_or(Op::Delete, plain) });
+    }
+    held.written();
+}
+
+impl Tx<'_> {
+    /// Whether the step's changes of this collection are logged as edits. The step that gives it its stub logs pages to its end.
+    pub(super) fn logs_edits_of(&self, opened: &Opened) -> Result<bool> {
+        if !self.world.logs_edits || opened.held.edits().is_none() {
+            return Ok(false);
+        }
+        if opened.version != CommitTs::MAX {
+            return Ok(true);
+        }
+        let top = page_key(opened.keyspace, &opened.key, opened.held.generation(), TOP);
+        Ok(self.writes[self.place(&opened.key)?].goes(PAGES, &top) != Some(Goes::Everywhere))
+    }
+
+    /// A change has added to the collection's acts, which had `acts_before` bytes. The first one of an edit writes the stub.
+    pub(super) fn note_acts(&mut self, opened: &mut Opened, acts_before: usize) -> Result<()> {
+        let (held, acts) = (&opened.held, opened.held.acts().len());
+        let unwritten = acts + held.unwritten_bytes(opened.key.len() + PAGE_KEY_TAIL);
+        let is_much = unwritten > UNWRITTEN_MAX || !self.has_room(2 * UNWRITTEN_MAX);
+        if is_much {
+            self.check_held(opened.keyspace, &opened.key, held.value().as_deref(), held)?;
+        }
+        if self.edit_bytes + acts > BATCH_BYTES_MAX {
+            return Err(Error::BatchTooLarge { bytes: (self.edit_bytes + acts) as u64, max: BATCH_BYTES_MAX as u64 });
+        }
+        if acts_before == 0 {
+            let stub = Stub { generation: held.generation(), edits: held.edits().map_or(1, |edits| edits + 1) };
+            self.write_value(opened, &stub.encode())?;
+            opened.held.set_edits(Some(stub.edits));
+        }
+        if is_much {
+            self.write_edit(opened);
+        }
+        Ok(())
+    }
+
+    /// Ends the collection's edit, if it has begun one: its acts go to the log, its pages to memory.
+    pub(super) fn write_edit(&mut self, opened: &mut Opened) {
+        if let Some(at) = self.write_acts(opened, opened.held.acts().len()) {
+            self.write_pages(at, opened.keyspace, &opened.key, &mut opened.held, Goes::ToMemory);
+        }
+    }
+
+    /// As [`Tx::close_collection`], at the end of the step. If these are its only pages, they are not looked for among its writes.
+    #[inline]
+    pub(super) fn close_last_collection(&mut self) -> Option<Opened> {
+        if self.wrote_pages {
+            return self.close_collection();
+        }
+        let mut opened = self.opened.take()?;
+        if let Some(at) = self.write_acts(&opened, opened.held.acts().len()) {
+            let (writes, held) = (&mut self.writes[at], &mut opened.held);
+            let bytes = held.unwritten_bytes(opened.key.len() + PAGE_KEY_TAIL) + held.acts().len();
+            writes.reserve_last(held.unwritten_pages() + 1, bytes + TOP_BYTES);
+            each_page(opened.keyspace, &opened.key, held, |op| writes.append(op, Goes::ToMemory));
+        }
+        Some(opened)
+    }
+
+    /// The first `len` bytes of the acts are the collection's latest edit. Gives the place of its shard; none without acts.
+    fn write_acts(&mut self, opened: &Opened, len: usize) -> Option<usize> {
+        let number = opened.held.edits().filter(|_| len > 0)?;
+        let at = self.place(&opened.key).expect("the step has written its stub");
+        let key = page_key(opened.keyspace, &opened.key, opened.held.generation(), number);
+        self.write_log_only(at, OpRef { keyspace: EDITS, key: &key, change: plain(&opened.held.acts()[..len]) });
+        Some(at)
+    }
+
+    /// A change was refused half done. The pages are made anew, by the acts that came before it.
+    pub(super) fn take_back(&mut self, opened: Opened, acts_before: usize) {
+        if self.write_acts(&opened, acts_before).is_some() {
+            // If a page cannot be read now, the next reader is told.
+            self.opened = self.open_collection(opened.keyspace, &opened.key, opened.kind, 0).ok();
+        }
+    }
+
+    /// A page of the collection that the step is changing. `None`: it is as it was written.
+    pub(super) fn held_page(&self, page_key: &[u8]) -> Option<Option<&[u8]>> {
+        let opened = self.opened.as_ref()?;
+        let (keyspace, key, generation) = parse_page_key(page_key)?;
+        let number = u64::from_be_bytes(*page_key.last_chunk()?);
+        (opened.is(keyspace, key) && opened.held.generation() == generation).then(|| opened.held.page(number))?
+    }
+
+    /// The collection as far as its pages have come, which may be short of its stub.
+    pub(super) fn held_of(&self, keyspace: Keyspace, key: &[u8], stub: Stub) -> Result<Held> {
+        let pages = PagesOf::of(self, keyspace, key, stub.generation);
+        read_top(&pages, stub).map(|top| Held::of_top(&top))
+    }
+
+    /// Does the edits again that the pages lack, and writes these. Stops at an edit that is missing, or with `bytes_max` of pages.
+    pub(super) fn redo(
+        &mut self,
+        (keyspace, key): (Keyspace, &[u8]),
+        mut held: Held,
+        stub: Stub,
+        bytes_max: usize,
+    ) -> Result<Held> {
+        let pages = PagesOf::of(self, keyspace, key, stub.generation);
+        let (before, mut edit_key) = (held.edits(), page_key(keyspace, key, stub.generation, TOP));
+        for number in before.unwrap_or(0) + 1..=stub.edits {
+            set_number(&mut edit_key, number);
+            let Some(acts) = self.stored(EDITS, &edit_key)? else { break };
+            held = Edit::redo(held, &pages, acts.bytes)?;
+            held.set_edits(Some(number));
+            if held.unwritten_bytes(edit_key.len()) >= bytes_max {
+                break;
+            }
+        }
+        if held.edits() == before {
+            return Err(not_reached(&pages, stub, before.unwrap_or(0)));
+        }
+        let (at, goes) = (self.place(key)?, self.redone_goes());
+        self.write_pages(at, keyspace, key, &mut held, goes);
+        Ok(held)
+    }
+
+    /// The other copies of a group have to get the pages.
+    fn redone_goes(&self) -> Goes {
+        if self.world.logs_edits { Goes::ToMemory } else { Goes::Everywhere }
+    }
+
+    /// The stub of a key, also one that has expired.
+    fn stub_of(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Stub>> {
+        Ok(match self.part(key)?.state.get(keyspace, key, CommitTs::MAX)? {
+            Lookup::Found(value) if value.kind >= Kind::FIRST_COLLECTION => Stub::decode(value.bytes),
+            Lookup::Found(_) | Lookup::Deleted { .. } | Lookup::Missing => None,
+        })
+    }
+
+    /// Does the first of these edits again, as far as the pages lack them, and deletes them. Gives the rest.
+    pub(crate) fn redo_left(&mut self, left: Left) -> Result<Option<Left>> {
+        let Left { keyspace, ref key, generation, ref numbers } = left;
+        let mut last = (*numbers.end()).min(numbers.start().saturating_add(DELETED_MAX));
+        if let Some(stub) = self.stub_of(keyspace, key)?.filter(|stub| stub.generation == generation) {
+            let mut held = self.held_of(keyspace, key, stub)?;
+            if held.edits() < Some(stub.edits) {
+                held = self.redo((keyspace, key), held, stub, REDONE_MAX)?;
+            }
+            last = held.edits().filter(|edits| *edits < stub.edits).map_or(last, |edits| edits.min(last));
+        }
+        let (at, mut edit_key) = (self.place(key)?, page_key(keyspace, key, generation, TOP));
+        for number in *numbers.start()..=last {
+            set_number(&mut edit_key, number);
+            let goes = if planted(Canary::ForgetEdits) { Goes::Everywhere } else { self.redone_goes() };
+            self.write_to(at, OpRef { keyspace: EDITS, key: &edit_key, change: Op::Delete }, goes);
+        }
+        Ok((last < *numbers.end()).then(|| Left { numbers: last + 1..=*left.numbers.end(), ..left }))
+    }
+
+    /// For a salvage: the collection is what its pages say. Gives how many edits are lost by that.
+    pub(crate) fn give_up_edits(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<u64> {
+        let Some(value) = self.stored(keyspace, key)? else { return Ok(0) };
+        let (kind, expiry, Some(stub)) = (value.kind, value.expiry, Stub::decode(value.bytes)) else { return Ok(0) };
+        let edits = self.held_of(keyspace, key, stub)?.edits().unwrap_or(0);
+        if edits != stub.edits {
+            self.update(keyspace, key, &Stub { edits, ..stub }.encode(), kind, expiry)?;
+        }
+        Ok(stub.edits.saturating_sub(edits))
+    }
+}
