@@ -13,9 +13,13 @@ pub struct Ahead<'a> {
 }
 
 /// What the requests from the beginning of `bytes` on are, as many with an argument as `found` has room for; says how many.
+/// If the second has the key of the first, the look ends there: such a pipeline is mostly about one collection.
 pub fn look_ahead<'a>(mut bytes: &'a [u8], found: &mut [Ahead<'a>]) -> usize {
     let mut count = 0;
-    while let Some(room) = found.get_mut(count) {
+    while count < found.len() {
+        if count == 2 && found[0].key == found[1].key {
+            return 1;
+        }
         let Some((args, rest)) = usual_header(bytes, b'*') else { break };
         bytes = rest;
         let mut command = &[][..];
@@ -27,7 +31,7 @@ pub fn look_ahead<'a>(mut bytes: &'a [u8], found: &mut [Ahead<'a>]) -> usize {
             // One whose end has not arrived may be looked for all the same.
             if at == 1 {
                 let Some(key) = rest.get(..len) else { return count };
-                *room = Ahead { command, key };
+                found[count] = Ahead { command, key };
                 count += 1;
             }
             let Some(rest) = rest.get(len + 2..) else { return count };
@@ -52,6 +56,7 @@ mod tests {
         let get = b"*2\r\n$3\r\nGET\r\n$2\r\nk1\r\n";
         let set = b"*3\r\n$3\r\nSET\r\n$3\r\nkey\r\n$4\r\n*1\r\n\r\n";
         assert_eq!(seen(&[&get[..], set, get, get].concat()), [&b"k1"[..], b"key", b"k1"]);
+        assert_eq!(seen(&[&get[..], get, set].concat()), [b"k1"]);
         let mut first = [Ahead::default()];
         assert_eq!((look_ahead(set, &mut first), first[0]), (1, Ahead { command: b"SET", key: b"key" }));
         assert_eq!(seen(b"*1\r\n$4\r\nPING\r\n*2\r\n$3\r\nGET\r\n$1\r\nx\r\n"), [b"x"]);

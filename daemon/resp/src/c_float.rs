@@ -17,6 +17,10 @@ pub fn parse_float(text: &[u8]) -> Option<f64> {
     if text.first().is_none_or(u8::is_ascii_whitespace) {
         return None;
     }
+    // Most are whole numbers. Those of so few digits are exact.
+    if text.len() <= f64::DIGITS as usize && text.iter().all(u8::is_ascii_digit) {
+        return Some(text.iter().fold(0, |number, digit| number * 10 + i64::from(digit - b'0')) as f64);
+    }
     strtod(text)
         .filter(|found| found.rest.is_empty() && !found.out_of_range && !found.value.is_nan())
         .map(|found| found.value)

@@ -12,18 +12,27 @@ pub fn parse_u64(text: &[u8]) -> Option<u64> {
 /// nine digits at most, without a sign or a leading zero.
 #[inline(always)]
 pub fn usual_header(bytes: &[u8], mark: u8) -> Option<(usize, &[u8])> {
-    // Nearly all have one digit or two.
-    match bytes {
-        [first, ones @ b'0'..=b'9', b'\r', b'\n', rest @ ..] if *first == mark => {
-            Some((usize::from(ones - b'0'), rest))
-        }
-        [first, tens @ b'1'..=b'9', ones @ b'0'..=b'9', b'\r', b'\n', rest @ ..] if *first == mark => {
-            Some((usize::from(tens - b'0') * 10 + usize::from(ones - b'0'), rest))
-        }
-        _ => long_header(bytes, mark),
+    // Nearly all have three digits at most, and are looked at as one word.
+    let Some(word) = bytes.first_chunk().map(|word| u64::from_le_bytes(*word)) else { return long_header(bytes, mark) };
+    let digit = |at: usize| usize::from(((word >> (8 * at)) as u8).wrapping_sub(b'0'));
+    let ends_at = |at: usize| (word >> (8 * at)) as u16 == u16::from_le_bytes(*b"\r\n");
+    if word as u8 != mark || digit(1) > 9 {
+        return None;
     }
+    if ends_at(2) {
+        return Some((digit(1), &bytes[4..]));
+    }
+    if digit(1) == 0 || digit(2) > 9 {
+        return None;
+    }
+    let two = digit(1) * 10 + digit(2);
+    if ends_at(3) {
+        return Some((two, &bytes[5..]));
+    }
+    if ends_at(4) && digit(3) <= 9 { Some((two * 10 + digit(3), &bytes[6..])) } else { long_header(bytes, mark) }
 }
 
+#[inline(never)]
 fn long_header(bytes: &[u8], mark: u8) -> Option<(usize, &[u8])> {
     const DIGITS_MAX: usize = 9;
     let digit = |at: usize| bytes.get(at).map(|byte| usize::from(byte.wrapping_sub(b'0'))).filter(|digit| *digit < 10);
@@ -62,6 +71,18 @@ pub fn parse_bytes(text: &str) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_header_means_the_same_whether_it_is_read_as_a_word_or_not() {
+        let letters = *b"019/:\r\n$";
+        for mut choice in 0..letters.len().pow(6) {
+            let mut bytes = [b'x'; 9];
+            for byte in &mut bytes[..6] {
+                (*byte, choice) = (letters[choice % letters.len()], choice / letters.len());
+            }
+            assert_eq!(usual_header(&bytes, b'$'), long_header(&bytes, b'$'), "{}", bytes.escape_ascii());
+        }
+    }
 
     #[test]
     fn bytes_with_units() {

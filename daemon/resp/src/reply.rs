@@ -78,6 +78,7 @@ impl<'a> Reply<'a> {
         self.form
     }
 
+    #[inline]
     pub fn ok(&mut self) {
         if self.form.is_direct {
             return self.simple("OK");
@@ -206,7 +207,20 @@ impl<'a> Reply<'a> {
         self.end();
     }
 
+    #[inline]
     fn header(&mut self, mark: u8, n: i64) {
+        let digit = |n: i64| b'0' + (n % 10) as u8;
+        match n {
+            _ if self.form.is_direct => self.long_header(mark, n),
+            0..10 => self.out.extend_from_slice(&[mark, digit(n), b'\r', b'\n']),
+            10..100 => self.out.extend_from_slice(&[mark, digit(n / 10), digit(n), b'\r', b'\n']),
+            100..1000 => self.out.extend_from_slice(&[mark, digit(n / 100), digit(n / 10), digit(n), b'\r', b'\n']),
+            _ => self.long_header(mark, n),
+        }
+    }
+
+    #[inline(never)]
+    fn long_header(&mut self, mark: u8, n: i64) {
         self.out.push(mark);
         if self.form.is_direct {
             return self.out.extend_from_slice(&n.to_le_bytes());

@@ -24,6 +24,7 @@ const ROOM_MIN: usize = 1 << 10;
 const ROOM_MAX: usize = 64 << 10;
 /// An idle decoder keeps no more than this.
 const IDLE_CAPACITY_MAX: usize = 64 << 10;
+const SPANS_KEPT_MAX: usize = 1 << 10;
 
 /// What a peer may send. Values over `kept_bulk_len` are read past and refused with an answer; over `bulk_len` the
 /// connection has lost its footing and is closed.
@@ -90,6 +91,13 @@ struct Span {
     len: u32,
 }
 
+impl Span {
+    #[inline(always)]
+    fn of(self, bytes: &[u8]) -> Option<&[u8]> {
+        bytes.get(self.start as usize..self.start as usize + self.len as usize)
+    }
+}
+
 /// One request; its arguments borrow the decoder's buffer until the next call.
 #[derive(Clone, Copy)]
 pub struct Request<'a> {
@@ -117,9 +125,20 @@ impl<'a> Request<'a> {
     }
 
     /// Argument `i`, or nothing past the end.
+    #[inline]
     pub fn get(&self, i: usize) -> Option<&'a [u8]> {
-        let span = self.spans.get(i)?;
-        self.bytes.get(span.start as usize..span.start as usize + span.len as usize)
+        self.spans.get(i)?.of(self.bytes)
+    }
+
+    /// The arguments, two at a time. One that is left over is left out.
+    #[inline]
+    pub fn pairs(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> + Clone + use<'a> {
+        let bytes = self.bytes;
+        self.spans
+            .as_chunks()
+            .0
+            .iter()
+            .map(move |pair: &[Span; 2]| (pair[0].of(bytes).unwrap_or_default(), pair[1].of(bytes).unwrap_or_default()))
     }
 
     /// Argument `i`, or an empty one past the end: handlers run after the arity was checked.
@@ -346,7 +365,7 @@ impl Decoder {
         self.start = self.at;
         self.spans.clear();
         self.inline.clear();
-        if self.spans.capacity() > 1 << 10 {
+        if self.spans.capacity() > SPANS_KEPT_MAX {
             self.spans = Vec::new();
         }
         if self.inline.capacity() > ROOM_MIN {
@@ -355,7 +374,31 @@ impl Decoder {
     }
 
     /// The next request, if its bytes are all here. After an error every call gives that error.
+    #[inline(always)]
     pub fn next(&mut self, limits: &Limits) -> Result<Next<'_>, ProtocolError> {
+        if let State::Start = self.state
+            && self.spans.capacity() <= SPANS_KEPT_MAX
+            && self.inline.is_empty()
+        {
+            self.start = self.at;
+            self.spans.clear();
+            if self.at == self.buf.len() {
+                return Ok(Next::Incomplete);
+            }
+            if self.step_whole(limits) {
+                return Ok(Next::Request(self.array()));
+            }
+        }
+        self.next_by_steps(limits)
+    }
+
+    #[inline(always)]
+    fn array(&self) -> Request<'_> {
+        Request { bytes: self.buf.get(self.start..self.at).unwrap_or_default(), spans: &self.spans }
+    }
+
+    #[inline(never)]
+    fn next_by_steps(&mut self, limits: &Limits) -> Result<Next<'_>, ProtocolError> {
         self.release();
         loop {
             let step = match self.state {
@@ -370,10 +413,7 @@ impl Decoder {
                 Ok(Step::Again) => {}
                 Ok(Step::Incomplete) => return Ok(Next::Incomplete),
                 Ok(Step::Refused(refusal)) => return Ok(Next::Refused(refusal)),
-                Ok(Step::Array) => {
-                    let bytes = self.buf.get(self.start..self.at).unwrap_or_default();
-                    return Ok(Next::Request(Request { bytes, spans: &self.spans }));
-                }
+                Ok(Step::Array) => return Ok(Next::Request(self.array())),
                 Ok(Step::Inline) => return Ok(Next::Request(Request { bytes: &self.inline, spans: &self.spans })),
                 Err(error) => {
                     self.state = State::Failed(error);
@@ -389,17 +429,17 @@ impl Decoder {
     fn step_start(&mut self, limits: &Limits) -> Result<Step, ProtocolError> {
         match self.buf.get(self.at).copied() {
             None => Ok(Step::Incomplete),
-            Some(b'*') if self.step_whole(limits) => Ok(Step::Array),
             Some(b'*') => self.step_count(limits),
             Some(_) => self.step_inline(limits),
         }
     }
 
     /// Take a request at once, if all of it is here and as clients usually send it. Else nothing has happened, and it is taken step by step.
+    #[inline(always)]
     fn step_whole(&mut self, limits: &Limits) -> bool {
         let here = self.buf.get(self.at..).unwrap_or_default();
         let len_max = (limits.bulk_len as usize).min(limits.kept_bulk_len);
-        let mut spans = std::mem::take(&mut self.spans);
+        let spans = &mut self.spans;
         let mut take = || {
             let (count, mut rest) = usual_header(here, b'*').filter(|(count, _)| (1..=ARGS_AT_ONCE).contains(count))?;
             for _ in 0..count {
@@ -412,9 +452,8 @@ impl Decoder {
         let len = if limits.authenticated { take() } else { None };
         match len {
             Some(len) => self.pass(len),
-            None => spans.clear(),
+            None => self.spans.clear(),
         }
-        self.spans = spans;
         len.is_some()
     }
 
