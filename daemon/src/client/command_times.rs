@@ -13,10 +13,21 @@ use corering_engine::runtime::host::SystemClock;
 use futures_lite::future::poll_fn;
 use parking_lot::Mutex;
 
+use crate::config::Settings;
 use crate::counter::Counter;
 
 /// Whoever keeps a thread for so long without a pause has made all its other clients wait.
 pub const HELD_UP_NS: u64 = 100_000_000;
+
+/// The shortest time of a command that SLOWLOG, LATENCY or the log may want to hear of.
+pub fn notable_ns(settings: &Settings) -> u64 {
+    let slow_ns = u64::try_from(settings.slowlog_log_slower_than_us).map_or(u64::MAX, |us| us.saturating_mul(1000));
+    let late_ns = match settings.latency_monitor_threshold_ms {
+        0 => u64::MAX,
+        ms => ms.saturating_mul(1_000_000),
+    };
+    HELD_UP_NS.min(slow_ns).min(late_ns)
+}
 
 /// Each power of two is parted into so many equal spans, so that a time is known to an eighth.
 const PARTS_BITS: u32 = 3;
@@ -126,11 +137,14 @@ impl CommandTimes {
         self.each.get(index as usize).map(|times| &**times.get_or_init(Box::default))
     }
 
+    #[inline(always)]
     pub fn ran(&self, index: u32, ns: u64, failed: bool) {
         let Some(times) = self.of(index) else { return };
         times.calls.add(1);
         times.ns.add(ns);
-        times.failed.add(u64::from(failed));
+        if failed {
+            times.failed.add(1);
+        }
         let span = &times.spans[span_of(ns)];
         span.store(span.load(Ordering::Relaxed).wrapping_add(1), Ordering::Relaxed);
     }

@@ -15,6 +15,7 @@ use corering_engine::{Client, Error, Keyspace, SessionId, SessionKey, Transactio
 use futures_channel::oneshot;
 
 use super::caching::Caching;
+use super::command_times::notable_ns;
 use super::connection::Connection;
 use super::control::Event;
 use super::listening::Subscriptions;
@@ -74,6 +75,10 @@ pub struct Session {
     pub(super) server: Rc<Thread>,
     pub(super) connection: Rc<Connection>,
     pub(super) limits: Limits,
+    /// How often the settings had changed when it loaded them.
+    settings_changes: u64,
+    /// A command that takes less is neither slow nor holds anybody up.
+    notable_ns: u64,
     pub(super) login: Login,
     pub(super) reply_mode: ReplyMode,
     pub(super) closing: bool,
@@ -94,10 +99,12 @@ pub struct Session {
 impl Session {
     pub fn new(server: Rc<Thread>, connection: Rc<Connection>) -> Session {
         let hub = Arc::clone(&server.shared.hub);
-        let settings = hub.settings.load_full();
+        let (settings_changes, settings) = (hub.settings_changes(), hub.settings.load_full());
         let login = Login::new(&server.shared.accounts);
         Session {
             limits: settings.request_limits(login.is_authenticated()),
+            settings_changes,
+            notable_ns: notable_ns(&settings),
             desk: Desk::new(
                 Asker {
                     client: server.client.clone(),
@@ -380,22 +387,30 @@ impl Session {
         if !settings.notify_keyspace_events.tells_expired() {
             shared.hub.expiries.clear(None);
         }
-        shared.hub.settings.store(Arc::new(settings));
+        shared.hub.set_settings(settings);
         self.refresh();
     }
 
     // -- for the connection's loop
 
-    pub fn limits(&self) -> Limits {
-        self.limits
+    pub fn limits(&self) -> &Limits {
+        &self.limits
+    }
+
+    pub fn notable_ns(&self) -> u64 {
+        self.notable_ns
     }
 
     /// See settings that were changed since.
+    #[inline]
     pub fn refresh(&mut self) {
-        let current = self.server.shared.hub.settings.load();
-        if !Arc::ptr_eq(&current, &self.desk.asker.settings) {
-            self.desk.asker.settings = Arc::clone(&current);
-            self.limits = self.desk.asker.settings.request_limits(self.login.is_authenticated());
+        let hub = &self.server.shared.hub;
+        let changes = hub.settings_changes();
+        if changes != self.settings_changes {
+            let settings = hub.settings.load_full();
+            (self.settings_changes, self.notable_ns) = (changes, notable_ns(&settings));
+            self.limits = settings.request_limits(self.login.is_authenticated());
+            self.desk.asker.settings = settings;
         }
     }
 

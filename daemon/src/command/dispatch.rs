@@ -15,6 +15,7 @@ pub enum Resolved {
 }
 
 /// The command that a request means. `last` is likely to be the same.
+#[inline(always)]
 pub fn resolve(last: &LastCommand, request: Request<'_>) -> Result<Resolved, CommandError> {
     let name = request.arg(0);
     let Some(mut entry) = last.find(name) else {
@@ -38,6 +39,7 @@ fn c_string(bytes: &[u8], max: usize) -> &[u8] {
     bytes.get(..end.min(max)).unwrap_or_default()
 }
 
+#[cold]
 fn unknown_command(request: Request<'_>) -> CommandError {
     let mut args = Vec::new();
     for arg in request.skip(1).iter() {

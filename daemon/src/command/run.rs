@@ -10,7 +10,7 @@ use crate::resp::Request;
 use crate::step::cell::Answer;
 use crate::step::desk::Ran;
 use crate::step::errors::{CommandError, Outcome};
-use crate::step::work::{Program, Work};
+use crate::step::work::{Program, Wanted, Work};
 
 /// What became of a request at once.
 pub enum Started<'a> {
@@ -29,28 +29,36 @@ pub enum Left<'a> {
 }
 
 /// Run a request that came by itself, joined with others if it can be, as far as nothing has to be waited for.
+#[inline(always)]
 pub fn start<'a>(session: &mut Session, entry: &Entry, request: Request<'a>) -> Started<'a> {
     let Some(wants) = entry.command.handler.wants() else { return Started::Waits(Left::All) };
     let began_ns = begin(session);
-    let mut work = match wants(session.asker(), request) {
-        Ok(work) => work,
-        Err(error) => {
-            let busy = end(session, began_ns);
-            count(session, entry, request, busy, true);
-            return Started::Ended(Err(error));
-        }
+    // It stays where the handler has put it: to move it costs as much as to look at it.
+    let mut wanted = wants(session.asker(), request);
+    let Ok(work) = &mut wanted else {
+        let busy = end(session, began_ns);
+        count(session, entry, request, busy, true);
+        return Started::Ended(wanted.map(drop));
     };
     let is_short = matches!(entry.command.handler, Handler::Short(_));
-    let joins = session.desk.joins(&work, request, is_short);
+    let joins = session.desk.joins(work, request, is_short);
     if !session.comes_behind_at_once(joins) {
-        return Started::Waits(Left::Work(Box::new(work), joins));
+        return waits(wanted, |work| Left::Work(work, joins));
     }
-    let (ran, busy) = run_work(session, entry, request, &mut work, joins, began_ns);
-    match ran {
-        Ok(Ran::Whole) => Started::Ended(Ok(())),
-        Ok(Ran::Begun) => Started::Waits(Left::Rest(Box::new(work), busy)),
-        Err(error) => Started::Ended(Err(error)),
+    match run_work(session, entry, request, work, joins, began_ns) {
+        (Ok(Ran::Whole), _) => {
+            if work.only_borrows() {
+                std::mem::forget(wanted);
+            }
+            Started::Ended(Ok(()))
+        }
+        (Ok(Ran::Begun), busy) => waits(wanted, |work| Left::Rest(work, busy)),
+        (Err(error), _) => Started::Ended(Err(error)),
     }
+}
+
+fn waits<'a>(wanted: Wanted<'a>, left: impl FnOnce(Box<Work<'a>>) -> Left<'a>) -> Started<'a> {
+    wanted.map_or_else(|error| Started::Ended(Err(error)), |work| Started::Waits(left(Box::new(work))))
 }
 
 /// Do what is left of a request.
@@ -179,17 +187,24 @@ fn kept(entry: &Entry, request: Request<'_>) -> Vec<Vec<u8>> {
 }
 
 /// Count a command that has run.
+#[inline(always)]
 fn count(session: &Session, entry: &Entry, request: Request<'_>, busy: Busy, failed: bool) {
     if let Some(stats) = session.shard_stats() {
         stats.commands_by_name.ran(entry.index, busy.all_ns, failed);
     }
+    if busy.all_ns >= session.notable_ns() {
+        note_slow(session, entry, request, busy);
+    }
+}
+
+#[cold]
+fn note_slow(session: &Session, entry: &Entry, request: Request<'_>, busy: Busy) {
     let threshold_ms = session.settings().latency_monitor_threshold_ms;
     if threshold_ms > 0 && busy.all_ns / 1_000_000 >= threshold_ms {
         let event = if entry.command.flags.has(Flags::FAST) { "fast-command" } else { "command" };
         session.stats().latency.add(event, session.wall_us() / 1_000_000, busy.all_ns / 1_000_000);
     }
     let limit = session.settings().slowlog_log_slower_than_us;
-    // Most are far below any limit.
     if limit >= 0 && busy.all_ns >= (limit as u64).saturating_mul(1000) && !entry.command.flags.has(Flags::SKIP_SLOWLOG)
     {
         session.stats().slow_commands.fetch_add(1, Ordering::Relaxed);

@@ -59,8 +59,16 @@ impl Table {
 
 impl Entry {
     /// Whether a request with this name means the command.
+    #[inline(always)]
     fn is_called(&self, name: &[u8]) -> bool {
-        self.upper.as_bytes() == name || self.command.name.as_bytes().eq_ignore_ascii_case(name)
+        let upper = self.upper.as_bytes();
+        // Most names are so short that a call to compare them would take longer.
+        let is_upper = match (upper, name) {
+            ([a, b, c], [x, y, z]) => [a, b, c] == [x, y, z],
+            ([a, b, c, d], [w, x, y, z]) => [*a, *b, *c, *d] == [*w, *x, *y, *z],
+            _ => upper == name,
+        };
+        is_upper || self.command.name.as_bytes().eq_ignore_ascii_case(name)
     }
 }
 
@@ -83,7 +91,13 @@ pub fn find(name: &[u8]) -> Option<&'static Entry> {
 pub struct LastCommand(Cell<Option<&'static Entry>>);
 
 impl LastCommand {
+    /// Whether it only sets strings.
+    pub fn sets(&self) -> bool {
+        self.0.get().is_some_and(|last| matches!(last.command.name, "set" | "mset"))
+    }
+
     /// As [`find`], for one that is likely to be the same again.
+    #[inline(always)]
     pub fn find(&self, name: &[u8]) -> Option<&'static Entry> {
         let same = self.0.get().filter(|last| last.is_called(name));
         same.or_else(|| {

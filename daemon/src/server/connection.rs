@@ -16,14 +16,14 @@ use crate::client::session::{Carried, Session};
 use crate::command::admin::{monitor, pauses};
 use crate::command::admit::{Way, admit};
 use crate::command::dispatch::{Resolved, resolve};
-use crate::command::run::{self, Started};
+use crate::command::run::{self, Left, Started};
 use crate::command::spec::Flags;
-use crate::command::table::LastCommand;
+use crate::command::table::{Entry, LastCommand};
 use crate::command::turns::wait_for_scripts;
 use crate::command::tx::multi;
 use crate::resp::ahead::Ahead;
 use crate::resp::{Decoder, Next, Refusal, Request};
-use crate::step::errors::CommandError;
+use crate::step::errors::{CommandError, Outcome};
 
 /// Requests run between two turns of other connections.
 const REQUESTS_PER_TURN: usize = 128;
@@ -56,7 +56,10 @@ pub async fn serve(
         session.refresh();
         session.be_certified();
         run_all(&server, &connection, &mut session, &last, &mut decoder).await;
-        session.settle().await;
+        if !session.output().is_at_rest() {
+            session.settle().await;
+        }
+        session.interrupt_timing();
         if session.tracks() {
             // What it has just changed itself must not be read from its cache.
             session.hear();
@@ -148,20 +151,12 @@ async fn run_all(
     let mut run = 0;
     while !session.is_closing() && !connection.info.is_killed() {
         // Behind the first: a request that came alone is not looked at twice.
-        if run % TOGETHER == 1 {
-            let mut found = [Ahead::default(); TOGETHER];
-            // What is only written is looked for when that is done, with all that is written together.
-            let sets = |command: &[u8]| command.eq_ignore_ascii_case(b"SET") || command.eq_ignore_ascii_case(b"MSET");
-            if decoder.ahead(&mut found[..1]) > 0 && !sets(found[0].command) {
-                let count = decoder.ahead(&mut found);
-                if count > 1 {
-                    let keys = found.map(|ahead| ahead.key);
-                    session.client().expect(session.keyspace(), &keys[..count]);
-                }
-            }
+        // What is only written is looked for when that is done, with all that is written together.
+        if run % TOGETHER == 1 && decoder.is_midway() && !last.sets() {
+            expect(session, decoder);
         }
         session.desk.pipelined = run > 0;
-        match decoder.next(&session.limits()) {
+        match decoder.next(session.limits()) {
             Ok(Next::Incomplete) => {
                 let early = session.take_early();
                 if early.is_empty() {
@@ -170,7 +165,12 @@ async fn run_all(
                 decoder.feed(&early);
                 continue;
             }
-            Ok(Next::Request(request)) => run_one(server, session, last, request).await,
+            Ok(Next::Request(request)) => {
+                if let Some((entry, left)) = run_at_once(server, session, last, request) {
+                    // On the heap, so that an idle connection does not keep room for it.
+                    Box::pin(run_later(server, session, entry, request, left)).await;
+                }
+            }
             Ok(Next::Refused(refusal)) => {
                 session.begin_command();
                 multi::spoil(session);
@@ -194,6 +194,16 @@ async fn run_all(
     }
 }
 
+/// Has memory bring what the next requests will look at.
+#[inline(never)]
+fn expect(session: &Session, decoder: &Decoder) {
+    let mut found = [Ahead::default(); TOGETHER];
+    let count = decoder.ahead(&mut found);
+    if count > 1 {
+        session.client().expect(session.keyspace(), &found.map(|ahead| ahead.key)[..count]);
+    }
+}
+
 fn refused(refusal: Refusal) -> CommandError {
     CommandError::text(match refusal {
         Refusal::Bulk { len, max } => format!("ERR the value has {len} bytes; at most {max} are allowed"),
@@ -203,59 +213,115 @@ fn refused(refusal: Refusal) -> CommandError {
     })
 }
 
-async fn run_one(server: &ShardServer, session: &mut Session, last: &LastCommand, request: Request<'_>) {
+/// Run a request as far as nothing has to be waited for. Gives its command, if something has to: with what is left of it, if it has begun.
+#[inline(always)]
+fn run_at_once<'a>(
+    server: &ShardServer,
+    session: &mut Session,
+    last: &LastCommand,
+    request: Request<'a>,
+) -> Option<(&'static Entry, Option<Left<'a>>)> {
+    let entry = let_in(session, last, request)?;
+    if !session.scripts().busy.is_open() || session.shared().pauses.is_on() {
+        return Some((entry, None));
+    }
+    if is_kept_for_exec(session, entry, request) {
+        return None;
+    }
+    if server.thread.together.room.is_full() {
+        return Some((entry, None));
+    }
+    match run::start(session, entry, request) {
+        Started::Ended(outcome) => {
+            end(session, entry, request, outcome);
+            None
+        }
+        Started::Waits(left) => Some((entry, Some(left))),
+    }
+}
+
+/// The command of a request that may run. Any other is answered here.
+#[inline(always)]
+fn let_in(session: &mut Session, last: &LastCommand, request: Request<'_>) -> Option<&'static Entry> {
     if !session.follow_users() {
-        return;
+        return None;
     }
     session.begin_command();
     if let Some(stats) = session.shard_stats() {
         stats.commands.add(1);
     }
-    let entry = match resolve(last, request) {
-        Ok(Resolved::Run(entry)) => entry,
+    let error = match resolve(last, request) {
+        Ok(Resolved::Run(entry)) => match admit(session, entry, request, Way::Request) {
+            Ok(()) => {
+                session.info().set_command(entry.index);
+                session.desk.output.command = entry.index;
+                return Some(entry);
+            }
+            Err(error) => error,
+        },
         Ok(Resolved::CloseAtOnce) => {
             tracing::warn!(client.address = %session.info().addr, "a browser was made to send commands; its connection is closed");
             session.abandon();
+            return None;
+        }
+        Err(error) => error,
+    };
+    multi::reject(session, request, error);
+    None
+}
+
+#[inline(always)]
+fn is_kept_for_exec(session: &mut Session, entry: &'static Entry, request: Request<'_>) -> bool {
+    let waits = multi::waits_for_exec(session, entry);
+    if waits && let Err(error) = multi::queue(session, entry, request) {
+        multi::reject(session, request, error);
+    }
+    waits
+}
+
+/// Run a request that has to wait: for a script, a pause or room, or with what is `left` of it.
+async fn run_later(
+    server: &ShardServer,
+    session: &mut Session,
+    entry: &'static Entry,
+    request: Request<'_>,
+    left: Option<Left<'_>>,
+) {
+    let (room, mut waited) = (&server.thread.together.room, false);
+    let started = if let Some(left) = left {
+        Started::Waits(left)
+    } else {
+        if let Err(error) = wait_for_scripts(session, entry).await {
+            return multi::reject(session, request, error);
+        }
+        if session.shared().pauses.is_on() && !pauses::pass(session, entry, request).await {
             return;
         }
-        Err(error) => return multi::reject(session, request, error),
-    };
-    if let Err(error) = admit(session, entry, request, Way::Request) {
-        return multi::reject(session, request, error);
-    }
-    session.info().set_command(entry.index);
-    session.desk.output.command = entry.index;
-    if !session.scripts().busy.is_open()
-        && let Err(error) = wait_for_scripts(session, entry).await
-    {
-        return multi::reject(session, request, error);
-    }
-    if session.shared().pauses.is_on() && !Box::pin(pauses::pass(session, entry, request)).await {
-        return;
-    }
-    if multi::waits_for_exec(session, entry) {
-        if let Err(error) = multi::queue(session, entry, request) {
-            multi::reject(session, request, error);
+        if is_kept_for_exec(session, entry, request) {
+            return;
         }
-        return;
-    }
-    let room = &server.thread.together.room;
-    let waited = room.is_full() && entry.command.flags.has(Flags::WRITE);
-    if waited {
-        // Whoever holds room while waiting for more of it could wait for ever.
-        session.settle().await;
-        room.available().await;
-    }
-    let outcome = match run::start(session, entry, request) {
-        Started::Ended(outcome) => outcome,
-        // On the heap, so that an idle connection does not keep room for it.
-        Started::Waits(left) => Box::pin(run::finish(session, entry, request, left)).await,
+        waited = room.is_full() && entry.command.flags.has(Flags::WRITE);
+        if waited {
+            // Whoever holds room while waiting for more of it could wait for ever.
+            session.settle().await;
+            room.available().await;
+        }
+        run::start(session, entry, request)
     };
+    let outcome = match started {
+        Started::Ended(outcome) => outcome,
+        Started::Waits(left) => run::finish(session, entry, request, left).await,
+    };
+    end(session, entry, request, outcome);
+    if waited {
+        room.pass_on();
+    }
+}
+
+#[inline(always)]
+fn end(session: &mut Session, entry: &Entry, request: Request<'_>, outcome: Outcome) {
     if let Err(error) = outcome {
         session.fail(&error);
     }
     monitor::note_end(session, entry, request);
-    if waited {
-        room.pass_on();
-    }
 }

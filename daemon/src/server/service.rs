@@ -170,7 +170,7 @@ impl Service {
         let Service { shared, threads, engine, backups } = self;
         let mut settings = shared.hub.settings.load().as_ref().clone();
         settings.shutdown_timeout = Duration::ZERO;
-        shared.hub.settings.store(Arc::new(settings));
+        shared.hub.set_settings(settings);
         shared.stop();
         threads.ring_all();
         if !shared.wait_until_drained(DRAIN_GRACE) {

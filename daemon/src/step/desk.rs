@@ -8,7 +8,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use corering_engine::{Durability, Error, Expiry, Guard, Keys, Pending, ShardId, Tx, ValueRef};
+use corering_engine::{Durability, Error, Expiry, Guard, Keys, Pending, ShardId, Tx};
 
 use super::asker::Asker;
 use super::cell::Answer;
@@ -17,13 +17,13 @@ use super::events::Event;
 use super::found::{Found, HASH};
 use super::output::{Output, UNKNOWN_BYTES, Waiting};
 use super::steps::{Step, Told};
-use super::together::{BYTES_MAX, Company, Pairs, Together, may_join};
+use super::together::{BYTES_MAX, Company, Pairs, Place, Together, may_join};
 use super::walk::Visit;
-use super::work::{Entries, Kind, Work, pairs, step_of};
+use super::work::{Entries, Kind, Read, Work, pairs, step_of};
 use crate::resp::{Reply, Request};
 
-/// What a change of a collection writes beside what the client sent, about.
-const COLLECTION_BYTES: usize = 512;
+/// What a change of a collection counts beside what the client sent. It keeps a step to some 300 changes, and its shard free for others.
+const COLLECTION_BYTES: usize = 160;
 /// Keys that are looked at in one turn.
 const READS_PER_TURN: usize = 128;
 /// Entries of a collection that are replied in one turn.
@@ -107,6 +107,7 @@ impl Desk {
     }
 
     /// The bytes of a request whose work is run with others of its pipeline, or of its thread.
+    #[inline(always)]
     pub fn joins(&self, work: &Work<'_>, request: Request<'_>, is_short: bool) -> Option<usize> {
         // With nothing under way, a read is answered at once. Writes that are marked are told from others'.
         let is_alone = self.output.is_settled() && work.only_reads() || self.asker.client.is_marked();
@@ -118,14 +119,17 @@ impl Desk {
             Kind::Said(_) | Kind::Guards => None,
             // Whether a key is new is seen by who sets it alone.
             Kind::Put(..) if self.asker.settings.notify_keyspace_events.tells_new() => None,
-            _ if is_short => self.may_join_pipeline(work.keys.only()?, request),
+            _ if is_short => self.may_join_pipeline(work.keys.only()?, work.repeats, request),
             _ => None,
         }
     }
 
     /// The bytes of a command on one key, which writes no more than those and a number, if it is run with others of its pipeline.
-    fn may_join_pipeline(&self, key: &[u8], request: Request<'_>) -> Option<usize> {
-        if !self.pipelined || !self.company.pays() {
+    /// Changes of collections join those of other connections, too: one step writes each page once.
+    #[inline(always)]
+    fn may_join_pipeline(&self, key: &[u8], repeats: bool, request: Request<'_>) -> Option<usize> {
+        let has_company = self.pipelined || repeats && self.together.serves_several();
+        if !has_company || !self.company.pays() {
             return None;
         }
         // Who waits for the key may need another shard in the same step.
@@ -171,7 +175,7 @@ impl Desk {
                 }
             }
             Kind::Read(f) if self.reads_in_place(&work.guards, key) => {
-                return self.read_here(key, f).map(|()| Ran::Whole);
+                return self.read_here(key, *f).map(|()| Ran::Whole);
             }
             Kind::Look(f) if self.reads_in_place(&work.guards, key) => {
                 return self.look_here(key, f).map(|()| Ran::Whole);
@@ -241,7 +245,7 @@ impl Desk {
     }
 
     /// Answer by what `f` makes of a key's value, here and now.
-    fn read_here(&mut self, key: &[u8], mut f: impl FnMut(Option<ValueRef<'_>>, &mut Reply<'_>) -> Outcome) -> Outcome {
+    fn read_here(&mut self, key: &[u8], f: Read) -> Outcome {
         let (asker, buffer) = self.split();
         let mut reply = Reply::new(buffer, asker.form());
         let (found, outcome) =
@@ -311,7 +315,11 @@ impl Desk {
         let pending = client.put(*keyspace, key, value, self.asker.write_options(expiry));
         // Somebody may wait since we asked.
         self.asker.hub.poppers.look_at(*keyspace, key);
-        self.wait_for(shard, Waiting::Stored(pending), value.len());
+        match pending.now() {
+            Ok(Ok(_)) => self.reply().ok(),
+            Ok(failed) => self.wait_for(shard, Waiting::Stored(Pending::ready(failed)), 0),
+            Err(pending) => self.wait_for(shard, Waiting::Stored(pending), value.len()),
+        }
     }
 
     fn delete_alone(&mut self, shard: ShardId, key: &[u8]) {
@@ -430,20 +438,30 @@ impl Desk {
         let (tells, keyspace) = (self.asker.tells(), self.asker.keyspace);
         let told = pairs.clone().filter(|_| tells).map(|(key, _)| Told::set(keyspace, key, expiry));
         let options = self.asker.write_options(Expiry::NEVER);
-        let joined = self.together.join_set(keyspace, pairs.clone(), self.output.before(), expiry, options, told);
+        let (joined, bytes) =
+            self.together.join_set(keyspace, pairs.clone(), self.output.before(), expiry, options, told);
         self.company.joined(joined.cuts);
-        let bytes = pairs.clone().map(|(_, value)| value.len()).sum();
-        let (together, place) = (Rc::clone(&self.together), joined.place);
-        let shards = pairs.map(|(key, _)| place.shard_of(key, together.client()));
-        self.wait_for_all(shards, Waiting::Joined(joined), bytes);
+        match joined.place {
+            Place::One(shard) => self.wait_for(shard, Waiting::Joined(joined), bytes),
+            Place::Several => {
+                let together = Rc::clone(&self.together);
+                self.wait_for_all(
+                    pairs.map(|(key, _)| together.client().shard_of(key)),
+                    Waiting::Joined(joined),
+                    bytes,
+                );
+            }
+        }
     }
 
     /// Answer once a write on `shard`, which carries about `bytes`, is done.
+    #[inline(always)]
     fn wait_for(&mut self, shard: ShardId, waiting: Waiting, bytes: usize) {
         self.wait_for_all(std::iter::once(shard), waiting, bytes);
     }
 
     /// As [`Desk::wait_for`], over several shards.
+    #[inline(always)]
     fn wait_for_all(&mut self, shards: impl Iterator<Item = ShardId>, waiting: Waiting, bytes: usize) {
         self.together.room.take();
         self.output.push(shards, waiting, self.muted, self.asker.form(), bytes);

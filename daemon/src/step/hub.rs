@@ -1,7 +1,7 @@
 //! What the steps of all threads share: settings, who waits for elements, what is told of keys, and in which order.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
@@ -42,6 +42,8 @@ pub trait Host: Send + Sync {
 pub struct Hub {
     host: Box<dyn Host>,
     pub settings: ArcSwap<Settings>,
+    /// How often they were replaced: cheaper to look at than they are.
+    settings_changes: AtomicU64,
     pub poppers: Arc<Poppers>,
     pub in_order: InOrder,
     pub expiries: Arc<Expiries>,
@@ -61,6 +63,7 @@ impl Hub {
         Hub {
             host,
             settings: ArcSwap::from_pointee(settings),
+            settings_changes: AtomicU64::new(0),
             poppers: Arc::default(),
             in_order: InOrder::default(),
             expiries: Arc::default(),
@@ -72,6 +75,16 @@ impl Hub {
             started: Instant::now(),
             stopping: AtomicBool::new(false),
         }
+    }
+
+    pub fn set_settings(&self, settings: Settings) {
+        self.settings.store(Arc::new(settings));
+        self.settings_changes.fetch_add(1, Ordering::Release);
+    }
+
+    /// Settings that are loaded after this are at least as new.
+    pub fn settings_changes(&self) -> u64 {
+        self.settings_changes.load(Ordering::Acquire)
     }
 
     /// Nanoseconds since the start.

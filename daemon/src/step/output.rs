@@ -37,6 +37,7 @@ pub enum Waiting {
 
 impl Waiting {
     /// Whether it was done at once, and everybody sees it.
+    #[inline(always)]
     fn is_done(&self) -> bool {
         match self {
             Waiting::Stored(pending) => pending.is_ready(),
@@ -53,14 +54,6 @@ impl Waiting {
             Waiting::Answer(pending) => pending.has_place(),
             // Whoever comes behind it looks at all that joined; see `Together::could_be_overtaken`.
             Waiting::Joined(_) => true,
-        }
-    }
-
-    /// The answer, if it need not be waited for and is no error.
-    fn now(&self) -> Option<Answer> {
-        match self {
-            Waiting::Joined(joined) => joined.now(),
-            Waiting::Stored(_) | Waiting::Deleted(_) | Waiting::Answer(_) => None,
         }
     }
 
@@ -95,6 +88,8 @@ pub struct Output {
     /// Shards that have a write of ours under way, which others may not see yet.
     shards: ShardSet,
     submitted_bytes: usize,
+    /// Something has waited since all was settled last.
+    has_waited: bool,
     /// Some of the waiting joined others.
     joined: bool,
     /// Some that did not were not done at once.
@@ -121,6 +116,7 @@ impl Output {
             shards: ShardSet::with_room_for(shard_count),
             apart: false,
             submitted_bytes: 0,
+            has_waited: false,
             joined: false,
             comes_again: false,
             command: u32::MAX,
@@ -132,6 +128,7 @@ impl Output {
         if self.waiting.is_empty() { &mut self.ready } else { &mut self.staged }
     }
 
+    #[inline(always)]
     pub fn push(
         &mut self,
         shards: impl Iterator<Item = ShardId>,
@@ -147,6 +144,7 @@ impl Output {
             self.apart |= !joined;
         }
         self.comes_again |= !waiting.has_place();
+        self.has_waited = true;
         self.submitted_bytes += bytes;
         self.waiting.push_back(Entry { waiting, form, muted, staged: self.staged.len(), command: self.command });
     }
@@ -187,6 +185,11 @@ impl Output {
 
     pub fn is_settled(&self) -> bool {
         self.waiting.is_empty()
+    }
+
+    /// Whether nothing waits, and nothing is left of what did.
+    pub fn is_at_rest(&self) -> bool {
+        !self.has_waited
     }
 
     /// Whether the waiting must be awaited before more is asked for.
@@ -231,14 +234,18 @@ impl Output {
     pub fn settle_ready(&mut self) -> usize {
         let mut count = 0;
         while !self.is_full()
-            && let Some(first) = self.waiting.front()
-            && let Some(answer) = first.waiting.now()
+            && let Some(Entry { waiting: Waiting::Joined(joined), form, muted, staged, .. }) = self.waiting.front()
         {
-            let Entry { form, muted, staged, .. } = *first;
+            let (form, muted, staged) = (*form, *muted, *staged);
+            if joined.is_stored() && !muted && staged == self.moved {
+                Reply::new(&mut self.ready, form).ok();
+            } else {
+                let Some(answer) = joined.is_stored().then_some(Answer::Ok).or_else(|| joined.now()) else { break };
+                self.move_staged(staged);
+                let written = self.write(answer, form, muted);
+                debug_assert!(written.is_ok(), "errors are waited for");
+            }
             self.waiting.pop_front();
-            self.move_staged(staged);
-            let written = self.write(answer, form, muted);
-            debug_assert!(written.is_ok(), "errors are waited for");
             count += 1;
         }
         count
@@ -261,6 +268,7 @@ impl Output {
         self.moved = 0;
         self.shards.clear();
         self.submitted_bytes = 0;
+        self.has_waited = false;
         self.joined = false;
         self.apart = false;
         self.comes_again = false;

@@ -39,6 +39,9 @@ pub const BYTES_MAX: usize = 64 << 10;
 /// Tables of keys that are kept for the next steps.
 const SPARE_MAX: usize = 32;
 
+/// Of an MSET with more keys the engine finds those that it names twice.
+const COMPARED_MAX: usize = 16;
+
 /// What one MSET sets.
 pub trait Pairs<'a>: Iterator<Item = (&'a [u8], &'a [u8])> + Clone {}
 
@@ -61,6 +64,8 @@ pub struct Together {
     hasher: DefaultHashBuilder,
     /// Room for the keys of the next ones.
     spare_keys: RefCell<Vec<HashTable<Known>>>,
+    /// Room for the keys of the one that joins next.
+    own_keys: Cell<Vec<Known>>,
     /// How many strings the last ones set, and their bytes: the next will be like them.
     last_set: Cell<(usize, usize)>,
 }
@@ -79,6 +84,7 @@ impl Together {
             overtakable: RefCell::default(),
             hasher: DefaultHashBuilder::default(),
             spare_keys: RefCell::default(),
+            own_keys: Cell::default(),
             last_set: Cell::default(),
         }
     }
@@ -111,6 +117,8 @@ struct Gathered {
     shards: ShardSet,
     /// Strings that are set, whatever their keys held.
     batch: WriteBatch,
+    /// One MSET among them may name a key twice.
+    has_twins: bool,
     /// Whatever else is done, on keys that are not among those.
     steps: Vec<Step>,
     /// One of the steps' keys.
@@ -126,9 +134,12 @@ struct Gathered {
 impl Gathered {
     /// Run it; where somebody listens, its events have their place among all.
     fn run(self, client: &Client, hub: Arc<Hub>, is_listened: bool) -> Pending<Vec<Answer>> {
-        let Gathered { place, shards, batch, mut steps, key, options, told, .. } = self;
+        let Gathered { place, shards, mut batch, has_twins, mut steps, key, options, told, .. } = self;
         let is_over_one = place != Place::Several;
         if !is_listened && is_over_one && key.is_none() && !hub.poppers.are_waiting() {
+            if !has_twins {
+                batch.promise_distinct_keys();
+            }
             let poppers = Arc::clone(&hub.poppers);
             return client.write_batch(batch, options).then(move |_| {
                 // Somebody may wait since we asked.
@@ -163,31 +174,29 @@ impl Gathered {
     }
 
     /// Whether one more can be run with it.
-    fn takes(&self, own: &Own<impl Iterator<Item = Known> + Clone>, options: WriteOptions) -> bool {
-        let is_in_the_way = |key: Known| {
+    #[inline(always)]
+    fn takes(&self, own: &Own<'_>, options: WriteOptions) -> bool {
+        let is_in_the_way = |key: &Known| {
             self.keys.find(key.hash, |known| known.hash == key.hash && !(known.repeats && key.repeats)).is_some()
         };
-        self.bytes + own.bytes <= BYTES_MAX && self.options == options && !own.keys.clone().any(is_in_the_way)
+        self.bytes + own.bytes <= BYTES_MAX && self.options == options && !own.keys.iter().any(is_in_the_way)
     }
 
     /// Have it be over its own place, another and more shards.
     fn spread(&mut self, place: Place, shards: &ShardSet) {
-        for place in [self.place, place] {
-            if let Place::One(shard) = place {
-                self.shards.insert(shard);
-            }
-        }
+        self.place.add_to(&mut self.shards);
+        place.add_to(&mut self.shards);
         self.shards.add(shards);
         self.place = Place::Several;
     }
 }
 
 /// One that joins others.
-struct Own<K> {
+struct Own<'k> {
     place: Place,
     /// Where its keys lie, if that is on several.
     shards: ShardSet,
-    keys: K,
+    keys: &'k [Known],
     bytes: usize,
 }
 
@@ -213,6 +222,12 @@ pub enum Place {
 }
 
 impl Place {
+    fn add_to(self, shards: &mut ShardSet) {
+        if let Place::One(shard) = self {
+            shards.insert(shard);
+        }
+    }
+
     /// Whether what is under way on `shards` could be seen after it, if it stood in line at this place alone.
     fn is_behind_others(self, shards: &ShardSet) -> bool {
         match self {
@@ -249,15 +264,17 @@ pub struct Joined {
 }
 
 impl Joined {
-    /// Its answer, if it has run and this is no error.
+    /// Whether it has set its strings.
+    #[inline]
+    pub fn is_stored(&self) -> bool {
+        self.step.is_none() && matches!(*self.fate.ended.borrow(), Some(Ok(_)))
+    }
+
+    /// The answer of its step, if that has run and this is no error.
     pub fn now(&self) -> Option<Answer> {
-        match (self.fate.ended.borrow_mut().as_mut()?, self.step) {
-            (Ok(answers), Some(step)) => {
-                answers.get_mut(step).filter(|answer| !matches!(answer, Answer::Failed(_))).map(take)
-            }
-            (Ok(_), None) => Some(Answer::Ok),
-            (Err(_), _) => None,
-        }
+        let mut ended = self.fate.ended.borrow_mut();
+        let answer = ended.as_mut()?.as_mut().ok()?.get_mut(self.step?)?;
+        (!matches!(answer, Answer::Failed(_))).then(|| take(answer))
     }
 
     pub async fn answer(self) -> Result<Answer, Error> {
@@ -353,7 +370,7 @@ pub fn may_join<'a>(pairs: impl Pairs<'a>) -> Option<usize> {
 }
 
 impl Together {
-    /// Set strings with others that come until somebody runs them.
+    /// Set strings with others that come until somebody runs them. Gives the bytes of keys and values, too.
     pub fn join_set<'a>(
         self: &Rc<Self>,
         keyspace: Keyspace,
@@ -362,26 +379,36 @@ impl Together {
         expiry: Expiry,
         options: WriteOptions,
         told: impl Iterator<Item = Told>,
-    ) -> Joined {
-        let bytes = pairs.clone().map(|(key, value)| key.len() + value.len()).sum();
-        let hashes = pairs.clone().map(|(key, _)| self.hasher.hash_one((keyspace.0, key)));
-        let keys = hashes.map(|hash| Known { hash, repeats: false });
-        let mut shards = pairs.clone().map(|(key, _)| self.client.shard_of(key));
-        let first = shards.next().unwrap_or_default();
-        let mut all = ShardSet::default();
-        let place = if shards.clone().all(|shard| shard == first) {
-            Place::One(first)
-        } else {
-            shards.chain([first]).for_each(|shard| all.insert(shard));
-            Place::Several
-        };
-        self.join(Own { place, shards: all, keys, bytes }, before, options, |gathered| {
+    ) -> (Joined, usize) {
+        let (mut keys, mut bytes, mut place, mut shards) = (self.own_keys.take(), 0, None, ShardSet::default());
+        keys.clear();
+        for (key, value) in pairs.clone() {
+            keys.push(Known { hash: self.hasher.hash_one((keyspace.0, key)), repeats: false });
+            bytes += key.len() + value.len();
+            let shard = self.client.shard_of(key);
+            place = Some(match place {
+                None => Place::One(shard),
+                Some(Place::One(first)) if first == shard => Place::One(shard),
+                Some(before) => {
+                    before.add_to(&mut shards);
+                    shards.insert(shard);
+                    Place::Several
+                }
+            });
+        }
+        let is_twin = |at: usize| keys[..at].iter().any(|before| before.hash == keys[at].hash);
+        let has_twins = keys.len() > COMPARED_MAX || (1..keys.len()).any(is_twin);
+        let own = Own { place: place.unwrap_or(Place::One(ShardId::default())), shards, keys: &keys, bytes };
+        let joined = self.join(own, before, options, |gathered| {
             for (key, value) in pairs {
                 gathered.batch.put_full(keyspace, key, value, Kind::BYTES, expiry);
             }
+            gathered.has_twins |= has_twins;
             gathered.told.extend(told);
             None
-        })
+        });
+        self.own_keys.set(keys);
+        (joined, bytes)
     }
 
     /// Run a step on one key, to which it writes no more than `bytes`, with others; also with such that `repeats` is said of, on the same key.
@@ -396,7 +423,7 @@ impl Together {
     ) -> Joined {
         let hash = self.hasher.hash_one((keyspace.0, key));
         let place = Place::One(self.client.shard_of(key));
-        let keys = std::iter::once(Known { hash, repeats });
+        let keys = &[Known { hash, repeats }];
         let own = Own { place, shards: ShardSet::default(), keys, bytes: key.len() + bytes };
         self.join(own, before, options, |gathered| {
             gathered.key.get_or_insert_with(|| key.into());
@@ -407,7 +434,7 @@ impl Together {
 
     fn join(
         self: &Rc<Self>,
-        own: Own<impl Iterator<Item = Known> + Clone>,
+        own: Own<'_>,
         before: Before<'_>,
         options: WriteOptions,
         add: impl FnOnce(&mut Gathered) -> Option<usize>,
@@ -424,6 +451,7 @@ impl Together {
                 place: own.place,
                 shards: ShardSet::default(),
                 batch: WriteBatch::with_capacity(writes, bytes),
+                has_twins: false,
                 steps: Vec::new(),
                 key: None,
                 bytes: 0,
@@ -444,7 +472,7 @@ impl Together {
         {
             gathered.spread(own.place, shards);
         }
-        for key in own.keys {
+        for &key in own.keys {
             // One that repeats is there once.
             if !key.repeats || gathered.keys.find(key.hash, |known| known.hash == key.hash).is_none() {
                 gathered.keys.insert_unique(key.hash, key, |known| known.hash);
@@ -458,7 +486,7 @@ impl Together {
     /// way; and whether all that were there had to run first. Steps of one shard are there beside each other, or one over several alone.
     fn room_in_one_step(
         self: &Rc<Self>,
-        own: &Own<impl Iterator<Item = Known> + Clone>,
+        own: &Own<'_>,
         before: Before<'_>,
         options: WriteOptions,
     ) -> (Option<usize>, bool) {
@@ -485,19 +513,19 @@ impl Together {
 
     /// Where answers do not wait: the first in the row that takes it, from that on which has the last of its connection. Says whether there would have
     /// been one, but for what is in it.
-    fn room_in_row(
-        &self,
-        own: &Own<impl Iterator<Item = Known> + Clone>,
-        before: Before<'_>,
-        options: WriteOptions,
-    ) -> (Option<usize>, bool) {
+    #[inline(always)]
+    fn room_in_row(&self, own: &Own<'_>, before: Before<'_>, options: WriteOptions) -> (Option<usize>, bool) {
         let all = self.gathered.borrow();
         let has_last = |gathered: &Gathered| before.joined.is_some_and(|last| Rc::ptr_eq(&last.fate, &gathered.fate));
-        let from = all.iter().position(has_last).unwrap_or(0);
-        let mut alike = (from..all.len()).filter(|at| all[*at].place == own.place).peekable();
-        let has_alike = alike.peek().is_some();
-        let found = alike.find(|at| all[*at].takes(own, options));
-        (found, found.is_none() && has_alike)
+        let from = all.iter().rposition(has_last).unwrap_or(0);
+        let mut has_alike = false;
+        for (at, gathered) in all.iter().enumerate().skip(from).filter(|(_, gathered)| gathered.place == own.place) {
+            if gathered.takes(own, options) {
+                return (Some(at), false);
+            }
+            has_alike = true;
+        }
+        (None, has_alike)
     }
 
     /// Whether some are there that nobody has run.

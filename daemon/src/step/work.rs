@@ -23,7 +23,7 @@ use crate::resp::{KeptRequest, Reply, Request};
 pub type Wanted<'a> = Result<Work<'a>, CommandError>;
 
 /// Writes the reply, given a key's value.
-pub type Read = Box<dyn FnMut(Option<ValueRef<'_>>, &mut Reply<'_>) -> Outcome + Send>;
+pub type Read = fn(Option<ValueRef<'_>>, &mut Reply<'_>) -> Outcome;
 /// Writes the reply, given a key and its collection.
 pub type Look = Box<dyn FnMut(&Found<'_>, &mut Reply<'_>) -> Outcome + Send>;
 /// As [`Look`], by the arguments of the request.
@@ -140,11 +140,8 @@ impl<'a> Work<'a> {
     }
 
     /// Answer by what `f` makes of a key's value.
-    pub fn read(
-        key: &'a [u8],
-        f: impl FnMut(Option<ValueRef<'_>>, &mut Reply<'_>) -> Outcome + Send + 'static,
-    ) -> Wanted<'a> {
-        Ok(Work::new(Named::One(key), Kind::Read(Box::new(f))))
+    pub fn read(key: &'a [u8], f: Read) -> Wanted<'a> {
+        Ok(Work::new(Named::One(key), Kind::Read(f)))
     }
 
     /// Answer by what `f` makes of a key and its collection.
@@ -267,6 +264,14 @@ impl<'a> Work<'a> {
         )
     }
 
+    /// Whether it owns nothing, as most work does. To ask this costs a fraction of its drop.
+    #[inline(always)]
+    pub fn only_borrows(&self) -> bool {
+        matches!(self.kind, Kind::Read(_) | Kind::Put(..) | Kind::PutAll(_) | Kind::Guards)
+            && !matches!(self.keys, Named::Several(_))
+            && self.guards.capacity() == 0
+    }
+
     /// As a program of a step, to run with others, or later.
     pub fn into_program(self, asker: &Asker) -> Program {
         let keys: Vec<Vec<u8>> = self.keys.all().iter().map(|key| key.to_vec()).collect();
@@ -331,7 +336,7 @@ fn change_in_step(
 
 /// Keys and values of an MSET.
 pub fn pairs(request: Request<'_>) -> impl Iterator<Item = (&[u8], &[u8])> + Clone {
-    (1..request.len()).step_by(2).map(move |at| (request.arg(at), request.arg(at + 1)))
+    request.skip(1).pairs()
 }
 
 fn put_all(request: Request<'_>, asker: &Asker) -> Step {
@@ -361,9 +366,7 @@ pub fn set_all<'p>(
 pub fn step_of<K: AsRef<[u8]>>(kind: Kind<'_>, keys: &[K], adds: bool, asker: &Asker) -> Step {
     let key = || keys.first().map(|key| key.as_ref().to_vec()).unwrap_or_default();
     match kind {
-        Kind::Read(mut f) => {
-            look_in_step(key(), asker, move |found, reply| found.with_whole(|value| f(value, reply))?)
-        }
+        Kind::Read(f) => look_in_step(key(), asker, move |found, reply| found.with_whole(|value| f(value, reply))?),
         Kind::Look(f) => look_in_step(key(), asker, f),
         Kind::LookBy(request, f) => {
             let kept = KeptRequest::new(request);

@@ -77,6 +77,7 @@ fn watch<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
 }
 
 /// Whether a command waits for EXEC where there was a MULTI.
+#[inline]
 pub fn waits_for_exec(session: &Session, entry: &Entry) -> bool {
     let at_once = ["exec", "discard", "multi", "watch", "quit", "reset"];
     session.is_queueing() && !at_once.contains(&entry.full_name.as_str())
