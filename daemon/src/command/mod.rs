@@ -18,6 +18,7 @@ pub mod lock;
 pub mod rights;
 pub mod run;
 pub mod script;
+mod secrets;
 pub mod set;
 pub mod spec;
 pub mod stream;

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
+use super::secrets::{REDACTED, secrets};
 use super::spec::{Flags, Handler};
 use super::table::{self, Entry};
 use crate::client::command_times::{Busy, HELD_UP_NS, SLOW_ARG_BYTES_MAX, SLOW_ARGS_MAX, Slow};
@@ -166,22 +167,18 @@ pub fn count_rejected(session: &Session, request: Request<'_>) {
 
 /// As much of a request as is worth keeping. Passwords are not.
 fn kept(entry: &Entry, request: Request<'_>) -> Vec<Vec<u8>> {
-    let names_password = request.iter().any(|word| word.eq_ignore_ascii_case(b"requirepass"));
-    if matches!(entry.full_name.as_str(), "auth" | "hello" | "acl|setuser")
-        || entry.full_name == "config|set" && names_password
-    {
-        return vec![entry.command.name.as_bytes().to_vec(), b"(redacted)".to_vec()];
-    }
-    let cut = |arg: &[u8]| match arg.get(..SLOW_ARG_BYTES_MAX) {
+    let hidden = secrets(entry, request);
+    let cut = |(place, arg): (usize, &[u8])| match arg.get(..SLOW_ARG_BYTES_MAX) {
+        _ if hidden.binary_search(&place).is_ok() => REDACTED.to_vec(),
         Some(begin) if arg.len() > SLOW_ARG_BYTES_MAX => {
             [begin, format!("... ({} more bytes)", arg.len() - SLOW_ARG_BYTES_MAX).as_bytes()].concat()
         }
         _ => arg.to_vec(),
     };
     if request.len() <= SLOW_ARGS_MAX {
-        return request.iter().map(cut).collect();
+        return request.iter().enumerate().map(cut).collect();
     }
-    let mut args: Vec<Vec<u8>> = request.iter().take(SLOW_ARGS_MAX - 1).map(cut).collect();
+    let mut args: Vec<Vec<u8>> = request.iter().enumerate().take(SLOW_ARGS_MAX - 1).map(cut).collect();
     args.push(format!("... ({} more arguments)", request.len() - SLOW_ARGS_MAX + 1).into_bytes());
     args
 }

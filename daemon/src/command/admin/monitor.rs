@@ -6,6 +6,7 @@ use crate::client::session::Session;
 use crate::command::admin::tracking::note_reads;
 use crate::command::admit::Way;
 use crate::command::script::runs_script;
+use crate::command::secrets::{REDACTED, secrets};
 use crate::command::spec::{Categories, Command, Flags, Group, Handler};
 use crate::command::table::Entry;
 use crate::command::tx::multi;
@@ -68,29 +69,10 @@ fn show(client: &Session, entry: &Entry, request: Request<'_>, way: Way) {
     let hidden = secrets(entry, request);
     for (place, word) in request.iter().enumerate() {
         line.push(b' ');
-        if hidden.contains(&place) { line.extend_from_slice(b"\"(redacted)\"") } else { quote(word, &mut line) }
+        quote(if hidden.binary_search(&place).is_ok() { REDACTED } else { word }, &mut line);
     }
     line.extend_from_slice(b"\r\n");
     client.show_to_monitors(&line);
-}
-
-/// Where passwords and secrets stand.
-fn secrets(entry: &Entry, request: Request<'_>) -> Vec<usize> {
-    let behind = |word: &str, skipped: usize, count: usize| {
-        let found = (1..request.len()).find(|at| request.arg(*at).eq_ignore_ascii_case(word.as_bytes()));
-        found.map(|at| (at + 1 + skipped..at + 1 + skipped + count).collect::<Vec<_>>()).unwrap_or_default()
-    };
-    match entry.command.name {
-        "auth" => (1..request.len()).collect(),
-        "hello" => behind("auth", 0, 2),
-        "migrate" => [behind("auth", 0, 1), behind("auth2", 0, 2)].concat(),
-        name if name.starts_with("session.") => vec![2],
-        _ if entry.command.group == Group::Lock || entry.command.name.starts_with("key.") => {
-            // A GUARD may have any of them behind it.
-            behind("session", 1, 1)
-        }
-        _ => Vec::new(),
-    }
 }
 
 /// As Redis prints strings.
@@ -114,22 +96,6 @@ fn quote(word: &[u8], line: &mut Vec<u8>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::table;
-    use crate::resp::KeptRequest;
-
-    fn hidden(words: &[&str]) -> Vec<usize> {
-        let kept = KeptRequest::of(&words.iter().map(|word| word.as_bytes().to_vec()).collect::<Vec<_>>());
-        secrets(table::find_whole(kept.request()).unwrap(), kept.request())
-    }
-
-    #[test]
-    fn passwords_and_secrets_are_not_shown() {
-        assert_eq!(hidden(&["AUTH", "user", "pw"]), [1, 2]);
-        assert_eq!(hidden(&["HELLO", "3", "auth", "user", "pw", "SETNAME", "x"]), [3, 4]);
-        assert_eq!(hidden(&["SESSION.USE", "00ff", "secret"]), [2]);
-        assert_eq!(hidden(&["LOCK.ACQUIRE", "name", "SESSION", "00ff", "secret"]), [4]);
-        assert!(hidden(&["GET", "auth"]).is_empty());
-    }
 
     #[test]
     fn strings_are_quoted_as_redis_does() {
