@@ -118,6 +118,8 @@ pub struct ShardStats {
     pub damaged_blocks: u64,
     /// The disk is full: writes are refused until there is room, but for those that make some.
     pub refuses_writes: bool,
+    /// Keys that expired while keys were counted, as of the last call of [`Client::key_counts`](crate::Client::key_counts).
+    pub expired_keys: u64,
     /// Names of locks that are held or wanted.
     pub locks: u64,
     /// Who waits in line for them.
@@ -157,6 +159,7 @@ impl ShardStats {
                 unpacked_bytes: tables.tables().map(|table| table.shelf().bytes()).sum(),
                 runs: tables.runs().len() as u64,
                 damaged_blocks: tables.damaged_blocks(),
+                expired_keys: core.expired_keys,
                 refuses_writes: core.log().no_spare().is_some(),
                 locks: core.locks().names() as u64,
                 lock_waiters: core.locks().waiting() as u64,

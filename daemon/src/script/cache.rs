@@ -67,6 +67,12 @@ impl Scripts {
         known.loaded.get(sha).or_else(|| known.run.get(sha)).cloned()
     }
 
+    /// How many it has.
+    pub fn count(&self) -> usize {
+        let known = self.known.read();
+        known.loaded.len() + known.run.keys().filter(|sha| !known.loaded.contains_key(*sha)).count()
+    }
+
     /// A script that was given to EVAL.
     pub fn remember(&self, sha: &Sha, source: &[u8]) -> Arc<[u8]> {
         if let Some(known) = self.get(sha) {

@@ -251,14 +251,13 @@ fn let_in(session: &mut Session, last: &LastCommand, request: Request<'_>) -> Op
         stats.commands.add(1);
     }
     let error = match resolve(last, request) {
-        Ok(Resolved::Run(entry)) => match admit(session, entry, request, Way::Request) {
-            Ok(()) => {
-                session.info().set_command(entry.index);
-                session.desk.output.command = entry.index;
-                return Some(entry);
-            }
-            Err(error) => error,
-        },
+        Ok(Resolved::Run(entry)) => {
+            // Before it is judged: the log of refusals tells it.
+            session.info().set_command(entry.index);
+            session.desk.output.command = entry.index;
+            let Err(error) = admit(session, entry, request, Way::Request) else { return Some(entry) };
+            error
+        }
         Ok(Resolved::CloseAtOnce) => {
             tracing::warn!(client.address = %session.info().addr, "a browser was made to send commands; its connection is closed");
             session.abandon();

@@ -119,8 +119,29 @@ fn agree(compare: &Compare, redis: &[u8], ours: &[u8]) -> bool {
     match compare {
         Compare::Bytes => redis == ours,
         Compare::Sorted => redis.first() == ours.first() && sorted(value(redis)) == sorted(value(ours)),
-        Compare::Near(by) => near(&value(redis), &value(ours), *by),
+        Compare::Near(by) => near(&as_of_7_0(value(redis)), &as_of_7_0(value(ours)), *by),
         Compare::Differs(_) => redis != ours,
+    }
+}
+
+/// Without the field that Redis 7.2 added to the consumers of `XINFO STREAM`.
+fn as_of_7_0(reply: Value) -> Value {
+    let is_later = |name: &Value| name.as_bytes() == Some(b"active-time");
+    match reply {
+        Value::Array(mut items) => {
+            if let Some(at) = items.iter().position(is_later) {
+                items.drain(at..at + 2);
+            }
+            Value::Array(items.into_iter().map(as_of_7_0).collect())
+        }
+        Value::Map(pairs) => Value::Map(
+            pairs
+                .into_iter()
+                .filter(|(name, _)| !is_later(name))
+                .map(|(name, value)| (name, as_of_7_0(value)))
+                .collect(),
+        ),
+        other => other,
     }
 }
 

@@ -181,7 +181,7 @@ fn what_commands_cost_and_why_clients_were_refused_is_told() {
     };
     assert_eq!(
         (args(last), args(auth)),
-        (vec!["SET".into(), "long".into(), "value".into()], vec!["auth".into(), "(redacted)".into()])
+        (vec!["SET".into(), "long".into(), "value".into()], vec!["AUTH".into(), "(redacted)".into()])
     );
     client.ok("SLOWLOG RESET");
     assert_eq!(client.integer("SLOWLOG LEN"), 1, "the reset itself");
@@ -242,6 +242,32 @@ fn what_redis_7_2_added_to_commands_is_there() {
     let consumer = consumers.as_array().unwrap()[0].as_array().unwrap().to_vec();
     let inactive = consumer.iter().position(|word| word.as_bytes() == Some(b"inactive")).unwrap();
     assert!((0..60_000).contains(&consumer[inactive + 1].as_integer().unwrap()));
+    assert!(
+        format!("{:?}", client.words("XINFO STREAM s FULL"))
+            .contains(&format!("{:?}", Value::Bulk(b"active-time".to_vec())))
+    );
+    // A script's pop does not wait.
+    client.words("RPUSH jobs first");
+    let mut pop = || client.try_call(&["EVAL", "return redis.call('BLPOP', KEYS[1], 0)", "1", "jobs"]).unwrap();
+    assert_eq!(pop(), Value::Array(vec![Value::Bulk(b"jobs".to_vec()), Value::Bulk(b"first".to_vec())]));
+    assert_eq!(pop(), Value::Null);
+    assert!(client.text("INFO memory").contains("number_of_cached_scripts:1\r\n"));
+}
+
+#[test]
+fn keys_that_expire_are_counted_once_info_was_asked_for() {
+    let server = Server::start(&["--shards", "2"]);
+    let mut client = server.client();
+    assert!(client.text("INFO").contains("expired_keys:0\r\n"));
+    ["left", "set-again"].iter().for_each(|key| client.ok(&format!("SET {key} 1 PX 20")));
+    ["stays", "deleted"].iter().for_each(|key| client.ok(&format!("SET {key} 1 EX 1000")));
+    std::thread::sleep(Duration::from_millis(40));
+    client.ok("SET set-again 2");
+    assert_eq!(client.integer("DEL deleted"), 1);
+    for _ in 0..2 {
+        let stats = client.text("INFO stats");
+        assert!(stats.contains("expired_keys:2\r\n"), "{stats}");
+    }
 }
 
 /// sd_notify(3): a name that begins with `@` stands in no directory. sd_watchdog_enabled(3): without WATCHDOG_PID it is for whoever reads it.

@@ -44,6 +44,7 @@ impl ShardCore {
         if self.tally.as_mut().is_some_and(|tally| !tally.advance(now)) {
             self.tally = None;
         }
+        self.expired_keys += self.tally.as_mut().map_or(0, |tally| tally.take_expired());
         let tally = self.tally.as_ref().filter(|_| self.refusal().is_none())?;
         (0..tally.keyspaces()).map(|keyspace| tally.count(Keyspace(keyspace), now)).collect()
     }
@@ -55,7 +56,8 @@ impl ShardCore {
         let (state, _) = self.view.latest();
         debug_assert!(Arc::ptr_eq(&state.active, self.memory.table()), "what is written to is published");
         let tally = self.tally.as_mut().expect("the caller saw one");
-        if !tally.insert_all(&state, &mut self.memory, versions) {
+        if !tally.insert_all(&state, &mut self.memory, versions, || self.clock.now()) {
+            self.expired_keys += tally.take_expired();
             self.tally = None;
         }
     }

@@ -85,13 +85,15 @@ pub struct Tally {
     since: CommitTs,
     /// It has the keys from before, too.
     is_whole: bool,
+    /// Keys that have expired since this was [taken](Tally::take_expired) last.
+    expired: u64,
 }
 
 impl Tally {
     /// Of no keys yet. What has expired by `now` will not count.
     pub fn new(keyspaces: u16, now: Now, since: CommitTs) -> Tally {
         let spaces = vec![Space::default(); usize::from(keyspaces)];
-        Tally { spaces, horizon: now, grain_log2: 0, since, is_whole: false }
+        Tally { spaces, horizon: now, grain_log2: 0, since, is_whole: false, expired: 0 }
     }
 
     pub fn is_whole(&self) -> bool {
@@ -122,11 +124,12 @@ impl Tally {
     }
 
     /// A key had this value and has that one.
-    fn note(&mut self, keyspace: Keyspace, before: Lookup<'_>, version: &NewVersion<'_>) {
+    fn note(&mut self, keyspace: Keyspace, before: Lookup<'_>, version: &NewVersion<'_>, now: &impl Fn() -> Now) {
         if let Lookup::Found(value) = before
             && !self.horizon.is_past(value.expiry, value.version)
         {
             self.change(keyspace, value.expiry, -1);
+            self.expired += u64::from(!value.expiry.is_never() && now().is_past(value.expiry, value.version));
         }
         if let Op::Put { expiry, .. } = version.op
             && !self.horizon.is_past(expiry, version.ts)
@@ -142,6 +145,7 @@ impl Tally {
         state: &ReadState,
         writer: &mut MemWriter,
         mut versions: impl Iterator<Item = (Keyspace, &'a [u8], NewVersion<'a>)> + Clone,
+        now: impl Fn() -> Now,
     ) -> bool {
         let mut is_known = true;
         loop {
@@ -158,7 +162,7 @@ impl Tally {
             for (hash, (keyspace, key, version)) in hashes[..count].iter().zip(versions.by_ref()) {
                 if is_known && usize::from(keyspace.0) < self.spaces.len() {
                     match state.peek(keyspace, key, *hash) {
-                        Some(before) => self.note(keyspace, before, &version),
+                        Some(before) => self.note(keyspace, before, &version, &now),
                         None => is_known = false,
                     }
                 }
@@ -202,6 +206,7 @@ impl Tally {
                 let left = space.piles.split_off(&upto);
                 for gone in std::mem::replace(&mut space.piles, left).into_values() {
                     space.expiring.add(gone.negative());
+                    self.expired = self.expired.saturating_add_signed(gone.keys);
                 }
             }
         }
@@ -223,6 +228,11 @@ impl Tally {
             expiring: unsigned(expiring.keys),
             ttl_ms: u64::try_from(ttl_ms).unwrap_or(0),
         })
+    }
+
+    /// How many keys it has seen expire since the last call.
+    pub fn take_expired(&mut self) -> u64 {
+        std::mem::take(&mut self.expired)
     }
 
     pub fn keyspaces(&self) -> u16 {
@@ -304,7 +314,7 @@ mod tests {
                     (Keyspace(write.1), std::slice::from_ref(&write.0), NewVersion { ts, op: op(write) })
                 });
                 match &mut tally {
-                    Some(tally) => prop_assert!(tally.insert_all(&state, &mut writer, versions)),
+                    Some(tally) => prop_assert!(tally.insert_all(&state, &mut writer, versions, Now::default)),
                     None => crate::table::insert_all(&mut writer, versions),
                 }
                 for (key, keyspace, expiry) in batch {

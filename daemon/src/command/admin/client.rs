@@ -37,7 +37,7 @@ const SUBCOMMANDS: &[Command] = &[
         .tips(&["nondeterministic_output"])
         .summary("Return information about the current connection."),
     sub("kill", -3, "2.4.0", ADMIN, Handler::Now(kill))
-        .usage("<ip:port> | <option> <value> [<option> <value> ...]")
+        .usage("[<ip:port>] [ID <client-id>] [TYPE <type>] [USER <username>] [ADDR <ip:port>] [LADDR <ip:port>] [SKIPME <yes-or-no>]")
         .complexity("O(N) where N is the number of connections")
         .summary(
             "End connections, by ID, ADDR, LADDR, TYPE or USER; SKIPME (YES|NO) says whether one's own is spared.",

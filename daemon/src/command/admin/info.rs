@@ -53,7 +53,7 @@ pub fn info<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'
                 "clients" => clients(session),
                 "memory" => memory(session),
                 "persistence" => persistence(session),
-                "stats" => stats(session),
+                "stats" => stats(session).await,
                 "locks" => locks(session),
                 "stages" => stages(session),
                 "transactions" => transactions(session),
@@ -168,6 +168,7 @@ fn memory(session: &Session) -> String {
     let engine = session.engine_stats();
     let dataset = engine.sum(|shard| shard.memory_bytes).min(memory.own);
     let clients: u64 = session.registry().all().iter().map(|client| client.memory_bytes()).sum();
+    let libraries = session.scripts().functions.all();
     let peak = memory.peak_rss.max(memory.own);
     let percent = |part: u64, of: u64| format!("{:.2}%", part as f64 * 100.0 / of.max(1) as f64);
     fields! {
@@ -185,6 +186,9 @@ fn memory(session: &Session) -> String {
         "resident_memory_of_files": memory.rss.saturating_sub(memory.own),
         "total_system_memory": memory.system,
         "total_system_memory_human": human(memory.system),
+        "number_of_cached_scripts": session.scripts().count(),
+        "number_of_functions": libraries.values().map(|library| library.functions.len()).sum::<usize>(),
+        "number_of_libraries": libraries.len(),
         "maxmemory": 0,
         "maxmemory_human": "0B",
         "maxmemory_policy": config::known("maxmemory-policy").map_or_else(String::new, |policy| policy.get(session.settings())),
@@ -238,7 +242,9 @@ fn persistence(session: &Session) -> String {
     }
 }
 
-fn stats(session: &Session) -> String {
+async fn stats(session: &Session) -> String {
+    // The engine finds out what has expired when it is asked for its counts. If it cannot, the last figure stands.
+    let _ = session.client().key_counts().await;
     let denied = |reason| session.accounts().log().count(reason);
     let sum = session.stats().sum();
     let rates = session.stats().rates();
@@ -257,6 +263,7 @@ fn stats(session: &Session) -> String {
         "sync_full": 0,
         "sync_partial_ok": 0,
         "sync_partial_err": 0,
+        "expired_keys": session.engine_stats().sum(|shard| shard.expired_keys),
         "evicted_keys": 0,
         "evicted_clients": 0,
         "keyspace_hits": sum.hits,

@@ -33,7 +33,7 @@ pub const COMMANDS: &[Command] = &[
         .usage("<index1> <index2>")
         .complexity("O(N) where N is the size of all values in both databases")
         .summary("Exchanges the keys of two databases.")
-        .differs("Copies all keys of both databases."),
+        .differs("Copies all keys of both databases, and is refused if they have more than 128 MiB."),
 ];
 
 /// Where a value waits while two change places. Nothing stays there.

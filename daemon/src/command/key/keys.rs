@@ -88,7 +88,9 @@ pub const COMMANDS: &[Command] = &[
     row("rename", 3, "1.0.0", WRITE, Handler::Keys(multi_key::rename))
         .keys(&[Keys::one(1, MOVED), Keys::one(2, Access::OW.or(Access::UPDATE))])
         .summary("Gives a key another name, over what had it.")
-        .differs("Copies the value, so a long one takes time. One above 128 MiB is refused."),
+        .differs(
+            "Copies the value, so a long one takes time. One above 128 MiB is refused; so is a collection above that.",
+        ),
     row("renamenx", 3, "1.0.0", WRITE_FAST, Handler::Keys(multi_key::renamenx))
         .keys(&[Keys::one(1, MOVED), Keys::one(2, Access::OW.or(Access::INSERT))])
         .summary("Gives a key another name, unless something has it.")
@@ -97,7 +99,7 @@ pub const COMMANDS: &[Command] = &[
         .keys(&[Keys::one(1, Access::RO.or(Access::ACCESS)), Keys::one(2, Access::OW.or(Access::UPDATE))])
         .complexity("O(N) where N is the length of the string")
         .summary("Gives a second key what a key holds, unless something has that name.")
-        .differs("A value above 128 MiB is refused."),
+        .differs("A collection above 128 MiB is refused."),
     row("keys", 2, "1.0.0", READ, Handler::Keys(scan::keys))
         .categories(Categories::KEYSPACE.or(Categories::DANGEROUS))
         .tips(&["request_policy:all_shards", "nondeterministic_output_order"])

@@ -151,10 +151,11 @@ fn reply_groups_in_full(entries: &Tree<'_>, facts: &Tree<'_>, most: u64, reply: 
         reply.array(consumers.len());
         for (consumer, seen_ms) in consumers {
             let own: Vec<&Open> = open.iter().filter(|open| open.consumer == consumer).collect();
-            reply.map(4);
+            reply.map(5);
             reply.bulk(b"name");
             reply.bulk(&consumer);
             reply_number("seen-time", seen_ms, reply);
+            reply_number("active-time", active_ms(own.iter().copied(), seen_ms), reply);
             reply_number("pel-count", own.len() as u64, reply);
             reply.bulk(b"pending");
             let told = &own[..own.len().min(most.try_into().unwrap_or(usize::MAX))];
@@ -163,6 +164,11 @@ fn reply_groups_in_full(entries: &Tree<'_>, facts: &Tree<'_>, most: u64, reply: 
         }
     }
     Ok(())
+}
+
+/// When a consumer was given entries last. That is known of those that it still has; else it is when it was seen.
+fn active_ms<'a>(own: impl Iterator<Item = &'a Open>, seen_ms: u64) -> u64 {
+    own.map(|open| open.since_ms).max().unwrap_or(seen_ms)
 }
 
 fn reply_open(open: &Open, with_consumer: bool, reply: &mut Reply<'_>) {
@@ -215,9 +221,7 @@ fn info_consumers<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
                 let own = open.iter().filter(|open| open.consumer == consumer);
                 reply_number("pending", own.clone().count() as u64, reply);
                 reply_number("idle", now_ms.saturating_sub(seen_ms), reply);
-                // When it was given entries last is known of those that it still has.
-                let active_ms = own.map(|open| open.since_ms).max().unwrap_or(seen_ms);
-                reply_number("inactive", now_ms.saturating_sub(active_ms), reply);
+                reply_number("inactive", now_ms.saturating_sub(active_ms(own, seen_ms)), reply);
             }
             Ok(())
         })

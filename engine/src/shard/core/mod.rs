@@ -146,6 +146,8 @@ pub struct ShardCore {
     recent: RefCell<Recent>,
     /// While somebody wants to know how many keys there are.
     pub(super) tally: Option<Box<Tally>>,
+    /// Those that tallies have seen expire.
+    pub(crate) expired_keys: u64,
     /// While anybody watches.
     pub(super) feed: Option<Box<Feed>>,
     pub(super) order: Order,
@@ -217,6 +219,7 @@ impl ShardCore {
             ephemerals,
             recent: RefCell::new(Recent::new(memtable_bytes / 2)),
             tally: None,
+            expired_keys: 0,
             feed: None,
             order: Order::Deferred,
             closing: false,
