@@ -8,7 +8,7 @@ cd "$(dirname "$0")/.." || exit 1
 root=$PWD
 
 # No step may take longer, so that a test that hangs is named rather than waited for.
-STEP_SECONDS_MAX=3600
+STEP_SECONDS_MAX=2400
 
 target=${CARGO_TARGET_DIR:-$root/target}
 logs=$target/test-logs
@@ -33,21 +33,20 @@ step_clippy() { of_all clippy --all-targets -- -D warnings; }
 step_rust() { of_all test --no-fail-fast; }
 # The daemon and the library as the tests have them.
 build_debug() { of_all build --all-targets; }
+step_build() { build_debug; }
 step_benches() { of_all test --bench micro; }
 # Instructions of the steps of a put and a get, which no busy machine changes.
-step_count() {
-    cargo build "${jobs[@]}" --release -p corering-benches --bin count && "${CARGO_TARGET_DIR:-target}/release/count"
-}
+build_count() { cargo build "${jobs[@]}" --release -p corering-benches --bin count; }
+step_count() { build_count && "$target/release/count"; }
 step_scripts() { bash scripts/lint.sh scripts && "${PYTHON:-python3}" scripts/notices.py --check; }
 # The wheel with the engine's checks on, and not optimised: that would take longer than all its tests.
-step_python() {
-    build_debug && CORERING_TEST_SERVER=$target/debug/corering \
-        MATURIN_PEP517_ARGS="--profile plain" sh scripts/python-test.sh
-}
+export MATURIN_PEP517_ARGS="--profile plain"
+step_python() { build_debug && CORERING_TEST_SERVER=$target/debug/corering sh scripts/python-test.sh; }
 step_node() { build_debug && CORERING_TEST_SERVER=$target/debug/corering bash scripts/node-test.sh; }
 # What programs written for a release rely on; the package for Python is the one that the step `python` installed.
+build_doc() { cargo doc "${jobs[@]}" -p corering-engine --no-deps; }
 step_surface() {
-    build_debug && cargo doc "${jobs[@]}" -p corering-engine --no-deps &&
+    build_debug && build_doc &&
         "${PYTHON:-python3}" scripts/surface compare --built "$target/debug" --rustdoc "$target/doc/corering_engine" \
             --python "$target/python-test/clean/bin/python"
 }
@@ -56,7 +55,7 @@ step_readme() {
     build_debug && "${PYTHON:-python3}" scripts/readme-test.py && "${PYTHON:-python3}" scripts/manual-test.py
 }
 # C and C++ are compiled and run by the tests of the crate corering-ffi, in the step `rust`.
-all_steps=(prepare format scripts clippy rust benches count python node surface install readme)
+all_steps=(prepare format scripts build rust benches python node install readme clippy surface count)
 
 steps=("$@")
 summary=()
@@ -69,22 +68,35 @@ for step in "${steps[@]}"; do
 done
 
 for step in "${all_steps[@]}"; do export -f "step_${step?}"; done
-export -f of_all build_debug
+export -f of_all build_debug build_count build_doc
 export root target
 
-# In a process group of its own, so that what it started ends with it.
-running=
-trap '[ -z "$running" ] || kill -TERM "$running" 2> /dev/null; exit 130' INT TERM
+# Each in a process group of its own, so that what it started ends with it.
+running='' ahead=''
+trap 'kill -TERM $running $ahead 2> /dev/null' EXIT
+trap 'exit 130' INT TERM
+
+# Begins these commands in the background, at this niceness.
+begin() {
+    # Arrays are not exported; and a job in the background would hand down that it ignores the keyboard's signals.
+    timeout --kill-after=10 "$STEP_SECONDS_MAX" nice -n "$1" env --default-signal=INT,QUIT \
+        bash -c "set -uo pipefail; jobs=(${jobs[*]}); $2" < /dev/null &
+}
 
 run() {
-    # Arrays are not exported; and a job in the background would hand down that it ignores the keyboard's signals.
-    timeout --kill-after=10 "$STEP_SECONDS_MAX" env --default-signal=INT,QUIT bash -c 'set -uo pipefail; jobs=('"${jobs[*]}"'); "step_$1"' bash "$1" \
-        > >(tee "$logs/$1.log") 2>&1 < /dev/null &
+    begin 0 "step_$1" > >(tee "$logs/$1.log") 2>&1
     running=$!
     wait "$running"
     local status=$?
     running=
     return "$status"
+}
+
+# Tests wait for disks, sockets and clocks. The processors' spare time goes to what the last steps build, which find it done. They
+# build it themselves otherwise, and tell what is wrong with it.
+work_ahead() {
+    begin 19 "build_count; step_clippy; build_doc" > "$logs/ahead.log" 2>&1
+    ahead=$!
 }
 
 # How many tests the step's log tells of, by cargo, by pytest and by node.
@@ -100,6 +112,7 @@ began=$SECONDS
 for step in "${steps[@]}"; do
     echo "== $step"
     start=$SECONDS
+    [ "$step" != rust ] || [ $# != 0 ] || work_ahead
     run "$step"
     status=$?
     seconds=$((SECONDS - start))
