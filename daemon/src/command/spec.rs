@@ -262,14 +262,22 @@ impl Keys {
         } else if self.unknown {
             (0, 0)
         } else if self.counted {
-            let count = std::str::from_utf8(whole.arg(self.first)).ok().and_then(|text| text.parse().ok());
-            (self.first + 1, (self.first + 1).saturating_add(count.unwrap_or(0)).min(argc))
+            (self.first + 1, (self.first + 1).saturating_add(self.count(whole).unwrap_or(0)).min(argc))
         } else if self.last >= 0 {
             (self.first, self.first + self.last as usize + 1)
         } else {
             (self.first, (argc + 1).saturating_sub(self.last.unsigned_abs() as usize))
         };
         (first..end).step_by(self.step)
+    }
+
+    fn count(&self, whole: Request<'_>) -> Option<usize> {
+        std::str::from_utf8(whole.arg(self.first)).ok()?.parse().ok()
+    }
+
+    /// Whether the request counts more keys than it has, or by what is no number.
+    pub fn lack_some(&self, whole: Request<'_>) -> bool {
+        self.counted && self.count(whole).is_none_or(|count| count >= whole.len().saturating_sub(self.first))
     }
 }
 

@@ -293,6 +293,10 @@ fn whole_command<'a>(request: Request<'a>) -> Result<(&'static Entry, Request<'a
     if !entry.command.takes(whole.len()) {
         return Err(CommandError::fixed("ERR Invalid number of arguments specified for command"));
     }
+    if !entry.command.flags.has(Flags::NO_MANDATORY_KEYS) && entry.command.keys.iter().any(|keys| keys.lack_some(whole))
+    {
+        return Err(CommandError::fixed("ERR Invalid arguments specified for command"));
+    }
     Ok((entry, whole))
 }
 
