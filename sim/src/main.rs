@@ -9,6 +9,10 @@ use corering_engine::runtime::sim::harness::parse_seeds;
 use corering_sim::scenario::{self, Scenario, find, pins_hold, run_range};
 use indicatif::{ProgressBar, ProgressStyle};
 
+/// The simulation copies disks and models at each point, which is a third of the time with glibc's allocator.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Where no bar can be drawn, a line now and then.
 const LINE_EVERY_S: u64 = 20;
 

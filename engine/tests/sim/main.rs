@@ -35,3 +35,7 @@ mod txn_history;
 mod wal;
 mod warden;
 mod watch;
+
+/// The simulation copies disks and models at each point, which is a third of the time with glibc's allocator.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

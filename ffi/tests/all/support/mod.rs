@@ -2,9 +2,10 @@
 
 #![allow(dead_code)] // each test file uses a part
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
-use std::sync::OnceLock;
+use std::sync::{Arc, Mutex, OnceLock};
 
 /// The workspace's root.
 pub fn root() -> PathBuf {
@@ -47,9 +48,10 @@ pub struct Program<'a> {
 impl Program<'_> {
     pub fn compile(&self) -> PathBuf {
         let cpp = self.source.extension().is_some_and(|extension| extension == "cpp");
-        let (compiler, standard) = if cpp { ("c++", "-std=c++17") } else { ("cc", "-std=c11") };
+        // To optimise C++ takes longer than all that its programs do.
+        let (compiler, standard, level) = if cpp { ("c++", "-std=c++17", "-O0") } else { ("cc", "-std=c11", "-O1") };
         let output = Command::new(compiler)
-            .args([standard, "-D_GNU_SOURCE", "-Wall", "-Wextra", "-Wpedantic", "-Werror", "-g", "-O1", "-pthread"])
+            .args([standard, "-D_GNU_SOURCE", "-Wall", "-Wextra", "-Wpedantic", "-Werror", "-g1", level, "-pthread"])
             .args(self.flags)
             .arg("-I")
             .arg(root().join("include"))
@@ -67,12 +69,16 @@ impl Program<'_> {
     }
 }
 
-/// Compiles a source of the bindings, such as "c/tests/basic.c".
+/// Compiles a source of the bindings, such as "c/tests/basic.c": once, for all tests that ask for it with these flags.
 pub fn compile(source: &str, flags: &[&str], dir: &Path) -> PathBuf {
+    static COMPILED: Mutex<BTreeMap<String, Arc<OnceLock<PathBuf>>>> = Mutex::new(BTreeMap::new());
+    let name = [source, &flags.concat()].concat().replace('/', "-");
+    let once = Arc::clone(COMPILED.lock().unwrap().entry(name.clone()).or_default());
     let source = root().join("bindings").join(source);
-    let name = source.with_extension("program");
-    let name = name.file_name().expect("a source has a name");
-    Program { source: &source, flags, output: dir.join(name) }.compile()
+    let compiled = once.get_or_init(|| Program { source: &source, flags, output: link_dir().join(name) }.compile());
+    let program = dir.join(source.with_extension("program").file_name().expect("a source has a name"));
+    std::fs::hard_link(compiled, &program).expect("a second name");
+    program
 }
 
 /// Fails with all that the program said.
