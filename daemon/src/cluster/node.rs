@@ -6,6 +6,7 @@
 
 use std::fs::File;
 use std::io::{self, Write};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock, mpsc};
@@ -16,7 +17,7 @@ use corering_engine::copy::{Copy, Taken, found, give};
 use corering_engine::format::peer::may_overtake;
 use corering_engine::layout::NODE_FILE;
 use corering_engine::runtime::host::Machine;
-use corering_engine::runtime::links::{Dial, Links};
+use corering_engine::runtime::links::{Dial, Links, Outlet};
 use corering_engine::runtime::net::connect;
 use corering_engine::runtime::peers::{NodeId, Peers};
 use corering_engine::runtime::{Executor, Host, TaskClass};
@@ -30,7 +31,7 @@ use super::chunks::Over;
 use super::door::set_patience;
 use super::identity::{Identity, Secret};
 use super::invitation::invite;
-use super::secure::{Fingerprint, Incoming, Secure};
+use super::secure::{Fingerprint, Incoming, Outgoing, Secure};
 use super::{members, words};
 use crate::client::bell::Bell;
 use crate::client::control::{Control, Event};
@@ -62,7 +63,7 @@ impl Book {
 }
 
 impl Dial for Book {
-    fn dial(&self, to: NodeId) -> io::Result<Box<dyn Write + Send>> {
+    fn dial(&self, to: NodeId) -> io::Result<Box<dyn Outlet>> {
         let members = self.members();
         let about = members.iter().find(|member| member.node == to).and_then(About::of);
         let about = about.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "no member has this number"))?;
@@ -71,7 +72,26 @@ impl Dial for Book {
         let mut stream = self.secure.connect(stream, &about.key)?;
         words::ask(&mut stream, &json!({ "want": "frames" }))?;
         set_patience(stream.get_ref(), None)?;
-        Ok(Box::new(stream))
+        Ok(Box::new(Frames(stream)))
+    }
+}
+
+/// The stream of frames to one node.
+struct Frames(Outgoing);
+
+impl Write for Frames {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
+impl Outlet for Frames {
+    fn socket(&self) -> &TcpStream {
+        self.0.get_ref()
     }
 }
 

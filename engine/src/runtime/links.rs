@@ -1,6 +1,8 @@
 //! Frames between nodes over streams of bytes, such as TCP connections.
 //!
 //! Guards: the promise of [`Peers`]. A frame that may come out of order goes ahead of long ones, so a beat never waits behind megabytes.
+//! A stream that ended while it was idle is replaced before the next frame. Followers talk to each other only in elections, and each frame that
+//! they lose costs another election.
 //! Crash leaves: frames that were lost. The other end drops the frame that it had in part.
 //! Does not: know the other end of a stream, or hide its bytes. [`Dial`] does both.
 //!
@@ -15,11 +17,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, Read, Write};
+use std::net::TcpStream;
 use std::sync::Arc;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::LocalFuture;
 use super::host::sys::wish_for_slices_of;
@@ -39,14 +43,28 @@ const ARRIVED_MAX: usize = 32 << 20;
 /// Between two attempts to reach a node.
 const PAUSE: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(320);
+/// A stream that was idle for so long is checked before its next frame. Busy streams are spared the system call.
+const IDLE: Duration = Duration::from_millis(10);
 
 /// These threads work for microseconds and wait: the scheduler lets those go first that wish for short slices.
 const SLICE_NS: u64 = 100_000;
 
+/// The sending end of a stream of frames.
+pub trait Outlet: Write + Send {
+    /// The connection below it. The other end sends nothing there.
+    fn socket(&self) -> &TcpStream;
+}
+
+/// Whether the other end has closed the stream. A write would not tell: the first one behind the end succeeds, and is lost.
+fn has_ended(stream: &(dyn Outlet + 'static)) -> bool {
+    let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
+    poll(&mut [PollFd::new(stream.socket(), PollFlags::IN)], Some(&at_once)).is_ok_and(|ready| ready > 0)
+}
+
 /// Makes streams to other nodes.
 pub trait Dial: Send + Sync {
     /// A stream that carries frames to that node. Blocks, for a second at most.
-    fn dial(&self, to: NodeId) -> io::Result<Box<dyn Write + Send>>;
+    fn dial(&self, to: NodeId) -> io::Result<Box<dyn Outlet>>;
 }
 
 /// One node's streams. There is a thread for each node that it sends to; whoever accepts streams gives threads for those that arrive.
@@ -136,7 +154,9 @@ impl Queue {
 fn carry(dial: &dyn Dial, to: NodeId, lane: &Lane) {
     // Without it beats may come later on a busy machine.
     let _ = wish_for_slices_of(SLICE_NS);
-    let (mut stream, mut pause, mut out) = (None, PAUSE, Vec::with_capacity(2 * PIECE));
+    let mut stream: Option<Box<dyn Outlet>> = None;
+    let (mut pause, mut out) = (PAUSE, Vec::with_capacity(2 * PIECE));
+    let mut used_at = Instant::now();
     loop {
         out.clear();
         let mut queue = lane.queue.lock();
@@ -146,8 +166,14 @@ fn carry(dial: &dyn Dial, to: NodeId, lane: &Lane) {
         if queue.is_closed {
             return;
         }
+        // The rest of a frame must not go to another stream than its first parts.
+        let is_between_frames = queue.sent == 0;
         queue.take(&mut out);
         drop(queue);
+        let before = std::mem::replace(&mut used_at, Instant::now());
+        if is_between_frames && used_at - before >= IDLE && stream.as_deref().is_some_and(has_ended) {
+            stream = None;
+        }
         let was_open = stream.is_some();
         match send(dial, to, &mut stream, &out) {
             Ok(()) => pause = PAUSE,
@@ -168,7 +194,7 @@ fn carry(dial: &dyn Dial, to: NodeId, lane: &Lane) {
     }
 }
 
-fn send(dial: &dyn Dial, to: NodeId, stream: &mut Option<Box<dyn Write + Send>>, bytes: &[u8]) -> io::Result<()> {
+fn send(dial: &dyn Dial, to: NodeId, stream: &mut Option<Box<dyn Outlet>>, bytes: &[u8]) -> io::Result<()> {
     let stream = match stream {
         Some(stream) => stream,
         none => none.insert(dial.dial(to)?),
@@ -315,7 +341,7 @@ fn read_frame(stream: &mut dyn Read, parts: &mut Vec<u8>) -> io::Result<Option<A
 
 #[cfg(test)]
 mod tests {
-    use std::net::{Shutdown, TcpListener, TcpStream};
+    use std::net::{Shutdown, TcpListener};
 
     use futures_lite::future::block_on;
 
@@ -327,8 +353,14 @@ mod tests {
         made: Mutex<Vec<TcpStream>>,
     }
 
+    impl Outlet for TcpStream {
+        fn socket(&self) -> &TcpStream {
+            self
+        }
+    }
+
     impl Dial for Local {
-        fn dial(&self, _: NodeId) -> io::Result<Box<dyn Write + Send>> {
+        fn dial(&self, _: NodeId) -> io::Result<Box<dyn Outlet>> {
             let stream = TcpStream::connect(self.address)?;
             self.made.lock().push(stream.try_clone()?);
             Ok(Box::new(stream))
@@ -372,6 +404,30 @@ mod tests {
     }
 
     #[test]
+    fn the_first_frame_to_a_node_that_was_restarted_arrives() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let dial = Arc::new(Local { address: listener.local_addr().unwrap(), made: Mutex::default() });
+        let sender = Links::new(Arc::clone(&dial) as Arc<dyn Dial>, |_| true);
+        listener.set_nonblocking(true).unwrap();
+        for life in 0..2 {
+            sender.send(NodeId(1), [life; 5].into()).unwrap();
+            let began = Instant::now();
+            let mut stream = loop {
+                assert!(began.elapsed() < Duration::from_secs(30), "the frame went into the stream that had ended");
+                match listener.accept() {
+                    Ok((stream, _)) => break stream,
+                    Err(_) => thread::sleep(IDLE),
+                }
+            };
+            assert_eq!(*read_frame(&mut stream, &mut Vec::new()).unwrap().unwrap(), [life; 5]);
+            stream.shutdown(Shutdown::Both).unwrap();
+            // Returns once the end has reached the sender.
+            assert_eq!(dial.made.lock()[usize::from(life)].peek(&mut [0]).unwrap(), 0);
+            thread::sleep(IDLE);
+        }
+    }
+
+    #[test]
     fn a_beat_goes_ahead_of_what_waits_and_too_much_is_refused() {
         let mut queue = Queue::default();
         let frames: [Arc<[u8]>; 3] = [vec![b'x'; 2 * PIECE + 5].into(), b"after".as_slice().into(), [b'b'; 3].into()];
@@ -391,7 +447,7 @@ mod tests {
 
         struct Nowhere;
         impl Dial for Nowhere {
-            fn dial(&self, _: NodeId) -> io::Result<Box<dyn Write + Send>> {
+            fn dial(&self, _: NodeId) -> io::Result<Box<dyn Outlet>> {
                 thread::sleep(Duration::from_millis(200));
                 Err(io::ErrorKind::ConnectionRefused.into())
             }
