@@ -15,8 +15,14 @@ const SILENT: Duration = Duration::from_secs(2);
 /// A change of members takes a round trip and two writes.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-fn matched(status: &Status, id: CopyId) -> Option<Index> {
+/// The last entry that a copy has acknowledged to the leader.
+pub fn matched(status: &Status, id: CopyId) -> Option<Index> {
     status.behind.iter().find(|(copy, _)| *copy == id).map(|(_, matched)| *matched)
+}
+
+/// How long the leader has not heard a copy.
+pub fn silent(status: &Status, id: CopyId) -> Option<Duration> {
+    status.silent.iter().find(|(copy, _)| *copy == id).map(|(_, time)| *time)
 }
 
 /// The node that leads, as far as this one knows.
@@ -52,7 +58,7 @@ fn change(group: &dyn Group, change: impl Fn(&Status) -> Result<Members, String>
     }
 }
 
-fn find<'a>(status: &'a Status, name: &str) -> Result<&'a Member, String> {
+pub fn find<'a>(status: &'a Status, name: &str) -> Result<&'a Member, String> {
     let is_meant = |member: &&Member| {
         let about = About::of(member);
         let address = about.as_ref().map_or("", |about| about.clients.as_str());
@@ -83,16 +89,6 @@ pub fn move_to(group: &dyn Group, about: &About) -> Result<(), String> {
         if is_it { Member { about: about.to_bytes().into(), ..member.clone() } } else { member.clone() }
     };
     change(group, |status| Ok(status.members.iter().map(moved).collect())).map(drop)
-}
-
-/// Give the lead to that node, or to the one that is best prepared.
-pub fn hand_over(group: &dyn Group, name: Option<&str>) -> Result<(), String> {
-    let status = group.status();
-    let to = name.map(|name| find(&status, name)).transpose()?.map(|member| member.id);
-    if to == Some(status.id) {
-        return Err("this node leads already".to_owned());
-    }
-    group.hand_over(status.term, to).map_err(|refused| refused.to_string())
 }
 
 fn long_id(id: CopyId) -> String {
@@ -133,7 +129,7 @@ pub fn report(status: &Status) -> ClusterReport {
 }
 
 fn is_silent(status: &Status, member: &Member) -> bool {
-    status.silent.iter().any(|(id, time)| *id == member.id && *time > SILENT)
+    silent(status, member.id).is_some_and(|time| time > SILENT)
 }
 
 fn advice(status: &Status) -> String {

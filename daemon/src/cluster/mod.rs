@@ -7,6 +7,7 @@
 pub mod about;
 mod chunks;
 pub mod door;
+pub mod hand_over;
 pub mod identity;
 pub mod invitation;
 pub mod join;

@@ -9,10 +9,10 @@ use std::io::{self, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::sync::{Arc, OnceLock, mpsc};
+use std::sync::{Arc, OnceLock, Weak, mpsc};
 use std::time::Duration;
 
-use corering_engine::consensus::{Group, Member, Node as GroupNode, NodeOptions};
+use corering_engine::consensus::{Group, Member, Node as GroupNode, NodeOptions, Term};
 use corering_engine::copy::{Copy, Taken, found, give};
 use corering_engine::format::peer::may_overtake;
 use corering_engine::layout::NODE_FILE;
@@ -29,6 +29,7 @@ use serde_json::json;
 use super::about::About;
 use super::chunks::Over;
 use super::door::set_patience;
+use super::hand_over::{self, Release};
 use super::identity::{Identity, Secret};
 use super::invitation::invite;
 use super::secure::{Fingerprint, Incoming, Outgoing, Secure};
@@ -108,10 +109,16 @@ pub struct Node {
     pub book: Arc<Book>,
     pub links: Arc<Links>,
     pub secret: Secret,
+    pub failover: Duration,
+    /// Held while an operator's order is judged and carried out, so that no two rely on the same spare node.
+    pub orders: Mutex<()>,
+    this: Weak<Node>,
     machine: Arc<Machine>,
     bells: Arc<Bells>,
     /// Of the engine, while this process serves clients.
     client: Mutex<Option<Client>>,
+    /// Of the term in which it does.
+    release: Mutex<Option<(Term, Release)>>,
     /// The last number that was given to a node.
     number: Mutex<NodeId>,
     ended: Mutex<mpsc::Receiver<()>>,
@@ -178,23 +185,44 @@ impl Node {
         let opened = told.recv().map_err(|_| Failure::new(exit::DISK, "the thread of the group ended"))?;
         let group = opened?;
         let _ = book.group.set(Arc::clone(&group));
-        Ok(Arc::new(Node {
+        Ok(Arc::new_cyclic(|this| Node {
             group,
             book,
             links,
             secret: identity.secret,
+            failover,
+            orders: Mutex::default(),
+            this: Weak::clone(this),
             machine,
             bells,
             client: Mutex::default(),
+            release: Mutex::default(),
             number: Mutex::new(NodeId(0)),
             ended: Mutex::new(ended),
             _lock: lock,
         }))
     }
 
-    /// Clients are served by this engine from now on; `None`: by another node's.
-    pub fn set_client(&self, client: Option<Client>) {
-        *self.client.lock() = client;
+    /// Clients are served by this engine from now on.
+    pub fn begin_service(&self, client: Client, release: Release) {
+        let mut kept = self.release.lock();
+        *self.client.lock() = Some(client);
+        *kept = Some((self.group.status().term, release));
+    }
+
+    /// Clients are served here no more. Waits for a release that is under way.
+    pub fn end_service(&self) {
+        *self.release.lock() = None;
+        *self.client.lock() = None;
+    }
+
+    /// Runs the [`Release`] of this term's service, once.
+    pub fn release_clients(&self, term: Term) {
+        let mut kept = self.release.lock();
+        if let Some((_, release)) = kept.take_if(|(of, _)| *of == term) {
+            *self.client.lock() = None;
+            release();
+        }
     }
 
     pub fn client(&self) -> Option<Client> {
@@ -271,10 +299,11 @@ impl Cluster for Node {
     }
 
     fn lead(&self, node: &str) -> Result<(), String> {
-        members::hand_over(&*self.group, Some(node)).map(drop)
+        hand_over::to_named(&self.this.upgrade().ok_or("the server stops")?, node)
     }
 
     fn remove(&self, node: &str) -> Result<(), String> {
+        let _alone = self.orders.lock();
         members::remove(&*self.group, node)
     }
 

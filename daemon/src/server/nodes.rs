@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use corering_engine::Engine;
+use corering_engine::consensus::Group as _;
 
 use super::program::Program;
 use super::relay::Relay;
@@ -17,14 +18,14 @@ use super::start::announce;
 use super::{notify, users};
 use crate::client::control::Event;
 use crate::client::nodes::Cluster;
+use crate::client::shared::Shared;
 use crate::cluster::join::{self, Addresses};
 use crate::cluster::node::{Given, Node};
-use crate::cluster::{door, members};
+use crate::cluster::door;
+use crate::cluster::hand_over::{self, Release};
 use crate::config::Settings;
 use crate::exit::{self, Failure};
 
-/// How long a node that stops waits for another one to take the lead.
-const HAND_OVER: Duration = Duration::from_secs(1);
 /// An engine that another leader ended fails a moment before that is told.
 const TOLD: Duration = Duration::from_secs(2);
 
@@ -76,13 +77,14 @@ pub fn live(program: &mut Program) -> Result<(), Failure> {
     metrics.set_node(Arc::<Node>::downgrade(&node), settings.dir.clone());
     door::open(door, &node)?;
     join::tell_place(&node, &addresses);
-    let relay = Relay::start(&node, settings, users::at_start(settings).map_err(Failure::usage)?)?;
+    let relay = Arc::new(Relay::start(&node, settings, users::at_start(settings).map_err(Failure::usage)?)?);
     let mut living = Living { program, node, relay };
     let shown = living.pass_on()?;
     let settings = &living.program.settings;
     announce(settings, settings.port, &shown, "a node of a cluster")?;
     let ended = living.follow();
     notify::stopping();
+    living.relay.finish(living.node.failover);
     ended
 }
 
@@ -95,15 +97,53 @@ fn begin_anew() -> Failure {
 struct Living<'a> {
     program: &'a mut Program,
     node: Arc<Node>,
-    relay: Relay,
+    relay: Arc<Relay>,
+}
+
+/// Have clients passed on from now on. Says where.
+fn pass_on(relay: &Relay, settings: &Settings) -> Result<String, Failure> {
+    let sockets = Sockets::bind(settings, 1, Whose::Relay)?;
+    relay.listen(sockets.shards.into_iter().flatten().collect())?;
+    Ok(sockets.addresses.join(", "))
+}
+
+/// Answer the requests that were taken, and disconnect the clients. The cluster serves nobody meanwhile, so this takes no longer than a
+/// fail-over.
+fn release(shared: &Shared, failover: Duration) {
+    shared.stop();
+    if !shared.wait_until_drained(failover) {
+        tracing::warn!("some clients still wait for answers; the lead is handed over without them");
+    }
 }
 
 impl Living<'_> {
-    /// Have clients passed on from now on. Says where.
     fn pass_on(&self) -> Result<String, Failure> {
-        let sockets = Sockets::bind(&self.program.settings, 1, Whose::Relay)?;
-        self.relay.listen(sockets.shards.into_iter().flatten().collect())?;
-        Ok(sockets.addresses.join(", "))
+        pass_on(&self.relay, &self.program.settings)
+    }
+
+    /// The release before a hand-over after which this node goes on: new clients wait here for the next leader.
+    fn release_of(&self, service: &Service) -> Release {
+        let (relay, shared) = (Arc::clone(&self.relay), Arc::clone(&service.shared));
+        let (settings, failover) = (self.program.settings.clone(), self.node.failover);
+        Box::new(move || {
+            if let Err(failure) = pass_on(&relay, &settings) {
+                tracing::warn!("new clients are refused during the hand-over: {failure}");
+            }
+            release(&shared, failover);
+        })
+    }
+
+    /// Give the lead away before the process ends. False: this node still leads.
+    fn hands_over(&self, service: &Service) -> bool {
+        let (group, failover) = (&self.node.group, self.node.failover);
+        let status = group.status();
+        if status.leader == Some(status.id) {
+            let Some(heir) = hand_over::best_heir(&status, failover) else { return false };
+            release(&service.shared, failover);
+            let _alone = self.node.orders.lock();
+            hand_over::run(&self.node, heir.id);
+        }
+        self.hears_end(TOLD.max(failover))
     }
 
     fn follow(&mut self) -> Result<(), Failure> {
@@ -152,8 +192,8 @@ impl Living<'_> {
             // The lead may be over already.
             Err(failure) => return if self.is_over() { self.closed() } else { Err(failure) },
         };
-        self.node.set_client(Some(client));
         self.relay.pause();
+        self.node.begin_service(client, self.release_of(&service));
         tracing::info!("this node leads: clients are served here");
         let end = loop {
             match service.run(&self.program.events) {
@@ -161,14 +201,14 @@ impl Living<'_> {
                 end => break end,
             }
         };
-        self.node.set_client(None);
+        self.node.end_service();
         self.program.learn(&service.shared);
         let is_over = match &end {
             End::LeadsNoMore => true,
             End::Failed(_) => self.is_over(),
             End::Asked { .. } => {
                 notify::stopping();
-                if members::hand_over(&*self.node.group, None).is_ok() && self.hears_end(HAND_OVER) {
+                if self.hands_over(&service) {
                     tracing::info!("another node leads by now");
                     service.cut();
                     return Ok(false);

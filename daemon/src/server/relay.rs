@@ -1,7 +1,7 @@
 //! Passes clients on while another node leads: the bytes of each connection go to the leader's port for clients, and back.
 //!
 //! Guards: a connection is with one leader. When another node leads, it ends, and the client finds the new leader by connecting again.
-//! While nobody leads, a client waits for two seconds before it is told.
+//! While no node leads, a client waits for three fail-overs before it is told. Answers that have reached this node are delivered.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -13,6 +13,7 @@ use corering_engine::runtime::host::Machine;
 use corering_engine::runtime::net::{Bound, Listener, Net, Stream};
 use corering_engine::runtime::{Executor, ShardThread, TaskClass};
 use futures_channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded};
+use futures_channel::oneshot;
 use futures_lite::{StreamExt as _, future};
 
 use super::sockets::{PROTECTED, is_denied};
@@ -21,7 +22,7 @@ use crate::cluster::node::Node;
 use crate::config::Settings;
 use crate::exit::{self, Failure};
 
-const PATIENCE: Duration = Duration::from_secs(2);
+const PATIENCE_MIN: Duration = Duration::from_secs(2);
 const CONNECT: Duration = Duration::from_millis(300);
 /// How often it is looked for a leader, and whether it is the same.
 const LOOK: Duration = Duration::from_millis(10);
@@ -35,6 +36,8 @@ enum Order {
     Listen(Vec<Bound>, mpsc::Sender<()>),
     /// Take nobody in any more. Connections that are there go on.
     Pause,
+    /// Take no more clients or requests, and say when the requests that were passed on are answered.
+    Finish(mpsc::Sender<()>),
 }
 
 /// The thread that passes clients on, as long as the process lives.
@@ -51,6 +54,9 @@ struct Passer {
     net: Net,
     next: Cell<u64>,
     connections: RefCell<HashMap<u64, Rc<Passed>>>,
+    /// Ready when the latest attempt to connect has ended.
+    last_attempt: Cell<Option<oneshot::Receiver<()>>>,
+    is_finishing: Cell<bool>,
 }
 
 /// A connection, and the node that answers it.
@@ -68,8 +74,18 @@ impl Relay {
         let thread = machine.start_thread("corering-relay", move |executor| {
             Box::pin(async move {
                 let Some(net) = executor.net() else { return };
-                let (next, connections) = (Cell::new(0), RefCell::default());
-                Rc::new(Passer { node, settings, accounts, executor, net, next, connections }).obey(given).await;
+                let passer = Passer {
+                    node,
+                    settings,
+                    accounts,
+                    executor,
+                    net,
+                    next: Cell::new(0),
+                    connections: RefCell::default(),
+                    last_attempt: Cell::new(None),
+                    is_finishing: Cell::new(false),
+                };
+                Rc::new(passer).obey(given).await;
             })
         })?;
         thread.started()?;
@@ -87,6 +103,14 @@ impl Relay {
     pub fn pause(&self) {
         // A thread that has ended listens no more.
         let _ = self.orders.unbounded_send(Order::Pause);
+    }
+
+    /// Before the process ends: waits until the requests that were passed on are answered, for `patience` at most.
+    pub fn finish(&self, patience: Duration) {
+        let (tell, told) = mpsc::channel();
+        if self.orders.unbounded_send(Order::Finish(tell)).is_ok() {
+            let _ = told.recv_timeout(patience);
+        }
     }
 }
 
@@ -106,13 +130,24 @@ impl Passer {
         let mut listeners: Vec<Rc<Listener>> = Vec::new();
         while let Some(order) = orders.next().await {
             listeners.drain(..).for_each(|listener| listener.close());
-            if let Order::Listen(bound, tell) = order {
-                for bound in bound {
-                    let listener = Rc::new(self.net.listener(bound));
-                    listeners.push(Rc::clone(&listener));
-                    self.spawn(Rc::clone(&self).accept_all(listener));
+            match order {
+                Order::Listen(bound, tell) => {
+                    for bound in bound {
+                        let listener = Rc::new(self.net.listener(bound));
+                        listeners.push(Rc::clone(&listener));
+                        self.spawn(Rc::clone(&self).accept_all(listener));
+                    }
+                    let _ = tell.send(());
                 }
-                let _ = tell.send(());
+                Order::Pause => {}
+                Order::Finish(tell) => {
+                    self.is_finishing.set(true);
+                    self.connections.borrow().values().for_each(|passed| passed.client.stop_receiving());
+                    while !self.connections.borrow().is_empty() {
+                        self.executor.sleep(LOOK).await;
+                    }
+                    let _ = tell.send(());
+                }
             }
         }
     }
@@ -124,7 +159,7 @@ impl Passer {
         }
         let Some((leader, _)) = self.node.leader() else { return };
         for passed in self.connections.borrow().values().filter(|passed| passed.leader != leader) {
-            passed.client.shutdown();
+            // The client's end follows, behind the answers that have arrived.
             passed.server.shutdown();
         }
     }
@@ -158,6 +193,9 @@ impl Passer {
             client.shutdown();
             return;
         };
+        if self.is_finishing.get() {
+            return client.shutdown();
+        }
         let id = self.next.replace(self.next.get() + 1);
         let passed = Rc::new(Passed { client, server, leader });
         self.connections.borrow_mut().insert(id, Rc::clone(&passed));
@@ -177,18 +215,27 @@ impl Passer {
 
     /// A connection to the node that leads, as soon as there is one.
     async fn reach(&self) -> Option<(u16, Stream)> {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + PATIENCE_MIN.max(3 * self.node.failover);
         loop {
-            if let Some((leader, address)) = self.node.leader()
-                && let Ok(stream) = self.net.connect(&*self.executor, address, CONNECT).await
-            {
-                return Some((leader, stream));
+            if let Some(reached) = self.attempt().await {
+                return Some(reached);
             }
             if Instant::now() > until {
                 return None;
             }
             self.executor.sleep(LOOK).await;
         }
+    }
+
+    /// One attempt to connect to the leader. Attempts run one at a time, and each at a machine that is gone takes [`CONNECT`]. So the leader is
+    /// looked up when an attempt's turn has come: otherwise every waiting client would try the old one, ahead of those that know the new one.
+    async fn attempt(&self) -> Option<(u16, Stream)> {
+        let (_turn, ended) = oneshot::channel();
+        if let Some(before) = self.last_attempt.replace(Some(ended)) {
+            let _ = before.await;
+        }
+        let (leader, address) = self.node.leader()?;
+        Some((leader, self.net.connect(&*self.executor, address, CONNECT).await.ok()?))
     }
 }
 

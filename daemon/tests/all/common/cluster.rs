@@ -95,6 +95,11 @@ impl Cluster {
         until("the nodes vote", || self.does().iter().filter(|does| *does != "follows").count() == count);
     }
 
+    /// Entries that a node lacks, if the leader hears it.
+    pub fn behind(&self, at: usize) -> Option<i64> {
+        field(&field(&self.status()?, "nodes").as_array()?[at], "behind").as_integer()
+    }
+
     /// What people type, at a node that serves.
     pub fn order(&self, what: &str, node: usize) {
         let at = self.nodes.iter().position(Option::is_some).unwrap();

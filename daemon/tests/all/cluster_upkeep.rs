@@ -1,0 +1,118 @@
+//! What operators do to a cluster that serves, with real processes.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use corering_daemon::resp::Value;
+
+use crate::common::cluster::{Cluster, NODES};
+use crate::common::{Client, until};
+
+/// A client at each node that counts a key up and reads it back. It connects again when its connection ends, at the next node if need be.
+struct Counters {
+    shared: Arc<Counted>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+#[derive(Default)]
+struct Counted {
+    is_over: AtomicBool,
+    answered: AtomicU64,
+    seen: Mutex<Seen>,
+}
+
+#[derive(Default, Debug, PartialEq)]
+struct Seen {
+    errors: Vec<String>,
+    /// Increments that happened without an answer.
+    unanswered: i64,
+    /// Values that were less than an earlier answer.
+    lost: Vec<(i64, i64)>,
+}
+
+impl Counters {
+    fn start(cluster: &Cluster) -> Counters {
+        let shared = Arc::<Counted>::default();
+        let spawn = |who| {
+            let (shared, ports) = (Arc::clone(&shared), cluster.ports.clone());
+            std::thread::spawn(move || count(who, &ports, &shared))
+        };
+        Counters { threads: (0..NODES).map(spawn).collect(), shared }
+    }
+
+    fn await_answers(&self, cluster: &Cluster) {
+        let before = self.shared.answered.load(Ordering::Relaxed);
+        let waited = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+            until("clients are answered", || self.shared.answered.load(Ordering::Relaxed) > before + 30);
+        }));
+        assert!(waited.is_ok(), "{}", cluster.logs());
+    }
+
+    fn end(mut self) -> Seen {
+        self.shared.is_over.store(true, Ordering::Relaxed);
+        self.threads.drain(..).for_each(|thread| thread.join().unwrap());
+        std::mem::take(&mut self.shared.seen.lock().unwrap())
+    }
+}
+
+impl Drop for Counters {
+    fn drop(&mut self) {
+        self.shared.is_over.store(true, Ordering::Relaxed);
+    }
+}
+
+fn count(who: usize, ports: &[(u16, u16)], shared: &Counted) {
+    let (key, mut last) = (format!("counter:{who}"), 0);
+    while !shared.is_over.load(Ordering::Relaxed) {
+        std::thread::sleep(Duration::from_millis(1));
+        let Some(mut client) = (who..who + NODES).find_map(|at| Client::try_connect(ports[at % NODES].0).ok()) else {
+            continue;
+        };
+        for (command, step) in [("INCR", 1), ("GET", 0)].into_iter().cycle() {
+            if shared.is_over.load(Ordering::Relaxed) {
+                return;
+            }
+            let Ok(answer) = client.try_call(&[command, &key]) else { break };
+            let mut seen = shared.seen.lock().unwrap();
+            let value = match answer {
+                Value::Integer(value) => value,
+                Value::Bulk(text) => String::from_utf8(text).unwrap().parse().unwrap(),
+                Value::Null => 0,
+                error => {
+                    seen.errors.push(String::from_utf8_lossy(error.as_bytes().unwrap()).into_owned());
+                    break;
+                }
+            };
+            if value < last + step {
+                seen.lost.push((last, value));
+            }
+            seen.unanswered += (value - last - step).max(0);
+            last = value;
+            shared.answered.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+}
+
+/// No pause of a busy machine is long enough to end a lease, or to start an election.
+const PATIENT: &[&str] = &["--failover", "5000"];
+
+#[test]
+fn a_rolling_restart_gives_clients_no_error_and_answers_every_write() {
+    let mut cluster = Cluster::new(PATIENT);
+    let counters = Counters::start(&cluster);
+    // A follower, the leader, and then its heir.
+    for steps_from_leader in [1, 0, 0] {
+        counters.await_answers(&cluster);
+        let at = (cluster.leader() + steps_from_leader) % NODES;
+        cluster.stop(at);
+        counters.await_answers(&cluster);
+        cluster.start(at, &[]);
+        until("the node has caught up", || cluster.behind(at).is_some_and(|entries| entries <= NODES as i64));
+    }
+    assert_eq!(counters.end(), Seen::default(), "{}", cluster.logs());
+    let log_of = |at: usize| cluster.nodes[at].as_ref().unwrap().log_text();
+    let hand_overs: usize = (0..NODES).map(|at| log_of(at).matches("another node leads by now").count()).sum();
+    assert_eq!(hand_overs, 2, "{}", cluster.logs());
+}
