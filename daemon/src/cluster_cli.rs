@@ -2,14 +2,21 @@
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use clap::{Arg, ArgMatches, Command, value_parser};
+use serde_json::json;
 
 use crate::cluster::join;
+use crate::cluster::orders::{self, Refusal};
 use crate::exit;
 use crate::exit::Failure;
 use crate::locks_cli::{connect, with_address};
 use crate::resp::Value;
+
+/// How long an order is given again while the lead moves.
+const TRIES: Duration = Duration::from_secs(20);
+const PAUSE: Duration = Duration::from_millis(50);
 
 pub fn command() -> Command {
     let node =
@@ -22,6 +29,12 @@ pub fn command() -> Command {
         )
         .subcommand(with_address(Command::new("invite")).about("Print how another node joins, within an hour"))
         .subcommand(with_address(Command::new("lead")).about("Give the lead to a node").arg(node()))
+        .subcommand(
+            with_address(Command::new("drain"))
+                .about("Prepare a node for being stopped; refused if writes would stop without it")
+                .arg(node()),
+        )
+        .subcommand(with_address(Command::new("resume")).about("End the drain of a node without a restart").arg(node()))
         .subcommand(with_address(Command::new("remove")).about("Forget a node").arg(node()))
         .subcommand(
             Command::new("alone")
@@ -39,6 +52,10 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
         Some(("start", matches)) => invite("START", matches),
         Some(("invite", matches)) => invite("INVITE", matches),
         Some(("lead", matches)) => order("LEAD", matches),
+        Some((what @ ("drain" | "resume"), matches)) => {
+            let done = insist(matches, &json!({ "do": what, "node": matches.get_one::<String>("node") }))?;
+            exit::print(format_args!("{done}\n"))
+        }
         Some(("remove", matches)) => order("REMOVE", matches),
         Some(("alone", matches)) => {
             let dir = matches.get_one::<PathBuf>("dir").cloned().unwrap_or_default();
@@ -49,6 +66,24 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
             let status = connect(matches)?.call(&["CLUSTER", "STATUS"])?;
             exit::print(format_args!("{}", table(&status)))
         }
+    }
+}
+
+/// An invitation by the node that leads, through the node that the flags name.
+pub fn invitation(matches: &ArgMatches) -> Result<String, Failure> {
+    Ok(text(&connect(matches)?.call(&["CLUSTER", "INVITE"])?))
+}
+
+/// Gives an order to the leader, and again while it says to wait. Only the first connection has to succeed.
+fn insist(matches: &ArgMatches, order: &serde_json::Value) -> Result<String, Failure> {
+    let (until, mut invited) = (Instant::now() + TRIES, Ok(invitation(matches)?));
+    loop {
+        match invited.and_then(|invitation: String| orders::give(&invitation, order)) {
+            Ok(done) => return Ok(done),
+            Err(Refusal::Wait(_)) if Instant::now() < until => std::thread::sleep(PAUSE),
+            Err(Refusal::Wait(why) | Refusal::Refused(why)) => return Err(Failure::usage(why)),
+        }
+        invited = invitation(matches).map_err(|failure| Refusal::Wait(failure.message));
     }
 }
 

@@ -1,4 +1,4 @@
-//! What the list of members says of a node beside its numbers: where it is, and by which key it is known.
+//! What the list of members says of a node beside its numbers: where it is, by which key it is known, and whether it is drained.
 
 use corering_engine::consensus::Member;
 use serde_json::{Value, json};
@@ -13,16 +13,19 @@ pub struct About {
     /// Host and port for other nodes.
     pub nodes: String,
     pub key: Fingerprint,
+    /// It is about to be stopped (`drain.rs`).
+    pub is_drained: bool,
 }
 
 impl About {
     pub fn to_json(&self) -> Value {
-        json!({ "clients": self.clients, "nodes": self.nodes, "key": hex(&self.key) })
+        json!({ "clients": self.clients, "nodes": self.nodes, "key": hex(&self.key), "is_drained": self.is_drained })
     }
 
     pub fn from_json(value: &Value) -> Option<About> {
         let text = |name: &str| value.get(name)?.as_str().map(str::to_owned);
-        Some(About { clients: text("clients")?, nodes: text("nodes")?, key: unhex(&text("key")?)?.try_into().ok()? })
+        let key = unhex(&text("key")?)?.try_into().ok()?;
+        Some(About { clients: text("clients")?, nodes: text("nodes")?, key, is_drained: value["is_drained"] == true })
     }
 
     pub fn of(member: &Member) -> Option<About> {
@@ -32,6 +35,10 @@ impl About {
     pub fn to_bytes(&self) -> Vec<u8> {
         self.to_json().to_string().into_bytes()
     }
+}
+
+pub fn is_drained(member: &Member) -> bool {
+    About::of(member).is_some_and(|about| about.is_drained)
 }
 
 /// An address that others can connect to: `host` may be one of IPv6.
@@ -45,7 +52,8 @@ mod tests {
 
     #[test]
     fn what_is_said_of_a_node_is_read_back() {
-        let about = About { clients: address("10.0.0.1", 6380), nodes: address("::1", 16380), key: [7; 32] };
+        let about =
+            About { clients: address("10.0.0.1", 6380), nodes: address("::1", 16380), key: [7; 32], is_drained: true };
         assert_eq!(about.nodes, "[::1]:16380");
         assert_eq!(About::from_json(&about.to_json()), Some(about));
         assert_eq!(About::from_json(&json!({ "clients": "a:1", "nodes": "a:2", "key": "07" })), None);

@@ -1,4 +1,4 @@
-//! The port at which other nodes are answered: frames from members, and nodes that join.
+//! The port at which other nodes are answered: frames from members, nodes that join, and operators' orders.
 //!
 //! Guards: strangers get two seconds, a few threads and no answer but to an invitation.
 
@@ -18,7 +18,7 @@ use super::about::About;
 use super::identity::hex;
 use super::node::Node;
 use super::secure::{Fingerprint, Incoming};
-use super::{invitation, members, words};
+use super::{invitation, members, orders, words};
 use crate::exit::{self, Failure};
 
 /// For whoever is not known yet.
@@ -79,7 +79,7 @@ fn hear(stream: TcpStream, node: &Node) -> io::Result<(Incoming, Fingerprint, Va
     Ok((stream, key, wish))
 }
 
-fn answer(mut stream: Incoming, key: &Fingerprint, wish: &Value, node: &Node) -> io::Result<()> {
+fn answer(mut stream: Incoming, key: &Fingerprint, wish: &Value, node: &Arc<Node>) -> io::Result<()> {
     let refuse = |stream: &mut Incoming, why: &str| words::say(stream, &json!({ "refused": why }));
     match wish.get("want").and_then(Value::as_str) {
         Some("frames") => {
@@ -108,6 +108,10 @@ fn answer(mut stream: Incoming, key: &Fingerprint, wish: &Value, node: &Node) ->
             }
             Err(answer) => words::say(&mut stream, &answer),
         },
+        Some("order") => {
+            let done = orders::obey(node, wish).map(|done| json!({ "done": done }));
+            words::say(&mut stream, &done.unwrap_or_else(|refusal| refusal.to_json()))
+        }
         _ => refuse(&mut stream, "this node does not know such a wish"),
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use corering_engine::consensus::{CopyId, Group as _, Member, Status};
 
+use super::about::is_drained;
 use super::members;
 use super::node::Node;
 
@@ -23,10 +24,11 @@ fn heirs(status: &Status, failover: Duration) -> impl Iterator<Item = &Member> {
     status.members.iter().filter(move |member| member.votes && member.id != status.id && is_heard(member.id))
 }
 
-/// The node that is best prepared to lead.
+/// The node that is best prepared to lead; a drained one only if there is no other.
 pub fn best_heir(status: &Status, failover: Duration) -> Option<&Member> {
-    heirs(status, failover)
-        .max_by_key(|member| (members::matched(status, member.id), Reverse(members::silent(status, member.id))))
+    heirs(status, failover).max_by_key(|member| {
+        (!is_drained(member), members::matched(status, member.id), Reverse(members::silent(status, member.id)))
+    })
 }
 
 /// Begins to give the lead to the node of this name.
@@ -35,6 +37,9 @@ pub fn to_named(node: &Arc<Node>, name: &str) -> Result<(), String> {
     let heir = members::find(&status, name)?;
     if heir.id == status.id {
         return Err("this node leads already".to_owned());
+    }
+    if is_drained(heir) {
+        return Err(format!("node {} is drained: `corering cluster resume` ends that", heir.node));
     }
     if heirs(&status, node.failover).all(|other| other.id != heir.id) {
         return Err(format!("node {} cannot lead: it has no vote, or does not answer", heir.node));

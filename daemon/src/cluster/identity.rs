@@ -45,6 +45,12 @@ pub fn random<const N: usize>() -> [u8; N] {
     bytes
 }
 
+/// A private key, as PKCS #8.
+pub fn new_key() -> io::Result<Vec<u8>> {
+    let key = Ed25519KeyPair::generate_pkcs8(&SystemRandom::new());
+    key.map(|key| key.as_ref().to_vec()).map_err(|_| io::Error::other("no key can be made"))
+}
+
 impl Identity {
     /// The identity of a directory; a new one, which is saved, if it has none.
     pub fn of(dir: &Path) -> Result<Identity, Failure> {
@@ -54,9 +60,7 @@ impl Identity {
             Ok(bytes) => Identity::parse(&bytes)
                 .ok_or_else(|| Failure::new(exit::DAMAGED, format!("{} holds no key of a node", path.display()))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let key = Ed25519KeyPair::generate_pkcs8(&SystemRandom::new())
-                    .map_err(|_| failed(io::Error::other("no key can be made")))?;
-                let key = key.as_ref().to_vec();
+                let key = new_key().map_err(failed)?;
                 let identity = Identity { key, secret: random(), peers: Vec::new(), is_left_behind: false };
                 identity.save(dir)?;
                 Ok(identity)

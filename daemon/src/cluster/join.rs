@@ -53,7 +53,12 @@ impl Addresses {
     }
 
     fn about(&self, host: &str, secure: &Secure) -> About {
-        About { clients: address(host, self.port), nodes: address(host, self.cluster_port), key: secure.fingerprint }
+        About {
+            clients: address(host, self.port),
+            nodes: address(host, self.cluster_port),
+            key: secure.fingerprint,
+            is_drained: false,
+        }
     }
 }
 
@@ -241,12 +246,15 @@ fn learn(
     Some(Member { id, node, votes: false, about: own(addresses, secure, stream).ok()?.to_bytes().into() })
 }
 
-/// Have the others know where this node is, if that has changed since they heard of it. Goes on beside the caller until the leader has heard.
+/// Tell the others at a start that this node has moved, or that its drain is over. Goes on beside the caller until the leader has heard.
 pub fn tell_place(node: &Arc<Node>, addresses: &Addresses) {
     let status = node.group.status();
     let known = status.members.iter().find(|member| member.id == status.id).and_then(About::of);
-    let (Some(host), Some(known)) = (&addresses.host, known) else { return };
-    let about = addresses.about(host, &node.book.secure);
+    let Some(known) = known else { return };
+    let about = match &addresses.host {
+        Some(host) => addresses.about(host, &node.book.secure),
+        None => About { is_drained: false, ..known.clone() },
+    };
     if about == known {
         return;
     }
@@ -255,7 +263,7 @@ pub fn tell_place(node: &Arc<Node>, addresses: &Addresses) {
         while !has_heard(&node, &about) {
             std::thread::sleep(PAUSE);
         }
-        tracing::info!("the other nodes know that this one is at {} now", about.clients);
+        tracing::info!("the other nodes know that this one is back, at {}", about.clients);
     };
     if let Err(error) = std::thread::Builder::new().name("corering-moved".to_owned()).spawn(tell) {
         tracing::warn!(%error, "the other nodes may not find this one");

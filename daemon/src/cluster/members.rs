@@ -7,13 +7,18 @@ use std::time::{Duration, Instant};
 
 use corering_engine::consensus::{CopyId, Group, Index, Member, Members, Place, Refused, Status};
 
-use super::about::About;
+use super::about::{About, is_drained};
+use super::node::Node;
+use super::words::Refusal;
 use crate::client::nodes::{ClusterReport, Does, NodeReport};
 
 /// A node that was not heard for so long is silent.
 const SILENT: Duration = Duration::from_secs(2);
 /// A change of members takes a round trip and two writes.
 const PATIENCE: Duration = Duration::from_secs(5);
+/// However short `failover` is, nodes get so long to show that they are whole.
+const ANSWER_MIN: Duration = Duration::from_secs(1);
+const LOOK: Duration = Duration::from_millis(5);
 
 /// The last entry that a copy has acknowledged to the leader.
 pub fn matched(status: &Status, id: CopyId) -> Option<Index> {
@@ -30,11 +35,35 @@ pub fn leader(status: &Status) -> Option<&Member> {
     status.members.iter().find(|member| Some(member.id) == status.leader)
 }
 
+/// The copies that answer this leader after the call and have everything from before it, this one included.
+///
+/// Waits for all of them, for a fail-over at most. An earlier answer would not do: that node may just have been stopped.
+pub fn whole(node: &Node) -> Result<(Status, Vec<CopyId>), Refusal> {
+    let (began, first) = (Instant::now(), node.group.status());
+    // The question leaves now, not with the next beat. Its answers show in the status.
+    drop(node.group.ask(first.term));
+    loop {
+        let (waited, status) = (began.elapsed(), node.group.status());
+        let (is_late, is_agreed) = (waited > ANSWER_MIN.max(node.failover), status.agreed >= first.log.1);
+        if status.term != first.term || status.leader != Some(status.id) || is_late && !is_agreed {
+            return Err(Refusal::Wait("this node does not lead any more".to_owned()));
+        }
+        let has_all =
+            |id| silent(&status, id).is_some_and(|time| time < waited) && matched(&status, id) >= Some(first.log.1);
+        let ids = status.members.iter().map(|member| member.id);
+        let whole: Vec<CopyId> = ids.filter(|id| *id == status.id || has_all(*id)).collect();
+        if is_late || is_agreed && whole.len() == status.members.len() {
+            return Ok((status, whole));
+        }
+        std::thread::sleep(LOOK);
+    }
+}
+
 /// Have the members changed, and wait until that is agreed.
-fn change(group: &dyn Group, change: impl Fn(&Status) -> Result<Members, String>) -> Result<Status, String> {
+pub fn change(group: &dyn Group, change: impl Fn(&Status) -> Result<Members, String>) -> Result<Status, String> {
     let until = Instant::now() + PATIENCE;
     let wait = |why: &str| {
-        std::thread::sleep(Duration::from_millis(5));
+        std::thread::sleep(LOOK);
         if Instant::now() < until { Ok(()) } else { Err(why.to_owned()) }
     };
     let place: Place = loop {
@@ -82,7 +111,7 @@ pub fn remove(group: &dyn Group, name: &str) -> Result<(), String> {
     change(group, |status| Ok(status.members.iter().filter(|member| member.id != id).cloned().collect())).map(drop)
 }
 
-/// A node is found elsewhere from now on.
+/// A node is as it says from now on: elsewhere, or not drained any more.
 pub fn move_to(group: &dyn Group, about: &About) -> Result<(), String> {
     let moved = |member: &Member| {
         let is_it = About::of(member).is_some_and(|before| before.key == about.key);
@@ -118,13 +147,15 @@ pub fn report(status: &Status) -> ClusterReport {
     });
     let mut nodes: Vec<NodeReport> = nodes.collect();
     nodes.sort_by_key(|node| node.number);
+    let drained = status.members.iter().filter(|member| is_drained(member));
+    let drained: String = drained.map(|member| format!("node {} is drained; ", member.node)).collect();
     ClusterReport {
         own_id: long_id(status.id),
         term: status.term.0,
         last: last.0,
         agreed: status.agreed.0,
         nodes,
-        advice: advice(status),
+        advice: drained + &advice(status),
     }
 }
 
@@ -169,9 +200,14 @@ mod tests {
             id: CopyId(*id),
             node: NodeId(*id as u16),
             votes: *votes,
-            about: About { clients: format!("10.0.0.{id}:6380"), nodes: format!("10.0.0.{id}:16380"), key: [0; 32] }
-                .to_bytes()
-                .into(),
+            about: About {
+                clients: format!("10.0.0.{id}:6380"),
+                nodes: format!("10.0.0.{id}:16380"),
+                key: [0; 32],
+                is_drained: false,
+            }
+            .to_bytes()
+            .into(),
         };
         Status {
             id: CopyId(1),

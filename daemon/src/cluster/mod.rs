@@ -1,17 +1,19 @@
 //! A node's part in its cluster: its key, the connections to other nodes, joining, and the copy that follows or leads.
 //!
-//! Guards: only members talk to each other, by keys that the list of members names; others may only join, with an invitation. All of it is
+//! Guards: only members talk to each other, by keys that the list of members names; others may only join or give orders, with an invitation. All of it is
 //! encrypted (TLS 1.3).
 //! Leaves to `server/`: to serve clients, from the copy that leads or by passing them on.
 
 pub mod about;
 mod chunks;
 pub mod door;
+pub mod drain;
 pub mod hand_over;
 pub mod identity;
 pub mod invitation;
 pub mod join;
 pub mod members;
 pub mod node;
+pub mod orders;
 mod secure;
 mod words;

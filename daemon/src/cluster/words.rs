@@ -4,9 +4,35 @@
 
 use std::io::{self, Read, Write};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 const LEN_MAX: u32 = 64 << 10;
+
+/// Why a wish is not granted, as a sentence for people.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Refusal {
+    /// Asking again does not help.
+    Refused(String),
+    /// It may be granted in a moment.
+    Wait(String),
+}
+
+impl Refusal {
+    pub fn to_json(&self) -> Value {
+        match self {
+            Refusal::Refused(why) => json!({ "refused": why }),
+            Refusal::Wait(why) => json!({ "wait": why }),
+        }
+    }
+}
+
+impl From<io::Error> for Refusal {
+    /// Of an error of [`ask`]. A node that cannot be reached may be back soon.
+    fn from(error: io::Error) -> Refusal {
+        let is_refused = error.kind() == io::ErrorKind::PermissionDenied;
+        if is_refused { Refusal::Refused(error.to_string()) } else { Refusal::Wait(error.to_string()) }
+    }
+}
 
 pub fn say(stream: &mut dyn Write, words: &Value) -> io::Result<()> {
     let text = words.to_string();
@@ -43,8 +69,6 @@ pub fn ask(stream: &mut (impl Read + Write), words: &Value) -> io::Result<Value>
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]

@@ -19,10 +19,10 @@ use super::{notify, users};
 use crate::client::control::Event;
 use crate::client::nodes::Cluster;
 use crate::client::shared::Shared;
+use crate::cluster::hand_over::{self, Release};
 use crate::cluster::join::{self, Addresses};
 use crate::cluster::node::{Given, Node};
-use crate::cluster::door;
-use crate::cluster::hand_over::{self, Release};
+use crate::cluster::{door, drain};
 use crate::config::Settings;
 use crate::exit::{self, Failure};
 
@@ -195,6 +195,7 @@ impl Living<'_> {
         self.relay.pause();
         self.node.begin_service(client, self.release_of(&service));
         tracing::info!("this node leads: clients are served here");
+        drain::pass_lead_on(&self.node);
         let end = loop {
             match service.run(&self.program.events) {
                 End::Founds(reply) => drop(reply.send(Err("this server is a node of a cluster already".to_owned()))),

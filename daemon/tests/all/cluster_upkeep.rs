@@ -5,7 +5,9 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use corering_daemon::cluster::orders::{self, Refusal};
 use corering_daemon::resp::Value;
+use serde_json::json;
 
 use crate::common::cluster::{Cluster, NODES};
 use crate::common::{Client, until};
@@ -115,4 +117,41 @@ fn a_rolling_restart_gives_clients_no_error_and_answers_every_write() {
     let log_of = |at: usize| cluster.nodes[at].as_ref().unwrap().log_text();
     let hand_overs: usize = (0..NODES).map(|at| log_of(at).matches("another node leads by now").count()).sum();
     assert_eq!(hand_overs, 2, "{}", cluster.logs());
+}
+
+#[test]
+fn a_drained_node_gives_up_lead_and_vote_and_no_second_one_is_drained() {
+    let mut cluster = Cluster::new(PATIENT);
+    let counters = Counters::start(&cluster);
+    let is_any_drained = |cluster: &Cluster| cluster.run(&["cluster"]).map(|table| table.contains("is drained"));
+    counters.await_answers(&cluster);
+    cluster.order("drain", 0);
+    assert_ne!(cluster.leader(), 0);
+    assert_eq!(cluster.does()[0], "votes", "there is no spare node");
+    assert_eq!(is_any_drained(&cluster), Ok(true));
+    for order in [["cluster", "drain", "1"], ["cluster", "lead", "0"]] {
+        let refused = cluster.run(&order).unwrap_err();
+        assert!(refused.contains("node 0 is drained"), "{order:?}: {refused}");
+    }
+    cluster.stop(0);
+    cluster.start(0, &[]);
+    until("the restart ends the drain", || is_any_drained(&cluster) == Ok(false));
+
+    cluster.add_spare();
+    until("the spare node follows", || cluster.behind(NODES).is_some());
+    let follower = 1 + cluster.leader() % 2;
+    cluster.order("drain", follower);
+    let does = cluster.does();
+    assert_eq!([&does[follower], &does[NODES]], ["follows", "votes"]);
+    cluster.order("resume", follower);
+    assert_eq!(is_any_drained(&cluster), Ok(false));
+    counters.await_answers(&cluster);
+    let seen = counters.end();
+    assert!(seen.errors.is_empty() && seen.lost.is_empty(), "{seen:?}\n{}", cluster.logs());
+
+    let mut forged = Client::connect(cluster.port(0)).text("CLUSTER INVITE");
+    let last = forged.pop();
+    forged.push(if last == Some('0') { '1' } else { '0' });
+    let refused = orders::give(&forged, &json!({ "do": "drain", "node": "0" }));
+    assert!(matches!(&refused, Err(Refusal::Refused(why)) if why.contains("needs an invitation")), "{refused:?}");
 }

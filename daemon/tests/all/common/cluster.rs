@@ -14,7 +14,7 @@ const FLAGS: &[&str] = &["--shards", "2", "--shutdown-timeout", "1"];
 pub struct Cluster {
     home: tempfile::TempDir,
     flags: &'static [&'static str],
-    /// For clients and for other nodes.
+    /// For clients and for other nodes. The last pair is for a spare node.
     pub ports: Vec<(u16, u16)>,
     pub nodes: Vec<Option<Server>>,
 }
@@ -24,7 +24,7 @@ fn free_ports() -> Vec<(u16, u16)> {
     static CLUSTERS: AtomicU16 = AtomicU16::new(0);
     let first = 12_000 + (std::process::id() % 100 * 160) as u16 + 16 * CLUSTERS.fetch_add(1, Ordering::Relaxed);
     let free = (first..).filter(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok());
-    let ports: Vec<u16> = free.take(2 * NODES).collect();
+    let ports: Vec<u16> = free.take(2 * (NODES + 1)).collect();
     ports.chunks(2).map(|pair| (pair[0], pair[1])).collect()
 }
 
@@ -38,15 +38,24 @@ impl Cluster {
             nodes: (0..NODES).map(|_| None).collect(),
         };
         cluster.start(0, &[]);
-        let printed = corering(&["cluster", "start", "--port", &cluster.ports[0].0.to_string()]);
-        assert!(printed.status.success(), "{printed:?}");
-        let text = String::from_utf8(printed.stdout).unwrap();
-        let invitation = text.split_whitespace().skip_while(|word| *word != "--join").nth(1).expect("an invitation");
+        let invitation = cluster.invitation("start");
         for at in 1..NODES {
-            cluster.start(at, &["--join", invitation]);
+            cluster.start(at, &["--join", &invitation]);
         }
         cluster.await_votes(NODES);
         cluster
+    }
+
+    fn invitation(&self, how: &str) -> String {
+        let text = self.run(&["cluster", how]).unwrap();
+        text.split_whitespace().skip_while(|word| *word != "--join").nth(1).expect("an invitation").to_owned()
+    }
+
+    /// A fourth node joins.
+    pub fn add_spare(&mut self) {
+        let invitation = self.invitation("invite");
+        self.nodes.push(None);
+        self.start(NODES, &["--join", &invitation]);
     }
 
     pub fn dir(&self, at: usize) -> PathBuf {
@@ -102,9 +111,17 @@ impl Cluster {
 
     /// What people type, at a node that serves.
     pub fn order(&self, what: &str, node: usize) {
-        let at = self.nodes.iter().position(Option::is_some).unwrap();
-        let printed = corering(&["cluster", what, &node.to_string(), "--port", &self.port(at).to_string()]);
-        assert!(printed.status.success(), "{what} {node}: {printed:?}\n{}", self.logs());
+        if let Err(why) = self.run(&["cluster", what, &node.to_string()]) {
+            panic!("{what} {node}: {why}\n{}", self.logs());
+        }
+    }
+
+    /// Runs the program against the first node that is there. Gives what it printed, or its complaint.
+    pub fn run(&self, words: &[&str]) -> Result<String, String> {
+        let port = self.port(self.nodes.iter().position(Option::is_some).unwrap()).to_string();
+        let ran = corering(&[words, &["--port", &port]].concat());
+        let text = |bytes| String::from_utf8(bytes).unwrap();
+        if ran.status.success() { Ok(text(ran.stdout)) } else { Err(text(ran.stderr)) }
     }
 
     pub fn stop(&mut self, at: usize) {

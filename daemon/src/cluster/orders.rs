@@ -1,0 +1,52 @@
+//! Operators' orders that reach the leader at its cluster port.
+//!
+//! These orders move the lead, which ends every connection at the client port before the outcome is known.
+//! Guards: an order shows an invitation, which only administrators get, and which would let its holder join.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use corering_engine::runtime::net::connect;
+use serde_json::{Value, json};
+
+use super::door::set_patience;
+use super::identity::new_key;
+use super::invitation::{self, Invitation};
+use super::node::Node;
+use super::secure::Secure;
+pub use super::words::Refusal;
+use super::{drain, words};
+
+const CONNECT: Duration = Duration::from_secs(2);
+/// An order waits for a change of members, and for every node to answer.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Gives an order to the node that made the invitation. Returns a sentence on what it did.
+pub fn give(invitation: &str, order: &Value) -> Result<String, Refusal> {
+    let Invitation { address, key, ticket } =
+        Invitation::parse(invitation).ok_or_else(|| Refusal::Refused("the server gave no invitation".to_owned()))?;
+    let reach = || {
+        let stream = connect(&address, CONNECT)?;
+        set_patience(&stream, Some(PATIENCE))?;
+        Secure::new(&new_key()?).map_err(io::Error::other)?.connect(stream, &key)
+    };
+    let unreached = |error| Refusal::Wait(format!("cannot reach the leader's cluster port, {address}: {error}"));
+    let wish = json!({ "want": "order", "ticket": ticket, "order": order });
+    let answer = words::ask(&mut reach().map_err(unreached)?, &wish)?;
+    Ok(answer["done"].as_str().unwrap_or_default().to_owned())
+}
+
+/// Carries out the order of a wish, and gives the answer.
+pub(super) fn obey(node: &Arc<Node>, wish: &Value) -> Result<String, Refusal> {
+    if !invitation::is_good(wish["ticket"].as_str().unwrap_or_default(), &node.secret) {
+        return Err(Refusal::Refused("an order needs an invitation of this cluster".to_owned()));
+    }
+    let order = &wish["order"];
+    let _alone = node.orders.lock();
+    match (order["do"].as_str(), order["node"].as_str()) {
+        (Some("drain"), Some(name)) => drain::drain(node, name),
+        (Some("resume"), Some(name)) => drain::resume(node, name),
+        _ => Err(Refusal::Refused("this node does not know such an order".to_owned())),
+    }
+}
