@@ -24,6 +24,7 @@ pub fn command() -> Command {
         .subcommand(crate::salvage_cli::command())
         .subcommand(crate::locks_cli::command())
         .subcommand(crate::cluster_cli::command())
+        .subcommand(crate::chaos_cli::command())
         .subcommand(crate::bench::cli::command())
 }
 

@@ -8,7 +8,7 @@
 //! - `backup_cli`: images of one moment, and databases made of them; `moment` reads and prints times.
 //! - `salvage_cli`: what is whole of a damaged database.
 //! - `live`: what a running server does.
-//! - `cluster_cli`: the nodes of a running cluster.
+//! - `cluster_cli`, `chaos_cli`: the nodes of a running cluster, and faults on purpose.
 //! - `locks_cli`: who holds and who waits in a running server.
 //! - `bench`: loads for an engine in this process or a server behind a socket.
 
@@ -17,6 +17,7 @@
 pub mod acl;
 pub mod backup_cli;
 pub mod bench;
+pub mod chaos_cli;
 pub mod cli;
 pub mod client;
 pub mod cluster;

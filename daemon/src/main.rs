@@ -4,7 +4,9 @@ use std::io::Write as _;
 use std::path::PathBuf;
 
 use corering_daemon::exit::{self, Failure};
-use corering_daemon::{backup_cli, bench, cli, cluster_cli, config, locks_cli, logging, offline, salvage_cli, server};
+use corering_daemon::{
+    backup_cli, bench, chaos_cli, cli, cluster_cli, config, locks_cli, logging, offline, salvage_cli, server,
+};
 
 /// Writes are made by one thread and freed by another, for which the C library's allocator takes locks.
 #[global_allocator]
@@ -29,6 +31,7 @@ fn main() {
         Some(("salvage", matches)) => salvage_cli::run(matches),
         Some(("locks", matches)) => locks_cli::run(matches),
         Some(("cluster", matches)) => cluster_cli::run(matches),
+        Some(("chaos", matches)) => chaos_cli::run(matches),
         Some(("bench", matches)) => bench::cli::run(matches),
         _ => Err(Failure::usage("no such command")),
     };

@@ -18,12 +18,13 @@ use super::about::About;
 use super::identity::hex;
 use super::node::Node;
 use super::secure::{Fingerprint, Incoming};
-use super::{invitation, members, orders, words};
+use super::{chaos, invitation, members, orders, words};
 use crate::exit::{self, Failure};
 
 /// For whoever is not known yet.
 const PATIENCE: Duration = Duration::from_secs(2);
 const STRANGERS_MAX: usize = 64;
+const NO_MEMBER: &str = "this node is no member of the cluster";
 
 /// How long reads and writes may wait.
 pub fn set_patience(stream: &TcpStream, patience: Option<Duration>) -> io::Result<()> {
@@ -84,7 +85,7 @@ fn answer(mut stream: Incoming, key: &Fingerprint, wish: &Value, node: &Arc<Node
     match wish.get("want").and_then(Value::as_str) {
         Some("frames") => {
             let Some(from) = node.book.with_key(key) else {
-                return refuse(&mut stream, "this node is no member of the cluster");
+                return refuse(&mut stream, NO_MEMBER);
             };
             words::say(&mut stream, &json!({}))?;
             set_patience(stream.get_ref(), None)?;
@@ -108,10 +109,16 @@ fn answer(mut stream: Incoming, key: &Fingerprint, wish: &Value, node: &Arc<Node
             }
             Err(answer) => words::say(&mut stream, &answer),
         },
-        Some("order") => {
-            let done = orders::obey(node, wish).map(|done| json!({ "done": done }));
-            words::say(&mut stream, &done.unwrap_or_else(|refusal| refusal.to_json()))
-        }
+        Some("order") => orders::obey(node, wish, &mut stream),
+        Some("fault") if node.book.with_key(key).is_none() => refuse(&mut stream, NO_MEMBER),
+        Some("fault") => match chaos::hear(node, wish) {
+            Ok(fault) => {
+                let answered = words::say(&mut stream, &json!({}));
+                fault.iter().for_each(|fault| chaos::suffer(node, fault));
+                answered
+            }
+            Err(refusal) => words::say(&mut stream, &refusal.to_json()),
+        },
         _ => refuse(&mut stream, "this node does not know such a wish"),
     }
 }

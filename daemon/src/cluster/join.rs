@@ -275,14 +275,8 @@ fn has_heard(node: &Node, about: &About) -> bool {
     if status.leader == Some(status.id) {
         return members::move_to(&*node.group, about).is_ok();
     }
-    let others = status.members.iter().filter(|member| member.id != status.id).filter_map(About::of);
-    let ask = |other: About| {
-        let stream = connect(&other.nodes, Duration::from_secs(1))?;
-        set_patience(&stream, Some(PATIENCE))?;
-        let mut stream = node.book.secure.connect(stream, &other.key)?;
-        words::ask(&mut stream, &json!({ "want": "move", "about": about.to_json() }))
-    };
-    others.into_iter().any(|other| ask(other).is_ok())
+    let mut others = status.members.iter().filter(|member| member.id != status.id).filter_map(About::of);
+    others.any(|other| node.book.ask(&other, &json!({ "want": "move", "about": about.to_json() })).is_ok())
 }
 
 /// Make an ordinary database of a node's directory. The node is stopped, and never comes back.

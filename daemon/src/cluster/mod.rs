@@ -5,6 +5,7 @@
 //! Leaves to `server/`: to serve clients, from the copy that leads or by passing them on.
 
 pub mod about;
+pub mod chaos;
 mod chunks;
 pub mod door;
 pub mod drain;

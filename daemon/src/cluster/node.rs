@@ -24,9 +24,10 @@ use corering_engine::runtime::{Executor, Host, TaskClass};
 use corering_engine::{Client, Error, Options};
 use futures_lite::future;
 use parking_lot::Mutex;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::about::About;
+use super::chaos::{Chaos, Cuttable, Slowable};
 use super::chunks::Over;
 use super::door::set_patience;
 use super::hand_over::{self, Release};
@@ -41,6 +42,8 @@ use crate::exit::{self, Failure};
 
 /// How long a node waits for another one to answer a connection.
 const PATIENCE: Duration = Duration::from_millis(500);
+/// How long it waits for the answer to a wish.
+const ANSWER: Duration = Duration::from_secs(10);
 /// How long a copy that follows may take to end.
 const LEAVE: Duration = Duration::from_secs(5);
 
@@ -60,6 +63,13 @@ impl Book {
         let members = self.members();
         let mut known = members.iter().filter(|member| About::of(member).is_some_and(|about| about.key == *key));
         known.next().map(|member| member.node)
+    }
+
+    /// Tell another node a wish, over a connection of its own.
+    pub(super) fn ask(&self, other: &About, wish: &Value) -> io::Result<Value> {
+        let stream = connect(&other.nodes, 2 * PATIENCE)?;
+        set_patience(&stream, Some(ANSWER))?;
+        words::ask(&mut self.secure.connect(stream, &other.key)?, wish)
     }
 }
 
@@ -101,6 +111,7 @@ pub struct Given {
     pub dir: PathBuf,
     pub options: Options,
     pub failover: Duration,
+    pub allows_chaos: bool,
     pub control: Control,
 }
 
@@ -110,6 +121,7 @@ pub struct Node {
     pub links: Arc<Links>,
     pub secret: Secret,
     pub failover: Duration,
+    pub chaos: Arc<Chaos>,
     /// Held while an operator's order is judged and carried out, so that no two rely on the same spare node.
     pub orders: Mutex<()>,
     this: Weak<Node>,
@@ -158,7 +170,7 @@ pub fn lock(dir: &Path) -> Result<File, Failure> {
 impl Node {
     /// Take part in the cluster of the directory. From now on the events of `control` tell what becomes of it.
     pub fn start(given: Given) -> Result<Arc<Node>, Failure> {
-        let Given { dir, options, failover, control } = given;
+        let Given { dir, options, failover, allows_chaos, control } = given;
         let identity = Identity::of(&dir)?;
         let lock = lock(&dir)?;
         let book = Arc::new(Book { secure: identity.secure()?, group: OnceLock::new() });
@@ -167,11 +179,17 @@ impl Node {
         let host: Arc<dyn Host> = Arc::clone(&machine) as Arc<dyn Host>;
         let (bells, (tell, told), (end, ended)) = (Arc::<Bells>::default(), mpsc::sync_channel(1), mpsc::channel());
         let life = Life { host, options, control, bells: Arc::clone(&bells) };
-        let (peers, node_options) = (Arc::clone(&links), NodeOptions { failover, ..NodeOptions::default() });
+        let chaos = Arc::new(Chaos::new(allows_chaos));
+        let (mut peers, of_group) = (Arc::clone(&links) as Arc<dyn Peers>, Arc::clone(&chaos));
+        let node_options = NodeOptions { failover, ..NodeOptions::default() };
         let thread = machine.start_thread("corering-group", move |executor| {
             Box::pin(async move {
-                let peers_of_group = Arc::clone(&peers) as Arc<dyn Peers>;
-                let group = GroupNode::open(&life.host, peers_of_group, &executor, node_options).map(Arc::new);
+                let mut of_log = Rc::clone(&executor);
+                if of_group.is_allowed {
+                    peers = Arc::new(Cuttable { peers, chaos: Arc::clone(&of_group) });
+                    of_log = Rc::new(Slowable { executor: of_log, chaos: of_group });
+                }
+                let group = GroupNode::open(&life.host, Arc::clone(&peers), &of_log, node_options).map(Arc::new);
                 let opened = group.as_ref().ok().cloned();
                 if tell.send(group).is_ok()
                     && let Some(group) = opened
@@ -191,6 +209,7 @@ impl Node {
             links,
             secret: identity.secret,
             failover,
+            chaos,
             orders: Mutex::default(),
             this: Weak::clone(this),
             machine,
@@ -313,11 +332,11 @@ impl Cluster for Node {
 }
 
 impl Life {
-    async fn live(self, executor: Rc<dyn Executor>, group: Arc<GroupNode>, links: Arc<Links>) {
+    async fn live(self, executor: Rc<dyn Executor>, group: Arc<GroupNode>, peers: Arc<dyn Peers>) {
         let of_frames = Arc::clone(&group);
         let receive = async move {
             loop {
-                if let Err(why) = of_frames.arrived(&links.receive().await) {
+                if let Err(why) = of_frames.arrived(&peers.receive().await) {
                     tracing::debug!("a frame is not for this node: {why}");
                 }
             }

@@ -14,9 +14,9 @@ use super::door::set_patience;
 use super::identity::new_key;
 use super::invitation::{self, Invitation};
 use super::node::Node;
-use super::secure::Secure;
+use super::secure::{Incoming, Secure};
 pub use super::words::Refusal;
-use super::{drain, words};
+use super::{chaos, drain, words};
 
 const CONNECT: Duration = Duration::from_secs(2);
 /// An order waits for a change of members, and for every node to answer.
@@ -37,16 +37,25 @@ pub fn give(invitation: &str, order: &Value) -> Result<String, Refusal> {
     Ok(answer["done"].as_str().unwrap_or_default().to_owned())
 }
 
-/// Carries out the order of a wish, and gives the answer.
-pub(super) fn obey(node: &Arc<Node>, wish: &Value) -> Result<String, Refusal> {
+/// Carries out the order of a wish, and answers it.
+pub(super) fn obey(node: &Arc<Node>, wish: &Value, stream: &mut Incoming) -> io::Result<()> {
+    let mut answer = |done: Result<String, Refusal>| {
+        words::say(stream, &done.map_or_else(|refusal| refusal.to_json(), |done| json!({ "done": done })))
+    };
     if !invitation::is_good(wish["ticket"].as_str().unwrap_or_default(), &node.secret) {
-        return Err(Refusal::Refused("an order needs an invitation of this cluster".to_owned()));
+        return answer(Err(Refusal::Refused("an order needs an invitation of this cluster".to_owned())));
     }
     let order = &wish["order"];
     let _alone = node.orders.lock();
     match (order["do"].as_str(), order["node"].as_str()) {
-        (Some("drain"), Some(name)) => drain::drain(node, name),
-        (Some("resume"), Some(name)) => drain::resume(node, name),
-        _ => Err(Refusal::Refused("this node does not know such an order".to_owned())),
+        (Some("drain"), Some(name)) => answer(drain::drain(node, name)),
+        (Some("resume"), Some(name)) => answer(drain::resume(node, name)),
+        (Some("chaos"), _) => {
+            let fault = chaos::order(node, order);
+            let answered = answer(fault.clone().map(|fault| fault.to_string()));
+            fault.iter().for_each(|fault| chaos::suffer(node, fault));
+            answered
+        }
+        _ => answer(Err(Refusal::Refused("this node does not know such an order".to_owned()))),
     }
 }

@@ -146,6 +146,8 @@ pub struct Settings {
     pub announce: Option<String>,
     /// A leader that is gone is replaced within about this time.
     pub failover: Duration,
+    /// This node lets `corering chaos` inject faults.
+    pub chaos: bool,
 }
 
 impl Default for Settings {
@@ -208,6 +210,7 @@ impl Default for Settings {
             cluster_port: None,
             announce: None,
             failover: Duration::from_millis(700),
+            chaos: false,
         }
     }
 }

@@ -189,6 +189,8 @@ pub static SETTINGS: &[Setting] = &[
         |s, v| { s.announce = Some(v.to_owned()).filter(|v| !v.is_empty()); Ok(()) }, |s| s.announce.clone().unwrap_or_default()),
     row("failover", "MS", "A leader of a cluster that is gone is replaced within about this time; the same on all nodes [default: 700]", AtStart,
         |s, v| { s.failover = Duration::from_millis(values::integer(v, 100, 3_600_000)?); Ok(()) }, |s| s.failover.as_millis().to_string()),
+    row("chaos", "YES|NO", "Let `corering chaos` inject faults into the cluster; every node has to allow it [default: no]", AtStart,
+        |s, v| { s.chaos = values::yes_no(v)?; Ok(()) }, |s| values::print_yes_no(s.chaos)),
 
     row("appendfsync", "", "", Alias,
         |s, v| { s.durability = values::appendfsync(v)?; Ok(()) }, |s| values::print_appendfsync(s.durability)),

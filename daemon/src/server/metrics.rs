@@ -16,8 +16,10 @@ use corering_engine::ShardStats;
 use corering_engine::shard::stages::Stage;
 use parking_lot::Mutex;
 
-use crate::client::nodes::{Cluster, ClusterReport, Does};
+use crate::client::nodes::{Cluster as _, ClusterReport, Does};
 use crate::client::shared::Shared;
+use crate::cluster::chaos::{Chaos, Kind};
+use crate::cluster::node::Node;
 use crate::exit;
 use crate::exit::Failure;
 use crate::process::Process;
@@ -84,7 +86,7 @@ struct Sources {
     /// Gone while a node of a cluster does not lead.
     server: Weak<Shared>,
     /// With its directory.
-    node: Option<(Weak<dyn Cluster>, PathBuf)>,
+    node: Option<(Weak<Node>, PathBuf)>,
 }
 
 /// Whose metrics are told.
@@ -96,7 +98,7 @@ impl Current {
         self.0.lock().server = Arc::downgrade(shared);
     }
 
-    pub fn set_node(&self, node: Weak<dyn Cluster>, dir: PathBuf) {
+    pub fn set_node(&self, node: Weak<Node>, dir: PathBuf) {
         self.0.lock().node = Some((node, dir));
     }
 }
@@ -227,9 +229,21 @@ fn text_of(sources: &Sources) -> Option<String> {
         of_process(&sources.node.as_ref()?.1, &mut text);
     }
     if let Some((node, _)) = &sources.node {
-        of_cluster(&node.upgrade()?.report(), &mut text);
+        let node = node.upgrade()?;
+        of_cluster(&node.report(), &mut text);
+        if node.chaos.is_allowed {
+            of_chaos(&node.chaos, &mut text);
+        }
     }
     Some(text.0)
+}
+
+fn of_chaos(chaos: &Chaos, text: &mut Text) {
+    text.family("corering_chaos_faults_total", COUNTER, "Faults that `corering chaos` injected, at any node.");
+    for kind in Kind::ALL {
+        text.sample("corering_chaos_faults_total", &[("fault", kind.name())], chaos.count(kind));
+    }
+    text.one("corering_chaos_fault_under_way", GAUGE, "1 during such a fault.", u8::from(chaos.is_under_way()));
 }
 
 fn of_cluster(report: &ClusterReport, text: &mut Text) {

@@ -72,9 +72,10 @@ pub fn live(program: &mut Program) -> Result<(), Failure> {
         dir,
         options: settings.engine_options(),
         failover: settings.failover,
+        allows_chaos: settings.chaos,
         control: program.control.clone(),
     })?;
-    metrics.set_node(Arc::<Node>::downgrade(&node), settings.dir.clone());
+    metrics.set_node(Arc::downgrade(&node), settings.dir.clone());
     door::open(door, &node)?;
     join::tell_place(&node, &addresses);
     let relay = Arc::new(Relay::start(&node, settings, users::at_start(settings).map_err(Failure::usage)?)?);

@@ -11,6 +11,7 @@ use serde_json::json;
 
 use crate::common::cluster::{Cluster, NODES};
 use crate::common::{Client, until};
+use crate::operators::{metrics_port, scrape};
 
 /// A client at each node that counts a key up and reads it back. It connects again when its connection ends, at the next node if need be.
 struct Counters {
@@ -97,6 +98,14 @@ fn count(who: usize, ports: &[(u16, u16)], shared: &Counted) {
     }
 }
 
+/// Gives the leader an order, as the command line does. That takes a third of a second to start in a debug build.
+fn give(cluster: &Cluster, order: &serde_json::Value) -> Result<String, Refusal> {
+    match Client::try_connect(cluster.port(0))?.try_call(&["CLUSTER", "INVITE"])? {
+        Value::Bulk(invitation) => orders::give(&String::from_utf8_lossy(&invitation), order),
+        other => Err(Refusal::Wait(format!("{other:?}"))),
+    }
+}
+
 /// No pause of a busy machine is long enough to end a lease, or to start an election.
 const PATIENT: &[&str] = &["--failover", "5000"];
 
@@ -154,4 +163,46 @@ fn a_drained_node_gives_up_lead_and_vote_and_no_second_one_is_drained() {
     forged.push(if last == Some('0') { '1' } else { '0' });
     let refused = orders::give(&forged, &json!({ "do": "drain", "node": "0" }));
     assert!(matches!(&refused, Err(Refusal::Refused(why)) if why.contains("needs an invitation")), "{refused:?}");
+}
+
+#[test]
+fn each_fault_of_chaos_deposes_a_leader_loses_nothing_and_ends_by_itself() {
+    let mut cluster = Cluster::new(&["--chaos", "yes", "--failover", "400", "--metrics", "127.0.0.1:0"]);
+    let counters = Counters::start(&cluster);
+    for (fault, for_ms) in [("kill", 100), ("stop", 600), ("cut", 600), ("lead", 1), ("slow-disk", 1200)] {
+        let (leader, mut has_begun) = (cluster.leader(), false);
+        let order = json!({ "do": "chaos", "faults": [fault], "for_ms": for_ms, "node": leader.to_string() });
+        // On a busy machine a fault may end before it has had its effect: then there is another.
+        until(fault, || {
+            let is_deposed = has_begun && cluster.leader() != leader;
+            if !is_deposed {
+                has_begun |= match fault {
+                    "lead" => cluster.run(&["chaos", fault, "--count", "1", "--for", "1ms"]).is_ok(),
+                    _ => give(&cluster, &order).is_ok(),
+                };
+            }
+            is_deposed
+        });
+        counters.await_answers(&cluster);
+        for node in cluster.nodes.iter().flatten() {
+            assert!(node.log_text().contains(&format!("chaos: {fault} at node")), "{fault}:\n{}", cluster.logs());
+        }
+    }
+    assert_eq!(counters.end().lost, []);
+    for node in cluster.nodes.iter_mut().flatten() {
+        assert!(node.is_running(), "{}", node.story());
+        let metrics = scrape(metrics_port(node));
+        let (_, count) = metrics.split_once("corering_chaos_faults_total{fault=\"slow-disk\"} ").unwrap();
+        assert!(!count.starts_with('0'), "{metrics}");
+    }
+
+    let order = json!({ "do": "chaos", "faults": ["cut"], "for_ms": 0 });
+    let is_refused = |cluster: &Cluster, cause: &str| {
+        format!("{:?}", give(cluster, &order).expect_err("a fault began")).contains(cause)
+    };
+    cluster.nodes[2].take().unwrap().kill();
+    until("no fault while a node is lost", || is_refused(&cluster, "Wait(\"node 2 is silent"));
+    cluster.flags = &["--failover", "400"];
+    cluster.start(2, &[]);
+    until("no fault unless all allow it", || is_refused(&cluster, "Refused(\"node 2: it was not started with"));
 }

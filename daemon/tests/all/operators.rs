@@ -92,13 +92,13 @@ fn a_database_without_its_manifest_is_damaged() {
     assert!(log.contains("manifest"), "{log}");
 }
 
-fn metrics_port(server: &Server) -> u16 {
+pub fn metrics_port(server: &Server) -> u16 {
     let log = server.log_text();
-    let (_, address) = log.split_once("http://127.0.0.1:").unwrap();
+    let (_, address) = log.rsplit_once("http://127.0.0.1:").unwrap();
     address.split('/').next().unwrap().parse().unwrap()
 }
 
-fn scrape(port: u16) -> String {
+pub fn scrape(port: u16) -> String {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     stream.write_all(b"GET /metrics HTTP/1.1\r\n\r\n").unwrap();

@@ -13,7 +13,8 @@ const FLAGS: &[&str] = &["--shards", "2", "--shutdown-timeout", "1"];
 
 pub struct Cluster {
     home: tempfile::TempDir,
-    flags: &'static [&'static str],
+    /// For nodes that are started from now on.
+    pub flags: &'static [&'static str],
     /// For clients and for other nodes. The last pair is for a spare node.
     pub ports: Vec<(u16, u16)>,
     pub nodes: Vec<Option<Server>>,
