@@ -39,8 +39,11 @@ impl Raft {
     pub(super) fn on_follow(&mut self, now: u64, from: CopyId, term: Term, asked: u64) {
         if let Some(copy) = self.copy_in(from, term) {
             copy.answered = copy.answered.max(asked);
-            copy.heard_at = now;
+            let unheard = now.saturating_sub(std::mem::replace(&mut copy.heard_at, now));
             self.count_followers();
+            if unheard > self.times.resend {
+                self.welcome_back(now, from);
+            }
         }
     }
 

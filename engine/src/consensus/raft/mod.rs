@@ -13,6 +13,8 @@ mod lease;
 mod log;
 mod message;
 mod send;
+#[cfg(test)]
+mod timing;
 mod vote;
 #[cfg(test)]
 mod walk;

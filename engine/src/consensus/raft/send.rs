@@ -129,6 +129,17 @@ impl Raft {
         self.send_entries(now, id);
     }
 
+    /// A copy answers again. The pauses between resends grew while it was away, and it need not wait for the last one to end.
+    pub(super) fn welcome_back(&mut self, now: u64, id: CopyId) {
+        let shortest = self.times.resend;
+        if let Some(copy) = self.copy_in(id, self.ballot.term).filter(|copy| copy.patience > shortest) {
+            (copy.patience, copy.resend_at) = (shortest, now);
+            if copy.is_late(now) {
+                self.resend(now, id);
+            }
+        }
+    }
+
     /// Tell those who have all what is agreed.
     pub(super) fn tell(&mut self) {
         let (term, last, agreed) = (self.ballot.term, self.log.last(), self.agreed);

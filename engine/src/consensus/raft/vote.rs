@@ -102,6 +102,12 @@ impl Raft {
             self.lose_patience_anew();
             let sent = if planted(Canary::VoteBeforeDisk) { &mut self.sends } else { &mut self.after };
             sent.push((from, Message::Vote { term }));
+        } else if matches!(self.role, Role::Candidate { .. })
+            && (self.log.last(), self.id) > (last, from)
+            && !self.is_slow
+        {
+            // Two stand in one term. With the third copy dead neither wins, so one of them tries again after a beat.
+            self.waited = self.waited.max(self.patience.saturating_sub(self.times.beat));
         }
     }
 
