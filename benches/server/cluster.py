@@ -1,0 +1,372 @@
+"""Three nodes of ours beside three of etcd, all on this machine: durable puts, and the pause after a leader is lost.
+
+    python3 benches/server/cluster.py [--program FILE] [--seconds N] [--take-overs N] [puts] [take_overs]
+
+Needs redis-cli and etcd (Debian: redis-tools, etcd-server). One client loop drives both, by RESP and by gRPC.
+"""
+
+from __future__ import annotations
+
+import argparse
+import http.client
+import json
+import os
+import random
+import re
+import selectors
+import signal
+import socket
+import struct
+import subprocess
+import tempfile
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from itertools import count, islice
+from pathlib import Path
+from statistics import median
+from typing import TypeVar
+
+from servers import BUILT, Server
+
+HOST = "127.0.0.1"
+NODES = 3
+ROUNDS = 3
+VALUE = b"v" * 100
+#: A cluster that is not ready by then has failed.
+READY_S = 60
+Rows = Iterator[list[str]]
+T = TypeVar("T")
+
+
+class Writer(ABC):
+    """A connection with one put under way at most. A put that fails raises OSError."""
+
+    def __init__(self, port: int, timeout_s: float) -> None:
+        self.socket = socket.create_connection((HOST, port), timeout_s)
+        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.unread = b""
+
+    def close(self) -> None:
+        self.socket.close()
+
+    def receive(self) -> bool:
+        """Reads once. True if the put is answered."""
+        received = self.socket.recv(4096)
+        if not received:
+            raise ConnectionError("the server closed the connection")
+        self.unread += received
+        return self.is_answered()
+
+    def put(self, key: bytes) -> None:
+        self.send(key)
+        while not self.receive():
+            pass
+
+    @abstractmethod
+    def send(self, key: bytes) -> None: ...
+
+    @abstractmethod
+    def is_answered(self) -> bool: ...
+
+
+class RespWriter(Writer):
+    def send(self, key: bytes) -> None:
+        self.socket.sendall(b"*3\r\n$3\r\nSET\r\n$%d\r\n%s\r\n$%d\r\n%s\r\n" % (len(key), key, len(VALUE), VALUE))
+
+    def is_answered(self) -> bool:
+        if not self.unread.endswith(b"\r\n"):
+            return False
+        reply, self.unread = self.unread, b""
+        if reply != b"+OK\r\n":
+            raise ConnectionError(reply)
+        return True
+
+
+class GrpcWriter(Writer):
+    """As much of HTTP/2 (RFC 9113) as etcd's Put needs. Its JSON gateway would add a hop inside etcd."""
+
+    DATA, HEADERS, RESET, SETTINGS, PING, GO_AWAY, WINDOW = 0, 1, 3, 4, 6, 7, 8
+    END_STREAM, ACK, END_HEADERS = 1, 1, 4
+    FIELDS = b"".join(
+        b"\0%c%s%c%s" % (len(name), name, len(value), value)
+        for name, value in (
+            (b":method", b"POST"),
+            (b":scheme", b"http"),
+            (b":path", b"/etcdserverpb.KV/Put"),
+            (b":authority", HOST.encode()),
+            (b"content-type", b"application/grpc"),
+            (b"te", b"trailers"),
+        )
+    )
+
+    def __init__(self, port: int, timeout_s: float) -> None:
+        super().__init__(port, timeout_s)
+        self.streams = count(1, 2)
+        self.has_message = False
+        window = self.frame(self.WINDOW, 0, 0, struct.pack(">I", 1 << 30))
+        self.socket.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + self.frame(self.SETTINGS, 0, 0, b"") + window)
+
+    @staticmethod
+    def frame(kind: int, flags: int, stream: int, body: bytes) -> bytes:
+        return struct.pack(">IBI", len(body) << 8 | kind, flags, stream) + body
+
+    def send(self, key: bytes) -> None:
+        # Fields 1 and 2 of PutRequest. Both are shorter than 128 bytes, so a length is one byte.
+        message = b"\x0a%c%s\x12%c%s" % (len(key), key, len(VALUE), VALUE)
+        stream, self.has_message = next(self.streams), False
+        data = self.frame(self.DATA, self.END_STREAM, stream, struct.pack(">BI", 0, len(message)) + message)
+        self.socket.sendall(self.frame(self.HEADERS, self.END_HEADERS, stream, self.FIELDS) + data)
+
+    def is_answered(self) -> bool:
+        has_ended = False
+        while len(self.unread) >= 9 and len(self.unread) >= (end := 9 + int.from_bytes(self.unread[:3], "big")):
+            kind, flags, body = self.unread[3], self.unread[4], self.unread[9:end]
+            self.unread = self.unread[end:]
+            if kind in (self.SETTINGS, self.PING) and not flags & self.ACK:
+                self.socket.sendall(self.frame(kind, self.ACK, 0, body if kind == self.PING else b""))
+            self.has_message |= kind == self.DATA
+            has_ended |= kind == self.HEADERS and bool(flags & self.END_STREAM)
+            # A call that fails ends without a message.
+            if kind in (self.RESET, self.GO_AWAY) or (has_ended and not self.has_message):
+                raise ConnectionError("etcd refused the put")
+        return has_ended
+
+
+def free_ports(wanted: int) -> list[int]:
+    """Ports below those that connections get, so that none is taken while its node is down."""
+
+    def is_free(port: int) -> bool:
+        with suppress(OSError), socket.create_server((HOST, port)):
+            return True
+        return False
+
+    return list(islice(filter(is_free, count(random.randrange(29_000, 32_000))), wanted))
+
+
+class Cluster(ABC):
+    name: str
+    writer: Callable[[int, float], Writer]
+    #: How long a client waits for an answer during a take-over before it connects again.
+    retry_s: float
+
+    def __init__(self, home: Path, program: Path) -> None:
+        self.home, self.program = home, program
+        ports = free_ports(2 * NODES)
+        self.ports, self.peer_ports = ports[:NODES], ports[NODES:]
+        self.processes: dict[int, subprocess.Popen[bytes]] = {}
+
+    def start(self, node: int, *flags: str) -> None:
+        environment = {name: value for name, value in os.environ.items() if not name.startswith(("CORERING_", "ETCD_"))}
+        with (self.home / f"{node}.log").open("ab") as log:
+            words = [*map(str, self.command(node)), *flags]
+            self.processes[node] = subprocess.Popen(words, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+
+    def kill(self, node: int) -> None:
+        process = self.processes.pop(node)
+        process.kill()
+        process.wait()
+
+    def until(self, attempt: Callable[[], T | None], pause_s: float = 0.05) -> T:
+        """The first result of an attempt that neither fails nor gives None."""
+        began = time.monotonic()
+        while time.monotonic() - began < READY_S:
+            with suppress(OSError, subprocess.CalledProcessError, http.client.HTTPException):
+                if (result := attempt()) is not None:
+                    return result
+            time.sleep(pause_s)
+        logs = "\n".join(log.read_text()[-2000:] for log in sorted(self.home.glob("*.log")))
+        raise RuntimeError(f"{self.name} does not serve:\n{logs}")
+
+    @abstractmethod
+    def command(self, node: int) -> Sequence[object]: ...
+
+    @abstractmethod
+    def found(self) -> None:
+        """Starts the nodes for the first time."""
+
+    @abstractmethod
+    def leader(self) -> int | None:
+        """The node that leads, if all three vote and have everything."""
+
+
+class Ours(Cluster):
+    name = "ours"
+    writer = RespWriter
+    # The node ends the connection when another one leads.
+    retry_s = 5.0
+
+    def command(self, node: int) -> Sequence[object]:
+        ports = ["--port", self.ports[node], "--cluster-port", self.peer_ports[node]]
+        return [self.program, "serve", "--bind", HOST, "--dir", self.home / str(node), *ports]
+
+    def ask(self, node: int, *words: str) -> str:
+        return Server(self.processes[node].pid, self.ports[node], self.home / str(node)).tool("redis-cli", *words)
+
+    def found(self) -> None:
+        self.start(0)
+        invitation = self.until(lambda: self.ask(0, "CLUSTER", "START")).strip()
+        for node in range(1, NODES):
+            self.start(node, "--join", invitation)
+
+    def leader(self) -> int | None:
+        status = self.ask(0, "CLUSTER", "STATUS")
+        whole = {int(port): does for port, does in re.findall(r":(\d+)\ndoes\n(leads|votes)\nbehind\n0\n", status)}
+        roles = [whole.get(port) for port in self.ports]
+        return roles.index("leads") if all(roles) else None
+
+
+class Etcd(Cluster):
+    name = "etcd"
+    writer = GrpcWriter
+    # etcd keeps a put that it has passed to a lost leader for seven seconds.
+    retry_s = 0.1
+
+    def command(self, node: int) -> Sequence[object]:
+        clients, peers = f"http://{HOST}:{self.ports[node]}", [f"http://{HOST}:{port}" for port in self.peer_ports]
+        return [
+            *("etcd", "--name", node, "--data-dir", self.home / str(node), "--logger", "zap", "--log-level", "error"),
+            *("--listen-client-urls", clients, "--advertise-client-urls", clients),
+            *("--listen-peer-urls", peers[node], "--initial-advertise-peer-urls", peers[node]),
+            *("--initial-cluster", ",".join(f"{other}={url}" for other, url in enumerate(peers))),
+        ]
+
+    def found(self) -> None:
+        for node in range(NODES):
+            self.start(node)
+
+    def leader(self) -> int | None:
+        states = []
+        for port in self.ports:
+            with closing(http.client.HTTPConnection(HOST, port, timeout=5)) as connection:
+                connection.request("POST", "/v3/maintenance/status", "{}")
+                states.append(json.load(connection.getresponse()))
+        if len({(state.get("leader"), state.get("raftIndex")) for state in states}) > 1 or "leader" not in states[0]:
+            return None
+        return [state["header"]["member_id"] for state in states].index(states[0]["leader"])
+
+
+@contextmanager
+def running(kind: type[Cluster], program: Path) -> Iterator[Cluster]:
+    with tempfile.TemporaryDirectory(dir=os.environ.get("CORERING_BENCH_DIR")) as home:
+        cluster = kind(Path(home), program)
+        try:
+            cluster.found()
+            yield cluster
+        finally:
+            for node in list(cluster.processes):
+                cluster.kill(node)
+
+
+def key() -> bytes:
+    return b"key:%012d" % random.randrange(100_000)
+
+
+def load(cluster: Cluster, node: int, writers: int, seconds: float) -> list[float]:
+    """The seconds that each put took, of writers that each wait for their answer."""
+    times: list[float] = []
+    with ExitStack() as stack, selectors.DefaultSelector() as selector:
+        sent = {}
+        for writer in [stack.enter_context(closing(cluster.writer(cluster.ports[node], READY_S))) for _ in range(writers)]:
+            writer.put(key())
+            selector.register(writer.socket, selectors.EVENT_READ, writer)
+            sent[writer] = 0.0
+        began = time.perf_counter()
+        for writer in sent:
+            sent[writer] = time.perf_counter()
+            writer.send(key())
+        while time.perf_counter() - began < seconds:
+            for ready, _ in selector.select(seconds):
+                if ready.data.receive():
+                    now = time.perf_counter()
+                    times.append(now - sent[ready.data])
+                    sent[ready.data] = now
+                    ready.data.send(key())
+    return times
+
+
+def percentile(values: Sequence[float], percent: int) -> float:
+    return sorted(values)[min(len(values) * percent // 100, len(values) - 1)]
+
+
+def puts(options: argparse.Namespace) -> Rows:
+    """Durable puts of 100 bytes, by writers that each wait for their answer. The two clusters take turns; each figure is the median of the
+    rounds. The client is one Python thread, whose share of a processor is given: near 100 % the client is the limit."""
+    yield ["writers", "at", "cluster", "puts a second", "p50, us", "p99, us", "client", "rate over etcd's"]
+    with running(Ours, options.program) as ours, running(Etcd, options.program) as etcd:
+        for writers, place in ((1, "the leader"), (1, "a follower"), (64, "the leader")):
+            rounds: dict[Cluster, list[tuple[float, ...]]] = {ours: [], etcd: []}
+            for cluster in [ours, etcd] * ROUNDS:
+                node, used = (cluster.until(cluster.leader) + (place == "a follower")) % NODES, time.process_time()
+                times = load(cluster, node, writers, options.seconds)
+                share = (time.process_time() - used) / options.seconds
+                rounds[cluster].append((len(times) / options.seconds, percentile(times, 50) * 1e6, percentile(times, 99) * 1e6, share))
+            medians = {cluster: [median(column) for column in zip(*figures)] for cluster, figures in rounds.items()}
+            for cluster, (rate, p50, p99, share) in medians.items():
+                cells = [f"{figure:,.0f}" for figure in (rate, p50, p99)]
+                yield [str(writers), place, cluster.name, *cells, f"{share:.0%}", f"{rate / medians[etcd][0]:.2f}"]
+
+
+def take_over(cluster: Cluster, loss: signal.Signals) -> float:
+    """Seconds from the signal to the leader until a put is answered at another node. The lost node is brought back."""
+    leader = cluster.until(cluster.leader)
+    port = cluster.ports[(leader + random.randrange(1, NODES)) % NODES]
+
+    def put() -> float:
+        with closing(cluster.writer(port, cluster.retry_s)) as writer:
+            writer.put(key())
+        return time.perf_counter()
+
+    # The leader is lost between puts, at no fixed time after its last heartbeat or election.
+    lost_at = time.perf_counter() + random.uniform(0.2, 0.4)
+    while cluster.until(put) < lost_at:
+        time.sleep(0.005)
+    if cluster.until(cluster.leader) != leader:
+        return take_over(cluster, loss)
+    process, began = cluster.processes[leader], time.perf_counter()
+    process.send_signal(loss)
+    # Until the signal has had its effect, the leader may still answer.
+    os.waitid(os.P_PID, process.pid, os.WEXITED | os.WSTOPPED | os.WNOWAIT)
+    pause = cluster.until(put, pause_s=0.002) - began
+    if loss == signal.SIGKILL:
+        cluster.kill(leader)
+        cluster.start(leader)
+    else:
+        process.send_signal(signal.SIGCONT)
+    return pause
+
+
+def take_overs(options: argparse.Namespace) -> Rows:
+    """Seconds from the loss of the leader until a client at another node has a put answered. Both have their default timeouts: an election
+    begins after 0.35 to 0.7 s with ours, and after 1 to 2 s with etcd."""
+    yield ["leader gets", "cluster", "take-overs", "p50", "p90", "p99", "max"]
+    for loss in (signal.SIGKILL, signal.SIGSTOP):
+        for kind in (Ours, Etcd):
+            with running(kind, options.program) as cluster:
+                pauses = [take_over(cluster, loss) for _ in range(options.take_overs)]
+            yield [loss.name, kind.name, str(len(pauses)), *(f"{percentile(pauses, percent):.2f}" for percent in (50, 90, 99, 100))]
+
+
+def main() -> None:
+    tables = {table.__name__: table for table in (puts, take_overs)}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("tables", nargs="*", default=list(tables), help="puts, take_overs; both if none is named")
+    parser.add_argument("--program", type=Path, default=BUILT, help="our daemon [default: the release build]")
+    parser.add_argument("--seconds", type=float, default=3, help="of each round of puts [default: 3]")
+    parser.add_argument("--take-overs", type=int, default=100, help="for each cluster and signal [default: 100]")
+    options = parser.parse_args()
+    if not set(options.tables) <= set(tables):
+        parser.error(f"the tables are {', '.join(tables)}")
+    processor = "".join(re.findall(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())[:1])
+    etcd = subprocess.run(["etcd", "--version"], capture_output=True, text=True, check=True).stdout.split()[2]
+    print("# Three nodes beside etcd\n\nMade by `python3 benches/server/cluster.py`, in one run.")
+    print(f"All nodes and the client share one disk and {os.cpu_count()} processors ({processor}). etcd {etcd}.")
+    for name in options.tables:
+        print(f"\n## {name.capitalize().replace('_', '-')}\n\n{' '.join(str(tables[name].__doc__).split())}\n")
+        for nth, row in enumerate(tables[name](options)):
+            print(f"| {' | '.join(row)} |" + ("\n" + "|---" * len(row) + "|" if nth == 0 else ""), flush=True)
+
+
+if __name__ == "__main__":
+    main()
