@@ -3,7 +3,22 @@
 //! Guards: [`Store::write`] returns once everything is durable. What was cut from the log never comes back: whatever is written later counts
 //! before it, and the first segment that is kept says what was in front of it.
 //! Crash leaves: the last write in part, which is as if it had never been, or whole. Both are allowed, since nobody was told of it.
-//! A file that was copied, with its directory or alone, is refused: two copies with one id would count as one.
+//!
+//! | a crash leaves | the next opening |
+//! |---|---|
+//! | `member` torn, or one of its copies older | takes the other copy (`format/mirror.rs`); the vote had not left |
+//! | the last batch of entries in part | ignores it: no node was told of it |
+//! | the last batch whole, and no node told | keeps it: it may be agreed on, or cut by a leader |
+//! | a segment without a header of its own number | removes it: it was never begun |
+//! | a batch damaged, and a later one whole | refuses: what was damaged had been durable |
+//! | files of the front removed in part | begins with the first that is there; they go one by one, oldest first |
+//! | `member` copied to another place | refuses: two copies with one id would count as one. It joins anew, under a new id |
+//!
+//! Nothing is cut in a file. A batch says which entry it comes behind, and replaces all that the log had from there on. Batches are numbered
+//! over all segments, so a stale one is noticed.
+//!
+//! Entries that are in tables are let go, and with them segments. A segment's header has index and term of the entry before its first, so
+//! that place survives. The members in force there are saved in `member` first.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};

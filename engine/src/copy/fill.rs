@@ -2,7 +2,30 @@
 //!
 //! Guards: the leader's log has everything behind that place when the new copy begins to follow, or another round is made. A copy counts as one
 //! once all of it is durable.
-//! Crash leaves: a directory that nothing opens, until it is filled from the beginning (docs/internals/copies.md has the table).
+//! Each table is checked by its checksum as it comes, and then block by block as the disk gives it back.
+//!
+//! ```text
+//! new copy                              leader
+//! its id                         ---->  keeps its log from here on (Group::hold), then takes each shard's tables
+//!                                <----  the plan: place and members, root record, which tables
+//! asks for a table               ---->
+//!                                <----  its bytes and their checksum              ... one after the other
+//! "that was all"                 ---->
+//!                                <----  "whole", if the log still has everything behind the place; else another plan,
+//!                                       of which only the new tables are sent
+//! becomes a copy, and follows    ---->  lets the log go once the copy follows, or after a minute
+//! ```
+//!
+//! Entries that are held are in memory, so the hold ends at 256 MiB and another round begins. Each round is shorter than the one before,
+//! unless the leader writes faster than the new copy can.
+//!
+//! | a crash or a broken connection | leaves | what comes next |
+//! |---|---|---|
+//! | before or among the tables | the mark `restoring`, shards, some tables | nothing opens it; it is cleared and filled from the beginning |
+//! | once the root record is saved | the same, and a root record | the same |
+//! | once `member` is saved | a whole copy that still has the mark | the same |
+//! | once the mark is removed | a copy ([`has_copy`]) | it is opened, and follows |
+//! | at the leader, at any time | a connection that ends | the new copy asks the next leader, from the beginning |
 
 use std::path::Path;
 use std::rc::Rc;
