@@ -160,3 +160,35 @@ fn missing(client: &mut Client, written: &[Written]) -> Vec<(usize, u64)> {
     }
     missing
 }
+
+/// A machine alone logs edits of large collections, and a cluster their pages.
+#[test]
+fn a_large_collection_goes_from_one_machine_to_three_and_back() {
+    let members = |to: usize| (0..to).map(|n| Value::Bulk(format!("member-{n}").into_bytes())).collect();
+    let grow = |client: &mut Client, from: usize| {
+        assert_eq!(client.words("ZRANGE board 0 -1"), Value::Array(members(from)));
+        for n in from..from + 100 {
+            assert_eq!(client.integer(&format!("ZADD board {n} member-{n}")), 1);
+        }
+    };
+    let mut cluster = Cluster::founded_after(&[], |cluster| {
+        grow(&mut Client::connect(cluster.port(0)), 0);
+        cluster.nodes[0].take().unwrap().kill();
+        cluster.start(0, &[]);
+        grow(&mut Client::connect(cluster.port(0)), 100);
+    });
+    let first = cluster.leader();
+    grow(&mut Client::connect(cluster.port(first)), 200);
+    cluster.nodes[first].take().unwrap().kill();
+    until("another node leads", || cluster.does().iter().enumerate().any(|(at, does)| at != first && does == "leads"));
+    let second = cluster.leader();
+    grow(&mut Client::connect(cluster.port(second)), 300);
+    cluster.nodes.iter_mut().filter_map(Option::take).for_each(|mut node| node.kill());
+    let dir = cluster.dir(second);
+    assert!(corering(&["cluster", "alone", dir.to_str().unwrap()]).status.success());
+    for from in [400, 500] {
+        let mut alone = Server::start_in(&dir, &[]);
+        grow(&mut alone.client(), from);
+        alone.kill();
+    }
+}

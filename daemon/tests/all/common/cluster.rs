@@ -32,6 +32,11 @@ fn free_ports() -> Vec<(u16, u16)> {
 impl Cluster {
     /// Every node gets these flags.
     pub fn new(flags: &'static [&'static str]) -> Cluster {
+        Cluster::founded_after(flags, |_| ())
+    }
+
+    /// `before` has the first node while that is a server alone.
+    pub fn founded_after(flags: &'static [&'static str], before: impl FnOnce(&mut Cluster)) -> Cluster {
         let mut cluster = Cluster {
             home: tempfile::tempdir().unwrap(),
             ports: free_ports(),
@@ -39,6 +44,7 @@ impl Cluster {
             nodes: (0..NODES).map(|_| None).collect(),
         };
         cluster.start(0, &[]);
+        before(&mut cluster);
         let invitation = cluster.invitation("start");
         for at in 1..NODES {
             cluster.start(at, &["--join", &invitation]);
