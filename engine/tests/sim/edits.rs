@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use corering_engine::backup::restore_on;
 use corering_engine::runtime::sim::{CrashKind, Rng, Sim};
@@ -158,6 +159,8 @@ pub fn run(seed: u64) -> Result<(), String> {
                     change(&engine.client(), &mut model, rng.below(u64::MAX)).await?;
                 }
                 if life == 0 {
+                    // The kept log begins with its first seal.
+                    sim.executor("user").sleep(Duration::from_secs(2)).await;
                     engine.backup_async("image").await.map_err(text)?;
                 }
                 verify(&engine.client(), &model)
