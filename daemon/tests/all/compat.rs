@@ -98,9 +98,10 @@ fn value(raw: &[u8]) -> Value {
 }
 
 fn sorted(value: Value) -> Value {
+    let key = |item: &Value| item.as_bytes().map_or_else(|| format!("{item:?}").into_bytes(), <[u8]>::to_vec);
     let sort = |items: Vec<Value>| {
         let mut items: Vec<Value> = items.into_iter().map(sorted).collect();
-        items.sort_by_key(|item| format!("{item:?}"));
+        items.sort_by_cached_key(key);
         items
     };
     match value {
@@ -108,7 +109,7 @@ fn sorted(value: Value) -> Value {
         Value::Set(items) => Value::Set(sort(items)),
         Value::Map(pairs) => {
             let mut pairs = pairs;
-            pairs.sort_by_key(|(key, _)| format!("{key:?}"));
+            pairs.sort_by_cached_key(|(name, _)| key(name));
             Value::Map(pairs)
         }
         other => other,
@@ -118,6 +119,7 @@ fn sorted(value: Value) -> Value {
 fn agree(compare: &Compare, redis: &[u8], ours: &[u8]) -> bool {
     match compare {
         Compare::Bytes => redis == ours,
+        Compare::Sorted if redis == ours => true,
         Compare::Sorted => redis.first() == ours.first() && sorted(value(redis)) == sorted(value(ours)),
         Compare::Near(by) => near(&as_of_7_0(value(redis)), &as_of_7_0(value(ours)), *by),
         Compare::Differs(_) => redis != ours,

@@ -26,7 +26,8 @@ fn text(e: impl std::fmt::Display) -> String {
 fn options(shards: u16) -> Options {
     Options {
         shards: Some(shards),
-        segment_bytes: 8 << 20,
+        // The stage grows with it, and the simulation looks through the stage at each step.
+        segment_bytes: 1 << 20,
         memtable_bytes: 16 << 20,
         compression: Compression::None,
         ..Options::default()
