@@ -31,8 +31,9 @@ step_format() { cargo fmt --all --check; }
 of_all() { cargo "$1" "${jobs[@]}" --workspace --features corering-sim/canaries "${@:2}"; }
 step_clippy() { of_all clippy --all-targets -- -D warnings; }
 step_rust() { of_all test --no-fail-fast; }
-# The daemon and the library as the tests have them.
-build_debug() { of_all build --all-targets; }
+# The daemon and the library as the tests have them. Once in a run: even with nothing to do, cargo would wait for the work ahead.
+built=''
+build_debug() { [ -n "$built" ] || of_all build --all-targets; }
 step_build() { build_debug; }
 step_benches() { of_all test --bench micro; }
 # Instructions of the steps of a put and a get, which no busy machine changes.
@@ -55,7 +56,7 @@ step_readme() {
     build_debug && "${PYTHON:-python3}" scripts/readme-test.py && "${PYTHON:-python3}" scripts/manual-test.py
 }
 # C and C++ are compiled and run by the tests of the crate corering-ffi, in the step `rust`.
-all_steps=(prepare format scripts build rust benches python node install readme clippy surface count)
+all_steps=(prepare format scripts build rust benches python node install readme count clippy surface)
 
 steps=("$@")
 summary=()
@@ -69,7 +70,7 @@ done
 
 for step in "${all_steps[@]}"; do export -f "step_${step?}"; done
 export -f of_all build_debug build_count build_doc
-export root target
+export root target built
 
 # Each in a process group of its own, so that what it started ends with it.
 running='' ahead=''
@@ -124,6 +125,7 @@ for step in "${steps[@]}"; do
     [ "$count" = 0 ] || line+="   $count tests"
     if [ "$status" = 0 ]; then
         passed=$((passed + 1))
+        [ "$step" != build ] || built=yes
         summary+=("$line")
         echo "== $step: passed in $seconds s"
     else
