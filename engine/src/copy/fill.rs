@@ -123,7 +123,7 @@ pub async fn fill(
 }
 
 /// Fill the copy at the other end of a connection, and have it follow. To be called where the engine of the group's leader is. Returns the new
-/// copy's id once it follows; it votes when it has everything and there are enough of them ([`super::members`]).
+/// copy's id once it follows; it votes when it has everything and there are enough of them (`members.rs`).
 pub async fn give(
     client: &Client,
     group: &Arc<dyn Group>,

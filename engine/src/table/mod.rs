@@ -1,6 +1,6 @@
 //! What a shard's data is read from: a memtable that is written, sealed ones, and sorted tables on disk.
 //!
-//! Guards: a reader holds one immutable [`ReadState`] and never waits for a writer.
+//! Guards: a reader holds one immutable `ReadState` and never waits for a writer.
 //! Does not: know the log, or when to seal, write or merge; `shard/` decides that.
 
 pub mod ahead;

@@ -78,14 +78,14 @@ impl Cursor {
         self.place().map(|place| (place.keyspace, place.key()))
     }
 
-    /// See [`RunCursor::pass_damage`].
+    /// See `RunCursor::pass_damage`.
     pub fn pass_damage(&mut self) {
         if let Cursor::Run(cursor) = self {
             cursor.pass_damage();
         }
     }
 
-    /// See [`RunCursor::gaps`].
+    /// See `RunCursor::gaps`.
     #[inline]
     pub fn gaps(&self) -> &[Gap] {
         match self {

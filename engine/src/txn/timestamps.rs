@@ -4,7 +4,7 @@
 //! acknowledged before it was asked for.
 //!
 //! A shard announces, before it draws a number, that a commit *at or above what the counter shows* is under way
-//! ([`InFlight::announce`]), and takes the announcement back when everything it drew is visible. A reader draws `S` and
+//! (`InFlight::announce`), and takes the announcement back when everything it drew is visible. A reader draws `S` and
 //! then looks at each shard's announcement. If it is above `S`, or none, no commit up to `S` is under way there and none
 //! can come: whoever draws later draws above `S`. Else the reader waits for that shard, at most one flush. All accesses are
 //! sequentially consistent, so that either the shard sees the reader's draw or the reader the shard's announcement.

@@ -11,7 +11,7 @@ impl<R> LockTable<R> {
         self.waiters.count()
     }
 
-    /// Stand in line, as [`Decision::Wait`] said.
+    /// Stand in line, as [`super::Decision::Wait`] said.
     pub fn stand_in_line(&mut self, id: LockId, wanted: Wanted<R>, now_ms: u64) {
         let Wanted { ask, until_ms, id: asked, reply } = wanted;
         let waiter = Waiter { ask, since_ms: now_ms, until_ms, id: asked, reply };
