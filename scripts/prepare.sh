@@ -29,7 +29,7 @@ has_hiredis() { [ -e /usr/include/hiredis/hiredis.h ]; }
 has_exporter() { has_program prometheus-redis-exporter; }
 
 # Where a plain user's PATH does not look.
-has_mkfs() { PATH=$PATH:/usr/sbin:/sbin command -v mkfs.ext4 > /dev/null 2>&1; }
+has_mkfs() { PATH=$PATH:/usr/sbin:/sbin command -v "mkfs.$1" > /dev/null 2>&1; }
 
 # A check, Debian's package, what it is for.
 needs() {
@@ -52,7 +52,9 @@ has_program curl         |curl           |the manual's look at the metrics
 has_program redis-server |redis-server   |the comparison of replies with Redis
 has_hiredis              |libhiredis-dev |a client of Redis in C
 has_exporter             |prometheus-redis-exporter |what monitoring reads of a Redis
-has_mkfs                 |e2fsprogs      |the tests on full and failing disks, where they may mount one
+has_mkfs ext4            |e2fsprogs      |the tests on full and failing disks, where they may mount one
+has_mkfs xfs             |xfsprogs       |the same, where blocks are copied on write
+has_mkfs btrfs           |btrfs-progs    |the same
 has_program "$python"    |python3        |the Python binding and its tests
 has_venv                 |python3-venv   |the environment in which the Python wheel is tested
 has_rocksdb              |librocksdb-dev |the comparison with peers

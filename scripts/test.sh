@@ -37,7 +37,7 @@ build_debug() { [ -n "$built" ] || of_all build --all-targets; }
 step_build() { build_debug; }
 step_benches() { of_all test --bench micro; }
 # Instructions of the steps of a put and a get, which no busy machine changes.
-build_count() { cargo build "${jobs[@]}" --release -p corering-benches --bin count; }
+build_count() { CARGO_PROFILE_RELEASE_DEBUG=false cargo build "${jobs[@]}" --release -p corering-benches --bin count; }
 step_count() { build_count && "$target/release/count"; }
 step_scripts() { bash scripts/lint.sh scripts && "${PYTHON:-python3}" scripts/notices.py --check; }
 # The wheel with the engine's checks on, and not optimised: that would take longer than all its tests.
