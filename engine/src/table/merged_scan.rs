@@ -95,6 +95,8 @@ pub struct MergedScan<'a> {
 const FEW: u32 = if cfg!(test) { 1 } else { 4 };
 /// And after so many, others are to know of them.
 const MANY: u32 = if cfg!(test) { 3 } else { 32 };
+/// Behind a void, fewer are worth it: each scan that leaps comes to them.
+const BEHIND_VOID: u32 = if cfg!(test) { 2 } else { 12 };
 
 /// So many bytes of ones are behind nearly every key.
 const LAST_LEN: usize = 64;
@@ -103,6 +105,8 @@ const LAST_LEN: usize = 64;
 #[derive(Default)]
 struct Deleted {
     keys: u32,
+    /// The [`FEW`]th of them. Voids begin here, so that they take in those that the scan leapt over.
+    from: Option<(Keyspace, Vec<u8>)>,
     /// The stretches that were begun, by the part.
     begun: Vec<(usize, u64)>,
 }
@@ -150,8 +154,11 @@ impl<'a> MergedScan<'a> {
     #[cold]
     fn look_further(&mut self, deleted: &mut Deleted) -> Result<()> {
         let Some(barren) = self.barren.clone().filter(|_| !self.has_gaps) else { return Ok(()) };
+        if deleted.keys == FEW {
+            deleted.from = self.here();
+        }
         if barren.has_voids() && self.leap(&*barren)? {
-            deleted.keys = FEW;
+            deleted.keys = MANY - BEHIND_VOID;
         } else if deleted.keys == MANY && deleted.begun.is_empty() {
             self.begin_voids(&*barren, deleted)?;
         }
@@ -177,13 +184,17 @@ impl<'a> MergedScan<'a> {
         Ok(true)
     }
 
-    /// Have the writers note what is put from here on, and look at it again: what a cursor has come to may have changed before they did.
+    /// Have the writers note what is put among the deleted keys, and look at these again: they may have changed before the writers did.
     fn begin_voids(&mut self, barren: &dyn Barren, deleted: &mut Deleted) -> Result<()> {
-        let Some((keyspace, key)) = self.here() else { return Ok(()) };
+        let Some((keyspace, key)) = deleted.from.take() else { return Ok(()) };
         let mut parts: Vec<(usize, CommitTs)> = self.cursors.iter().map(|source| (source.part, source.at)).collect();
         parts.dedup();
         let begin = |(part, at)| Some((part, barren.begin_void(part, at, keyspace, &key)?));
         deleted.begun = parts.into_iter().filter_map(begin).collect();
+        if deleted.begun.is_empty() {
+            return Ok(());
+        }
+        deleted.keys = FEW - 1;
         self.seek_all(keyspace, |_| &key)
     }
 

@@ -137,8 +137,15 @@ impl Voids {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::AtomicU32;
+
     use super::*;
+    use crate::ScanRange;
     use crate::ids::{Expiry, Kind};
+    use crate::table::merged_scan::MergedScan;
+    use crate::table::read_state::ReadState;
+    use crate::table::{MemWriter, NewVersion, Order};
 
     const KEYSPACE: Keyspace = Keyspace(1);
 
@@ -182,5 +189,45 @@ mod tests {
         assert_eq!(end(&voids, 2, "n"), None, "another scan has come since");
         voids.finish(number, b"z");
         assert_eq!(end(&voids, 2, "x").as_deref(), Some("z"));
+    }
+
+    /// Of one shard, with the leaps over them.
+    #[derive(Default)]
+    struct Counted(Voids, AtomicU32);
+
+    impl Barren for Counted {
+        fn has_voids(&self) -> bool {
+            self.0.is_used()
+        }
+
+        fn end_of_void(&self, _: usize, at: CommitTs, keyspace: Keyspace, key: &[u8]) -> Option<Vec<u8>> {
+            self.0.end(at, keyspace, key).inspect(|_| _ = self.1.fetch_add(1, Ordering::Relaxed))
+        }
+
+        fn begin_void(&self, _: usize, at: CommitTs, keyspace: Keyspace, key: &[u8]) -> Option<u64> {
+            Some(self.0.begin(at, keyspace, key))
+        }
+
+        fn end_void(&self, _: usize, void: u64, key: &[u8]) {
+            self.0.finish(void, key);
+        }
+    }
+
+    #[test]
+    fn the_head_of_a_queue_is_one_leap_away_however_old_it_is() {
+        let (mut memory, counted) = (MemWriter::new(Order::Kept, 7), Arc::<Counted>::default());
+        let state = ReadState { active: Arc::clone(memory.table()), sealed: Vec::new(), tables: Arc::default() };
+        let put = Op::Put { kind: Kind::BYTES, expiry: Expiry::NEVER, value: b"" };
+        (0..200u8).for_each(|key| memory.insert(KEYSPACE, &[key], NewVersion { ts: CommitTs(1), op: put }));
+        for head in 0..200u8 {
+            let at = CommitTs(1 + u64::from(head));
+            let scan = MergedScan::of(&state, ScanRange::all(KEYSPACE).into(), at).unwrap();
+            let mut scan = scan.leaping(Arc::clone(&counted) as Arc<dyn Barren>);
+            assert_eq!(scan.next().unwrap().map(|(key, _)| key[0]), Some(head));
+            // The scan that makes the void longer goes over it again.
+            assert!(counted.1.swap(0, Ordering::Relaxed) <= 2, "turn {head}");
+            memory.insert(KEYSPACE, &[head], NewVersion { ts: CommitTs(at.0 + 1), op: Op::Delete });
+        }
+        assert_eq!(counted.0.known.lock().voids.len(), 1);
     }
 }
