@@ -4,15 +4,12 @@
 
 use std::ops::Range;
 
-use super::edit::PAGE_BYTES;
+use super::edit::page_bytes;
 use super::held::HeldPages;
 use super::tree::{Pages, child_of, entries_below, load, missing, towards};
 use crate::error::{Error, Result};
 use crate::format::page::{Child, PAGE_HEAD, Page, PageEntry, PageRef};
 
-/// One that falls below this is put together with its neighbour, if both together have no more than [`MERGED_BYTES`].
-const SMALL_BYTES: usize = PAGE_BYTES / 4;
-const MERGED_BYTES: usize = PAGE_BYTES * 3 / 4;
 /// Entries of each part of a page above level 0, however large they are: with fewer the tree would grow for ever.
 const CHILDREN_MIN: usize = 2;
 
@@ -132,7 +129,7 @@ impl Changed<'_> {
                 Some(number) => self.take(number, level + 1)?,
                 None => std::mem::take(root),
             };
-            let (count, became_small) = (page.view().count(), grew < 0 && lower.view().byte_len() < SMALL_BYTES);
+            let (count, became_small) = (page.view().count(), grew < 0 && is_small(lower.view()));
             let mut rewrote =
                 self.put_back(&mut page, spot, child, child.entries.saturating_add_signed(grew), lower, edge);
             let joined = if became_small { self.join_small(&mut page, spot.index) } else { Ok(false) };
@@ -229,8 +226,8 @@ impl Changed<'_> {
         let (into, from) = (child_of(self, one)?, child_of(self, other)?);
         let above = page.view().level();
         let (left_page, right_page) = (load(self, into.number, above)?, load(self, from.number, above)?);
-        let lens = (left_page.byte_len(), right_page.byte_len());
-        if lens.0.min(lens.1) >= SMALL_BYTES || lens.0 + lens.1 > MERGED_BYTES {
+        let together = left_page.byte_len() + right_page.byte_len();
+        if !(is_small(left_page) || is_small(right_page)) || together > joined_bytes(left_page.level()) {
             return Ok(false);
         }
         let mut joined = left_page.to_page();
@@ -327,7 +324,7 @@ impl Changed<'_> {
             }
             let number = child_of(self, only)?.number;
             let lower = self.load(number, root.view().level())?;
-            if lower.view().byte_len() > MERGED_BYTES {
+            if lower.view().byte_len() > joined_bytes(lower.view().level()) {
                 break;
             }
             self.held.free(number);
@@ -379,7 +376,7 @@ fn turn_for(pages: &dyn Pages, page: PageRef<'_>, place: &mut Place<'_>) -> Resu
 
 /// Whether a page can stay as it is, after a change that left so many more entries in it or below it.
 fn fits(page: PageRef<'_>, grew: i64) -> bool {
-    page.count() > 0 && !is_large(page) && (grew >= 0 || page.byte_len() >= SMALL_BYTES)
+    page.count() > 0 && !is_large(page) && (grew >= 0 || !is_small(page))
 }
 
 /// What tells the keys in a page from those in the one before: of level 0 no more of its first key than is needed.
@@ -441,9 +438,18 @@ fn edit_leaf(page: &mut Page, place: Place<'_>, mut change: Change<'_>) -> Done 
     }
 }
 
+/// Such a page is put together with its neighbour, if both have no more than [`joined_bytes`].
+fn is_small(page: PageRef<'_>) -> bool {
+    page.byte_len() < page_bytes(page.level()) / 4
+}
+
+fn joined_bytes(level: u8) -> usize {
+    page_bytes(level) * 3 / 4
+}
+
 fn is_large(page: PageRef<'_>) -> bool {
     let min = if page.level() == 0 { 1 } else { CHILDREN_MIN };
-    page.byte_len() > PAGE_BYTES && page.count() >= 2 * min
+    page.byte_len() > page_bytes(page.level()) && page.count() >= 2 * min
 }
 
 /// Divides a page that is too large, in the middle, or where it grows, so that what is filled in order has full pages.

@@ -1,7 +1,7 @@
 //! Changes a collection: which of its pages become what.
 //!
 //! Guards: nothing is written here; whoever edits writes all changed pages and the key's value in one record. A page has no more than
-//! [`PAGE_BYTES`] unless its entries are too large for that, and no page but the topmost is empty.
+//! [`page_bytes`] unless its entries are too large for that, and no page but the topmost is empty.
 
 use std::ops::Range;
 
@@ -13,8 +13,13 @@ use crate::error::Result;
 use crate::format::edits::{Act, ActReader};
 use crate::format::page::{Generation, Page, Root, TREES_MAX};
 
-/// A page with more is divided. Memory gets a new version of each page that a step changes, so larger ones fill it sooner.
+/// Of a page of level 0. Memory gets a new version of each page that a step changes, so larger ones fill it sooner.
 pub const PAGE_BYTES: usize = 512;
+
+/// A page with more is divided. Those above level 0 are shared by a step's changes, and each level is a miss of memory.
+pub const fn page_bytes(level: u8) -> usize {
+    if level == 0 { PAGE_BYTES } else { 2 * PAGE_BYTES }
+}
 
 /// A collection that is being changed. After an error of the engine it is of no more use.
 pub struct Edit<'a> {

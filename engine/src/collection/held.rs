@@ -10,7 +10,7 @@ use hashbrown::HashMap;
 use hashbrown::hash_map::Entry;
 
 use super::change::Turn;
-use super::edit::PAGE_BYTES;
+use super::edit::{PAGE_BYTES, page_bytes};
 use super::tree::{Pages, load, missing};
 use crate::error::Error;
 use crate::format::damage::Damage;
@@ -19,7 +19,7 @@ use crate::format::page::{Generation, Page, PageRef, Root, TOP, Top, encode_root
 use crate::prefetch::{CACHE_LINE, prefetch_lines};
 
 /// A larger page has an entry that is large, and is read anew each time.
-const HELD_BYTES: usize = 2 * PAGE_BYTES;
+const HELD_BYTES: usize = page_bytes(1) + PAGE_BYTES;
 /// So many pages that are gone may be in the line of those to let go.
 const GONE_MAX: usize = 64;
 

@@ -3,7 +3,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use proptest::prelude::*;
 
-use super::edit::PAGE_BYTES;
+use super::edit::page_bytes;
 use super::{Collection, Edit, Held, Pages, Tree};
 use crate::error::{Error, Result};
 use crate::format::page::{Generation, PageRef, Root};
@@ -75,7 +75,7 @@ impl Stored {
     fn check_page(&self, page: PageRef<'_>, lower: Option<&[u8]>, seen: &mut BTreeSet<u64>) -> u64 {
         assert_eq!(page.entries().count(), page.count());
         let fewest = if page.level() == 0 { 2 } else { 4 };
-        assert!(page.byte_len() <= PAGE_BYTES || page.count() < fewest, "{} bytes", page.byte_len());
+        assert!(page.byte_len() <= page_bytes(page.level()) || page.count() < fewest, "{} bytes", page.byte_len());
         // What the first entry above level 0 says of its keys counts for nothing.
         let from = usize::from(page.level() > 0);
         assert!(page.entries().skip(from).zip(page.entries().skip(from + 1)).all(|(a, b)| a.key <= b.key));
@@ -254,7 +254,8 @@ fn what_is_filled_in_order_has_full_pages_and_is_found_by_few() {
             });
         }
         let bytes: usize = stored.pages.values().map(Vec::len).sum();
-        assert!(bytes < stored.pages.len() * PAGE_BYTES && bytes > stored.pages.len() * PAGE_BYTES * 9 / 10);
+        let room: usize = stored.pages.values().map(|page| page_bytes(page[0])).sum();
+        assert!(bytes < room && bytes > room * 9 / 10);
         *stored.asked.borrow_mut() = 0;
         assert_eq!(stored.with(0, |tree| tree.at(54_321).unwrap().map(|(_, value)| value.len())).flatten(), Some(20));
         assert!(*stored.asked.borrow() <= 3);

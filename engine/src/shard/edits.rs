@@ -9,7 +9,7 @@ use std::ops::RangeInclusive;
 
 use super::tx::Tx;
 use crate::canary::{Canary, planted};
-use crate::collection::edit::PAGE_BYTES;
+use crate::collection::edit::{PAGE_BYTES, page_bytes};
 use crate::collection::recent::Opened;
 use crate::collection::{Edit, Held, PagesOf, not_reached, read_top};
 use crate::error::{Error, Result};
@@ -25,7 +25,7 @@ use crate::write_batch::Goes;
 /// A step's changes of one collection wait for its end up to so many bytes. More are checked against the limits, and written, at once.
 const UNWRITTEN_MAX: usize = 1 << 20;
 /// About the most that a top page has.
-const TOP_BYTES: usize = 3 * PAGE_BYTES;
+const TOP_BYTES: usize = 2 * page_bytes(1) + PAGE_BYTES;
 /// One step of an opening does edits again until it has so many bytes of pages, and deletes no more than so many edits.
 const REDONE_MAX: usize = 16 << 20;
 const DELETED_MAX: u64 = 1 << 16;
