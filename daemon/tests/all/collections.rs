@@ -342,3 +342,31 @@ fn a_walk_reads_its_options_once_it_has_found_the_key() {
     }
     assert!(matches!(client.words("SSCAN set 0 COUNT 0"), Value::Error(text) if text.ends_with(b"syntax error")));
 }
+
+/// Members of a small one are looked up in a large one, and two of a size are walked side by side.
+#[test]
+fn sorted_sets_of_very_different_sizes_are_combined_as_by_redis() {
+    let Some(redis) = Redis::start(&[]) else { return };
+    let server = Server::start(&[]);
+    let mut clients = [server.client(), redis.client()];
+    let mut both = |line: &str| {
+        let [ours, theirs] = clients.each_mut().map(|client| client.words(line));
+        assert!(ours == theirs, "{line:.80}");
+    };
+    let scored = |step: usize, to: usize| (0..to).step_by(step).map(|n| format!(" {} m{n}", n * step % 7)).collect();
+    let [large, alike, small]: [String; 3] = [scored(1, 1200), scored(3, 2400), scored(97, 1500)];
+    for (key, members) in [("large", large), ("alike", alike), ("small", small)] {
+        both(&format!("ZADD {key}{members}"));
+    }
+    both("SADD set m0 m291 m5 zz");
+    for keys in ["large small alike", "small large large", "alike large small", "large set small", "set small none"] {
+        for how in ["", " WEIGHTS 2 -1 3", " WEIGHTS 1 2 0 AGGREGATE MIN"] {
+            both(&format!("ZUNION 3 {keys}{how} WITHSCORES"));
+            both(&format!("ZINTER 3 {keys}{how} WITHSCORES"));
+        }
+        both(&format!("ZDIFF 3 {keys} WITHSCORES"));
+        both(&format!("ZUNIONSTORE all 3 {keys}"));
+        both("ZRANGE all 0 -1 WITHSCORES");
+        both("ZMSCORE all m0 m97 m1199 m2397 zz");
+    }
+}

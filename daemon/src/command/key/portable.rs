@@ -7,7 +7,7 @@ use crate::command::stream::groups::{Open, all_open, consumers, groups, saw, set
 use crate::command::stream::id::StreamId;
 use crate::command::stream::streams;
 use crate::command::stream::streams::{ENTRIES, FACTS, State, encode};
-use crate::command::zset::sorted_sets::{IN_ORDER, in_order, set_score};
+use crate::command::zset::sorted_sets::{self, IN_ORDER, in_order};
 use crate::rdb::{Consumer, Entry, Group, Id, Stream, Value};
 use crate::step::errors::CommandError;
 use crate::step::fields;
@@ -127,7 +127,7 @@ fn fill(edit: &mut Edit<'_>, value: &Value) -> corering_engine::Result<()> {
             fields::set_time(edit, field, Some(*at_ms).filter(|at_ms| *at_ms > 0))
         }),
         Value::Hash(fields) => fields.iter().try_for_each(|(field, value)| edit.put(0, field, value).map(drop)),
-        Value::SortedSet(members) => members.iter().try_for_each(|(member, score)| set_score(edit, member, *score)),
+        Value::SortedSet(members) => sorted_sets::fill(edit, members),
         Value::Stream(stream) => fill_stream(edit, stream),
     }
 }

@@ -1,9 +1,8 @@
 //! Commands that make one sorted set of several, or of sets, whose members all have a score of 1.
 
-use std::collections::BTreeMap;
+use corering_engine::{Keyspace, Tx};
 
-use corering_engine::{Direction, Keyspace, Tx};
-
+use super::operand::Operand;
 use super::sorted_ranges::{reply_all_scored, store};
 use super::sorted_sets::{Scored, in_their_order, row};
 use crate::command::args::{integer, limit};
@@ -12,7 +11,7 @@ use crate::resp::{KeptRequest, Reply, Request, parse_float};
 use crate::step::asker::Asker;
 use crate::step::cell::Answer;
 use crate::step::errors::CommandError;
-use crate::step::found::{Found, SET, SORTED_SET};
+use crate::step::found::Found;
 use crate::step::steps::whole;
 use crate::step::work::{Wanted, Work};
 
@@ -145,40 +144,48 @@ impl Combination {
     }
 
     fn members(&self, tx: &Tx<'_>, keyspace: Keyspace) -> Result<Scored, CommandError> {
-        let found = self.keys.iter().map(|key| Found::of(tx, keyspace, key)).collect::<Result<Vec<_>, _>>()?;
-        if found.iter().any(|found| found.is_another(SORTED_SET) && found.is_another(SET)) {
-            return Err(CommandError::WRONG_TYPE);
-        }
-        let mut all: BTreeMap<Vec<u8>, f64> = BTreeMap::new();
-        for (nth, (found, weight)) in found.iter().zip(&self.weights).enumerate() {
-            let mut here = BTreeMap::new();
-            let of = if found.is_another(SORTED_SET) { SET } else { SORTED_SET };
-            found.with(of, |collection| {
-                let members = collection.tree(0)?;
-                Ok(members.walk(0..members.len(), Direction::Forward, |member, score| {
-                    let score = score.try_into().map_or(1.0, f64::from_le_bytes);
-                    here.insert(member.to_vec(), number(score * weight));
-                    true
-                })?)
-            })?;
-            match self.of {
-                _ if nth == 0 => all = here,
-                Of::Union => {
-                    for (member, score) in here {
-                        all.entry(member).and_modify(|sum| *sum = self.aggregate.of(*sum, score)).or_insert(score);
+        let operands = self.keys.iter().map(|key| Operand::of(Found::of(tx, keyspace, key)?));
+        let operands = operands.collect::<Result<Vec<_>, _>>()?;
+        let mut members = match self.of {
+            Of::Union => self.union(&operands)?,
+            Of::Inter => self.intersection(&operands)?,
+            Of::Diff => difference(&operands)?,
+        };
+        members.sort_unstable_by(in_their_order);
+        Ok(members)
+    }
+
+    fn union(&self, operands: &[Operand<'_>]) -> Result<Scored, CommandError> {
+        let (mut all, mut merged) = (Scored::new(), 0);
+        for (nth, (operand, weight)) in operands.iter().zip(&self.weights).enumerate() {
+            all.extend(operand.members()?.into_iter().map(|(member, score)| (member, number(score * weight))));
+            // Not after each: there may be thousands. The sort keeps the scores of a member in the order of the keys.
+            if all.len() > 2 * merged || nth + 1 == operands.len() {
+                all.sort_by(|a, b| a.0.cmp(&b.0));
+                all.dedup_by(|(later, score), (member, sum)| {
+                    let is_same = later == member;
+                    if is_same {
+                        *sum = self.aggregate.of(*sum, *score);
                     }
-                }
-                Of::Inter => all.retain(|member, sum| {
-                    let score = here.get(member);
-                    score.into_iter().for_each(|score| *sum = self.aggregate.of(*sum, *score));
-                    score.is_some()
-                }),
-                Of::Diff => all.retain(|member, _| !here.contains_key(member)),
+                    is_same
+                });
+                merged = all.len();
             }
         }
-        let mut members: Scored = all.into_iter().collect();
-        members.sort_by(in_their_order);
-        Ok(members)
+        Ok(all)
+    }
+
+    fn intersection(&self, operands: &[Operand<'_>]) -> Result<Scored, CommandError> {
+        let Some(smallest) = operands.iter().min_by_key(|operand| operand.len) else { return Ok(Scored::new()) };
+        let mut all = smallest.members()?;
+        for (nth, (operand, weight)) in operands.iter().zip(&self.weights).enumerate() {
+            operand.retain(&mut all, |sum, score| {
+                let Some(score) = score.map(|score| number(score * weight)) else { return false };
+                *sum = if nth == 0 { score } else { self.aggregate.of(*sum, score) };
+                true
+            })?;
+        }
+        Ok(all)
     }
 
     /// The keys where they stand behind their number.
@@ -208,6 +215,32 @@ impl Combination {
             whole(members.and_then(|members| store(tx, keyspace, &own, event, &members, tells)))
         })
     }
+}
+
+fn difference(operands: &[Operand<'_>]) -> Result<Scored, CommandError> {
+    let Some((first, others)) = operands.split_first() else { return Ok(Scored::new()) };
+    let mut all = first.members()?;
+    // Many small ones are cheaper together than one after the other.
+    let mut gone = Scored::new();
+    for other in others {
+        if other.len < all.len() as u64 {
+            gone.extend(other.members()?);
+        } else {
+            other.retain(&mut all, |_, score| score.is_none())?;
+        }
+        if gone.len() > all.len() {
+            remove_all(&mut all, &mut gone);
+        }
+    }
+    remove_all(&mut all, &mut gone);
+    Ok(all)
+}
+
+/// Takes the members of `gone` out of both.
+fn remove_all(all: &mut Scored, gone: &mut Scored) {
+    gone.sort_by(|a, b| a.0.cmp(&b.0));
+    all.retain(|(member, _)| gone.binary_search_by(|(other, _)| other.cmp(member)).is_err());
+    gone.clear();
 }
 
 fn zunion<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {

@@ -2,6 +2,7 @@
 
 pub mod combined;
 pub mod geo;
+mod operand;
 pub mod sorted_pops;
 pub mod sorted_ranges;
 pub mod sorted_sets;

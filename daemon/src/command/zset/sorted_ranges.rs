@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use corering_engine::{Collection, Direction, Error, Keyspace, Tree, Tx};
 
-use super::sorted_sets::{IN_ORDER, SCORES, Scored, decode, in_order, rank_of_score, remove, set_score};
+use super::sorted_sets::{IN_ORDER, SCORES, Scored, decode, fill, in_order, rank_of_score, remove};
 use crate::command::args::integer;
 use crate::command::collection::places;
 use crate::resp::{KeptRequest, Reply, Request, parse_bound};
@@ -291,9 +291,7 @@ pub fn store(
     tells: bool,
 ) -> Result<(Answer, Vec<Told>), CommandError> {
     let mut cell = Cell::new(tx, keyspace, key, tells);
-    cell.replace(SORTED_SET, event, |sorted| {
-        members.iter().try_for_each(|(member, score)| set_score(sorted, member, *score))
-    })?;
+    cell.replace(SORTED_SET, event, |sorted| fill(sorted, members))?;
     let told = cell.into_told().into_iter().chain([Told::grown(keyspace, key)]);
     Ok((Answer::Integer(members.len() as i64), told.collect()))
 }

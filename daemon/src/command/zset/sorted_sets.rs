@@ -208,12 +208,18 @@ pub fn score(sorted: &Tree<'_>, member: &[u8]) -> Result<Option<f64>, Error> {
     Ok(sorted.get(member)?.map(decode))
 }
 
-/// Gives a member another score than it has, or adds it.
-pub fn set_score(sorted: &mut Edit<'_>, member: &[u8], score: f64) -> Result<(), Error> {
-    set_score_if(sorted, member, score, |_| true).map(drop)
+/// Fills an empty sorted set with members that all differ. Each tree gets them in its own order, so that one page is filled after the other.
+pub fn fill(sorted: &mut Edit<'_>, members: &Scored) -> Result<(), Error> {
+    let mut all: Vec<&(Vec<u8>, f64)> = members.iter().collect();
+    all.sort_unstable_by_key(|(member, _)| member);
+    // There is one zero, also to who asks for the score.
+    all.iter().try_for_each(|(member, score)| sorted.put(SCORES, member, &(score + 0.0).to_le_bytes()).map(drop))?;
+    all = members.iter().collect();
+    all.sort_unstable_by(|a, b| in_their_order(a, b));
+    all.iter().try_for_each(|(member, score)| sorted.put(IN_ORDER, &place_of(*score, member), &[]).map(drop))
 }
 
-/// As [`set_score`], if `wants` says so of the score that the member has: gives that, and what was said.
+/// Gives a member this score, or adds it, if `wants` says so of the score that it has: gives that, and what was said.
 fn set_score_if(
     sorted: &mut Edit<'_>,
     member: &[u8],
