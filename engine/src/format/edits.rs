@@ -18,6 +18,7 @@
 use std::ops::Range;
 
 use super::damage::Damage;
+use super::le::{split_wide_varint, varint_bytes};
 use super::page::TREES_MAX;
 use crate::ids::Keyspace;
 
@@ -30,7 +31,6 @@ const REPLACE: u8 = 4;
 const CUT: u8 = 5;
 const _: () = assert!(TREES_MAX == 2, "one bit names the tree");
 
-const MORE: u8 = 1 << 7;
 /// Bytes of memory that one edit leaves to the next.
 const KEPT_MAX: usize = 64 << 10;
 
@@ -106,12 +106,8 @@ impl Acts {
         self.bytes.extend_from_slice(bytes);
     }
 
-    fn push_number(&mut self, mut number: u64) {
-        while number >= u64::from(MORE) {
-            self.bytes.push(number as u8 | MORE);
-            number >>= 7;
-        }
-        self.bytes.push(number as u8);
+    fn push_number(&mut self, number: u64) {
+        varint_bytes(number, |byte| self.bytes.push(byte));
     }
 }
 
@@ -170,15 +166,9 @@ impl<'a> ActReader<'a> {
     }
 
     fn number(&mut self) -> Option<u64> {
-        let mut number = 0;
-        for shift in (0..u64::BITS).step_by(7) {
-            let byte = *self.rest.split_off_first()?;
-            number |= u64::from(byte & !MORE).checked_mul(1 << shift)?;
-            if byte < MORE {
-                return Some(number);
-            }
-        }
-        None
+        let (number, rest) = split_wide_varint(self.rest)?;
+        self.rest = rest;
+        Some(number)
     }
 }
 

@@ -46,17 +46,24 @@ pub fn varint_len(number: u32) -> usize {
 }
 
 pub const VARINT_LEN_MAX: usize = 5;
+const WIDE_VARINT_LEN_MAX: usize = 10;
 
 /// Writes `number` to the front of `out`. Gives what is behind it.
 #[inline]
-pub fn put_varint(out: &mut [u8], mut number: u32) -> &mut [u8] {
+pub fn put_varint(out: &mut [u8], number: u32) -> &mut [u8] {
     let mut len = 0;
-    while number >= u32::from(MORE) {
-        out[len] = number as u8 | MORE;
-        (len, number) = (len + 1, number >> 7);
+    varint_bytes(number.into(), |byte| (out[len], len) = (byte, len + 1));
+    &mut out[len..]
+}
+
+/// Gives `put` the bytes of a varint, one after the other.
+#[inline(always)]
+pub fn varint_bytes(mut number: u64, mut put: impl FnMut(u8)) {
+    while number >= u64::from(MORE) {
+        put(number as u8 | MORE);
+        number >>= 7;
     }
-    out[len] = number as u8;
-    &mut out[len + 1..]
+    put(number as u8);
 }
 
 /// Reads a number that [`put_varint`] wrote. Gives what is behind it, too; `None` for anything else.
@@ -72,12 +79,17 @@ pub fn split_varint(bytes: &[u8]) -> Option<(u32, &[u8])> {
 }
 
 fn split_long_varint(bytes: &[u8]) -> Option<(u32, &[u8])> {
+    split_wide_varint(bytes).and_then(|(number, rest)| Some((number.try_into().ok()?, rest)))
+}
+
+/// As [`split_varint`], for numbers of 64 bits.
+pub fn split_wide_varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let mut number = 0u64;
-    for (at, byte) in bytes.iter().enumerate().take(VARINT_LEN_MAX) {
-        number |= u64::from(byte & !MORE) << (7 * at);
+    for (at, byte) in bytes.iter().enumerate().take(WIDE_VARINT_LEN_MAX) {
+        number |= u64::from(byte & !MORE).checked_mul(1 << (7 * at))?;
         if byte & MORE == 0 {
-            let number = u32::try_from(number).ok()?;
-            return (varint_len(number) == at + 1).then_some((number, &bytes[at + 1..]));
+            // No number is written with a byte too many.
+            return (at == 0 || *byte != 0).then_some((number, &bytes[at + 1..]));
         }
     }
     None

@@ -274,9 +274,16 @@ impl Ticket {
         }
     }
 
-    /// Waits for the operation's end, and gives what `take` makes of it where it lies.
+    /// Waits for the operation's end, and gives what `take` makes of it.
     #[inline(always)]
     pub fn poll_outcome<T>(&mut self, context: &mut Context<'_>, take: impl FnOnce(&mut Op) -> T) -> Poll<T> {
+        let mut slot = std::task::ready!(self.poll_slot(context));
+        Poll::Ready(take(&mut slot.op))
+    }
+
+    /// Waits for the operation's end, and takes its slot out of the ring.
+    #[inline(always)]
+    fn poll_slot(&mut self, context: &mut Context<'_>) -> Poll<Slot> {
         let key = self.key.expect("an outcome is taken once");
         let mut state = self.ring.state.borrow_mut();
         let slot = &mut state.slots[key];
@@ -284,12 +291,8 @@ impl Ticket {
             slot.register(context);
             return Poll::Pending;
         }
-        let taken = take(&mut slot.op);
-        let slot = state.slots.remove(key);
-        drop(state);
-        drop(slot);
         self.key = None;
-        Poll::Ready(taken)
+        Poll::Ready(state.slots.remove(key))
     }
 
     /// Have an operation that goes on end soon.
@@ -317,17 +320,7 @@ impl Future for Ticket {
     type Output = Op;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Op> {
-        let key = self.key.expect("a future is not polled again after it was ready");
-        let mut state = self.ring.state.borrow_mut();
-        let slot = &mut state.slots[key];
-        if slot.state != SlotState::Complete {
-            slot.register(context);
-            return Poll::Pending;
-        }
-        let slot = state.slots.remove(key);
-        drop(state);
-        self.key = None;
-        Poll::Ready(slot.op)
+        self.poll_slot(context).map(|slot| slot.op)
     }
 }
 
