@@ -78,6 +78,16 @@ pub enum Canary {
     CutAtWork,
     /// An opening logs that edits of a collection are gone, while their pages are only in memory (`tests/sim/planted.rs`).
     ForgetEdits,
+    /// A leader's tables get what its group has not agreed on (`tests/sim/planted.rs`).
+    TablesBeforeAgreement,
+    /// Who takes over gives out numbers that the leader before had reserved (`tests/sim/planted.rs`).
+    ForgetReserved,
+    /// A copy whose directory was put back stays a member under its id (`tests/sim/planted.rs`).
+    KeepIdWhenPutBack,
+    /// A copy that leads no more goes on with the memory that it has (`tests/sim/planted.rs`).
+    KeepMemoryOfLead,
+    /// Who takes over judges expiries by its own clock alone (`tests/sim/planted.rs`).
+    ForgetGroupClock,
 }
 
 impl Canary {

@@ -61,9 +61,11 @@ impl WallClock {
         (self.latest_ms.load(Ordering::Acquire), *set_backs)
     }
 
-    /// It was so late by the clock of another copy of the group: what had expired there is not to come back.
-    pub fn heard(&self, unix_ms: u64) {
-        self.latest_ms.fetch_max(unix_ms, Ordering::AcqRel);
+    /// Goes on from the clock of a group, before the database serves: what had expired by that is not to come back.
+    pub fn heard(&self, now: Now) {
+        *self.set_backs.lock() = now.set_backs;
+        self.was_set_back.store(now.set_backs != SetBacks::default(), Ordering::Release);
+        self.latest_ms.store(now.unix_ms, Ordering::Release);
     }
 
     /// The database serves: commits are drawn from `timestamps`.

@@ -130,6 +130,7 @@ pub enum Event {
     /// The members from now on, agreed.
     Members { place: Place, members: Members },
     /// This copy needs entries that the leader has [let go](Group::let_go). It has to be filled from tables. Told at the leader, and at that copy.
+    /// A copy that has lost entries which it acknowledged is told so, too.
     NeedsFilling { copy: CopyId },
     /// This copy's disk failed, or what it holds is damaged. It takes part in nothing any more.
     Failed { error: Error },

@@ -311,6 +311,7 @@ async fn write(shared: &Arc<Shared>, executor: Rc<dyn Executor>, mut store: Stor
             continue;
         }
         if let Err(error) = perform(&mut store, &executor, &work, &let_go).await {
+            pass_lead_on(shared).await;
             shared.fail(error);
             return;
         }
@@ -319,6 +320,16 @@ async fn write(shared: &Arc<Shared>, executor: Rc<dyn Executor>, mut store: Stor
             state.disk.end(shared.clock.monotonic_ns());
             state.raft.written(now);
         });
+    }
+}
+
+/// A write has failed: a leader has another copy stand at once, so that the group need not wait for a silence. Meanwhile the write counts as
+/// under way, so nothing is promised.
+async fn pass_lead_on(shared: &Arc<Shared>) {
+    let handed =
+        shared.act(|state, now| state.raft.leads().filter(|term| state.raft.hand_over(now, *term, None).is_ok()));
+    if handed.is_some() {
+        shared.when(move |state| (state.is_over() || state.raft.leads() != handed).then_some(())).await;
     }
 }
 

@@ -3,8 +3,8 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use super::Unsaved;
 use super::lead::{self, Lead};
+use super::{Unsaved, Voting};
 use crate::consensus::{Event, Group, Index, Term};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
@@ -23,6 +23,7 @@ pub struct Copy {
     pub(super) applied: Index,
     unsaved: Unsaved,
     is_left_behind: bool,
+    voting: Voting,
 }
 
 /// What became of a copy that was to lead.
@@ -47,7 +48,14 @@ impl Copy {
             applied,
             unsaved: Unsaved::default(),
             is_left_behind: false,
+            voting: Voting::default(),
         })
+    }
+
+    /// When it leads, it gives votes like this.
+    #[must_use]
+    pub fn voting(self, voting: Voting) -> Copy {
+        Copy { voting, ..self }
     }
 
     /// Take what the group agrees on until this copy is to lead. Also fails if the copy [is left behind](Copy::is_left_behind).
@@ -61,7 +69,7 @@ impl Copy {
                 Event::NeedsFilling { copy } if copy == self.group.status().id => {
                     self.is_left_behind = true;
                     return Err(Error::invalid(
-                        "this copy lacks entries that its group has let go: it has to be filled anew",
+                        "this copy lacks entries that its group does not send again: it has to be filled anew",
                     ));
                 }
                 // They concern who leads, or led.
@@ -98,8 +106,8 @@ impl Copy {
         if !lead::reserve(&mut self, term, start, &*executor).await? {
             return Ok(Taken::Follows(Box::new(self)));
         }
-        let Copy { host, group, following, applied, unsaved, .. } = self;
-        let (lead, entries) = Lead::begin(group, term, applied, unsaved, executor);
+        let Copy { host, group, following, applied, unsaved, voting, .. } = self;
+        let (lead, entries) = Lead::begin(group, term, applied, unsaved, voting, executor);
         let serving = following.serve(start, entries).await?;
         Ok(Taken::Leads(Engine::of(host, serving, None)?, lead))
     }

@@ -8,7 +8,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Copy, Unsaved, members};
+use super::{Copy, Unsaved, Voting, members};
+use crate::canary::{Canary, planted};
 use crate::consensus::{ENTRY_LEN_MAX, Event, Group, Index, Refused, Term};
 use crate::error::{Error, Result};
 use crate::ids::{CommitTs, Lsn};
@@ -42,6 +43,7 @@ impl Lead {
         term: Term,
         applied: Index,
         unsaved: Unsaved,
+        voting: Voting,
         executor: Rc<dyn Executor>,
     ) -> (Lead, Arc<Entries>) {
         let entries = Arc::new(Entries::new(Box::new(OwnTerm { group: Arc::clone(&group), term })));
@@ -57,7 +59,7 @@ impl Lead {
         });
         executor.spawn(TaskClass::Foreground, Box::pin(propose(Rc::clone(&leading))));
         executor.spawn(TaskClass::Foreground, Box::pin(confirm(Rc::clone(&leading))));
-        executor.spawn(TaskClass::Foreground, Box::pin(keep_members(Rc::clone(&leading))));
+        executor.spawn(TaskClass::Foreground, Box::pin(keep_members(Rc::clone(&leading), voting)));
         executor.spawn(TaskClass::Foreground, Box::pin(listen(leading, told)));
         (Lead { ended }, entries)
     }
@@ -170,7 +172,7 @@ async fn confirm(leading: Rc<Leading>) {
 }
 
 /// Has copies vote that have everything, as far as there is need of votes.
-async fn keep_members(leading: Rc<Leading>) {
+async fn keep_members(leading: Rc<Leading>, voting: Voting) {
     let Leading { group, term, executor, .. } = &*leading;
     let mut agreed = Index(u64::MAX);
     loop {
@@ -179,7 +181,7 @@ async fn keep_members(leading: Rc<Leading>) {
             return;
         }
         let near = |id| status.behind.iter().any(|(copy, matched)| *copy == id && *matched >= agreed);
-        if let Some(members) = members::next(&status, near) {
+        if let Some(members) = members::next(&status, voting, near) {
             // Refused while another change is under way: then it is looked again.
             let _ = group.change(*term, members);
         }
@@ -194,6 +196,7 @@ async fn listen(leading: Rc<Leading>, told: Completer<()>) {
             Event::Agreed { through } => leading.agreed(through),
             Event::Entry { place, .. } => leading.kept(place.index),
             Event::Members { place, .. } => leading.applied.set(place.index),
+            Event::LeadsNoMore { .. } if planted(Canary::KeepMemoryOfLead) => {}
             Event::LeadsNoMore { .. } => break Ok(()),
             Event::Failed { error } => break Err(error),
             Event::Leads { .. } | Event::Follows { .. } | Event::Fell { .. } | Event::NeedsFilling { .. } => {}

@@ -1,15 +1,29 @@
 //! Which copies a group has, and which of them vote.
 //!
-//! A copy follows first, and votes once it has everything. There are three votes as soon as there are three copies, and one before that: of two, the loss
-//! of either would stop all writes. Votes go from one to three in a single change. Who votes is replaced, never just removed.
+//! A copy follows first, and votes once it has everything. The number of votes is odd: of two, the loss of either would stop all writes. So
+//! votes go from one to three in a single change. Who votes is replaced, never just removed.
 
 use std::time::Duration;
 
 use crate::consensus::{CopyId, Member, Members, Status};
 
-const VOTES: usize = 3;
 /// A copy of which nothing was heard for so long gives its vote to another.
 const LOST: Duration = Duration::from_secs(600);
+
+/// Whom a leader gives votes.
+#[derive(Clone, Copy)]
+pub struct Voting {
+    /// So many copies vote, once they are there.
+    pub votes: usize,
+    /// Others only follow. One that has a vote gives it away when another can take it.
+    pub may_vote: fn(&Member) -> bool,
+}
+
+impl Default for Voting {
+    fn default() -> Voting {
+        Voting { votes: 3, may_vote: |_| true }
+    }
+}
 
 /// The members when this copy has joined them. Another one on the same node that has no vote is of an attempt that broke off.
 pub fn joined(members: &Members, new: &Member) -> Members {
@@ -18,11 +32,11 @@ pub fn joined(members: &Members, new: &Member) -> Members {
 }
 
 /// The members that the leader has the group agree on next; `None`: those that there are. `near` has everything that was agreed a moment ago.
-pub fn next(status: &Status, near: impl Fn(CopyId) -> bool) -> Option<Members> {
+pub fn next(status: &Status, voting: Voting, near: impl Fn(CopyId) -> bool) -> Option<Members> {
     let is_lost = |id| status.silent.iter().any(|(copy, silent)| *copy == id && *silent >= LOST);
     let members = &status.members;
     let (voters, others): (Vec<&Member>, Vec<&Member>) = members.iter().partition(|member| member.votes);
-    let ready: Vec<&Member> = others.into_iter().filter(|member| near(member.id) && !is_lost(member.id)).collect();
+    let mut ready: Vec<&Member> = others.into_iter().filter(|member| near(member.id) && !is_lost(member.id)).collect();
     // A node has one copy: the older one's directory is gone.
     for new in &ready {
         if let Some(old) = voters.iter().find(|old| old.node == new.node) {
@@ -30,15 +44,18 @@ pub fn next(status: &Status, near: impl Fn(CopyId) -> bool) -> Option<Members> {
             return Some(with_votes(stay, |id| id == new.id));
         }
     }
+    ready.retain(|member| (voting.may_vote)(member));
     let lost = voters.iter().find(|voter| is_lost(voter.id));
+    let lost = lost.or_else(|| voters.iter().find(|voter| !(voting.may_vote)(voter)));
     if let (Some(lost), Some(new)) = (lost, ready.first()) {
         let mut next = with_votes(members.iter().cloned(), |id| id == new.id);
         next.iter_mut().filter(|member| member.id == lost.id).for_each(|member| member.votes = false);
         return Some(next);
     }
-    let missing = VOTES.saturating_sub(voters.len());
+    let most = voting.votes.min(voters.len() + ready.len());
+    let missing = most.saturating_sub(usize::from(most.is_multiple_of(2)) + voters.len());
     let new: Vec<CopyId> = ready.iter().take(missing).map(|member| member.id).collect();
-    (missing > 0 && new.len() == missing).then(|| with_votes(members.iter().cloned(), |id| new.contains(&id)))
+    (missing > 0).then(|| with_votes(members.iter().cloned(), |id| new.contains(&id)))
 }
 
 fn with_votes(members: impl Iterator<Item = Member>, votes: impl Fn(CopyId) -> bool) -> Members {
@@ -63,6 +80,10 @@ mod tests {
     }
 
     fn next_of(members: Members, near: &[u64], lost: &[u64]) -> Option<Members> {
+        next_by(Voting::default(), members, near, lost)
+    }
+
+    fn next_by(voting: Voting, members: Members, near: &[u64], lost: &[u64]) -> Option<Members> {
         let silent = lost.iter().map(|id| (CopyId(*id), LOST)).collect();
         let (term, none) = (Term(1), Index::ZERO);
         let id = CopyId(1);
@@ -77,7 +98,7 @@ mod tests {
             behind: vec![],
             silent,
         };
-        next(&status, |id| near.contains(&id.0))
+        next(&status, voting, |id| near.contains(&id.0))
     }
 
     #[test]
@@ -87,6 +108,26 @@ mod tests {
         assert_eq!(next_of(members(&copies[..3], &[1]), &[2], &[]), None);
         assert_eq!(next_of(members(&copies[..3], &[1]), &[2, 3], &[]), Some(members(&copies[..3], &[1, 2, 3])));
         assert_eq!(next_of(members(&copies, &[1, 2, 3]), &[4], &[]), None);
+    }
+
+    #[test]
+    fn five_votes_come_by_way_of_three() {
+        let (copies, five) = ([(1, 1), (2, 2), (3, 3), (4, 4), (5, 5)], Voting { votes: 5, ..Voting::default() });
+        assert_eq!(next_by(five, members(&copies, &[1]), &[2, 3, 4], &[]), Some(members(&copies, &[1, 2, 3])));
+        assert_eq!(next_by(five, members(&copies, &[1, 2, 3]), &[4], &[]), None);
+        let all = members(&copies, &[1, 2, 3, 4, 5]);
+        assert_eq!(next_by(five, members(&copies, &[1, 2, 3]), &[4, 5], &[]), Some(all.clone()));
+        assert_eq!(next_of(all, &[], &[]), None, "no vote is just removed");
+    }
+
+    #[test]
+    fn a_copy_that_may_not_vote_gets_no_vote_and_gives_its_own_away() {
+        let copies = [(1, 1), (2, 2), (3, 3), (4, 4)];
+        let voting = Voting { may_vote: |member| member.id.0 != 3, ..Voting::default() };
+        assert_eq!(next_by(voting, members(&copies, &[1]), &[2, 3], &[]), None);
+        assert_eq!(next_by(voting, members(&copies, &[1, 2, 4]), &[3], &[4]), None);
+        assert_eq!(next_by(voting, members(&copies, &[1, 2, 3]), &[], &[]), None);
+        assert_eq!(next_by(voting, members(&copies, &[1, 2, 3]), &[4], &[]), Some(members(&copies, &[1, 2, 4])));
     }
 
     #[test]

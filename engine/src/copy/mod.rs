@@ -20,6 +20,7 @@ pub use alone::alone;
 pub use fill::{Filled, fill, give, has_copy};
 pub use follow::{Copy, Taken};
 pub use lead::Lead;
+pub use members::Voting;
 
 use crate::consensus::Index;
 use crate::engine::Engine;

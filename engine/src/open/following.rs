@@ -6,18 +6,21 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use super::serve::{self, Beginning, Serving};
 use super::threads::{Order, ask_all, leave};
 use super::{ReadBack, fates, lock, read_back};
+use crate::canary::{Canary, planted};
 use crate::error::{Error, Result};
 use crate::format::cut::{CutHead, CutRef};
 use crate::format::superblock::Superblock;
 use crate::ids::CommitTs;
 use crate::layout::SUPERBLOCK_FILE;
 use crate::mirror::MirrorFile;
+use crate::now::{Now, SetBack};
 use crate::options::Options;
 use crate::report::Found;
 use crate::runtime::{Clock, Fs, Host};
@@ -33,10 +36,23 @@ pub struct Following {
     through: CommitTs,
 }
 
-/// The time by which values expire in a copy that follows: what the leader said last. It is never ahead of the leader's.
+/// The time by which values expire in a copy that follows: what the leader said last. It is never ahead of the leader's. Where
+/// that is earlier than what was said before, the clock was set back: so a leader whose clock was ahead has no effect on later keys.
 struct GroupClock {
     own: Arc<dyn Clock>,
-    told_ms: AtomicU64,
+    told: Mutex<Now>,
+}
+
+impl GroupClock {
+    /// A leader says so behind the commit `up_to`. Gives the time if the clock is set back by that.
+    fn hear(&self, unix_ms: u64, up_to: CommitTs) -> Option<Now> {
+        let mut told = self.told.lock();
+        let latest_ms = std::mem::replace(&mut told.unix_ms, unix_ms);
+        (unix_ms < latest_ms).then(|| {
+            told.set_backs = told.set_backs.with(SetBack { up_to, latest_ms });
+            *told
+        })
+    }
 }
 
 impl Clock for GroupClock {
@@ -49,7 +65,11 @@ impl Clock for GroupClock {
     }
 
     fn wall_ms(&self) -> u64 {
-        self.told_ms.load(Ordering::Acquire)
+        self.now().unix_ms
+    }
+
+    fn now(&self) -> Now {
+        *self.told.lock()
     }
 
     fn pause(&self, time: Duration) {
@@ -101,9 +121,10 @@ impl Following {
             return Err(Error::invalid("a copy of a group keeps no log beside it: other copies have one"));
         }
         let options = Options { create_if_missing: false, ..options };
-        let clock = Arc::new(GroupClock { own: host.clock(), told_ms: AtomicU64::new(0) });
+        let clock = Arc::new(GroupClock { own: host.clock(), told: Mutex::default() });
         let mut of = read_back(host, options, Some(Arc::clone(&clock) as Arc<dyn Clock>)).await?;
-        clock.told_ms.store(of.root.record().latest_ms, Ordering::Release);
+        let Superblock { latest_ms, set_backs, .. } = of.root.record();
+        *clock.told.lock() = Now { unix_ms: latest_ms, set_backs };
         match fates::decide(&of.root, &mut of.home, &of.started).await {
             Ok(decided) => {
                 let through = of.started.iter().map(|shard| shard.opened.max_commit).max().unwrap_or_default();
@@ -122,8 +143,15 @@ impl Following {
     pub async fn take(&mut self, cut: Vec<u8>) -> Result<(CommitTs, CommitTs)> {
         let damaged = |damage: crate::format::damage::Damage| damage.in_file(&self.of.home.fs.root(), 0);
         let CutHead { through, reserved, clock_ms } = CutRef::decode(&cut).map_err(damaged)?.head;
-        self.of.root.note_reserved(reserved)?;
-        self.clock.told_ms.fetch_max(clock_ms, Ordering::AcqRel);
+        if !planted(Canary::ForgetReserved) {
+            self.of.root.note_reserved(reserved)?;
+        }
+        // After an opening, cuts come again that some tables have.
+        if !planted(Canary::ForgetGroupClock)
+            && let Some(now) = self.clock.hear(clock_ms, self.through.min(through))
+        {
+            self.of.root.change(|record| (record.latest_ms, record.set_backs) = (now.unix_ms, now.set_backs))?;
+        }
         let cut: Arc<[u8]> = cut.into();
         let in_tables = ask_all(&self.of.started, |_, reply| Order::Take(Arc::clone(&cut), reply)).await?;
         self.through = self.through.max(through);
@@ -133,7 +161,7 @@ impl Following {
     /// This copy leads: a life begins. Commits and tokens come behind the number that is given, once the group has agreed on that.
     pub fn begin(&mut self) -> Result<CommitTs> {
         let root = &self.of.root;
-        root.clock().heard(self.clock.wall_ms());
+        root.clock().heard(self.clock.now());
         let (_, start) = root.begin_life(self.through, 0)?;
         // The logs here have nothing that a watch could go on from.
         root.change(|record| record.history_after = start)?;

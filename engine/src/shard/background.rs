@@ -18,6 +18,7 @@ use super::gather::Gather;
 use super::handle::ShardHandle;
 use super::keeper::Keeper;
 use super::pace::{Pace, URGENT};
+use crate::canary::{Canary, planted};
 use crate::error::{Error, Result, Stage};
 use crate::pending::pending;
 use crate::root::Root;
@@ -262,7 +263,9 @@ async fn checkpoint_once(tasks: &ShardTasks, has_failed: bool) -> Result<bool> {
     });
     let Some(end) = sealed.last().map(|last| last.end) else { return Ok(false) };
     // Tables hold only what the log cannot lose any more.
-    handle.logged(end).await?;
+    if !planted(Canary::TablesBeforeAgreement) {
+        handle.logged(end).await?;
+    }
     let (root, last) = (Arc::clone(&tasks.reserve.root), tasks.reserve.timestamps.last());
     off_core(&*tasks.executor, move || root.reserve_ahead_of(last)).await?;
     let memtables: Vec<_> = sealed.iter().rev().map(|s| Arc::clone(&s.memtable)).collect();

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corering_engine::consensus::{CopyId, Founding, Group, Index, Member, Node, NodeOptions, Place};
+use corering_engine::consensus::{CopyId, Founding, Group, Index, Member, Node, NodeOptions, Place, Term};
 use corering_engine::copy::{Copy, Taken, found};
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::runtime::sim::{CrashKind, Link, Phase, Rng, Sim, Stop, World};
@@ -17,6 +17,7 @@ use corering_engine::runtime::{Executor, Host};
 use corering_engine::{Client, Error, Keyspace, Options, ScanRange};
 use parking_lot::Mutex;
 
+use crate::support::clocks::Clocks;
 use crate::support::for_each_seed;
 use crate::support::group::{Alone, Board, NODES, SetGroup};
 use crate::support::users::{Known, check, read_lists, serve};
@@ -55,6 +56,8 @@ struct Copies {
     /// The first thing that was not as it must be.
     wrong: Rc<RefCell<Option<String>>>,
     take_overs: Rc<Cell<u64>>,
+    /// Where the machines' wall clocks differ.
+    clocks: Option<Rc<Clocks>>,
 }
 
 /// One process of a node.
@@ -66,6 +69,7 @@ struct Process {
     executor: Rc<dyn Executor>,
     known: Rc<Known>,
     take_overs: Rc<Cell<u64>>,
+    clocks: Option<Rc<Clocks>>,
 }
 
 /// Copies have different numbers of shards, and little memory, so that tables take part.
@@ -91,6 +95,7 @@ impl Process {
         let mut copy = open(&host, self.options.clone(), Arc::clone(&self.group)).await?;
         loop {
             let term = copy.follow().await.map_err(text)?;
+            self.clocks.iter().for_each(|clocks| clocks.elected(host.clock().wall_ms()));
             copy = match copy.lead(term, Rc::clone(&self.executor)).await.map_err(text)? {
                 Taken::Follows(copy) => *copy,
                 Taken::Leads(engine, lead) => {
@@ -100,13 +105,20 @@ impl Process {
                     }
                     self.take_overs.set(self.take_overs.get() + 1);
                     serve(&self.sim, &engine, &self.known);
-                    lead.ended().await.map_err(text)?;
+                    let ended = async { lead.ended().await.map_err(text) };
+                    futures_lite::future::or(ended, self.watch_clocks(engine.client(), term)).await?;
                     // It says how its shards ended: they were stopped.
                     let _ = engine.close_async().await;
                     open(&host, self.options.clone(), Arc::clone(&self.group)).await?
                 }
             };
         }
+    }
+
+    /// Ends only with what is wrong.
+    async fn watch_clocks(&self, client: Client, term: Term) -> Result<(), String> {
+        let Some(clocks) = &self.clocks else { return std::future::pending().await };
+        Err(clocks.watch(client, term, &*self.executor).await)
     }
 }
 
@@ -165,6 +177,7 @@ impl Copies {
             executor,
             known: Rc::clone(&self.known),
             take_overs: Rc::clone(&self.take_overs),
+            clocks: self.clocks.clone(),
         };
         let wrong = Rc::clone(&self.wrong);
         drop(sim.spawn("process", async move {
@@ -232,6 +245,20 @@ impl Copies {
         }
     }
 
+    /// Whoever leads goes on alone for a while, so that entries of its fall.
+    fn cut_leader_off(&self, kind: CrashKind) -> Result<(), String> {
+        let leads = |group: &Arc<dyn Group>| group.status().leader == Some(group.status().id);
+        let leader = self.groups.borrow().iter().position(|group| group.as_ref().is_some_and(leads));
+        let Some(leader) = leader.map(|at| NodeId(at as u16)) else { return Ok(()) };
+        for other in (0..NODES as u16).map(NodeId).filter(|other| *other != leader) {
+            self.world.cut(leader, other);
+            self.world.cut(other, leader);
+        }
+        self.run_for(200 * MS, kind)?;
+        self.world.heal();
+        Ok(())
+    }
+
     /// All that a copy has after the loss of its memory.
     fn contents(&self, at: usize) -> Result<Contents, String> {
         self.crash(at, CrashKind::Machine);
@@ -275,14 +302,21 @@ pub fn read_all(client: &Client) -> Result<Contents, String> {
 }
 
 pub fn run(seed: u64) -> Result<Totals, String> {
-    run_with(seed, Leaders::Set)
+    run_with(seed, Leaders::Set, None)
 }
 
 pub fn run_elected(seed: u64) -> Result<Totals, String> {
-    run_with(seed, Leaders::Elected)
+    run_with(seed, Leaders::Elected, None)
 }
 
-fn run_with(seed: u64, leaders: Leaders) -> Result<Totals, String> {
+/// Each machine's wall clock is off by up to a minute, and leaders are often cut off.
+pub fn run_with_wrong_clocks(seed: u64) -> Result<Totals, String> {
+    let clocks = Rc::<Clocks>::default();
+    let totals = run_with(seed, Leaders::Elected, Some(Rc::clone(&clocks)))?;
+    clocks.check_numbers().map(|()| totals)
+}
+
+fn run_with(seed: u64, leaders: Leaders, clocks: Option<Rc<Clocks>>) -> Result<Totals, String> {
     let world = World::with(seed, Link { lost: 50_000, twice: 50_000, ..Link::of_seed(seed) });
     for _ in 0..NODES {
         world.add_machine();
@@ -297,7 +331,11 @@ fn run_with(seed: u64, leaders: Leaders) -> Result<Totals, String> {
         known: Rc::default(),
         wrong: Rc::default(),
         take_overs: Rc::default(),
+        clocks,
     };
+    if copies.clocks.is_some() {
+        (0..NODES).for_each(|at| copies.sim(at).jump_wall_ms(rng.below(120_000) as i64 - 60_000));
+    }
     (0..NODES).for_each(|at| copies.begin(at));
     // One machine dies at a write or a sync of its own, whatever it is doing then.
     let phase = if rng.coin() { Phase::Before } else { Phase::After };
@@ -305,7 +343,11 @@ fn run_with(seed: u64, leaders: Leaders) -> Result<Totals, String> {
     let kind = if rng.coin() { CrashKind::Process } else { CrashKind::Machine };
     for _ in 0..16 {
         copies.run_for(MS * rng.between(5, 60) as u32, kind)?;
-        copies.disturb(&mut rng);
+        if copies.clocks.is_some() && rng.one_in(4) {
+            copies.cut_leader_off(kind)?;
+        } else {
+            copies.disturb(&mut rng);
+        }
     }
     world.heal();
     copies.run_for(500 * MS, kind)?;
@@ -321,7 +363,12 @@ fn run_with(seed: u64, leaders: Leaders) -> Result<Totals, String> {
         let status = copies.groups.borrow().iter().flatten().map(|group| group.status()).collect::<Vec<_>>();
         return Err(format!("the copies do not come together: {status:?}"));
     }
-    let all: Vec<Contents> = (0..NODES).map(|at| copies.contents(at)).collect::<Result<_, _>>()?;
+    let mut all: Vec<Contents> = (0..NODES).map(|at| copies.contents(at)).collect::<Result<_, _>>()?;
+    if copies.clocks.is_some() {
+        // Each was read by its own clock.
+        let expires = |key: &[u8]| key.starts_with(b"passing:") || key.starts_with(b"lasting:");
+        all.iter_mut().for_each(|(values, _)| values.retain(|key, _| !expires(key)));
+    }
     let (lost, answered) = (world.carried().lost, copies.known.answered.get());
     let take_overs = copies.take_overs.get();
     world.power_off();
@@ -339,6 +386,12 @@ fn what_was_answered_outlives_every_leader_and_all_copies_are_equal() {
 #[test]
 fn what_was_answered_outlives_every_leader_that_the_copies_elect() {
     outlives(run_elected);
+}
+
+#[test]
+fn numbers_and_expiries_hold_whatever_the_clocks_say() {
+    let totals = for_each_seed(0..8, run_with_wrong_clocks);
+    assert!(totals.values().map(|totals| totals.take_overs).sum::<u64>() > totals.len() as u64);
 }
 
 fn outlives(run: fn(u64) -> Result<Totals, String>) {

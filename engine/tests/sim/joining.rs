@@ -80,6 +80,10 @@ impl Shared {
         Member { id: CopyId(self.ids.get()), node: node(at), votes: false, about: [].into() }
     }
 
+    fn do_all_vote(&self) -> bool {
+        self.leader().is_some_and(|(_, status)| status.members.iter().filter(|member| member.votes).count() == NODES)
+    }
+
     /// All three vote, and have everything.
     fn is_whole(&self) -> bool {
         let Some((_, status)) = self.leader() else { return false };
@@ -339,6 +343,14 @@ impl Group3 {
 }
 
 pub fn run(seed: u64) -> Result<Totals, String> {
+    run_with(seed, joined)
+}
+
+pub fn run_put_back(seed: u64) -> Result<Totals, String> {
+    run_with(seed, put_back)
+}
+
+fn run_with(seed: u64, scenario: fn(&Group3, &mut Rng) -> Result<(), String>) -> Result<Totals, String> {
     let world = World::with(seed, Link { lost: 10_000, twice: 10_000, ..Link::of_seed(seed) });
     for _ in 0..NODES {
         world.add_machine();
@@ -356,7 +368,7 @@ pub fn run(seed: u64) -> Result<Totals, String> {
         wrong: RefCell::default(),
     };
     let group = Group3 { shared: Rc::new(shared) };
-    let ran = joined(&group, &mut Rng::stream(seed, "disturbances"));
+    let ran = scenario(&group, &mut Rng::stream(seed, "disturbances"));
     let totals = Totals { answered: group.shared.known.answered.get(), ..group.shared.totals.get() };
     world.power_off();
     ran.map(|()| totals)
@@ -373,10 +385,34 @@ fn joined(group: &Group3, rng: &mut Rng) -> Result<(), String> {
     let world = &group.shared.world;
     (0..NODES).for_each(|at| world.machine(node(at)).crash_nowhere());
     world.heal();
-    group.wait_until("not all vote", |shared| {
-        shared.leader().is_some_and(|(_, status)| status.members.iter().filter(|member| member.votes).count() == NODES)
-    })?;
+    group.wait_until("not all vote", Shared::do_all_vote)?;
     group.run_for(200 * MS)?;
+    come_together(group)
+}
+
+/// A follower's disk becomes what it was a while ago, as by a snapshot of its file system.
+fn put_back(group: &Group3, rng: &mut Rng) -> Result<(), String> {
+    (0..NODES).for_each(|at| group.begin(at));
+    group.wait_until("not all vote", Shared::do_all_vote)?;
+    let (leader, before) = group.shared.leader().expect("it was seen");
+    let at = (leader + 1 + rng.index(NODES - 1)) % NODES;
+    let machine = group.shared.world.machine(node(at));
+    group.crash(at, CrashKind::Machine);
+    let snapshot = machine.disk(|disk| disk.clone());
+    group.begin(at);
+    group.run_for(MS * rng.between(50, 200) as u32)?;
+    group.shared.known.over.set(true);
+    group.wait_until("the follower does not catch up", |shared| {
+        shared.is_whole() && shared.leader().is_some_and(|(_, now)| now.agreed > before.log.1)
+    })?;
+    group.run_for(50 * MS)?;
+    group.crash(at, CrashKind::Machine);
+    machine.disk(|disk| *disk = snapshot);
+    group.begin(at);
+    come_together(group)
+}
+
+fn come_together(group: &Group3) -> Result<(), String> {
     group.shared.known.over.set(true);
     group.wait_until("the copies do not come together", Shared::is_whole)?;
     let all: Vec<Contents> = (0..NODES).map(|at| group.contents(at)).collect::<Result<_, _>>()?;
@@ -400,4 +436,10 @@ fn empty_machines_join_a_database_that_serves_and_lack_nothing() {
         sum(|t| t.answered),
     );
     assert!(sum(|t| t.filled) >= 2 * totals.len() as u64 && sum(|t| t.broken_off) > 0 && sum(|t| t.answered) > 0);
+}
+
+#[test]
+fn a_copy_whose_disk_was_put_back_is_filled_anew() {
+    let totals = for_each_seed(0..3, run_put_back);
+    assert!(totals.values().any(|totals| totals.left_behind > 0));
 }

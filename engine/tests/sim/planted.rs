@@ -93,6 +93,31 @@ fn a_new_copy_that_goes_on_from_too_late_is_found() {
 }
 
 #[test]
+fn tables_with_what_was_not_agreed_are_found() {
+    find(Canary::TablesBeforeAgreement, 0..2, copies::run);
+}
+
+#[test]
+fn a_leader_that_forgets_what_was_reserved_is_found() {
+    find(Canary::ForgetReserved, 0..16, copies::run_with_wrong_clocks);
+}
+
+#[test]
+fn a_copy_that_was_put_back_and_keeps_its_id_is_found() {
+    find(Canary::KeepIdWhenPutBack, 0..2, joining::run_put_back);
+}
+
+#[test]
+fn a_former_leader_that_keeps_its_memory_is_found() {
+    find(Canary::KeepMemoryOfLead, 0..8, copies::run_with_wrong_clocks);
+}
+
+#[test]
+fn a_leader_that_forgets_the_groups_clock_is_found() {
+    find(Canary::ForgetGroupClock, 0..8, copies::run_with_wrong_clocks);
+}
+
+#[test]
 fn a_frame_of_an_earlier_life_is_found() {
     find(Canary::AcceptEarlierLife, 20..28, wal::run);
 }

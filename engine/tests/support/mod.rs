@@ -3,6 +3,7 @@
 // Each test is a program of its own and uses some of it.
 #![allow(dead_code)]
 
+pub mod clocks;
 pub mod group;
 pub mod line;
 pub mod users;

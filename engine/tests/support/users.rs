@@ -37,6 +37,8 @@ pub struct Known {
     /// Keys that had expired when somebody looked.
     expired: RefCell<BTreeSet<String>>,
     accounts: Cell<bool>,
+    /// Lists, with the lengths that pushes were answered.
+    pushed: RefCell<BTreeSet<(u64, u64)>>,
 }
 
 fn text(e: impl std::fmt::Display) -> String {
@@ -249,6 +251,7 @@ impl User {
             })
         });
         let (len, _) = pushed.await?;
+        assert!(self.known.pushed.borrow_mut().insert((n, len)), "two pushes were told that {name} has {len} elements");
         self.known.answer(&name, len);
         Ok(())
     }

@@ -24,7 +24,18 @@ impl Raft {
         true
     }
 
-    pub(super) fn know_agreed(&mut self, agreed: Index) {
+    /// A beat calls no more agreed than this copy has acknowledged. If it lacks that, its directory was put back, and its promises with it.
+    pub(super) fn on_beat(&mut self, from: CopyId, asked: u64, agreed: Index, needed: Index) {
+        if agreed > self.log.last_index() && !planted(Canary::KeepIdWhenPutBack) {
+            self.is_left_behind = true;
+            return;
+        }
+        self.needed = needed;
+        self.know_agreed(agreed);
+        self.sends.push((from, Message::Follow { term: self.ballot.term, asked }));
+    }
+
+    fn know_agreed(&mut self, agreed: Index) {
         self.agreed = self.agreed.max(agreed.min(self.log.last_index()));
     }
 

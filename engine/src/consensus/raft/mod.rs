@@ -152,7 +152,7 @@ pub struct Raft {
     sends: Vec<(CopyId, Message)>,
     /// To be sent when all that is to be written now is durable.
     after: Vec<(CopyId, Message)>,
-    /// The leader has let go what comes next here.
+    /// The leader has let go what comes next here, or does not send it again.
     is_left_behind: bool,
     broken: Option<&'static str>,
 }
@@ -242,9 +242,7 @@ impl Raft {
             Message::TakeOver { term } => self.on_take_over(now, from, term),
             Message::Beat { term, asked, agreed, needed } => {
                 if self.heed_leader(now, from, term) {
-                    self.needed = needed;
-                    self.know_agreed(agreed);
-                    self.sends.push((from, Message::Follow { term, asked }));
+                    self.on_beat(from, asked, agreed, needed);
                 }
             }
             Message::Append { term, before, agreed, entries } => {
@@ -384,7 +382,7 @@ impl Raft {
         if let Role::Leader(lead) = &self.role { Some(lead) } else { None }
     }
 
-    /// This copy lacks entries that its leader does not have any more.
+    /// This copy lacks entries that its leader does not have any more, or that it once had itself.
     pub fn is_left_behind(&self) -> bool {
         self.is_left_behind
     }

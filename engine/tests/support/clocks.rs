@@ -1,0 +1,80 @@
+//! What has to hold of a group whose machines have wrong wall clocks: no commit number comes twice, and a clock that was ahead has no effect on
+//! keys that are written after its lead.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use corering_engine::consensus::Term;
+use corering_engine::runtime::Executor;
+use corering_engine::{Client, Expiry, Keyspace, WriteOptions};
+use parking_lot::Mutex;
+
+/// No run takes longer.
+const RUN_MS: u64 = 15_000;
+
+#[derive(Default)]
+pub struct Clocks {
+    /// The first and the last commit number that the leader of each term was seen at, whether the group agreed on it or not.
+    numbers: Arc<Mutex<BTreeMap<Term, (u64, u64)>>>,
+    /// Keys that no leader's clock has come near since: when they expire, and whether their write was answered.
+    lasting: RefCell<BTreeMap<String, (u64, bool)>>,
+}
+
+impl Clocks {
+    /// A copy with this clock is about to lead.
+    pub fn elected(&self, wall_ms: u64) {
+        self.lasting.borrow_mut().retain(|_, (until_ms, _)| *until_ms > wall_ms + RUN_MS);
+    }
+
+    /// For as long as a copy leads. Ends only with what is wrong.
+    pub async fn watch(&self, client: Client, term: Term, executor: &dyn Executor) -> String {
+        let lasts = async {
+            match self.outlast(&client, term).await {
+                Some(wrong) => wrong,
+                None => std::future::pending().await,
+            }
+        };
+        futures_lite::future::or(lasts, self.note_numbers(&client, term, executor)).await
+    }
+
+    /// Looks for the keys of earlier leads, and writes another.
+    async fn outlast(&self, client: &Client, term: Term) -> Option<String> {
+        let answered = |(key, (_, is_answered)): (&String, &(u64, bool))| is_answered.then(|| key.clone());
+        let keys: Vec<String> = self.lasting.borrow().iter().filter_map(answered).collect();
+        let confirmed = client.confirmed().await.ok()?;
+        if let Some(key) = keys.iter().find(|key| matches!(confirmed.get(Keyspace::DEFAULT, key.as_bytes()), Ok(None)))
+        {
+            return Some(format!("{key} has expired before its time, in term {term}"));
+        }
+        let (key, until_ms) = (format!("lasting:{term}"), client.clock().wall_ms() + 2 * RUN_MS);
+        self.lasting.borrow_mut().insert(key.clone(), (until_ms, false));
+        let options = WriteOptions { expiry: Expiry::at_ms(until_ms), ..WriteOptions::default() };
+        client.put(Keyspace::DEFAULT, key.as_bytes(), b"", options).await.ok()?;
+        self.lasting.borrow_mut().get_mut(&key)?.1 = true;
+        None
+    }
+
+    async fn note_numbers(&self, client: &Client, term: Term, executor: &dyn Executor) -> String {
+        loop {
+            let numbers = Arc::clone(&self.numbers);
+            // The step runs at once; its answer may never come.
+            drop(client.run(b"", WriteOptions::default(), move |tx| {
+                let last = tx.last_commit().0;
+                numbers.lock().entry(term).or_insert((last, last)).1 = last;
+                Ok(())
+            }));
+            executor.sleep(Duration::from_millis(5)).await;
+        }
+    }
+
+    /// In the end.
+    pub fn check_numbers(&self) -> Result<(), String> {
+        let numbers = self.numbers.lock();
+        match numbers.iter().zip(numbers.iter().skip(1)).find(|((_, (_, last)), (_, (first, _)))| first < last) {
+            Some((before, after)) => Err(format!("numbers are given out twice: {before:?}, then {after:?}")),
+            None => Ok(()),
+        }
+    }
+}
