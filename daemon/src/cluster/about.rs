@@ -1,4 +1,4 @@
-//! What the list of members says of a node beside its numbers: where it is, by which key it is known, and whether it is drained.
+//! What the list of members says of a node beside its numbers: where it is, by which key it is known, and whether it may vote.
 
 use corering_engine::consensus::Member;
 use serde_json::{Value, json};
@@ -15,17 +15,21 @@ pub struct About {
     pub key: Fingerprint,
     /// It is about to be stopped (`drain.rs`).
     pub is_drained: bool,
+    /// It is to have no vote.
+    pub is_reader: bool,
 }
 
 impl About {
     pub fn to_json(&self) -> Value {
-        json!({ "clients": self.clients, "nodes": self.nodes, "key": hex(&self.key), "is_drained": self.is_drained })
+        let About { clients, nodes, key, is_drained, is_reader } = self;
+        json!({ "clients": clients, "nodes": nodes, "key": hex(key), "is_drained": is_drained, "is_reader": is_reader })
     }
 
     pub fn from_json(value: &Value) -> Option<About> {
         let text = |name: &str| value.get(name)?.as_str().map(str::to_owned);
         let key = unhex(&text("key")?)?.try_into().ok()?;
-        Some(About { clients: text("clients")?, nodes: text("nodes")?, key, is_drained: value["is_drained"] == true })
+        let (is_drained, is_reader) = (value["is_drained"] == true, value["is_reader"] == true);
+        Some(About { clients: text("clients")?, nodes: text("nodes")?, key, is_drained, is_reader })
     }
 
     pub fn of(member: &Member) -> Option<About> {
@@ -41,6 +45,10 @@ pub fn is_drained(member: &Member) -> bool {
     About::of(member).is_some_and(|about| about.is_drained)
 }
 
+pub fn may_vote(member: &Member) -> bool {
+    About::of(member).is_none_or(|about| !about.is_reader)
+}
+
 /// An address that others can connect to: `host` may be one of IPv6.
 pub fn address(host: &str, port: u16) -> String {
     if host.contains(':') && !host.starts_with('[') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
@@ -52,8 +60,13 @@ mod tests {
 
     #[test]
     fn what_is_said_of_a_node_is_read_back() {
-        let about =
-            About { clients: address("10.0.0.1", 6380), nodes: address("::1", 16380), key: [7; 32], is_drained: true };
+        let about = About {
+            clients: address("10.0.0.1", 6380),
+            nodes: address("::1", 16380),
+            key: [7; 32],
+            is_drained: true,
+            is_reader: true,
+        };
         assert_eq!(about.nodes, "[::1]:16380");
         assert_eq!(About::from_json(&about.to_json()), Some(about));
         assert_eq!(About::from_json(&json!({ "clients": "a:1", "nodes": "a:2", "key": "07" })), None);

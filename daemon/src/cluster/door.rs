@@ -1,6 +1,6 @@
 //! The port at which other nodes are answered: frames from members, nodes that join, and operators' orders.
 //!
-//! Guards: strangers get two seconds, a few threads and no answer but to an invitation.
+//! Guards: strangers get two seconds, a few threads and no answer but to an invitation or the shared secret.
 
 use std::io;
 use std::net::{TcpListener, TcpStream};
@@ -18,7 +18,8 @@ use super::about::About;
 use super::identity::hex;
 use super::node::Node;
 use super::secure::{Fingerprint, Incoming};
-use super::{chaos, invitation, members, orders, words};
+use super::{chaos, invitation, members, orders, shared_secret, words};
+use crate::client::nodes::Cluster as _;
 use crate::exit::{self, Failure};
 
 /// For whoever is not known yet.
@@ -109,6 +110,10 @@ fn answer(mut stream: Incoming, key: &Fingerprint, wish: &Value, node: &Arc<Node
             }
             Err(answer) => words::say(&mut stream, &answer),
         },
+        Some("invitation") => {
+            let ends = [key, &node.book.secure.fingerprint];
+            words::say(&mut stream, &shared_secret::answer(node.shared_secret.as_ref(), wish, ends, || node.invite()))
+        }
         Some("order") => orders::obey(node, wish, &mut stream),
         Some("fault") if node.book.with_key(key).is_none() => refuse(&mut stream, NO_MEMBER),
         Some("fault") => match chaos::hear(node, wish) {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use corering_engine::consensus::{CopyId, Group as _, Member, Members};
 
-use super::about::{About, is_drained};
+use super::about::{About, is_drained, may_vote};
 use super::node::Node;
 use super::words::Refusal;
 use super::{hand_over, members};
@@ -26,7 +26,8 @@ fn plan(members: &Members, whole: &[CopyId], target: &Member) -> Result<Members,
         return Err(format!("node {number} does not answer, or is behind: no majority relies on it"));
     }
     let stays = |member: &Member| member.id != target.id && whole.contains(&member.id) && !is_drained(member);
-    let spare = members.iter().find(|member| target.votes && !member.votes && stays(member)).map(|member| member.id);
+    let is_spare = |member: &&Member| target.votes && !member.votes && may_vote(member) && stays(member);
+    let spare = members.iter().find(is_spare).map(|member| member.id);
     let after = |member: &Member| match member.id {
         id if id == target.id => Member { votes: member.votes && spare.is_none(), ..marked(member, true) },
         id => Member { votes: member.votes || spare == Some(id), ..member.clone() },
@@ -110,11 +111,17 @@ mod tests {
 
     use super::*;
 
-    /// A letter for each node: `v` votes, `f` follows, in capitals if it is drained. Node 0 is to be drained.
+    /// A letter for each node: `v` votes, `f` follows, `r` is a reader, in capitals if it is drained. Node 0 is to be drained.
     fn planned(nodes: &str, silent: &[u64]) -> Result<String, String> {
         let member = |(letter, id): (char, u16)| {
             let is_drained = letter.is_uppercase();
-            let about = About { clients: String::new(), nodes: String::new(), key: [0; 32], is_drained };
+            let about = About {
+                clients: String::new(),
+                nodes: String::new(),
+                key: [0; 32],
+                is_drained,
+                is_reader: letter == 'r',
+            };
             let votes = letter.eq_ignore_ascii_case(&'v');
             Member { id: CopyId(id.into()), node: NodeId(id), votes, about: about.to_bytes().into() }
         };
@@ -136,6 +143,7 @@ mod tests {
             ("vvvf", &[1], "Fvvv"),
             ("vvvf", &[3], "Vvvf"),
             ("vvvF", &[], "VvvF"),
+            ("vvvr", &[], "Vvvf"),
             ("fv", &[], "Fv"),
         ] {
             assert_eq!(planned(nodes, silent).as_deref(), Ok(after), "{nodes}, silent: {silent:?}");

@@ -60,11 +60,15 @@ pub fn is_good(ticket: &str, secret: &Secret) -> bool {
     constant_time::verify_slices_are_equal(shown, &seal(secret, *until)).is_ok() && now_s() < u64::from_le_bytes(*until)
 }
 
+/// Whether it is a host and a port.
+pub fn is_address(text: &str) -> bool {
+    text.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok())
+}
+
 impl Invitation {
     pub fn parse(text: &str) -> Option<Invitation> {
         let (address, secret) = text.trim().rsplit_once('/')?;
-        address.rsplit_once(':')?.1.parse::<u16>().ok()?;
-        if !secret.is_ascii() || secret.len() != 2 * LEN {
+        if !is_address(address) || !secret.is_ascii() || secret.len() != 2 * LEN {
             return None;
         }
         let (key, ticket) = secret.split_at(2 * KEY_LEN);

@@ -25,9 +25,10 @@ use super::about::{About, address};
 use super::chunks::Over;
 use super::door::set_patience;
 use super::identity::{Identity, Secret, random, unhex};
-use super::invitation::{Invitation, invite, ticket};
+use super::invitation::{Invitation, invite, is_address, ticket};
 use super::node::{Node, lock};
 use super::secure::{Outgoing, Secure};
+use super::shared_secret::SharedSecret;
 use super::{members, words};
 use crate::exit::{self, Failure};
 
@@ -36,13 +37,14 @@ const TRIES: Duration = Duration::from_secs(20);
 const PATIENCE: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Where others find this node.
+/// Where others find this node, and as what.
 #[derive(Clone, Debug)]
 pub struct Addresses {
     /// `None`: the settings do not say; the address by which this machine reaches others is taken.
     pub host: Option<String>,
     pub port: u16,
     pub cluster_port: u16,
+    pub is_reader: bool,
 }
 
 impl Addresses {
@@ -58,6 +60,7 @@ impl Addresses {
             nodes: address(host, self.cluster_port),
             key: secure.fingerprint,
             is_drained: false,
+            is_reader: self.is_reader,
         }
     }
 }
@@ -135,12 +138,40 @@ struct Way {
     ticket: String,
 }
 
-/// Have the copy of this directory filled by the node that leads. `invitation`: for one that does not know the cluster yet.
+/// The invitation that the setting `join` is, or that the node which it names gives for the shared secret. `None`: the process is to end.
+fn invitation_by(
+    join: &str,
+    shared: Option<&SharedSecret>,
+    secure: &Secure,
+    stops: impl Fn() -> bool,
+) -> Result<Option<Invitation>, Failure> {
+    let Some(shared) = shared.filter(|_| is_address(join)) else {
+        let wrong = "join: this is no invitation: `corering cluster invite` prints one; an address alone needs cluster-secret-file";
+        return Invitation::parse(join).map(Some).ok_or_else(|| Failure::usage(wrong));
+    };
+    let until = Instant::now() + TRIES;
+    while !stops() {
+        match shared.ask(join, secure) {
+            Ok(invitation) => return Ok(Some(invitation)),
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                return Err(Failure::usage(format!("join: {join}: {error}")));
+            }
+            Err(error) if Instant::now() > until => {
+                return Err(Failure::new(exit::DISK, format!("cannot join the cluster: {join}: {error}")));
+            }
+            Err(_) => std::thread::sleep(PAUSE),
+        }
+    }
+    Ok(None)
+}
+
+/// Have the copy of this directory filled by the node that leads. `join` and `shared` are for one that does not know the cluster yet.
 /// False: `stops` said meanwhile that the process is to end.
 pub fn join(
     dir: &Path,
     addresses: &Addresses,
-    invitation: Option<&str>,
+    join: &str,
+    shared: Option<&SharedSecret>,
     stops: impl Fn() -> bool,
 ) -> Result<bool, Failure> {
     let mut identity = Identity::of(dir)?;
@@ -150,9 +181,7 @@ pub fn join(
         ways.push(Way { address: nodes.clone(), key: key.to_vec(), ticket: ticket(&identity.secret) });
     }
     if ways.is_empty() {
-        let invitation = invitation
-            .and_then(Invitation::parse)
-            .ok_or_else(|| Failure::usage("join: this is no invitation: `corering cluster invite` prints one"))?;
+        let Some(invitation) = invitation_by(join, shared, &secure, &stops)? else { return Ok(false) };
         check_empty(dir)?;
         ways.push(Way { address: invitation.address, key: invitation.key.to_vec(), ticket: invitation.ticket });
     }
@@ -246,14 +275,14 @@ fn learn(
     Some(Member { id, node, votes: false, about: own(addresses, secure, stream).ok()?.to_bytes().into() })
 }
 
-/// Tell the others at a start that this node has moved, or that its drain is over. Goes on beside the caller until the leader has heard.
+/// Tell the others at a start that this node has moved or has another role, or that its drain is over. Goes on beside the caller until the leader has heard.
 pub fn tell_place(node: &Arc<Node>, addresses: &Addresses) {
     let status = node.group.status();
     let known = status.members.iter().find(|member| member.id == status.id).and_then(About::of);
     let Some(known) = known else { return };
     let about = match &addresses.host {
         Some(host) => addresses.about(host, &node.book.secure),
-        None => About { is_drained: false, ..known.clone() },
+        None => About { is_drained: false, is_reader: addresses.is_reader, ..known.clone() },
     };
     if about == known {
         return;

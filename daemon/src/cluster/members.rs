@@ -205,6 +205,7 @@ mod tests {
                 nodes: format!("10.0.0.{id}:16380"),
                 key: [0; 32],
                 is_drained: false,
+                is_reader: false,
             }
             .to_bytes()
             .into(),

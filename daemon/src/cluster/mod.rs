@@ -1,7 +1,7 @@
 //! A node's part in its cluster: its key, the connections to other nodes, joining, and the copy that follows or leads.
 //!
-//! Guards: only members talk to each other, by keys that the list of members names; others may only join or give orders, with an invitation. All of it is
-//! encrypted (TLS 1.3).
+//! Guards: only members talk to each other, by keys that the list of members names; others may only join or give orders, with an invitation or the
+//! shared secret. All of it is encrypted (TLS 1.3).
 //! Leaves to `server/`: to serve clients, from the copy that leads or by passing them on.
 
 pub mod about;
@@ -17,4 +17,5 @@ pub mod members;
 pub mod node;
 pub mod orders;
 mod secure;
+pub mod shared_secret;
 mod words;

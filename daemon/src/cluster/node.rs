@@ -13,7 +13,7 @@ use std::sync::{Arc, OnceLock, Weak, mpsc};
 use std::time::Duration;
 
 use corering_engine::consensus::{Group, Member, Node as GroupNode, NodeOptions, Term};
-use corering_engine::copy::{Copy, Taken, found, give};
+use corering_engine::copy::{Copy, Taken, Voting, found, give};
 use corering_engine::format::peer::may_overtake;
 use corering_engine::layout::NODE_FILE;
 use corering_engine::runtime::host::Machine;
@@ -26,7 +26,7 @@ use futures_lite::future;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use super::about::About;
+use super::about::{About, may_vote};
 use super::chaos::{Chaos, Cuttable, Slowable};
 use super::chunks::Over;
 use super::door::set_patience;
@@ -34,6 +34,7 @@ use super::hand_over::{self, Release};
 use super::identity::{Identity, Secret};
 use super::invitation::invite;
 use super::secure::{Fingerprint, Incoming, Outgoing, Secure};
+use super::shared_secret::SharedSecret;
 use super::{members, words};
 use crate::client::bell::Bell;
 use crate::client::control::{Control, Event};
@@ -111,6 +112,8 @@ pub struct Given {
     pub dir: PathBuf,
     pub options: Options,
     pub failover: Duration,
+    pub copies: u8,
+    pub shared_secret: Option<SharedSecret>,
     pub allows_chaos: bool,
     pub control: Control,
 }
@@ -120,6 +123,7 @@ pub struct Node {
     pub book: Arc<Book>,
     pub links: Arc<Links>,
     pub secret: Secret,
+    pub shared_secret: Option<SharedSecret>,
     pub failover: Duration,
     pub chaos: Arc<Chaos>,
     /// Held while an operator's order is judged and carried out, so that no two rely on the same spare node.
@@ -150,6 +154,7 @@ struct Bells {
 struct Life {
     host: Arc<dyn Host>,
     options: Options,
+    voting: Voting,
     control: Control,
     bells: Arc<Bells>,
 }
@@ -170,7 +175,7 @@ pub fn lock(dir: &Path) -> Result<File, Failure> {
 impl Node {
     /// Take part in the cluster of the directory. From now on the events of `control` tell what becomes of it.
     pub fn start(given: Given) -> Result<Arc<Node>, Failure> {
-        let Given { dir, options, failover, allows_chaos, control } = given;
+        let Given { dir, options, failover, copies, shared_secret, allows_chaos, control } = given;
         let identity = Identity::of(&dir)?;
         let lock = lock(&dir)?;
         let book = Arc::new(Book { secure: identity.secure()?, group: OnceLock::new() });
@@ -178,7 +183,8 @@ impl Node {
         let machine = Arc::new(Machine::new(&dir, false)?);
         let host: Arc<dyn Host> = Arc::clone(&machine) as Arc<dyn Host>;
         let (bells, (tell, told), (end, ended)) = (Arc::<Bells>::default(), mpsc::sync_channel(1), mpsc::channel());
-        let life = Life { host, options, control, bells: Arc::clone(&bells) };
+        let voting = Voting { votes: copies.into(), may_vote };
+        let life = Life { host, options, voting, control, bells: Arc::clone(&bells) };
         let chaos = Arc::new(Chaos::new(allows_chaos));
         let (mut peers, of_group) = (Arc::clone(&links) as Arc<dyn Peers>, Arc::clone(&chaos));
         let node_options = NodeOptions { failover, ..NodeOptions::default() };
@@ -208,6 +214,7 @@ impl Node {
             book,
             links,
             secret: identity.secret,
+            shared_secret,
             failover,
             chaos,
             orders: Mutex::default(),
@@ -380,12 +387,13 @@ impl Life {
     /// Open the copy. A directory that joined or founded a cluster a moment ago may hold an ordinary database yet, or none.
     async fn open(&self, group: &Arc<dyn Group>) -> Result<Copy, Error> {
         let open = || Copy::open(Arc::clone(&self.host), self.options.clone(), Arc::clone(group));
-        match open().await {
+        let opened = match open().await {
             Err(error @ Error::InvalidArgument { .. }) => {
                 found(&self.host, self.options.clone()).await.map_err(|_| error)?;
                 open().await
             }
             opened => opened,
-        }
+        };
+        Ok(opened?.voting(self.voting))
     }
 }

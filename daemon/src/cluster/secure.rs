@@ -17,8 +17,8 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::sign::CertifiedKey;
 use rustls::version::TLS13;
 use rustls::{
-    CertificateError, ClientConfig, ClientConnection, DigitallySignedStruct, DistinguishedName, Error, PeerMisbehaved,
-    ServerConfig, ServerConnection, SignatureScheme, StreamOwned,
+    CertificateError, ClientConfig, ClientConnection, CommonState, DigitallySignedStruct, DistinguishedName, Error,
+    PeerMisbehaved, ServerConfig, ServerConnection, SignatureScheme, StreamOwned,
 };
 
 /// The SHA-256 of a node's public key.
@@ -31,6 +31,12 @@ fn fingerprint(key: &[u8]) -> Fingerprint {
     let mut bytes = [0; 32];
     bytes.copy_from_slice(digest(&SHA256, key).as_ref());
     bytes
+}
+
+/// The fingerprint of the key that the other end has proved to have.
+fn shown(tls: &CommonState) -> io::Result<Fingerprint> {
+    let key = tls.peer_certificates().and_then(<[_]>::first).map(|key| fingerprint(key));
+    key.ok_or_else(|| io::Error::from(io::ErrorKind::PermissionDenied))
 }
 
 /// Judges the key at the other end.
@@ -173,8 +179,19 @@ impl Secure {
     }
 
     /// Talk to the node whose fingerprint begins with `expected`, which has 16 bytes at least.
-    pub fn connect(&self, mut stream: TcpStream, expected: &[u8]) -> io::Result<Outgoing> {
+    pub fn connect(&self, stream: TcpStream, expected: &[u8]) -> io::Result<Outgoing> {
         assert!(expected.len() >= 16, "any node would do");
+        self.handshake(stream, expected)
+    }
+
+    /// Talk to whoever is there, and hear its fingerprint. Nothing says yet that it is a node of the cluster.
+    pub fn meet(&self, stream: TcpStream) -> io::Result<(Outgoing, Fingerprint)> {
+        let stream = self.handshake(stream, &[])?;
+        let key = shown(&stream.conn)?;
+        Ok((stream, key))
+    }
+
+    fn handshake(&self, mut stream: TcpStream, expected: &[u8]) -> io::Result<Outgoing> {
         let judge = Judge { expected: expected.to_vec(), provider: Arc::clone(&self.provider) };
         let key = AlwaysResolvesClientRawPublicKeys::new(Arc::clone(&self.key));
         let mut config = ClientConfig::builder_with_provider(Arc::clone(&self.provider))
@@ -198,8 +215,7 @@ impl Secure {
         while tls.is_handshaking() {
             tls.complete_io(&mut stream)?;
         }
-        let key = tls.peer_certificates().and_then(<[_]>::first).map(|key| fingerprint(key));
-        let key = key.ok_or_else(|| io::Error::from(io::ErrorKind::PermissionDenied))?;
+        let key = shown(&tls)?;
         Ok((StreamOwned::new(tls, stream), key))
     }
 }

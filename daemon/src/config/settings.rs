@@ -146,6 +146,12 @@ pub struct Settings {
     pub announce: Option<String>,
     /// A leader that is gone is replaced within about this time.
     pub failover: Duration,
+    /// So many nodes vote.
+    pub copies: u8,
+    /// This node gets no vote.
+    pub is_reader: bool,
+    /// Nodes that have what is in this file join without an invitation.
+    pub cluster_secret_file: Option<PathBuf>,
     /// This node lets `corering chaos` inject faults.
     pub chaos: bool,
 }
@@ -210,6 +216,9 @@ impl Default for Settings {
             cluster_port: None,
             announce: None,
             failover: Duration::from_millis(700),
+            copies: 3,
+            is_reader: false,
+            cluster_secret_file: None,
             chaos: false,
         }
     }

@@ -22,6 +22,7 @@ use crate::client::shared::Shared;
 use crate::cluster::hand_over::{self, Release};
 use crate::cluster::join::{self, Addresses};
 use crate::cluster::node::{Given, Node};
+use crate::cluster::shared_secret::SharedSecret;
 use crate::cluster::{door, drain};
 use crate::config::Settings;
 use crate::exit::{self, Failure};
@@ -40,13 +41,20 @@ pub fn addresses(settings: &Settings) -> Result<Addresses, Failure> {
     // An address that others reach, before one of this host alone.
     names.sort_by_key(|name| super::sockets::is_of_this_host(name));
     let host = settings.announce.clone().or_else(|| names.first().map(|name| (*name).to_owned()));
-    Ok(Addresses { host, port: settings.port, cluster_port })
+    Ok(Addresses { host, port: settings.port, cluster_port, is_reader: settings.is_reader })
+}
+
+pub fn shared_secret(settings: &Settings) -> Result<Option<SharedSecret>, Failure> {
+    settings.cluster_secret_file.as_deref().map(SharedSecret::read).transpose()
 }
 
 /// The text by which others join a cluster of which this directory is to be the first node.
 pub fn first_invitation(settings: &Settings) -> Result<String, Failure> {
     if settings.keep_log.is_some() {
         return Err(Failure::usage("a node of a cluster keeps no log beside it (keep-log): the other nodes have one"));
+    }
+    if settings.is_reader {
+        return Err(Failure::usage("the first node of a cluster votes: it cannot have the role `reader`"));
     }
     let addresses = addresses(settings)?;
     drop(listeners(settings, addresses.cluster_port)?);
@@ -61,9 +69,11 @@ pub fn live(program: &mut Program) -> Result<(), Failure> {
     let door = listeners(&program.settings, addresses.cluster_port)?;
     let metrics = program.metrics()?;
     let dir = program.settings.dir.clone();
+    let shared_secret = shared_secret(&program.settings)?;
     if join::must_join(&dir)? {
         let stops = || program.events.try_iter().any(|event| matches!(event, Event::Stop { .. }));
-        if !join::join(&dir, &addresses, program.settings.join.as_deref(), stops)? {
+        let join = program.settings.join.as_deref().unwrap_or_default();
+        if !join::join(&dir, &addresses, join, shared_secret.as_ref(), stops)? {
             return Ok(());
         }
     }
@@ -72,6 +82,8 @@ pub fn live(program: &mut Program) -> Result<(), Failure> {
         dir,
         options: settings.engine_options(),
         failover: settings.failover,
+        copies: settings.copies,
+        shared_secret,
         allows_chaos: settings.chaos,
         control: program.control.clone(),
     })?;
@@ -163,7 +175,7 @@ impl Living<'_> {
                 }
                 Ok(Event::NodeFailed(error)) => return Err(error.into()),
                 Ok(Event::LeftBehind) => {
-                    tracing::warn!("this copy was away for too long: it is filled anew");
+                    tracing::warn!("this copy was away for too long, or its directory was put back: it is filled anew");
                     self.node.note_left_behind(&self.program.settings.dir)?;
                     return Err(begin_anew());
                 }

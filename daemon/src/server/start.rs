@@ -23,6 +23,7 @@ const OWN_DESCRIPTORS: u64 = 512;
 /// Whether a server could start with these settings, as far as that can be told without opening anything.
 pub fn check(settings: &Settings) -> Result<(), Failure> {
     Tls::load(settings).map(drop).map_err(Failure::usage)?;
+    nodes::shared_secret(settings)?;
     users::at_start(settings).map(drop).map_err(Failure::usage)
 }
 
@@ -56,13 +57,9 @@ fn alone(program: &mut Program) -> Result<bool, Failure> {
     let addresses = sockets.addresses.join(", ");
     let service = Service::begin(program, &engine, sockets, None)?;
     let port = program.identity.port;
-    let mut ended = announce(
-        &service.shared.hub.settings.load(),
-        port,
-        &addresses,
-        &format!("{} shards", service.shared.shard_count),
-    )
-    .map(|()| service.run(&program.events));
+    let mut ended =
+        announce(&service.shared.hub.settings(), port, &addresses, &format!("{} shards", service.shared.shard_count))
+            .map(|()| service.run(&program.events));
     while let Ok(End::Founds(reply)) = ended {
         program.learn(&service.shared);
         program.settings.port = port;

@@ -4,6 +4,7 @@
 mod backup;
 mod clients;
 mod cluster;
+mod cluster_members;
 mod cluster_upkeep;
 mod collections;
 mod common;

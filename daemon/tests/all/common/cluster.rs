@@ -2,6 +2,7 @@
 
 use std::net::TcpListener;
 use std::path::PathBuf;
+use std::process::ExitStatus;
 use std::sync::atomic::{AtomicU16, Ordering};
 
 use corering_daemon::resp::Value;
@@ -70,11 +71,16 @@ impl Cluster {
     }
 
     pub fn start(&mut self, at: usize, flags: &[&str]) {
+        self.try_start(at, flags).unwrap_or_else(|(status, log)| panic!("node {at} ended with {status}:\n{log}"));
+    }
+
+    /// Else its exit status and its log.
+    pub fn try_start(&mut self, at: usize, flags: &[&str]) -> Result<(), (ExitStatus, String)> {
         let (port, cluster_port) = self.ports[at];
         let cluster_port = cluster_port.to_string();
         let flags = [FLAGS, self.flags, &["--cluster-port", &cluster_port], flags].concat();
-        let started = Server::start_at(port, &self.dir(at), self.home.path(), &flags);
-        self.nodes[at] = Some(started.unwrap_or_else(|(status, log)| panic!("node {at} ended with {status}:\n{log}")));
+        self.nodes[at] = Some(Server::start_at(port, &self.dir(at), self.home.path(), &flags)?);
+        Ok(())
     }
 
     /// The end of each node's log.

@@ -1,0 +1,73 @@
+//! Who is let into a cluster, and who votes in it, with real processes.
+
+use std::path::Path;
+use std::process::Command;
+
+use crate::common::cluster::{Cluster, NODES};
+use crate::common::{Client, until};
+
+#[test]
+fn a_reader_joins_by_the_shared_secret_and_votes_only_once_it_is_a_copy() {
+    let home = tempfile::tempdir().unwrap();
+    let [right, wrong] = ["right", "wrong"].map(|name| {
+        let path = home.path().join(name);
+        std::fs::write(&path, format!("{}\n", name.repeat(8))).unwrap();
+        path.to_str().unwrap().to_owned()
+    });
+    let mut cluster = Cluster::new(&[]);
+    Client::connect(cluster.port(0)).ok("SET greeting hello");
+    // The node that is asked need not lead.
+    cluster.stop(1);
+    cluster.start(1, &["--cluster-secret-file", &right]);
+    let asked = format!("127.0.0.1:{}", cluster.ports[1].1);
+    cluster.nodes.push(None);
+    for (flags, cause) in [
+        (&["--cluster-secret-file", &wrong][..], "has another cluster-secret-file"),
+        (&[], "an address alone needs cluster-secret-file"),
+    ] {
+        let (_, log) = cluster.try_start(NODES, &[&["--join", &asked], flags].concat()).unwrap_err();
+        assert!(log.contains(cause), "{log}");
+    }
+    cluster.start(NODES, &["--join", &asked, "--cluster-secret-file", &right, "--role", "reader"]);
+    assert_eq!(Client::connect(cluster.port(NODES)).text("GET greeting"), "hello");
+    until("the reader follows", || cluster.behind(NODES) == Some(0));
+
+    let follower = 1 + cluster.leader() % 2;
+    cluster.order("drain", follower);
+    assert_eq!(cluster.does()[NODES], "follows");
+    cluster.stop(follower);
+    cluster.start(follower, &["--role", "reader"]);
+    cluster.stop(NODES);
+    cluster.start(NODES, &["--role", "copy"]);
+    until("the vote has moved", || {
+        let does = cluster.does();
+        does.len() > NODES && does[follower] == "follows" && does[NODES] != "follows"
+    });
+}
+
+/// Files that are there keep their numbers in the file system, as when a snapshot is put back.
+fn copy_in_place(from: &Path, to: &Path) {
+    assert!(Command::new("cp").arg("-aT").args([from, to]).status().unwrap().success());
+}
+
+#[test]
+fn a_node_whose_directory_was_put_back_is_filled_anew() {
+    // No election meanwhile: only the leader that it told knows what the node had.
+    let mut cluster = Cluster::new(&["--failover", "5000"]);
+    let (home, mut client) = (tempfile::tempdir().unwrap(), Client::connect(cluster.port(0)));
+    cluster.stop(2);
+    copy_in_place(&cluster.dir(2), home.path());
+    cluster.start(2, &[]);
+    client.ok("SET greeting hello");
+    until("the node has it", || cluster.behind(2) == Some(0));
+    cluster.stop(2);
+    std::fs::remove_dir_all(cluster.dir(2).join("entries")).unwrap();
+    copy_in_place(home.path(), &cluster.dir(2));
+    cluster.start(2, &[]);
+    until("it is filled anew", || {
+        cluster.nodes[2].as_ref().unwrap().log_text().matches("joined the cluster").count() == 2
+    });
+    until("it votes again", || cluster.does() == ["leads", "votes", "votes"]);
+    cluster.stop(1);
+    client.ok("SET greeting again");
+}
