@@ -5,33 +5,22 @@
 
 use super::number::usual_header;
 
-/// A command and its first argument, mostly a key.
-#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
-pub struct Ahead<'a> {
-    pub command: &'a [u8],
-    pub key: &'a [u8],
-}
-
-/// What the requests from the beginning of `bytes` on are, as many with an argument as `found` has room for; says how many.
+/// The first arguments, mostly keys, of the requests from the beginning of `bytes` on, as many as `found` has room for; says how many.
 /// If the second has the key of the first, the look ends there: such a pipeline is mostly about one collection.
-pub fn look_ahead<'a>(mut bytes: &'a [u8], found: &mut [Ahead<'a>]) -> usize {
+pub fn look_ahead<'a>(mut bytes: &'a [u8], found: &mut [&'a [u8]]) -> usize {
     let mut count = 0;
     while count < found.len() {
-        if count == 2 && found[0].key == found[1].key {
+        if count == 2 && found[0] == found[1] {
             return 1;
         }
         let Some((args, rest)) = usual_header(bytes, b'*') else { break };
         bytes = rest;
-        let mut command = &[][..];
         for at in 0..args {
             let Some((len, rest)) = usual_header(bytes, b'$') else { return count };
-            if at == 0 {
-                command = rest.get(..len).unwrap_or_default();
-            }
             // One whose end has not arrived may be looked for all the same.
             if at == 1 {
                 let Some(key) = rest.get(..len) else { return count };
-                found[count] = Ahead { command, key };
+                found[count] = key;
                 count += 1;
             }
             let Some(rest) = rest.get(len + 2..) else { return count };
@@ -46,9 +35,9 @@ mod tests {
     use super::*;
 
     fn seen(bytes: &[u8]) -> Vec<&[u8]> {
-        let mut found = [Ahead::default(); 3];
+        let mut found = [&[][..]; 3];
         let count = look_ahead(bytes, &mut found);
-        found[..count].iter().map(|ahead| ahead.key).collect()
+        found[..count].to_vec()
     }
 
     #[test]
@@ -57,8 +46,6 @@ mod tests {
         let set = b"*3\r\n$3\r\nSET\r\n$3\r\nkey\r\n$4\r\n*1\r\n\r\n";
         assert_eq!(seen(&[&get[..], set, get, get].concat()), [&b"k1"[..], b"key", b"k1"]);
         assert_eq!(seen(&[&get[..], get, set].concat()), [b"k1"]);
-        let mut first = [Ahead::default()];
-        assert_eq!((look_ahead(set, &mut first), first[0]), (1, Ahead { command: b"SET", key: b"key" }));
         assert_eq!(seen(b"*1\r\n$4\r\nPING\r\n*2\r\n$3\r\nGET\r\n$1\r\nx\r\n"), [b"x"]);
     }
 

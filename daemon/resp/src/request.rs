@@ -4,7 +4,7 @@
 //! reserves nothing), and a value that could never be stored is thrown away as it arrives, not gathered.
 //! A request's arguments are slices of the input buffer; nothing is copied but quoted inline arguments.
 
-use super::ahead::{Ahead, look_ahead};
+use super::ahead::look_ahead;
 use super::inline;
 use super::number::{parse_i64, usual_header};
 
@@ -325,7 +325,7 @@ impl Decoder {
     }
 
     /// What requests that have arrived are likely to be about; see [`look_ahead`].
-    pub fn ahead<'a>(&'a self, found: &mut [Ahead<'a>]) -> usize {
+    pub fn ahead<'a>(&'a self, found: &mut [&'a [u8]]) -> usize {
         match self.state {
             State::Start => look_ahead(self.buf.get(self.at..).unwrap_or_default(), found),
             _ => 0,

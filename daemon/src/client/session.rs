@@ -99,7 +99,7 @@ pub struct Session {
 impl Session {
     pub fn new(server: Rc<Thread>, connection: Rc<Connection>) -> Session {
         let hub = Arc::clone(&server.shared.hub);
-        let (settings_changes, settings) = (hub.settings_changes(), hub.settings.load_full());
+        let (settings_changes, settings) = (hub.settings_changes(), Arc::clone(&hub.settings()));
         let login = Login::new(&server.shared.accounts);
         Session {
             limits: settings.request_limits(login.is_authenticated()),
@@ -281,7 +281,7 @@ impl Session {
 
     pub fn start_save(&self, what: Save) -> SaveStart {
         let shared = &self.server.shared;
-        shared.saves.start(&shared.engine, what, shared.hub.settings.load().save_to.clone())
+        shared.saves.start(&shared.engine, what, shared.hub.settings().save_to.clone())
     }
 
     pub fn save_status(&self) -> SaveStatus {
@@ -407,7 +407,7 @@ impl Session {
         let hub = &self.server.shared.hub;
         let changes = hub.settings_changes();
         if changes != self.settings_changes {
-            let settings = hub.settings.load_full();
+            let settings = Arc::clone(&hub.settings());
             (self.settings_changes, self.notable_ns) = (changes, notable_ns(&settings));
             self.limits = settings.request_limits(self.login.is_authenticated());
             self.desk.asker.settings = settings;

@@ -197,7 +197,7 @@ impl Tracking {
 
     /// Forget keys above the number that may be kept; their readers are told, as if they had changed.
     fn keep_below_max(&self) {
-        let max = self.hub.settings.load().tracking_table_max_keys;
+        let max = self.hub.settings().tracking_table_max_keys;
         while max > 0 && self.keys.load(Ordering::Relaxed) as u64 > max {
             let begin = fastrand::usize(..PARTS);
             let one = |part: &Mutex<Part>| part.lock().readers.keys().next().cloned();
@@ -256,7 +256,7 @@ impl Tracking {
             Some(prefix) => to.mailbox.put_keys(form, prefix, keys),
             None => to.mailbox.put(form.write(keys).into()),
         };
-        let settings = self.hub.settings.load();
+        let settings = self.hub.settings();
         let limit = if to.listens() { settings.listener_output_limit } else { settings.client_output_buffer_limit };
         if limit.hard_bytes > 0 && waiting as u64 > limit.hard_bytes {
             tracing::warn!(client.address = %to.addr, client_id = to.id, "a client is cut off: it does not take its messages");

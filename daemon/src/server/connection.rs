@@ -21,7 +21,6 @@ use crate::command::spec::Flags;
 use crate::command::table::{Entry, LastCommand};
 use crate::command::turns::wait_for_scripts;
 use crate::command::tx::multi;
-use crate::resp::ahead::Ahead;
 use crate::resp::{Decoder, Next, Refusal, Request};
 use crate::step::errors::{CommandError, Outcome};
 
@@ -197,10 +196,10 @@ async fn run_all(
 /// Has memory bring what the next requests will look at.
 #[inline(never)]
 fn expect(session: &Session, decoder: &Decoder) {
-    let mut found = [Ahead::default(); TOGETHER];
+    let mut found = [&[][..]; TOGETHER];
     let count = decoder.ahead(&mut found);
     if count > 1 {
-        session.client().expect(session.keyspace(), &found.map(|ahead| ahead.key)[..count]);
+        session.client().expect(session.keyspace(), &found[..count]);
     }
 }
 

@@ -223,7 +223,7 @@ fn text_of(sources: &Sources) -> Option<String> {
     if let Some(shared) = sources.server.upgrade() {
         of_server(&shared, &mut text);
         of_commands(&shared, &mut text);
-        of_process(&shared.hub.settings.load().dir, &mut text);
+        of_process(&shared.hub.settings().dir, &mut text);
         of_engine(&shared, &mut text);
     } else {
         of_process(&sources.node.as_ref()?.1, &mut text);
@@ -281,7 +281,7 @@ fn of_cluster(report: &ClusterReport, text: &mut Text) {
 }
 
 fn of_server(shared: &Shared, text: &mut Text) {
-    let settings = shared.hub.settings.load();
+    let settings = shared.hub.settings();
     text.family("corering_build_info", GAUGE, "The version that runs; always 1.");
     text.sample("corering_build_info", &[("version", &settings.server_version)], 1);
     let clients = shared.registry.all().len();

@@ -42,7 +42,7 @@ impl Program {
 
     /// Keep what clients have changed.
     pub fn learn(&mut self, shared: &Shared) {
-        self.settings = shared.hub.settings.load().as_ref().clone();
+        self.settings = shared.hub.settings().as_ref().clone();
         self.accounts = Some(Accounts::new(shared.accounts.users().as_ref().clone()));
     }
 

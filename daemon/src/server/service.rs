@@ -145,7 +145,7 @@ impl Service {
         shared.stop();
         threads.ring_all();
         shared.levels.tell_all();
-        let time = shared.hub.settings.load().shutdown_timeout + DRAIN_GRACE;
+        let time = shared.hub.settings().shutdown_timeout + DRAIN_GRACE;
         if !shared.wait_until_drained(time) {
             tracing::warn!("some clients did not take their replies in time; their connections are cut");
         }
@@ -168,7 +168,7 @@ impl Service {
     /// Another node leads: cut all clients, who find it by connecting again, and close the engine. What it had in memory alone is forgotten.
     pub fn cut(self) {
         let Service { shared, threads, engine, backups } = self;
-        let mut settings = shared.hub.settings.load().as_ref().clone();
+        let mut settings = shared.hub.settings().as_ref().clone();
         settings.shutdown_timeout = Duration::ZERO;
         shared.hub.set_settings(settings);
         shared.stop();
@@ -217,7 +217,7 @@ fn look_at_writes(shared: &Shared, now: Instant) {
         return;
     }
     let done = shared.engine.stats().sum(|shard| shard.counters.writes);
-    let settings = shared.hub.settings.load();
+    let settings = shared.hub.settings();
     let dir = settings.dir.display();
     match shared.stats.refused_writes.look(refused, done, now) {
         None => {}

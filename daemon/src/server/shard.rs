@@ -87,7 +87,7 @@ impl ShardServer {
         if self.thread.shared.hub.is_stopping() {
             return;
         }
-        let settings = self.thread.shared.hub.settings.load();
+        let settings = self.thread.shared.hub.settings();
         if is_denied(stream.peer(), &settings, &self.thread.shared.accounts) && !self.is_node(stream.peer()) {
             self.thread.shared.stats.count_ended("protected_mode");
             tracing::warn!(client.address = %shown(stream.peer()), "a client of another host is turned away: there is no password (protected-mode)");
@@ -217,7 +217,7 @@ impl ShardServer {
                 self.thread.shared.tracking.tick(client, &self.thread.executor);
                 if now_ms - looked_ms >= LOOK_MS {
                     looked_ms = now_ms;
-                    let moves = self.thread.shared.hub.settings.load().move_connections;
+                    let moves = self.thread.shared.hub.settings().move_connections;
                     self.thread.shared.engine.make_durable_on(threads.look(now_ns, moves));
                 }
             }
@@ -230,7 +230,7 @@ impl ShardServer {
                 self.sweep(now_ms);
             }
             if self.thread.shared.hub.is_stopping() {
-                let timeout_ms = self.thread.shared.hub.settings.load().shutdown_timeout.as_millis() as u64;
+                let timeout_ms = self.thread.shared.hub.settings().shutdown_timeout.as_millis() as u64;
                 if self.stop(now_ms, *stop_by_ms.get_or_insert(now_ms + timeout_ms)) {
                     break;
                 }
@@ -254,7 +254,7 @@ impl ShardServer {
 
     /// End transactions whose time is over, and connections that were killed, are silent for too long, or do not take their replies.
     fn sweep(&self, now_ms: u64) {
-        let settings = self.thread.shared.hub.settings.load();
+        let settings = self.thread.shared.hub.settings();
         let silent_ms = u64::from(settings.timeout) * 1000;
         let limit = settings.client_output_buffer_limit;
         let listener_limit = settings.listener_output_limit;

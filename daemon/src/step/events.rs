@@ -180,7 +180,7 @@ pub async fn survey(client: Client, executor: Rc<dyn Executor>, hub: Arc<Hub>, e
 impl Hub {
     /// Whether anybody may want to know what happens to keys.
     pub fn tells(&self) -> bool {
-        self.settings.load().notify_keyspace_events.tells()
+        self.settings().notify_keyspace_events.tells()
     }
 
     /// Tell what became of a key, now that it is durable.
@@ -188,7 +188,7 @@ impl Hub {
         if what.events.is_empty() {
             return;
         }
-        if self.settings.load().notify_keyspace_events.tells_expired() {
+        if self.settings().notify_keyspace_events.tells_expired() {
             self.expiries.set(keyspace, key, what.expiry);
         }
         what.events.iter().for_each(|event| self.tell_event(keyspace, key, *event));
@@ -196,7 +196,7 @@ impl Hub {
 
     /// Tell of watched keys that are gone by time. Called now and then by one thread.
     pub fn tell_expired(self: &Arc<Self>, client: &Client, executor: &Rc<dyn Executor>) {
-        if !self.settings.load().notify_keyspace_events.tells_expired() {
+        if !self.settings().notify_keyspace_events.tells_expired() {
             return;
         }
         if !self.is_silent() && self.expiries.begin_survey() {
@@ -214,7 +214,7 @@ impl Hub {
     }
 
     pub fn tell_renamed(&self, keyspace: Keyspace, from: &[u8], to: &[u8], expiry: Expiry) {
-        if self.settings.load().notify_keyspace_events.tells_expired() {
+        if self.settings().notify_keyspace_events.tells_expired() {
             self.expiries.set(keyspace, from, Expiry::NEVER);
             self.expiries.set(keyspace, to, expiry);
         }
@@ -224,7 +224,7 @@ impl Hub {
     }
 
     pub fn tell_event(&self, keyspace: Keyspace, key: &[u8], event: Event) {
-        let classes = self.settings.load().notify_keyspace_events;
+        let classes = self.settings().notify_keyspace_events;
         if !classes.has(event.class()) || self.is_silent() {
             return;
         }

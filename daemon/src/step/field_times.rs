@@ -105,7 +105,7 @@ impl Hub {
         keyspace: Keyspace,
         key: Vec<u8>,
     ) -> Result<(), Error> {
-        let (hub, tells, own) = (Arc::clone(self), self.settings.load().notify_keyspace_events.tells(), key.clone());
+        let (hub, tells, own) = (Arc::clone(self), self.settings().notify_keyspace_events.tells(), key.clone());
         let removed = client.run(&key, WriteOptions::default(), move |tx| {
             let found = Found::of(tx, keyspace, &own)?;
             if found.collection_type() != Some(HASH) {

@@ -41,7 +41,7 @@ pub trait Host: Send + Sync {
 
 pub struct Hub {
     host: Box<dyn Host>,
-    pub settings: ArcSwap<Settings>,
+    settings: ArcSwap<Settings>,
     /// How often they were replaced: cheaper to look at than they are.
     settings_changes: AtomicU64,
     pub poppers: Arc<Poppers>,
@@ -75,6 +75,10 @@ impl Hub {
             started: Instant::now(),
             stopping: AtomicBool::new(false),
         }
+    }
+
+    pub fn settings(&self) -> arc_swap::Guard<Arc<Settings>> {
+        self.settings.load()
     }
 
     pub fn set_settings(&self, settings: Settings) {
@@ -115,7 +119,7 @@ impl Hub {
 
     /// Give a message to all who listen to a channel.
     pub fn publish(&self, to: Audience, channel: &[u8], message: &[u8]) -> usize {
-        self.host.publish(to, channel, message, self.settings.load().listener_output_limit.hard_bytes)
+        self.host.publish(to, channel, message, self.settings().listener_output_limit.hard_bytes)
     }
 
     pub fn note(&self, error: &Error) {

@@ -72,7 +72,7 @@ pub struct Together {
 
 impl Together {
     pub fn new(hub: Arc<Hub>, client: Client, executor: Rc<dyn Executor>, lookups: Arc<Lookups>) -> Together {
-        let room = Room::new(hub.settings.load().inbox_len, client.shard_count());
+        let room = Room::new(hub.settings().inbox_len, client.shard_count());
         Together {
             hub,
             client,
@@ -554,7 +554,7 @@ impl Together {
         let writes = gathered.batch.len();
         self.last_set.set((writes, if writes == 0 { 0 } else { gathered.bytes }));
         let before = self.overtakable.borrow().clone().filter(|before| !before.has_ended());
-        let is_listened = self.hub.settings.load().notify_keyspace_events.tells();
+        let is_listened = self.hub.settings().notify_keyspace_events.tells();
         let hub = Arc::clone(&self.hub);
         let (waits, place) = (waits_for_disk(gathered.options), gathered.place);
         let ask = move |client: &Client| {
