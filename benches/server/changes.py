@@ -20,7 +20,7 @@ from statistics import median
 from servers import ANY, BUILT, VALUE, Server, serving
 
 ENTRIES = 100_000
-ROUNDS = 3
+ROUNDS = 5
 #: What fills a collection, if its number stands for ANY, and changes it then.
 CHANGES = {
     "ZADD": f"ZADD c {ANY} element:{ANY}",
@@ -46,6 +46,8 @@ def fill(server: Server, request: str, entries: int) -> None:
 
 def change(server: Server, name: str, pipeline: int) -> float:
     requests = ENTRIES if pipeline > 1 else ENTRIES // 4
+    if name == "PING":
+        return server.rate(name, requests=requests, among=1, pipeline=pipeline)
     if name == "ZPOPMIN":
         fill(server, CHANGES["ZADD"], ENTRIES + requests // 2)
         return server.rate("ZPOPMIN c", requests=requests, among=ENTRIES, pipeline=pipeline)
@@ -58,11 +60,12 @@ def change(server: Server, name: str, pipeline: int) -> float:
 def collections() -> Rows:
     """Requests a second of 50 clients at one collection of 100,000 entries. `ZADD` gives a member another score;
     up to half of `SADD`'s members are new.
-    Durable is `sync` beside Redis's `always`; else it is `none` beside no persistence."""
+    Durable is `sync` beside Redis's `always`; else it is `none` beside no persistence.
+    `PING` is the limit of these clients without a pipeline."""
     yield ["request", "pipeline", "durable", "ours", "Redis", "ours is"]
     for pipeline, durable in ((16, False), (16, True), (1, True)):
         with ours(durable=durable) as one, theirs(durable=durable) as other:
-            for name in ("ZADD", "HSET", "SADD", *(("LPUSH", "ZPOPMIN") if pipeline > 1 else ())):
+            for name in ("ZADD", "HSET", "SADD", *(("LPUSH", "ZPOPMIN") if pipeline > 1 else ("PING",))):
                 rounds = [(change(one, name, pipeline), change(other, name, pipeline)) for _ in range(ROUNDS)]
                 rates = [f"{median(side) / 1000:.0f}k" for side in zip(*rounds)]
                 yield [name, str(pipeline), "yes" if durable else "no", *rates, f"{median(a / b for a, b in rounds):.2f}"]
