@@ -5,9 +5,7 @@
 
 from __future__ import annotations
 
-import os
 import random
-import re
 import socket
 import subprocess
 import sys
@@ -17,7 +15,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from statistics import median
 
-from servers import ANY, BUILT, VALUE, Server, serving
+from servers import ANY, BUILT, VALUE, Server, print_table, processor, serving
 
 ENTRIES = 100_000
 ROUNDS = 5
@@ -123,10 +121,9 @@ def disk() -> Rows:
     yield ["what", "bytes"]
     with ours("--shards", "1", durable=True) as server:
         yield ["an empty database of one shard", f"{bytes_in(server.data):,}"]
-        fill(server, CHANGES["ZADD"], ENTRIES)
-        before = server.written()
-        server.rate(CHANGES["ZADD"], requests=5 * ENTRIES, among=ENTRIES, pipeline=16)
-        yield ["written for a durable `ZADD` of 20 bytes in pipelines, with tables", f"{(server.written() - before) // (5 * ENTRIES):,}"]
+        yield ["written for a durable `ZADD` of 20 bytes in pipelines, with tables", f"{written(server, 5 * ENTRIES):,}"]
+    with ours("--shards", "1", "--memtable-bytes", "1gb", durable=True) as server:
+        yield ["the same without tables: journal and log, the limit", f"{written(server, ENTRIES):,}"]
     draw = random.Random(1).randrange
     order = '{{"id":{},"customer":{},"state":"shipped","items":[{{"sku":"A-{}","count":{}}}],"currency":"EUR","cents":{}}}'
     orders = [f"SET order:{n} '{order.format(n, draw(10**6), draw(10**4), draw(9), draw(10**5))}'" for n in range(ENTRIES)]
@@ -136,20 +133,26 @@ def disk() -> Rows:
             yield [f"tables of 100,000 generated orders in JSON, `{codec}`", f"{sum(map(bytes_in, server.data.glob('*/tables'))):,}"]
 
 
+def written(server: Server, requests: int) -> int:
+    """Bytes for each of so many new scores."""
+    fill(server, CHANGES["ZADD"], ENTRIES)
+    before = server.written()
+    server.rate(CHANGES["ZADD"], requests=requests, among=ENTRIES, pipeline=16)
+    return (server.written() - before) // requests
+
+
 def bytes_in(directory: Path) -> int:
     return sum(path.stat().st_blocks * 512 for path in directory.rglob("*") if path.is_file())
 
 
 def main() -> None:
     tables: list[Callable[[], Rows]] = [collections, sizes, latencies, disk]
-    processor = "".join(re.findall(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())[:1])
     redis = subprocess.run(["redis-server", "--version"], capture_output=True, text=True, check=True).stdout.split()[2][2:]
     print("# What a change costs\n\nMade by `make bench WORKLOADS=changes`, in one run.")
-    print(f"Servers and clients share {os.cpu_count()} processors ({processor}). Redis {redis}. Compared by medians of {ROUNDS} rounds.")
+    print(f"Servers and clients share {processor()}. Redis {redis}. Compared by medians of {ROUNDS} rounds.")
     for table in (table for table in tables if table.__name__ in sys.argv[1:] or not sys.argv[1:]):
         print(f"\n## {table.__name__.capitalize()}\n\n{' '.join(str(table.__doc__).split())}\n")
-        for nth, row in enumerate(table()):
-            print(f"| {' | '.join(row)} |" + ("\n" + "|---" * len(row) + "|" if nth == 0 else ""), flush=True)
+        print_table(table())
 
 
 if __name__ == "__main__":

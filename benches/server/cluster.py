@@ -28,7 +28,7 @@ from pathlib import Path
 from statistics import median
 from typing import TypeVar
 
-from servers import BUILT, Server
+from servers import BUILT, Server, print_table, processor
 
 HOST = "127.0.0.1"
 NODES = 3
@@ -358,14 +358,12 @@ def main() -> None:
     options = parser.parse_args()
     if not set(options.tables) <= set(tables):
         parser.error(f"the tables are {', '.join(tables)}")
-    processor = "".join(re.findall(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())[:1])
     etcd = subprocess.run(["etcd", "--version"], capture_output=True, text=True, check=True).stdout.split()[2]
     print("# Three nodes beside etcd\n\nMade by `python3 benches/server/cluster.py`, in one run.")
-    print(f"All nodes and the client share one disk and {os.cpu_count()} processors ({processor}). etcd {etcd}.")
+    print(f"All nodes and the client share one disk and {processor()}. etcd {etcd}.")
     for name in options.tables:
         print(f"\n## {name.capitalize().replace('_', '-')}\n\n{' '.join(str(tables[name].__doc__).split())}\n")
-        for nth, row in enumerate(tables[name](options)):
-            print(f"| {' | '.join(row)} |" + ("\n" + "|---" * len(row) + "|" if nth == 0 else ""), flush=True)
+        print_table(tables[name](options))
 
 
 if __name__ == "__main__":

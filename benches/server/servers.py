@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import os
+import re
 import socket
 import subprocess
 import tempfile
@@ -19,6 +20,18 @@ PATIENCE_S = 600
 #: redis-benchmark puts a number of twelve digits in its place.
 ANY = "__rand_int__"
 VALUE = ANY + "v" * 88
+
+
+def processor() -> str:
+    """How many there are, and which."""
+    name = "".join(re.findall(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())[:1])
+    return f"{os.cpu_count()} processors ({name})"
+
+
+def print_table(rows: Iterable[Sequence[str]]) -> None:
+    """In Markdown, each row as soon as it is there. The first is the head."""
+    for nth, row in enumerate(rows):
+        print(f"| {' | '.join(row)} |" + ("\n" + "|---" * len(row) + "|" if nth == 0 else ""), flush=True)
 
 
 @dataclass

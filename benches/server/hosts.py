@@ -1,0 +1,63 @@
+"""Hosts on one machine: network namespaces at a bridge, in a namespace that has no way out. Needs root, iproute2 and nftables."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+
+NET = "10.0.0"
+CLIENTS = f"{NET}.254"
+MARK = "BENCH_HAS_OWN_NETWORK"
+
+
+def run(*words: object, given: str = "") -> None:
+    subprocess.run([*map(str, words)], input=given, text=True, check=True)
+
+
+def enter_own_network() -> None:
+    """Starts this program again in an empty namespace, and makes the bridge there. All of it goes with the last process."""
+    if os.environ.pop(MARK, None) != str(os.getpid()):
+        os.execvpe("unshare", ["unshare", "--net", sys.executable, *sys.argv], {**os.environ, MARK: str(os.getpid())})
+    run("ip", "-batch", "-", given=f"link add hub type bridge\naddress add {CLIENTS}/24 dev hub\nlink set hub up\n")
+
+
+@dataclass
+class Host:
+    address: str
+    #: Of the process that keeps its namespace.
+    pid: int
+
+    def command(self, *words: object) -> list[str]:
+        """The command that runs these words there, with no process in between."""
+        return ["nsenter", f"--net=/proc/{self.pid}/ns/net", *map(str, words)]
+
+    def cut(self) -> None:
+        """Packets between it and other hosts vanish. Clients still reach it."""
+        chains = "".join(
+            f"chain {hook} {{ type filter hook {hook} priority 0; ip {other} != {{ {CLIENTS}, {self.address} }} drop; }}\n"
+            for hook, other in (("input", "saddr"), ("output", "daddr"))
+        )
+        run(*self.command("nft", "-f", "-"), given=f"table ip cut {{\n{chains}}}\n")
+
+    def heal(self) -> None:
+        run(*self.command("nft", "delete", "table", "ip", "cut"))
+
+
+@contextmanager
+def hosts(numbers: range) -> Iterator[Sequence[Host]]:
+    with ExitStack() as stack:
+        made = []
+        for number in numbers:
+            # It ends with its input, so also if this program is killed.
+            words = ["unshare", "--net", "sh", "-c", "echo; exec cat"]
+            keeper = stack.enter_context(subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+            assert keeper.stdout and keeper.stdout.readline(), "no network namespace can be made"
+            host = Host(f"{NET}.{number}", keeper.pid)
+            run("ip", "link", "add", f"to{number}", "up", "master", "hub", "type", "veth", "peer", "name", "own", "netns", host.pid)
+            run(*host.command("ip", "-batch", "-"), given=f"address add {host.address}/24 dev own\nlink set own up\nlink set lo up\n")
+            made.append(host)
+        yield made
