@@ -9,7 +9,7 @@ use std::fs::File;
 use std::io;
 use std::ops::{Deref, Range};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 
 use memmap2::{Advice, Mmap};
 
@@ -49,6 +49,8 @@ pub struct MappedFile {
     map: Option<Mmap>,
     /// One bit for each block that was fetched.
     fetched: Box<[AtomicU32]>,
+    /// Start and end of what was fetched ahead last. A hint: what is wrongly taken to be there comes page by page.
+    ahead: [AtomicUsize; 2],
     shortage: Arc<Shortage>,
 }
 
@@ -77,6 +79,11 @@ impl MappedFile {
         u32::MAX
     }
 
+    /// Whether these bytes have come, or are on their way. To ask the kernel that for each block is a quarter of a scan's time.
+    fn is_ahead(&self, range: &Range<usize>) -> bool {
+        self.ahead[0].load(Ordering::Relaxed) <= range.start && range.end <= self.ahead[1].load(Ordering::Relaxed)
+    }
+
     fn part(&self, range: &Range<usize>) -> Option<&Mmap> {
         self.map.as_ref().filter(|map| !range.is_empty() && range.end <= map.len())
     }
@@ -92,7 +99,7 @@ impl Mapped for MappedFile {
         let Some(map) = self.part(&range) else { return };
         self.shortage.count();
         let is_one_page = range.start / BLOCK == (range.end - 1) / BLOCK;
-        let blocks = if is_one_page && self.shortage.lasts() {
+        let blocks = if is_one_page && self.shortage.lasts() || self.is_ahead(&range) {
             // To touch it brings just this.
             place_of(&range).1
         } else {
@@ -114,6 +121,8 @@ impl Mapped for MappedFile {
 
     fn fetch_ahead(&self, range: Range<usize>) {
         let Some(map) = self.part(&range) else { return };
+        self.ahead[0].store(range.start, Ordering::Relaxed);
+        self.ahead[1].store(range.end, Ordering::Relaxed);
         // What is read in order, either way, is asked for in order.
         let ends = [range.start..range.start + 1, range.end - 1..range.end];
         if !ends.into_iter().all(|end| sys::is_resident(&map[end])) {
@@ -150,7 +159,7 @@ pub fn whole(file: &File, shortage: &Arc<Shortage>) -> io::Result<MappedFile> {
     let fetched = (0..len.div_ceil(AROUND)).map(|_| AtomicU32::new(0)).collect();
     let shortage = Arc::clone(shortage);
     if len == 0 {
-        return Ok(MappedFile { map: None, fetched, shortage });
+        return Ok(MappedFile { map: None, fetched, ahead: Default::default(), shortage });
     }
     // SAFETY: files that are mapped are written once and never changed while the directory is locked, and shortened only when
     // nobody can look at the mapping any more (`Keeper::remove_unread`); who else writes there can also write into the
@@ -159,7 +168,7 @@ pub fn whole(file: &File, shortage: &Arc<Shortage>) -> io::Result<MappedFile> {
     // Hints; without them it is slower.
     let _ = map.advise(Advice::Random);
     let _ = sys::read_no_further(file);
-    Ok(MappedFile { map: Some(map), fetched, shortage })
+    Ok(MappedFile { map: Some(map), fetched, ahead: Default::default(), shortage })
 }
 
 #[cfg(test)]
@@ -210,6 +219,7 @@ mod tests {
         mapped.fetch(at(10, 3));
         assert_eq!(blocks(map), [10, 11, 12, 140, 141]);
         mapped.fetch_ahead(at(200, 56));
+        assert_eq!([199, 200, 254, 255].map(|block| mapped.is_ahead(&at(block, 2))), [false, true, true, false]);
         assert_eq!(map[at(255, 1)][0], 7);
         assert_eq!(blocks(map)[5..], (200..256).collect::<Vec<_>>());
 
