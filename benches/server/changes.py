@@ -148,7 +148,7 @@ def bytes_in(directory: Path) -> int:
 def main() -> None:
     tables: list[Callable[[], Rows]] = [collections, sizes, latencies, disk]
     redis = subprocess.run(["redis-server", "--version"], capture_output=True, text=True, check=True).stdout.split()[2][2:]
-    print("# What a change costs\n\nMade by `make bench WORKLOADS=changes`, in one run.")
+    print("# What a change costs\n\nMade by `make bench WORKLOADS=changes`. Each table is of one run.")
     print(f"Servers and clients share {processor()}. Redis {redis}. Compared by medians of {ROUNDS} rounds.")
     for table in (table for table in tables if table.__name__ in sys.argv[1:] or not sys.argv[1:]):
         print(f"\n## {table.__name__.capitalize()}\n\n{' '.join(str(table.__doc__).split())}\n")
