@@ -353,10 +353,10 @@ fn a_file_of_users_is_read_written_and_refused_whole() {
 
 #[test]
 fn users_in_the_settings_and_passwords_that_nobody_sees() {
-    let rules = "alice on >secret ~a* +@read +config|get +slowlog +acl";
+    let rules = "alice on >sesame ~a* +@read +config|get +slowlog +acl";
     let mut server = Server::start(&["--user", rules, "--slowlog-log-slower-than", "0", "--requirepass", "word"]);
     let mut client = server.client();
-    client.ok("AUTH alice secret");
+    client.ok("AUTH alice sesame");
     client.ok("AUTH word");
     client.ok("CONFIG SET requirepass fourth");
     client.ok("ACL SETUSER bob on >third");
@@ -365,7 +365,7 @@ fn users_in_the_settings_and_passwords_that_nobody_sees() {
         told.push_str(&String::from_utf8_lossy(&client.call_raw(&asked.split(' ').collect::<Vec<_>>())));
     }
     told.push_str(&server.story());
-    for password in ["secret", "word\r\n", "fourth", "third"] {
+    for password in ["sesame", "word\r\n", "fourth", "third"] {
         assert!(!told.contains(password), "{password} is told");
     }
     let [name, hash] = &client.words("CONFIG GET requirepass").as_array().unwrap().to_vec()[..] else {
