@@ -46,6 +46,8 @@ mod tests {
         let set = b"*3\r\n$3\r\nSET\r\n$3\r\nkey\r\n$4\r\n*1\r\n\r\n";
         assert_eq!(seen(&[&get[..], set, get, get].concat()), [&b"k1"[..], b"key", b"k1"]);
         assert_eq!(seen(&[&get[..], get, set].concat()), [b"k1"]);
+        let mut first = [&[][..]];
+        assert_eq!((look_ahead(set, &mut first), first[0]), (1, &b"key"[..]));
         assert_eq!(seen(b"*1\r\n$4\r\nPING\r\n*2\r\n$3\r\nGET\r\n$1\r\nx\r\n"), [b"x"]);
     }
 

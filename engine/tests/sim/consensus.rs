@@ -602,8 +602,15 @@ fn what_three_copies_agreed_on_stays() {
     assert!(answered > 0 && leaders > shown.len() as u64 && fell > 0);
 }
 
-/// Something befalls the leader's machine. How long until the next leader has an entry agreed on.
-fn take_over(seed: u64, befall: fn(&World, NodeId)) -> Result<u64, String> {
+/// What befalls a leader's machine.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Loss {
+    Death,
+    FailedDisk,
+}
+
+/// How long until the next leader has an entry agreed on.
+fn take_over(seed: u64, loss: Loss) -> Result<u64, String> {
     let group =
         begin_group(seed, Link { late_one_in: 0, lost: 0, twice: 0, delay_ns: (50_000, 200_000), ..Link::CALM });
     group.hands_over.set(false);
@@ -611,13 +618,19 @@ fn take_over(seed: u64, befall: fn(&World, NodeId)) -> Result<u64, String> {
         run_for(&group, 1_500 * MS + MS * group.draw(0, 60) as u32)?;
         let leader = (0..COPIES).find(|at| group.copies[*at].borrow().leads.is_some()).ok_or("nobody leads")?;
         let (died, term) = (group.world.now_ns(), group.copies[leader].borrow().leads);
-        befall(&group.world, NodeId(leader as u16));
+        let node = NodeId(leader as u16);
+        match loss {
+            Loss::Death => group.world.crash(node, CrashKind::Machine),
+            Loss::FailedDisk => {
+                group.world.machine(node).add_fault(FaultRule::new("*", Fault::SyncError, When::From(0)))
+            }
+        }
+        let is_expected = |wrong: &str| loss == Loss::FailedDisk && wrong.starts_with(&format!("copy {leader} failed"));
         while group.truth.borrow().answered.values().next_back().map(|place| place.term) <= term {
             if group.world.now_ns() - died > 5_000_000_000 {
                 return Err("nobody takes over for 5 s".to_owned());
             }
-            let failed = format!("copy {leader} failed");
-            run_for(&group, MS).or_else(|wrong| if wrong.starts_with(&failed) { Ok(()) } else { Err(wrong) })?;
+            run_for(&group, MS).or_else(|wrong| if is_expected(&wrong) { Ok(()) } else { Err(wrong) })?;
         }
         let answered_at = group.truth.borrow().answered_at;
         Ok(answered_at - died)
@@ -628,7 +641,7 @@ fn take_over(seed: u64, befall: fn(&World, NodeId)) -> Result<u64, String> {
 
 #[test]
 fn a_dead_leader_is_replaced_within_a_second() {
-    let dies = |seed| take_over(seed, |world, node| world.crash(node, CrashKind::Machine));
+    let dies = |seed| take_over(seed, Loss::Death);
     let mut times: Vec<u64> = for_each_seed(0..50, dies).into_values().map(|ns| ns / 1_000_000).collect();
     times.sort_unstable();
     let (half, most) = (times[times.len() / 2], times[times.len() * 99 / 100]);
@@ -638,9 +651,7 @@ fn a_dead_leader_is_replaced_within_a_second() {
 
 #[test]
 fn a_leader_whose_disk_fails_hands_over_before_any_silence_could_end() {
-    let fails =
-        |world: &World, node| world.machine(node).add_fault(FaultRule::new("*", Fault::SyncError, When::From(0)));
-    let times = for_each_seed(0..8, |seed| take_over(seed, fails));
+    let times = for_each_seed(0..8, |seed| take_over(seed, Loss::FailedDisk));
     let soon = times.values().filter(|ns| **ns < options().failover.as_nanos() as u64 / 4).count();
     // The others' disks are slow now and then.
     assert!(soon >= times.len() * 3 / 4, "{times:?}");

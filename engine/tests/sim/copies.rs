@@ -218,6 +218,13 @@ impl Copies {
         Ok(())
     }
 
+    /// The first node that takes itself for the leader.
+    fn leader(&self) -> Option<(NodeId, Arc<dyn Group>)> {
+        let groups = self.groups.borrow();
+        let mut living = (0..).map(NodeId).zip(groups.iter()).filter_map(|(node, group)| Some((node, group.clone()?)));
+        living.find(|(_, group)| group.status().leader == Some(group.status().id))
+    }
+
     /// Something goes wrong, or is right again.
     fn disturb(&self, rng: &mut Rng) {
         let (at, other) = (rng.index(NODES), rng.index(NODES));
@@ -235,9 +242,7 @@ impl Copies {
             }
             7 if self.leaders == Leaders::Set => drop(self.board.lock().elect(true)),
             7 => {
-                let groups = self.groups.borrow();
-                let leads = |group: &&Arc<dyn Group>| group.status().leader == Some(group.status().id);
-                if let Some(leader) = groups.iter().flatten().find(leads) {
+                if let Some((_, leader)) = self.leader() {
                     let _ = leader.hand_over(leader.status().term, None);
                 }
             }
@@ -247,9 +252,7 @@ impl Copies {
 
     /// Whoever leads goes on alone for a while, so that entries of its fall.
     fn cut_leader_off(&self, kind: CrashKind) -> Result<(), String> {
-        let leads = |group: &Arc<dyn Group>| group.status().leader == Some(group.status().id);
-        let leader = self.groups.borrow().iter().position(|group| group.as_ref().is_some_and(leads));
-        let Some(leader) = leader.map(|at| NodeId(at as u16)) else { return Ok(()) };
+        let Some((leader, _)) = self.leader() else { return Ok(()) };
         for other in (0..NODES as u16).map(NodeId).filter(|other| *other != leader) {
             self.world.cut(leader, other);
             self.world.cut(other, leader);
