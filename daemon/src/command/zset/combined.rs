@@ -143,16 +143,15 @@ impl Combination {
         Ok(combination)
     }
 
+    /// In the order of their names.
     fn members(&self, tx: &Tx<'_>, keyspace: Keyspace) -> Result<Scored, CommandError> {
         let operands = self.keys.iter().map(|key| Operand::of(Found::of(tx, keyspace, key)?));
         let operands = operands.collect::<Result<Vec<_>, _>>()?;
-        let mut members = match self.of {
-            Of::Union => self.union(&operands)?,
-            Of::Inter => self.intersection(&operands)?,
-            Of::Diff => difference(&operands)?,
-        };
-        members.sort_unstable_by(in_their_order);
-        Ok(members)
+        match self.of {
+            Of::Union => self.union(&operands),
+            Of::Inter => self.intersection(&operands),
+            Of::Diff => difference(&operands),
+        }
     }
 
     fn union(&self, operands: &[Operand<'_>]) -> Result<Scored, CommandError> {
@@ -197,7 +196,8 @@ impl Combination {
         let (keyspace, form, keys) = (asker.keyspace(), asker.form(), self.named(words));
         let max = asker.reply_bytes_max();
         Work::step(keys, 0, move |tx| {
-            whole(self.members(tx, keyspace).map(|members| {
+            whole(self.members(tx, keyspace).map(|mut members| {
+                members.sort_unstable_by(in_their_order);
                 let mut bytes = Vec::new();
                 reply_all_scored(&members, self.with_scores, &mut Reply::new(&mut bytes, form));
                 (Answer::reply(bytes, max), Vec::new())
