@@ -28,7 +28,7 @@ from pathlib import Path
 from statistics import median
 from typing import TypeVar
 
-from servers import BUILT, Server, print_table, processor
+from servers import BUILT, Server, environment, print_table, processor
 
 HOST = "127.0.0.1"
 NODES = 3
@@ -158,10 +158,9 @@ class Cluster(ABC):
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
 
     def start(self, node: int, *flags: str) -> None:
-        environment = {name: value for name, value in os.environ.items() if not name.startswith(("CORERING_", "ETCD_"))}
         with (self.home / f"{node}.log").open("ab") as log:
             words = [*map(str, self.command(node)), *flags]
-            self.processes[node] = subprocess.Popen(words, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            self.processes[node] = subprocess.Popen(words, env=environment(), stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
     def kill(self, node: int) -> None:
         process = self.processes.pop(node)

@@ -26,7 +26,7 @@ from typing import Any, TypeVar
 
 from cluster import NODES, READY_S, percentile
 from hosts import Host, enter_own_network, hosts
-from servers import BUILT, print_table, processor
+from servers import BUILT, environment, print_table, processor
 from writers import FAILED, Connection, Holds, OurHolds, Pushes, RedisHolds, StreamEntries, Strings, Transactions, Writes, connected
 
 PORT, SENTINEL = 6380, 26380
@@ -50,9 +50,8 @@ class Servers(ABC):
         self.others: list[subprocess.Popen[bytes]] = []
 
     def spawn(self, node: int, *words: object) -> subprocess.Popen[bytes]:
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("CORERING_")}
         with (self.home / f"{node}.log").open("ab") as log:
-            return subprocess.Popen(self.hosts[node].command(*words), env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            return subprocess.Popen(self.hosts[node].command(*words), env=environment(), stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
     def end(self) -> None:
         for process in (*self.servers.values(), *self.others):

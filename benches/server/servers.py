@@ -28,6 +28,11 @@ def processor() -> str:
     return f"{os.cpu_count()} processors ({name})"
 
 
+def environment() -> dict[str, str]:
+    """For a server that is measured: without settings that happen to be in ours."""
+    return {name: value for name, value in os.environ.items() if not name.startswith(("CORERING_", "ETCD_"))}
+
+
 def print_table(rows: Iterable[Sequence[str]]) -> None:
     """In Markdown, each row as soon as it is there. The first is the head."""
     for nth, row in enumerate(rows):
@@ -63,10 +68,9 @@ def serving(command: Sequence[object]) -> Iterator[Server]:
     """Runs the command with a port and an empty directory of its own."""
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("CORERING_")}
     with tempfile.TemporaryDirectory(dir=os.environ.get("CORERING_BENCH_DIR")) as data, tempfile.TemporaryFile() as log:
         words = [*map(str, command), "--bind", "127.0.0.1", "--port", str(port), "--dir", data]
-        process = subprocess.Popen(words, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        process = subprocess.Popen(words, env=environment(), stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         try:
             began = time.monotonic()
             while subprocess.run(["redis-cli", "-p", str(port), "PING"], capture_output=True, check=False).stdout != b"PONG\n":

@@ -168,17 +168,17 @@ pub(super) fn path(text: &str) -> Result<PathBuf, BadValue> {
 }
 
 pub(super) fn copies(text: &str) -> Result<u8, BadValue> {
-    let odd = text.parse().ok().filter(|copies| matches!(copies, 3 | 5 | 7));
-    odd.ok_or_else(|| {
-        BadValue("give 3, 5 or 7: an even number of votes survives no more losses than one fewer".to_owned())
-    })
+    match text.parse() {
+        Ok(copies @ (3 | 5 | 7)) => Ok(copies),
+        _ => bad("give 3, 5 or 7: an even number of votes survives no more losses than one fewer"),
+    }
 }
 
 pub(super) fn is_reader(text: &str) -> Result<bool, BadValue> {
     match text.to_ascii_lowercase().as_str() {
         "copy" => Ok(false),
         "reader" => Ok(true),
-        _ => Err(BadValue("give copy or reader".to_owned())),
+        _ => bad("give copy or reader"),
     }
 }
 
