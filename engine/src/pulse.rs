@@ -18,7 +18,7 @@ use crate::event::Event;
 use crate::format::pulse::{PULSE_LEN, PulseAt};
 use crate::ids::{Life, Lsn, ShardId};
 use crate::layout::{PULSE_FILE, ShardPaths};
-use crate::runtime::{File, Fs, OpenMode, off_core};
+use crate::runtime::{File, Fs, OpenMode, outcome_of};
 use crate::shard::ShardHandle;
 
 /// Between two beats. To copy the smallest database takes longer.
@@ -85,7 +85,9 @@ pub async fn keep(local: Local, pulse: Arc<Pulse>, shards: Vec<Arc<ShardHandle>>
         pulse.touched.wait().await;
         let durable: Vec<_> = shards.iter().map(|shard| shard.with_core(|core| core.log().marks().durable())).collect();
         let beating = Arc::clone(&pulse);
-        if let Err(error) = off_core(&*local.executor, move || beating.beat(&durable)).await {
+        // Writes go on while a table or a directory is synced, so the beats must, too.
+        let beaten = outcome_of(move || beating.beat(&durable), |work| local.executor.briefly_off_core(work));
+        if let Err(error) = beaten.await {
             // What the files say now, they would say had the process been killed.
             tracing::warn!(%error, "copies that are made of the open database will not be recognised at once");
             return;

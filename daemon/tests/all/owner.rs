@@ -24,6 +24,15 @@ fn assert_has(client: &mut Client, keys: std::ops::Range<u32>) {
     assert!(missing.is_empty(), "keys that were answered are gone: {missing:?}");
 }
 
+/// Sets a flag also when the test fails, so that a thread which waits for it ends.
+struct SetAtEnd<'a>(&'a AtomicBool);
+
+impl Drop for SetAtEnd<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
 fn copy(from: &Path, to: &Path) {
     let copied = Command::new("cp").arg("-a").arg(from).arg(to).output().unwrap();
     assert!(copied.status.code().is_some(), "cp was ended by a signal");
@@ -89,20 +98,28 @@ fn a_copy_of_a_database_at_rest_opens_and_one_made_while_it_is_written_to_is_ref
                 written.store(next + 1, Ordering::Relaxed);
             }
         });
-        for number in 0..6 {
+        let _over = SetAtEnd(&over);
+        for number in 0..60 {
             std::thread::sleep(std::time::Duration::from_millis(100));
-            let copied = home.path().join(format!("live-{number}"));
+            let (copied, before) = (home.path().join(format!("live-{number}")), written.load(Ordering::Relaxed));
             copy(&dir, &copied);
             match Server::try_start_in(&copied, &[]) {
-                Ok(_) => {}
+                // The writer waited for the disk all the while, so this copy is of one moment: keys up to some number, and no others.
+                Ok(server) => {
+                    let mut client = server.client();
+                    let keys = u32::try_from(client.integer("DBSIZE")).unwrap();
+                    assert_has(&mut client, 0..keys.max(before));
+                }
                 Err((status, log)) => {
                     assert_eq!(status.code(), Some(2), "{log}");
                     assert!(log.contains("copy that was made while the database was open"), "{log}");
                     refused += 1;
                 }
             }
+            if refused == 6 {
+                break;
+            }
         }
-        over.store(true, Ordering::Relaxed);
     });
     assert_eq!(refused, 6, "copies of an open database open");
     let written = written.into_inner();

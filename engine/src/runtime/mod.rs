@@ -298,6 +298,10 @@ pub trait Executor {
     /// Have `work`, which may block, done beside this core, in the order in which works are given. It is done also when nobody waits for it
     /// any more.
     fn off_core(&self, work: Blocking) -> LocalFuture<'static, ()>;
+    /// The same of work that takes microseconds as a rule. It does not wait for that of [`Executor::off_core`], where that takes time.
+    fn briefly_off_core(&self, work: Blocking) -> LocalFuture<'static, ()> {
+        self.off_core(work)
+    }
     /// From now on nothing that is given to [`Executor::off_core`] is done, nor is that ever ready. Ready when all before is done.
     fn finish_off_core(&self) -> LocalFuture<'static, ()>;
     /// What this core's thread has used of its processor; in the simulation nothing.
@@ -327,9 +331,17 @@ pub type Blocking = Box<dyn FnOnce() + Send>;
 
 /// What `work`, which may block, gives; it is done beside the executor's core.
 pub async fn off_core<T: Send + 'static>(executor: &dyn Executor, work: impl FnOnce() -> T + Send + 'static) -> T {
+    outcome_of(work, |work| executor.off_core(work)).await
+}
+
+/// What `work` gives, once `way` has had it done.
+pub(crate) async fn outcome_of<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+    way: impl FnOnce(Blocking) -> LocalFuture<'static, ()>,
+) -> T {
     let given = Arc::new(Mutex::new(None));
     let give = Arc::clone(&given);
-    executor.off_core(Box::new(move || *give.lock() = Some(work()))).await;
+    way(Box::new(move || *give.lock() = Some(work()))).await;
     let given = given.lock().take();
     given.expect("work off the core did not end by a panic")
 }

@@ -22,6 +22,7 @@ mod long_values;
 mod map;
 mod merged;
 mod pending;
+mod pulse;
 mod read_only;
 #[path = "../support/register.rs"]
 mod register;

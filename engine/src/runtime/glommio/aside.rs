@@ -1,7 +1,7 @@
-//! A thread beside a shard's own, for calls that block: changes of names, syncs of small files.
+//! Threads beside a shard's own, for calls that block: changes of names, syncs of small files.
 //!
-//! Guards: works are done in the order in which they were given, also when nobody waits for them any more, and none after
-//! [`Aside::end`]; a panic ends that one work alone. It is started when it is first needed.
+//! Guards: the works of a [`Lane`] are done in the order in which they were given, also when nobody waits for them any more, and none
+//! after [`Aside::end`]; a panic ends that one work alone. A lane's thread is started when it is first needed.
 
 use std::cell::{Cell, RefCell};
 use std::future;
@@ -26,26 +26,37 @@ impl Job {
     }
 }
 
+/// Which thread does a work.
+#[derive(Clone, Copy)]
+pub enum Lane {
+    Usual,
+    /// For what takes microseconds as a rule, and must not wait behind a sync.
+    Brief,
+}
+
+type Worker = (Sender<Job>, JoinHandle<()>);
+
 pub struct Aside {
     shard: ShardId,
     /// Where it may run; the shard's own thread, which starts it, may be pinned.
     processors: Vec<usize>,
-    thread: RefCell<Option<(Sender<Job>, JoinHandle<()>)>>,
+    /// By [`Lane`].
+    threads: RefCell<[Option<Worker>; 2]>,
     /// Nothing more is taken.
     ended: Cell<bool>,
 }
 
 impl Aside {
     pub fn new(shard: ShardId, processors: Vec<usize>) -> Aside {
-        Aside { shard, processors, thread: RefCell::default(), ended: Cell::new(false) }
+        Aside { shard, processors, threads: RefCell::default(), ended: Cell::new(false) }
     }
 
-    pub fn perform(&self, work: Blocking) -> LocalFuture<'static, ()> {
+    pub fn perform(&self, lane: Lane, work: Blocking) -> LocalFuture<'static, ()> {
         if self.ended.get() {
             return Box::pin(future::pending());
         }
         let (done, answer) = pending(None);
-        if let Err(job) = self.send(Job { work, done }) {
+        if let Err(job) = self.send(lane, Job { work, done }) {
             // No thread is to be had; the core is held up instead.
             job.perform(self.shard);
         }
@@ -55,8 +66,8 @@ impl Aside {
         })
     }
 
-    fn send(&self, job: Job) -> Result<(), Job> {
-        let mut thread = self.thread.borrow_mut();
+    fn send(&self, lane: Lane, job: Job) -> Result<(), Job> {
+        let thread = &mut self.threads.borrow_mut()[lane as usize];
         if thread.is_none() {
             *thread = self.start();
         }
@@ -66,7 +77,7 @@ impl Aside {
         }
     }
 
-    fn start(&self) -> Option<(Sender<Job>, JoinHandle<()>)> {
+    fn start(&self) -> Option<Worker> {
         let (sender, jobs) = channel::<Job>();
         let (shard, processors) = (self.shard, self.processors.clone());
         let run = move || {
@@ -89,19 +100,26 @@ impl Aside {
 
     /// Take nothing more; ready when all that was taken is done.
     pub fn finish(&self) -> LocalFuture<'static, ()> {
-        let is_used = self.thread.borrow().is_some();
-        let last = if is_used { self.perform(Box::new(|| ())) } else { Box::pin(future::ready(())) };
+        let last = [Lane::Usual, Lane::Brief].map(|lane| {
+            let is_used = self.threads.borrow()[lane as usize].is_some();
+            is_used.then(|| self.perform(lane, Box::new(|| ())))
+        });
         self.ended.set(true);
-        last
+        Box::pin(async move {
+            for last in last.into_iter().flatten() {
+                last.await;
+            }
+        })
     }
 
     /// Take nothing more, and wait in this thread until all is done.
     pub fn end(&self) {
         self.ended.set(true);
-        let Some((sender, handle)) = self.thread.borrow_mut().take() else { return };
-        drop(sender);
-        // It contains every panic.
-        let _ = handle.join();
+        for (sender, handle) in self.threads.take().into_iter().flatten() {
+            drop(sender);
+            // It contains every panic.
+            let _ = handle.join();
+        }
     }
 }
 

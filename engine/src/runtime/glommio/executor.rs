@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
-use super::aside::Aside;
+use super::aside::{Aside, Lane};
 use super::tasks::Tasks;
 use super::weight::Weight;
 use crate::runtime::host::sys;
@@ -65,7 +65,11 @@ impl Executor for ShardExecutor {
     }
 
     fn off_core(&self, work: Blocking) -> LocalFuture<'static, ()> {
-        self.aside.perform(work)
+        self.aside.perform(Lane::Usual, work)
+    }
+
+    fn briefly_off_core(&self, work: Blocking) -> LocalFuture<'static, ()> {
+        self.aside.perform(Lane::Brief, work)
     }
 
     fn finish_off_core(&self) -> LocalFuture<'static, ()> {
