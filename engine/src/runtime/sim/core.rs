@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker};
+use std::task::{Context, Poll, Waker};
 
 use parking_lot::Mutex;
 
@@ -17,11 +17,11 @@ use super::config::Policy;
 use super::file;
 use super::host::SimExecutor;
 use super::points::{CrashPoint, OpKind, Phase};
+use super::ready::{Alive, Ready, TaskId, TaskWaker, Woken};
 use super::state::{CrashUnwind, DiskImage, Due, Lane, OpInfo, Shared, State};
 use super::stop::{Stop, Stuck};
 use crate::runtime::{Executor, LocalFuture, TaskClass};
 
-type TaskId = u64;
 pub(super) type Hook = Box<dyn FnMut(&CrashPoint, Phase, DiskImage)>;
 pub(super) type StepHook = Box<dyn FnMut() -> Result<(), String>>;
 
@@ -58,39 +58,13 @@ pub(super) fn drive(id: u64, done: &mut dyn FnMut() -> bool) {
     }
 }
 
-/// Tasks that were woken, in the order of their waking.
-#[derive(Default)]
-struct Ready {
-    order: BTreeMap<TaskId, u64>,
-    next: u64,
-}
-
-struct TaskWaker {
-    ready: Arc<Mutex<Ready>>,
-    id: TaskId,
-}
-
-impl Wake for TaskWaker {
-    fn wake(self: Arc<Self>) {
-        self.wake_by_ref();
-    }
-
-    fn wake_by_ref(self: &Arc<Self>) {
-        let mut ready = self.ready.lock();
-        let order = ready.next;
-        ready.next += 1;
-        ready.order.entry(self.id).or_insert(order);
-    }
-}
-
 struct Task {
     name: Arc<str>,
     lane: Lane,
-    class: TaskClass,
     shard: Option<usize>,
     is_main: bool,
     priority: u64,
-    waker: Waker,
+    alive: Alive,
     /// None while it is polled, and for the driver's own future.
     future: Option<LocalFuture<'static, ()>>,
 }
@@ -109,8 +83,10 @@ impl<'a> Driver<'a> {
 
 pub(super) struct Core {
     pub shared: Arc<Shared>,
-    ready: Arc<Mutex<Ready>>,
     tasks: RefCell<BTreeMap<TaskId, Task>>,
+    ready: Arc<Mutex<Ready>>,
+    /// Room for those of them whose core is free.
+    free: RefCell<Vec<Woken>>,
     next_task: Cell<TaskId>,
     running: Cell<bool>,
     /// Several machines share their time: only [`World`](super::World) runs it.
@@ -132,6 +108,7 @@ impl Core {
             shared,
             ready: Arc::default(),
             tasks: RefCell::default(),
+            free: RefCell::default(),
             next_task: Cell::new(1),
             running: Cell::new(false),
             is_of_world: Cell::new(false),
@@ -169,14 +146,14 @@ impl Core {
         future: Option<LocalFuture<'static, ()>>,
     ) -> TaskId {
         let id = self.next_task.replace(self.next_task.get() + 1);
-        let waker = Waker::from(Arc::new(TaskWaker { ready: Arc::clone(&self.ready), id }));
         let (lane, priority) = {
             let mut state = self.shared.lock();
             (lane.unwrap_or_else(|| state.new_lane()), state.rng_tasks.next_u64())
         };
-        let task = Task { name, lane, class, shard, is_main, priority, waker: waker.clone(), future };
+        let waker = TaskWaker::new(&self.ready, id, lane, class);
+        let task = Task { name, lane, shard, is_main, priority, alive: Alive(Arc::clone(&waker)), future };
         self.tasks.borrow_mut().insert(id, task);
-        waker.wake();
+        Waker::from(waker).wake();
         id
     }
 
@@ -239,14 +216,21 @@ impl Core {
 
     /// When there is something to do next, by this machine's clock; `None`: nothing can run and nothing is due.
     pub fn next_at(&self) -> Option<u64> {
-        let tasks = self.tasks.borrow();
-        let woken: Vec<Lane> =
-            self.ready.lock().order.keys().filter_map(|id| tasks.get(id)).map(|task| task.lane).collect();
         let state = self.shared.lock();
-        let is_due = !state.starts.is_empty() || state.crashed.is_some();
-        let free = woken.iter().map(|lane| state.busy_until[*lane]);
-        let due = state.due.keys().next().map(|due| due.0);
-        free.chain(due).chain(is_due.then_some(0)).min().map(|at| at.max(state.now))
+        if !state.starts.is_empty() || state.crashed.is_some() {
+            return Some(state.now);
+        }
+        Some(self.next_moment(&state)?.max(state.now))
+    }
+
+    /// When the first core with a woken task is free, or something is due.
+    fn next_moment(&self, state: &State) -> Option<u64> {
+        let mut next = state.due.first_key_value().map(|(due, _)| due.0);
+        for task in &self.ready.lock().woken {
+            let free_at = state.busy_until[task.lane];
+            next = Some(next.map_or(free_at, |next| next.min(free_at)));
+        }
+        next
     }
 
     /// Do one thing of what [`Core::next_at`] told of, at the time `now` of this machine's clock.
@@ -285,6 +269,9 @@ impl Core {
 
     fn start_shards(self: &Rc<Core>) {
         let starts = std::mem::take(&mut self.shared.lock().starts);
+        if starts.is_empty() {
+            return;
+        }
         for start in starts {
             let (name, lane, life) = {
                 let state = self.shared.lock();
@@ -307,17 +294,16 @@ impl Core {
     }
 
     fn choose(&self) -> Step {
-        let mut tasks = self.tasks.borrow_mut();
-        let ready: Vec<(TaskId, u64)> = {
-            let mut ready = self.ready.lock();
-            ready.order.retain(|id, _| tasks.contains_key(id));
-            ready.order.iter().map(|(id, order)| (*id, *order)).collect()
-        };
+        let (mut tasks, mut free) = (self.tasks.borrow_mut(), self.free.borrow_mut());
         let mut state = self.shared.lock();
-        let free_at = |state: &State, id: &TaskId| state.busy_until[tasks[id].lane];
         let now = state.now;
-        let mut free: Vec<_> = ready.iter().copied().filter(|(id, _)| free_at(&state, id) <= now).collect();
-        let next_due = state.due.keys().next().copied();
+        free.clear();
+        for task in &self.ready.lock().woken {
+            if state.busy_until[task.lane] <= now {
+                free.push(*task);
+            }
+        }
+        let next_due = state.due.first_key_value().map(|(due, _)| *due);
         if next_due.is_some_and(|due| due.0 <= now)
             && (free.is_empty() || state.rng_tasks.coin())
             && let Some((key, due)) = state.due.pop_first()
@@ -328,8 +314,7 @@ impl Core {
             return Step::Due(due);
         }
         if free.is_empty() {
-            let next_free = ready.iter().map(|(id, _)| free_at(&state, id)).min();
-            return match next_free.into_iter().chain(next_due.map(|due| due.0)).min() {
+            return match self.next_moment(&state) {
                 Some(next) => {
                     state.now = now.max(next);
                     Step::Advanced
@@ -337,12 +322,12 @@ impl Core {
                 None => Step::Nothing,
             };
         }
-        prefer_foreground(&mut state, &tasks, &mut free);
+        prefer_foreground(&mut state, &mut free);
         let id = pick(&mut state, &mut tasks, &free);
         let name = &tasks[&id].name;
         state.trace.mix(&[0x7a, id, now], || format!("{now:>12} run {name}"));
         state.trace.polled(name);
-        self.ready.lock().order.remove(&id);
+        self.ready.lock().remove(id);
         Step::Poll(id)
     }
 
@@ -351,7 +336,7 @@ impl Core {
         let taken = {
             let mut tasks = self.tasks.borrow_mut();
             let task = tasks.get_mut(&id).expect("a chosen task exists");
-            (task.name.clone(), task.lane, task.waker.clone(), task.future.take())
+            (task.name.clone(), task.lane, Waker::from(Arc::clone(&task.alive.0)), task.future.take())
         };
         let (name, lane, waker, mut future) = taken;
         self.shared.lock().polling = Some(lane);
@@ -444,20 +429,19 @@ impl Core {
                 drop_quietly(task.future);
             }
         }
-        self.ready.lock().order.clear();
     }
 
     pub fn stuck(&self, steps: u64) -> Box<Stuck> {
         let state = self.shared.lock();
         let ready = self.ready.lock();
         let tasks = self.tasks.borrow();
-        let waiting = tasks.iter().filter(|(id, _)| !ready.order.contains_key(id));
+        let waiting = tasks.iter().filter(|(id, _)| !ready.has(**id));
         Box::new(Stuck {
             seed: state.seed,
             now_ns: state.now,
             steps,
             waiting: waiting.map(|(_, task)| task.name.to_string()).collect(),
-            runnable: ready.order.keys().filter_map(|id| tasks.get(id)).map(|t| t.name.to_string()).collect(),
+            runnable: ready.woken.iter().filter_map(|task| tasks.get(&task.id)).map(|t| t.name.to_string()).collect(),
             recent: state.trace.recent(),
         })
     }
@@ -471,8 +455,8 @@ impl Drop for Core {
     }
 }
 
-fn prefer_foreground(state: &mut State, tasks: &BTreeMap<TaskId, Task>, free: &mut Vec<(TaskId, u64)>) {
-    let is_foreground = |(id, _): &(TaskId, u64)| tasks[id].class == TaskClass::Foreground;
+fn prefer_foreground(state: &mut State, free: &mut Vec<Woken>) {
+    let is_foreground = |task: &Woken| task.class == TaskClass::Foreground;
     let foreground = free.iter().filter(|task| is_foreground(task)).count();
     if foreground == 0 || foreground == free.len() {
         return;
@@ -481,14 +465,14 @@ fn prefer_foreground(state: &mut State, tasks: &BTreeMap<TaskId, Task>, free: &m
     free.retain(|task| is_foreground(task) != background);
 }
 
-fn pick(state: &mut State, tasks: &mut BTreeMap<TaskId, Task>, free: &[(TaskId, u64)]) -> TaskId {
-    let any = free[state.rng_tasks.index(free.len())].0;
+fn pick(state: &mut State, tasks: &mut BTreeMap<TaskId, Task>, free: &[Woken]) -> TaskId {
+    let any = free[state.rng_tasks.index(free.len())].id;
     match state.config.policy {
         Policy::Uniform => any,
-        Policy::Oldest => free.iter().min_by_key(|(_, order)| *order).map_or(any, |(id, _)| *id),
+        Policy::Oldest => free.iter().min_by_key(|task| task.order).map_or(any, |task| task.id),
         Policy::Priorities if state.rng_tasks.one_in(8) => any,
         Policy::Priorities => {
-            let id = free.iter().map(|(id, _)| *id).max_by_key(|id| tasks[id].priority).unwrap_or(any);
+            let id = free.iter().map(|task| task.id).max_by_key(|id| tasks[id].priority).unwrap_or(any);
             if state.rng_tasks.one_in(16)
                 && let Some(task) = tasks.get_mut(&id)
             {

@@ -25,6 +25,7 @@ mod fs;
 pub mod harness;
 mod host;
 mod points;
+mod ready;
 mod region;
 pub mod rng;
 mod state;

@@ -49,6 +49,8 @@ struct Parts {
     outside: Sim,
     rng: RefCell<Rng>,
     steps_max: Cell<u64>,
+    /// Room for those whose moment comes first.
+    due: RefCell<Vec<Next>>,
 }
 
 struct Machine {
@@ -101,6 +103,7 @@ impl World {
             machines: RefCell::default(),
             outside,
             rng: RefCell::new(Rng::stream(seed, "world")),
+            due: RefCell::default(),
             steps_max: Cell::new(20_000_000),
         };
         World { parts: Rc::new(parts) }
@@ -266,17 +269,22 @@ impl World {
             let wire = self.parts.wire.lock();
             (wire.now, wire.next_at())
         };
-        let machines = self.parts.machines.borrow();
-        let of_machine = |(number, machine): (usize, &Machine)| {
-            let at = machine.time.when(machine.sim.core.next_at()?);
-            Some((at.max(machine.stopped_until), Next::Machine(number)))
+        let (mut first, mut due) = (u64::MAX, self.parts.due.borrow_mut());
+        due.clear();
+        let mut offer = |at: Option<u64>, next: Next| {
+            let Some(at) = at.map(|at| at.max(now)).filter(|at| *at <= first) else { return };
+            if at < std::mem::replace(&mut first, at) {
+                due.clear();
+            }
+            due.push(next);
         };
-        let outside = self.parts.outside.core.next_at().map(|at| (at, Next::Outside));
-        let others = frame.map(|at| (at, Next::Frame)).into_iter().chain(outside);
-        let all: Vec<(u64, Next)> = machines.iter().enumerate().filter_map(of_machine).chain(others).collect();
-        let first = all.iter().map(|(at, _)| (*at).max(now)).min()?;
-        let due: Vec<Next> = all.into_iter().filter(|(at, _)| *at <= first).map(|(_, next)| next).collect();
-        Some((first, *self.parts.rng.borrow_mut().pick(&due)))
+        for (number, machine) in self.parts.machines.borrow().iter().enumerate() {
+            let at = machine.sim.core.next_at().map(|at| machine.time.when(at).max(machine.stopped_until));
+            offer(at, Next::Machine(number));
+        }
+        offer(frame, Next::Frame);
+        offer(self.parts.outside.core.next_at(), Next::Outside);
+        (!due.is_empty()).then(|| (first, *self.parts.rng.borrow_mut().pick(&due)))
     }
 }
 
