@@ -46,6 +46,9 @@ const PAUSE_MAX: Duration = Duration::from_millis(320);
 /// A stream that was idle for so long is checked before its next frame. Busy streams are spared the system call.
 const IDLE: Duration = Duration::from_millis(10);
 
+/// A socket that is ready for writing takes a frame of this length without making its sender wait.
+const AT_ONCE_MAX: usize = 8 << 10;
+
 /// These threads work for microseconds and wait: the scheduler lets those go first that wish for short slices.
 const SLICE_NS: u64 = 100_000;
 
@@ -57,8 +60,12 @@ pub trait Outlet: Write + Send {
 
 /// Whether the other end has closed the stream. A write would not tell: the first one behind the end succeeds, and is lost.
 fn has_ended(stream: &(dyn Outlet + 'static)) -> bool {
-    let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
-    poll(&mut [PollFd::new(stream.socket(), PollFlags::IN)], Some(&at_once)).is_ok_and(|ready| ready > 0)
+    readiness(stream).intersects(PollFlags::IN | PollFlags::ERR | PollFlags::HUP)
+}
+
+fn readiness(stream: &dyn Outlet) -> PollFlags {
+    let mut asked = [PollFd::new(stream.socket(), PollFlags::IN | PollFlags::OUT)];
+    poll(&mut asked, Some(&Timespec { tv_sec: 0, tv_nsec: 0 })).map_or(PollFlags::empty(), |_| asked[0].revents())
 }
 
 /// Makes streams to other nodes.
@@ -67,7 +74,7 @@ pub trait Dial: Send + Sync {
     fn dial(&self, to: NodeId) -> io::Result<Box<dyn Outlet>>;
 }
 
-/// One node's streams. There is a thread for each node that it sends to; whoever accepts streams gives threads for those that arrive.
+/// One node's streams. There is a thread for each node that it sends to, for frames that cannot leave at once. Whoever accepts streams gives threads for those that arrive.
 pub struct Links {
     shared: Arc<Shared>,
 }
@@ -103,6 +110,8 @@ struct Queue {
     /// Bytes of the first frame in order that have left.
     sent: usize,
     bytes: usize,
+    /// The stream, while the lane's thread has nothing to send.
+    resting: Option<Box<dyn Outlet>>,
     is_closed: bool,
 }
 
@@ -120,6 +129,21 @@ fn put_piece(out: &mut Vec<u8>, kind: u8, bytes: &[u8]) {
 impl Queue {
     fn clear(&mut self) {
         *self = Queue { is_closed: self.is_closed, ..Queue::default() };
+    }
+
+    /// Send a frame in this thread, if that takes no waiting and none is before it. To wake the lane's thread takes longer.
+    fn send_at_once(&mut self, frame: &[u8]) -> bool {
+        let is_next = self.bytes == 0 && frame.len() <= AT_ONCE_MAX;
+        let Some(stream) = self.resting.as_mut().filter(|stream| is_next && readiness(&***stream) == PollFlags::OUT)
+        else {
+            return false;
+        };
+        let mut out = Vec::with_capacity(HEADER + frame.len());
+        put_piece(&mut out, WHOLE, frame);
+        if stream.write_all(&out).and_then(|()| stream.flush()).is_err() {
+            self.resting = None;
+        }
+        self.resting.is_some()
     }
 
     /// Move what is to be sent next to `out`, about a piece.
@@ -160,9 +184,11 @@ fn carry(dial: &dyn Dial, to: NodeId, lane: &Lane) {
     loop {
         out.clear();
         let mut queue = lane.queue.lock();
+        queue.resting = stream;
         while queue.bytes == 0 && !queue.is_closed {
             lane.changed.wait(&mut queue);
         }
+        stream = queue.resting.take();
         if queue.is_closed {
             return;
         }
@@ -262,6 +288,9 @@ impl Peers for Links {
         let lane = self.lane(to).ok_or(Full)?;
         let goes_ahead = frame.len() <= PIECE && (self.shared.may_go_ahead)(&frame);
         let mut queue = lane.queue.lock();
+        if queue.send_at_once(&frame) {
+            return Ok(());
+        }
         // Frames that go ahead are short: they have as much room again.
         if queue.bytes > WAITING_MAX * if goes_ahead { 2 } else { 1 } {
             return Err(Full);
