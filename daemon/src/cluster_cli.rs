@@ -109,7 +109,7 @@ fn text(value: &Value) -> String {
 }
 
 fn table(status: &Value) -> String {
-    let mut shown = format!("{:<5} {:<22} {:<8} {:<8} behind\n", "node", "address", "does", "copy");
+    let mut shown = format!("{:<5} {:<22} {:<8} {:<8} {:<8} behind\n", "node", "address", "version", "does", "copy");
     for node in field(status, "nodes").as_array().unwrap_or_default() {
         let behind = field(node, "behind").as_integer();
         let (copy, behind) = match behind {
@@ -118,8 +118,13 @@ fn table(status: &Value) -> String {
             Some(1) => ("near", "1 entry".to_owned()),
             Some(entries) => (if entries < 1000 { "near" } else { "fills" }, format!("{entries} entries")),
         };
-        let [number, address, does] = ["node", "address", "does"].map(|name| text(field(node, name)));
-        let _ = writeln!(shown, "{}", format!("{number:<5} {address:<22} {does:<8} {copy:<8} {behind}").trim_end());
+        let [number, address, version, does] =
+            ["node", "address", "version", "does"].map(|name| text(field(node, name)));
+        let _ = writeln!(
+            shown,
+            "{}",
+            format!("{number:<5} {address:<22} {version:<8} {does:<8} {copy:<8} {behind}").trim_end()
+        );
     }
     let _ = writeln!(shown, "\n{}", text(field(status, "advice")));
     shown
@@ -135,7 +140,8 @@ mod tests {
         let node = |number, does: &str, behind| {
             let address = (text("address"), text(&format!("10.0.0.{number}:6380")));
             let number = (text("node"), Value::Integer(number));
-            Value::Map(vec![number, address, (text("does"), text(does)), (text("behind"), behind)])
+            let version = (text("version"), text("0.1.0"));
+            Value::Map(vec![number, address, version, (text("does"), text(does)), (text("behind"), behind)])
         };
         let nodes = vec![
             node(0, "leads", Value::Integer(0)),
@@ -145,10 +151,10 @@ mod tests {
         let status = Value::Map(vec![(text("nodes"), Value::Array(nodes)), (text("advice"), text("all is well"))]);
         assert_eq!(
             table(&status),
-            "node  address                does     copy     behind\n\
-             0     10.0.0.0:6380          leads    whole    -\n\
-             1     10.0.0.1:6380          votes    near     3 entries\n\
-             2     10.0.0.2:6380          follows  silent\n\nall is well\n"
+            "node  address                version  does     copy     behind\n\
+             0     10.0.0.0:6380          0.1.0    leads    whole    -\n\
+             1     10.0.0.1:6380          0.1.0    votes    near     3 entries\n\
+             2     10.0.0.2:6380          0.1.0    follows  silent\n\nall is well\n"
         );
     }
 }

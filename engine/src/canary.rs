@@ -88,6 +88,8 @@ pub enum Canary {
     KeepMemoryOfLead,
     /// Who takes over judges expiries by its own clock alone (`tests/sim/planted.rs`).
     ForgetGroupClock,
+    /// A leader goes by its own clock, whatever those of the others say (`tests/sim/planted.rs`).
+    TrustOwnClock,
 }
 
 impl Canary {

@@ -10,6 +10,7 @@
 //! control                           a server's socket, at which it is asked for images
 //! member                            what a copy of a group promised to the others
 //! entries/…016.seg                  the group's log
+//! entries/…009.old                  what of it is kept for other copies
 //! node                              a node's key, which the daemon keeps; `node.new` while it is being written
 //! shard-0000/manifest               names the shard's tables
 //! shard-0000/stage                  batches that are not in the log yet
@@ -168,7 +169,21 @@ pub fn unfinished_segment_name(sequence: u64) -> String {
 
 /// Whether a name is one of [`unfinished_segment_name`].
 pub fn is_unfinished_segment(name: &str) -> bool {
-    name.strip_suffix(".new").is_some_and(|digits| parse_segment_name(&format!("{digits}.seg")).is_some())
+    is_numbered(name, ".new")
+}
+
+/// The name of a segment of a group's log that its own copy needs no more, and keeps for others.
+pub fn old_segment_name(sequence: u64) -> String {
+    format!("{sequence:016}.old")
+}
+
+/// Whether a name is one of [`old_segment_name`].
+pub fn is_old_segment(name: &str) -> bool {
+    is_numbered(name, ".old")
+}
+
+fn is_numbered(name: &str, suffix: &str) -> bool {
+    name.strip_suffix(suffix).is_some_and(|digits| parse_segment_name(&format!("{digits}.seg")).is_some())
 }
 
 #[cfg(test)]

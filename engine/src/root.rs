@@ -52,9 +52,9 @@ pub struct Root {
 
 impl Root {
     /// `record` is what `mirror` has.
-    pub fn new(host: &Arc<dyn Host>, mirror: MirrorFile, record: Superblock) -> Root {
+    pub fn new(host: &Arc<dyn Host>, clock: Arc<dyn Clock>, mirror: MirrorFile, record: Superblock) -> Root {
         let boot = host.boot();
-        let clock = Arc::new(WallClock::new(host.clock(), record.latest_ms, record.set_backs));
+        let clock = Arc::new(WallClock::new(clock, record.latest_ms, record.set_backs));
         let closed_until_ms = clock.monotonic_ms() + lost_ms(&record, boot);
         let place = mirror.place();
         let kept = Mutex::new((mirror, record));

@@ -30,6 +30,8 @@ pub struct NodeReport {
     /// Host and port for clients, and for other nodes.
     pub address: String,
     pub nodes_address: String,
+    /// Of its program.
+    pub version: String,
     pub does: Does,
     /// Entries of the log that it has not acknowledged; `None`: it is silent.
     pub behind: Option<u64>,

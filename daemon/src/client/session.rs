@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use arc_swap::Guard;
+use corering_engine::consensus::OFF_MS_MAX;
 use corering_engine::runtime::off_core;
 use corering_engine::{Client, Error, Keyspace, SessionId, SessionKey, TransactionId, TransactionOptions};
 use futures_channel::oneshot;
@@ -254,8 +255,11 @@ impl Session {
         self.client().clock().wall_ms()
     }
 
+    /// The time by which keys expire, as finely as it is known. In a cluster that need not be this machine's.
     pub fn wall_us(&self) -> u64 {
-        SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_micros() as u64)
+        let own_us = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_micros() as u64);
+        let wall_ms = self.wall_ms();
+        if wall_ms.abs_diff(own_us / 1_000) < OFF_MS_MAX.cast_unsigned() { own_us } else { wall_ms * 1_000 }
     }
 
     pub fn monotonic_ms(&self) -> u64 {

@@ -1,4 +1,5 @@
-//! What the list of members says of a node beside its numbers: where it is, by which key it is known, and whether it may vote.
+//! What the list of members says of a node beside its numbers: where it is, by which key it is known, whether it may vote, and what
+//! program it runs.
 
 use corering_engine::consensus::Member;
 use serde_json::{Value, json};
@@ -6,7 +7,10 @@ use serde_json::{Value, json};
 use super::identity::{hex, unhex};
 use super::secure::Fingerprint;
 
-#[derive(Clone, PartialEq, Eq, Debug)]
+/// Of this program.
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct About {
     /// Host and port for clients.
     pub clients: String,
@@ -17,19 +21,24 @@ pub struct About {
     pub is_drained: bool,
     /// It is to have no vote.
     pub is_reader: bool,
+    /// Of the program, as the node told it at its last start.
+    pub version: String,
 }
 
 impl About {
     pub fn to_json(&self) -> Value {
-        let About { clients, nodes, key, is_drained, is_reader } = self;
-        json!({ "clients": clients, "nodes": nodes, "key": hex(key), "is_drained": is_drained, "is_reader": is_reader })
+        let About { clients, nodes, key, is_drained, is_reader, version } = self;
+        json!({
+            "clients": clients, "nodes": nodes, "key": hex(key), "is_drained": is_drained, "is_reader": is_reader, "version": version,
+        })
     }
 
     pub fn from_json(value: &Value) -> Option<About> {
         let text = |name: &str| value.get(name)?.as_str().map(str::to_owned);
         let key = unhex(&text("key")?)?.try_into().ok()?;
         let (is_drained, is_reader) = (value["is_drained"] == true, value["is_reader"] == true);
-        Some(About { clients: text("clients")?, nodes: text("nodes")?, key, is_drained, is_reader })
+        let version = text("version").unwrap_or_default();
+        Some(About { clients: text("clients")?, nodes: text("nodes")?, key, is_drained, is_reader, version })
     }
 
     pub fn of(member: &Member) -> Option<About> {
@@ -66,6 +75,7 @@ mod tests {
             key: [7; 32],
             is_drained: true,
             is_reader: true,
+            version: VERSION.to_owned(),
         };
         assert_eq!(about.nodes, "[::1]:16380");
         assert_eq!(About::from_json(&about.to_json()), Some(about));

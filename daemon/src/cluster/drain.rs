@@ -115,13 +115,7 @@ mod tests {
     fn planned(nodes: &str, silent: &[u64]) -> Result<String, String> {
         let member = |(letter, id): (char, u16)| {
             let is_drained = letter.is_uppercase();
-            let about = About {
-                clients: String::new(),
-                nodes: String::new(),
-                key: [0; 32],
-                is_drained,
-                is_reader: letter == 'r',
-            };
+            let about = About { is_drained, is_reader: letter == 'r', ..About::default() };
             let votes = letter.eq_ignore_ascii_case(&'v');
             Member { id: CopyId(id.into()), node: NodeId(id), votes, about: about.to_bytes().into() }
         };

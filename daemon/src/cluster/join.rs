@@ -21,7 +21,7 @@ use corering_engine::runtime::{Executor, Host, LocalFuture};
 use corering_engine::{Error, Options};
 use serde_json::{Value, json};
 
-use super::about::{About, address};
+use super::about::{About, VERSION, address};
 use super::chunks::Over;
 use super::door::set_patience;
 use super::identity::{Identity, Secret, random, unhex};
@@ -61,6 +61,7 @@ impl Addresses {
             key: secure.fingerprint,
             is_drained: false,
             is_reader: self.is_reader,
+            version: VERSION.to_owned(),
         }
     }
 }
@@ -275,14 +276,16 @@ fn learn(
     Some(Member { id, node, votes: false, about: own(addresses, secure, stream).ok()?.to_bytes().into() })
 }
 
-/// Tell the others at a start that this node has moved or has another role, or that its drain is over. Goes on beside the caller until the leader has heard.
+/// Tell the others at a start that this node has moved, has another role or version, or that its drain is over. Goes on beside the caller until the leader has heard.
 pub fn tell_place(node: &Arc<Node>, addresses: &Addresses) {
     let status = node.group.status();
     let known = status.members.iter().find(|member| member.id == status.id).and_then(About::of);
     let Some(known) = known else { return };
     let about = match &addresses.host {
         Some(host) => addresses.about(host, &node.book.secure),
-        None => About { is_drained: false, is_reader: addresses.is_reader, ..known.clone() },
+        None => {
+            About { is_drained: false, is_reader: addresses.is_reader, version: VERSION.to_owned(), ..known.clone() }
+        }
     };
     if about == known {
         return;

@@ -127,7 +127,7 @@ fn long_id(id: CopyId) -> String {
 pub fn report(status: &Status) -> ClusterReport {
     let last = status.log.1;
     let nodes = status.members.iter().map(|member| {
-        let about = About::of(member);
+        let About { clients, nodes, version, .. } = About::of(member).unwrap_or_default();
         let does = match member.votes {
             _ if Some(member.id) == status.leader => Does::Leads,
             true => Does::Votes,
@@ -139,8 +139,9 @@ pub fn report(status: &Status) -> ClusterReport {
         NodeReport {
             id: long_id(member.id),
             number: member.node.0,
-            address: about.as_ref().map_or_else(String::new, |about| about.clients.clone()),
-            nodes_address: about.map_or_else(String::new, |about| about.nodes),
+            address: clients,
+            nodes_address: nodes,
+            version,
             does,
             behind: behind.map(|index| last.0.saturating_sub(index.0)),
         }
@@ -203,9 +204,7 @@ mod tests {
             about: About {
                 clients: format!("10.0.0.{id}:6380"),
                 nodes: format!("10.0.0.{id}:16380"),
-                key: [0; 32],
-                is_drained: false,
-                is_reader: false,
+                ..About::default()
             }
             .to_bytes()
             .into(),

@@ -12,7 +12,7 @@ use std::rc::Rc;
 use std::sync::{Arc, OnceLock, Weak, mpsc};
 use std::time::Duration;
 
-use corering_engine::consensus::{Group, Member, Node as GroupNode, NodeOptions, Term};
+use corering_engine::consensus::{Group, Member, Node as GroupNode, NodeOptions, OFF_MS_MAX, Term};
 use corering_engine::copy::{Copy, Taken, Voting, found, give};
 use corering_engine::format::peer::may_overtake;
 use corering_engine::layout::NODE_FILE;
@@ -47,6 +47,7 @@ const PATIENCE: Duration = Duration::from_millis(500);
 const ANSWER: Duration = Duration::from_secs(10);
 /// How long a copy that follows may take to end.
 const LEAVE: Duration = Duration::from_secs(5);
+const CLOCK_LOOK: Duration = Duration::from_secs(1);
 
 /// The other nodes, as the group's members say.
 pub struct Book {
@@ -112,6 +113,7 @@ pub struct Given {
     pub dir: PathBuf,
     pub options: Options,
     pub failover: Duration,
+    pub leases: bool,
     pub copies: u8,
     pub shared_secret: Option<SharedSecret>,
     pub allows_chaos: bool,
@@ -175,7 +177,7 @@ pub fn lock(dir: &Path) -> Result<File, Failure> {
 impl Node {
     /// Take part in the cluster of the directory. From now on the events of `control` tell what becomes of it.
     pub fn start(given: Given) -> Result<Arc<Node>, Failure> {
-        let Given { dir, options, failover, copies, shared_secret, allows_chaos, control } = given;
+        let Given { dir, options, failover, leases, copies, shared_secret, allows_chaos, control } = given;
         let identity = Identity::of(&dir)?;
         let lock = lock(&dir)?;
         let book = Arc::new(Book { secure: identity.secure()?, group: OnceLock::new() });
@@ -184,10 +186,11 @@ impl Node {
         let host: Arc<dyn Host> = Arc::clone(&machine) as Arc<dyn Host>;
         let (bells, (tell, told), (end, ended)) = (Arc::<Bells>::default(), mpsc::sync_channel(1), mpsc::channel());
         let voting = Voting { votes: copies.into(), may_vote };
+        let node_options =
+            NodeOptions { failover, leases, history_bytes: options.history_bytes, ..NodeOptions::default() };
         let life = Life { host, options, voting, control, bells: Arc::clone(&bells) };
         let chaos = Arc::new(Chaos::new(allows_chaos));
         let (mut peers, of_group) = (Arc::clone(&links) as Arc<dyn Peers>, Arc::clone(&chaos));
-        let node_options = NodeOptions { failover, ..NodeOptions::default() };
         let thread = machine.start_thread("corering-group", move |executor| {
             Box::pin(async move {
                 let mut of_log = Rc::clone(&executor);
@@ -338,6 +341,25 @@ impl Cluster for Node {
     }
 }
 
+/// Tells when this machine's clock is found wrong, and right again.
+async fn watch_clock(group: Arc<GroupNode>, executor: Rc<dyn Executor>) {
+    let (mut was_off, mut is_told) = (false, false);
+    loop {
+        executor.sleep(CLOCK_LOOK).await;
+        let off_ms = group.clock_off_ms();
+        let is_off = off_ms.abs() > OFF_MS_MAX;
+        // Twice in a row: a beat that came late looks the same.
+        if std::mem::replace(&mut was_off, is_off) != is_off || std::mem::replace(&mut is_told, is_off) == is_off {
+            continue;
+        }
+        if is_off {
+            tracing::warn!(off_ms, "this machine's clock is not that of the other nodes: keys expire by theirs");
+        } else {
+            tracing::info!("this machine's clock is that of the other nodes again");
+        }
+    }
+}
+
 impl Life {
     async fn live(self, executor: Rc<dyn Executor>, group: Arc<GroupNode>, peers: Arc<dyn Peers>) {
         let of_frames = Arc::clone(&group);
@@ -349,6 +371,7 @@ impl Life {
             }
         };
         executor.spawn(TaskClass::Foreground, Box::pin(receive));
+        executor.spawn(TaskClass::Foreground, Box::pin(watch_clock(Arc::clone(&group), Rc::clone(&executor))));
         if let Err(error) = self.follow_and_lead(&executor, group).await {
             self.control.send(Event::NodeFailed(error));
         }

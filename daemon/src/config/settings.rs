@@ -146,6 +146,8 @@ pub struct Settings {
     pub announce: Option<String>,
     /// A leader that is gone is replaced within about this time.
     pub failover: Duration,
+    /// A leader answers alone for a while after a majority followed it.
+    pub leases: bool,
     /// So many nodes vote.
     pub copies: u8,
     /// This node gets no vote.
@@ -216,6 +218,7 @@ impl Default for Settings {
             cluster_port: None,
             announce: None,
             failover: Duration::from_millis(700),
+            leases: true,
             copies: 3,
             is_reader: false,
             cluster_secret_file: None,

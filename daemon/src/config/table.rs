@@ -189,6 +189,8 @@ pub static SETTINGS: &[Setting] = &[
         |s, v| { s.announce = Some(v.to_owned()).filter(|v| !v.is_empty()); Ok(()) }, |s| s.announce.clone().unwrap_or_default()),
     row("failover", "MS", "A leader of a cluster that is gone is replaced within about this time; the same on all nodes [default: 700]", AtStart,
         |s, v| { s.failover = Duration::from_millis(values::integer(v, 100, 3_600_000)?); Ok(()) }, |s| s.failover.as_millis().to_string()),
+    row("failover-reads", "lease|check", "With `check` a leader trusts no clock, and asks a majority before it runs requests [default: lease]", AtStart,
+        |s, v| { s.leases = values::leases(v)?; Ok(()) }, |s| if s.leases { "lease" } else { "check" }.to_owned()),
     row("copies", "3|5|7", "So many nodes of a cluster vote, once they are there; the same on all nodes [default: 3]", AtStart,
         |s, v| { s.copies = values::copies(v)?; Ok(()) }, |s| s.copies.to_string()),
     row("role", "copy|reader", "A reader has all data of its cluster, but gets no vote and so does not lead [default: copy]", AtStart,

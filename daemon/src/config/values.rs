@@ -174,6 +174,14 @@ pub(super) fn copies(text: &str) -> Result<u8, BadValue> {
     }
 }
 
+pub(super) fn leases(text: &str) -> Result<bool, BadValue> {
+    match text.to_ascii_lowercase().as_str() {
+        "lease" => Ok(true),
+        "check" => Ok(false),
+        _ => bad("give lease or check"),
+    }
+}
+
 pub(super) fn is_reader(text: &str) -> Result<bool, BadValue> {
     match text.to_ascii_lowercase().as_str() {
         "copy" => Ok(false),

@@ -1,7 +1,8 @@
 //! The life of one connection: receive, run what is complete, answer, again.
 //!
 //! Guards: requests are run as they come and answered in order; while their answers wait for the disk, no more than a
-//! bounded amount of input is taken, which is what holds back a client that sends faster than it is served.
+//! bounded amount of input is taken, which is what holds back a client that sends faster than it is served. At a node of a cluster
+//! no request runs before it is known that the node still led after it came.
 
 use std::io::ErrorKind;
 use std::pin::pin;
@@ -148,6 +149,9 @@ async fn run_all(
     decoder: &mut Decoder,
 ) {
     let mut run = 0;
+    if !is_let_in(session).await {
+        return;
+    }
     while !session.is_closing() && !connection.info.is_killed() {
         // Behind the first: a request that came alone is not looked at twice.
         // What is only written is looked for when that is done, with all that is written together.
@@ -158,7 +162,7 @@ async fn run_all(
         match decoder.next(session.limits()) {
             Ok(Next::Incomplete) => {
                 let early = session.take_early();
-                if early.is_empty() {
+                if early.is_empty() || !is_let_in(session).await {
                     return;
                 }
                 decoder.feed(&early);
@@ -191,6 +195,16 @@ async fn run_all(
             server.thread.executor.yield_now().await;
         }
     }
+}
+
+/// Whether all that was received so far may run. Else another node leads, which the client finds by connecting again.
+#[inline]
+async fn is_let_in(session: &mut Session) -> bool {
+    if session.client().lets_in() || session.client().let_in().await.is_ok() {
+        return true;
+    }
+    session.close_after_reply();
+    false
 }
 
 /// Has memory bring what the next requests will look at.

@@ -231,6 +231,8 @@ fn text_of(sources: &Sources) -> Option<String> {
     if let Some((node, _)) = &sources.node {
         let node = node.upgrade()?;
         of_cluster(&node.report(), &mut text);
+        let ahead = "How far this machine's clock is ahead of the time by which the cluster's keys expire.";
+        text.one("corering_cluster_clock_ahead_seconds", GAUGE, ahead, node.group.clock_off_ms() as f64 / 1e3);
         if node.chaos.is_allowed {
             of_chaos(&node.chaos, &mut text);
         }

@@ -82,6 +82,7 @@ pub fn live(program: &mut Program) -> Result<(), Failure> {
         dir,
         options: settings.engine_options(),
         failover: settings.failover,
+        leases: settings.leases,
         copies: settings.copies,
         shared_secret,
         allows_chaos: settings.chaos,
@@ -126,6 +127,10 @@ fn release(shared: &Shared, failover: Duration) {
     shared.stop();
     if !shared.wait_until_drained(failover) {
         tracing::warn!("some clients still wait for answers; the lead is handed over without them");
+    }
+    // Writes at weaker levels were answered by this node alone.
+    if let Err(error) = shared.engine.client().sync().wait() {
+        tracing::warn!(%error, "the other nodes may lack the last writes");
     }
 }
 

@@ -82,8 +82,7 @@ impl Service {
         let settings = program.settings.clone();
         let backups = backups::serve(&settings.dir, engine)
             .inspect_err(|error| tracing::warn!(error.message = %error, "`corering backup` cannot ask this server"));
-        // A copy that leads since a moment ago has no lease yet.
-        let client = engine.client().confirmed().wait()?;
+        let client = engine.client();
         flush::finish(&client)?;
         program.identity.port = port;
         let given = Given {

@@ -73,7 +73,7 @@ impl Client {
             }
             (Some(sum), unseen)
         });
-        self.check_latest().map(|()| looked)
+        self.check_open().map(|()| looked)
     }
 
     /// Begin to count the keys of the first keyspaces. Once all were [passed](Counting::pass), [`Client::key_counts`] knows how many there are, and goes
@@ -108,7 +108,6 @@ impl Client {
     pub fn random_key(&self, keyspace: Keyspace, mut draw: impl FnMut(u64) -> u64) -> Result<Option<Vec<u8>>> {
         self.check_open()?;
         let views: Vec<_> = self.shared.shards.iter().map(|handle| handle.view.latest()).collect();
-        self.check_latest()?;
         let shards: Vec<(&ReadState, CommitTs)> = views.iter().map(|(state, at)| (&***state, *at)).collect();
         let now = self.shared.clock.now();
         let counts = |shard: usize, entry: &crate::format::block::EntryRef<'_>| {

@@ -1,63 +1,36 @@
-//! Answers of a copy that leads its group: they may be given only if it still does (docs/internals/copies.md).
+//! Requests to a copy that leads its group: it may have been replaced without knowing it (docs/internals/copies.md).
 //!
-//! Guards: what is read is as it was at a moment after the call began. A database alone pays for this with a look at the flag that also tells
-//! whether it is open.
-
-use std::sync::atomic::Ordering;
+//! Guards: a request that was let in sees all that anybody was answered before it came. Nothing else checks that, so whoever takes
+//! requests for a copy lets each one in before it runs.
 
 use super::Client;
-use crate::error::{Error, Result};
-use crate::lock::LockError;
+use crate::canary::{Canary, planted};
 use crate::pending::{Pending, pending};
+use crate::shard::entries::Entries;
 
 impl Client {
-    /// What was taken for a read before this call is the latest there is, and the database is open. Called behind the taking of a view.
+    /// Whether the requests that came before this call may run at once. At a copy of a group that is so while it has its lease.
     #[inline]
-    pub(super) fn check_latest(&self) -> Result<()> {
-        if self.shared.is_plain.load(Ordering::Acquire) { Ok(()) } else { self.check_lead() }
+    pub fn lets_in(&self) -> bool {
+        self.entries().is_none_or(|entries| planted(Canary::AnswerWithoutLease) || entries.group.has_lease())
     }
 
-    #[cold]
-    fn check_lead(&self) -> Result<()> {
-        self.check_open()?;
-        if self.is_confirmed || self.may_answer() {
-            return Ok(());
-        }
-        Err(Error::Busy { queue: "the other copies have not said lately that this one leads", limit: 0 })
-    }
-
-    /// Whether reads are answered at once. At a copy that leads its group that is so while it has its lease; else they fail as
-    /// [`Error::is_retryable`], and [`Client::confirmed`] helps.
-    pub fn may_answer(&self) -> bool {
-        self.shared.entries.as_ref().is_none_or(|entries| entries.may_answer())
-    }
-
-    /// A client that reads whether there is a lease or not, for requests that came before this call. It is there once a majority of the copies has said
-    /// that this one leads, which takes a round trip.
-    pub fn confirmed(&self) -> Pending<Client> {
-        let client = Client { is_confirmed: true, ..self.clone() };
-        self.answered(Ok(client))
+    /// Ready when the requests that came before this call may run. Without a lease a majority is asked, which takes a round trip. Fails if
+    /// this copy leads no more.
+    pub fn let_in(&self) -> Pending<()> {
+        let Some(entries) = self.entries().filter(|_| !self.lets_in()) else { return Pending::ready(Ok(())) };
+        let (completer, answer) = pending(None);
+        entries.confirm(completer);
+        answer
     }
 
     /// Whether this is the engine of a copy that leads its group, as far as the copy was told.
     pub(crate) fn leads(&self) -> bool {
-        self.shared.entries.as_ref().is_some_and(|entries| !entries.is_over())
+        self.entries().is_some_and(|entries| !entries.is_over())
     }
 
-    /// What no commit carries, as an answer.
-    pub(super) fn answered<T: Send + 'static>(&self, result: Result<T>) -> Pending<T> {
-        match &self.shared.entries {
-            Some(entries) if !entries.may_answer() => {
-                let (completer, answer) = pending(None);
-                entries.confirm(Box::new(move |confirmed| completer.complete(confirmed.and(result))));
-                answer
-            }
-            _ => Pending::ready(result),
-        }
-    }
-
-    /// A refusal by what this copy knows of sessions, which a later leader may know better.
-    pub(super) fn refused(&self, why: LockError) -> Error {
-        self.check_latest().err().unwrap_or(Error::Lock(why))
+    #[inline]
+    pub(crate) fn entries(&self) -> Option<&Entries> {
+        self.shared.entries.as_deref()
     }
 }

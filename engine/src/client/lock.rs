@@ -119,13 +119,12 @@ impl Client {
     /// Begin the session's time anew.
     pub fn keep_alive(&self, session: SessionKey) -> Result<()> {
         self.check_open()?;
-        self.shared.sessions.keep_alive(session, self.now_ms()).map_err(|why| self.refused(why))?;
-        self.check_latest()
+        self.shared.sessions.keep_alive(session, self.now_ms()).map_err(Error::Lock)
     }
 
     /// End the session, all its holds and waits; answered when that is durable.
     pub fn end_session(&self, session: SessionKey) -> Pending<()> {
-        match self.check_open().and_then(|()| self.shared.sessions.knows(session).map_err(|why| self.refused(why))) {
+        match self.check_open().and_then(|()| self.shared.sessions.knows(session).map_err(Error::Lock)) {
             Ok(()) => self.kill_session(session.id),
             Err(error) => Pending::ready(Err(error)),
         }
@@ -393,7 +392,7 @@ impl Client {
     fn check_lock(&self, name: &[u8], session: SessionKey) -> Result<u64> {
         self.check_open()?;
         check_name(name)?;
-        self.shared.sessions.check(session, self.now_ms()).map_err(|why| self.refused(why))
+        self.shared.sessions.check(session, self.now_ms()).map_err(Error::Lock)
     }
 
     fn handle_of_lock(&self, name: &[u8]) -> &Arc<ShardHandle> {

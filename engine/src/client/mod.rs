@@ -60,8 +60,6 @@ pub struct Shared {
     /// Of the hash by which a batch finds its keys again.
     pub batch_seed: u64,
     pub closed: AtomicBool,
-    /// Open, and no copy of a group: reads have nothing else to look at.
-    pub is_plain: AtomicBool,
     /// Of a copy that leads its group.
     pub entries: Option<Arc<Entries>>,
 }
@@ -69,7 +67,6 @@ pub struct Shared {
 impl Shared {
     pub fn close(&self) {
         self.closed.store(true, Ordering::Release);
-        self.is_plain.store(false, Ordering::Release);
     }
 
     /// The database was not opened to be read only.
@@ -84,8 +81,6 @@ pub struct Client {
     shared: Arc<Shared>,
     /// Who follows changes knows its writes by this; zero: they have no mark.
     mark: u64,
-    /// See [`Client::confirmed`].
-    is_confirmed: bool,
 }
 
 /// Handed to a task on a shard's own thread.
@@ -98,7 +93,7 @@ pub struct Local {
 
 impl Client {
     pub(crate) fn new(shared: Arc<Shared>) -> Client {
-        Client { shared, mark: 0, is_confirmed: false }
+        Client { shared, mark: 0 }
     }
 
     /// One whose writes a [`crate::Follower`] knows by this mark.
@@ -145,6 +140,7 @@ impl Client {
         &self.shared.shards[self.shard_of(key).index()]
     }
 
+    #[inline]
     fn check_open(&self) -> Result<()> {
         if self.shared.closed.load(Ordering::Acquire) { Err(Error::Closed) } else { Ok(()) }
     }

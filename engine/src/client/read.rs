@@ -44,7 +44,7 @@ impl Client {
     #[inline]
     pub fn get_with<T>(&self, keyspace: Keyspace, key: &[u8], f: impl FnOnce(Option<ValueRef<'_>>) -> T) -> Result<T> {
         let (state, at) = self.handle_of(key).view.latest();
-        self.check_latest()?;
+        self.check_open()?;
         let found = state.get(keyspace, key, at)?;
         match live(found, || self.shared.clock.now()) {
             Some(stored) if stored.kind == Kind::PIECES => self.lend_joined(&state, keyspace, key, stored, f),
@@ -99,7 +99,7 @@ impl Client {
     ) -> Result<()> {
         for keys in keys.chunks(TOGETHER) {
             let views = self.views_of(keys);
-            self.check_latest()?;
+            self.check_open()?;
             for key in views.look_ahead(keyspace, keys) {
                 match live(key.get()?, || self.shared.clock.now()) {
                     Some(stored) if stored.kind == Kind::PIECES => {
@@ -136,7 +136,7 @@ impl Client {
 
     /// The value of `key` in a view.
     pub fn get_at(&self, snapshot: &Snapshot, keyspace: Keyspace, key: &[u8]) -> Result<Option<Value>> {
-        self.check_latest()?;
+        self.check_open()?;
         let shard = &self.handle_of(key).view;
         let (state, at) = shard.at(snapshot.mark(shard.id));
         let found = state.get(keyspace, key, at)?;

@@ -192,7 +192,7 @@ impl Client {
     /// did not see yet without another, higher one that was answered before that read.
     pub fn view(&self) -> Result<Snapshot> {
         let view = self.visible_view();
-        self.check_latest().map(|()| view)
+        self.check_open().map(|()| view)
     }
 
     /// A view of what is visible now, on all shards at one moment: everything that anybody was told of. It waits for nobody.
@@ -224,7 +224,7 @@ impl Client {
     /// Register the view and ask each shard that has older commits under way to say when they are visible.
     fn begin_snapshot(&self) -> Result<(Snapshot, Vec<Pending<()>>)> {
         let registered = self.shared.snapshots.register();
-        self.check_latest()?;
+        self.check_open()?;
         let at = registered.newest();
         let unsettled = self.shared.shards.iter().filter(|handle| !handle.view.is_settled(at));
         let waits = unsettled.map(fence).collect();
@@ -259,7 +259,7 @@ impl Client {
     }
 
     fn begin_scan(&self, range: ScanRange, view: Registered) -> Result<Scan> {
-        self.check_latest()?;
+        self.check_open()?;
         let joiner = Joiner { client: self.clone(), keyspace: range.keyspace, values: Vec::new() };
         Ok(Scan { merged: self.merged(range, &view)?, _view: view, rows: 0, joiner })
     }

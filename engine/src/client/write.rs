@@ -206,7 +206,7 @@ impl Client {
         });
         match (ran, waiting, finish) {
             (Ok(None), Some(answer), _) => answer,
-            (Ok(Some(done)), _, Some(finish)) => self.answered(done.map(|(made, commit)| finish(made, commit))),
+            (Ok(Some(done)), _, Some(finish)) => Pending::ready(done.map(|(made, commit)| finish(made, commit))),
             (Err(f), _, Some(finish)) => {
                 let (completer, answer) = new();
                 submit(handle, Request::Run { program: Box::new(Call { f, finish, completer }), level });
@@ -311,15 +311,13 @@ impl Client {
     /// The session lives and this is its secret.
     pub fn check_session_key(&self, session: SessionKey) -> Result<()> {
         self.check_open()?;
-        self.shared.sessions.check(session, self.now_ms()).map(drop).map_err(|why| self.refused(why))
+        self.shared.sessions.check(session, self.now_ms()).map(drop).map_err(Error::Lock)
     }
 
     /// Whoever writes for a session knows its secret.
     pub(super) fn check_session(&self, options: WriteOptions) -> Result<()> {
         match options.session {
-            Some(session) => {
-                self.shared.sessions.check(session, self.now_ms()).map(drop).map_err(|why| self.refused(why))
-            }
+            Some(session) => self.shared.sessions.check(session, self.now_ms()).map(drop).map_err(Error::Lock),
             None => Ok(()),
         }
     }

@@ -23,19 +23,24 @@ mod lease;
 mod node;
 mod pulse;
 pub mod raft;
+mod shelf;
+mod spares;
 pub mod store;
 mod teller;
+mod time;
 
 use std::fmt;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::error::Error;
-use crate::runtime::LocalFuture;
 use crate::runtime::peers::NodeId;
+use crate::runtime::{Clock, Executor, LocalFuture};
 
 pub use self::node::{Node, NodeOptions};
 pub use self::store::Founding;
+pub use self::time::OFF_MS_MAX;
 
 /// The number of a lead.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
@@ -183,7 +188,7 @@ pub struct Status {
 }
 
 /// The group's log from one place on, which this copy keeps as long as this value lives, for a copy that is being filled. If that takes too
-/// much memory the entries go nevertheless: [`Status::log`] then begins behind the next one.
+/// much room the entries go nevertheless, as [`Group::oldest`] tells.
 #[derive(Clone, Debug)]
 pub struct Hold {
     /// This copy's tables have every entry up to here.
@@ -193,6 +198,9 @@ pub struct Hold {
     /// Kept by this.
     pub from: Arc<Index>,
 }
+
+/// Agreed entries that follow each other, and the index of the last. The group's own are left out, and count for the index.
+pub type Agreed = (Vec<Arc<[u8]>>, Index);
 
 /// This node's part in its group. The calls may be made from any thread, take a lock for microseconds and never wait for a disk or a network.
 ///
@@ -213,8 +221,8 @@ pub trait Group: Send + Sync {
     /// One task at a time may ask.
     fn next(&self, applied: Index) -> LocalFuture<'static, Event>;
 
-    /// Whether what was read at this node before the call may be answered: no other copy can have led, and answered anything, before the call.
-    /// So first read, then ask. This is the leader's lease; it covers every answer that no agreed entry carries, refusals, too.
+    /// Whether no other copy can have led, and answered anything, before the call. This is the leader's lease: what this copy has from now on
+    /// is new enough for every request that came before.
     fn may_answer(&self, term: Term) -> bool;
 
     /// The same without a lease, by a round trip: ready when a majority has said, after this call, that this node still led. For when
@@ -223,6 +231,21 @@ pub trait Group: Send + Sync {
 
     /// Entries up to here are in tables and in nobody's way any more. Their files go once no copy that is near needs them.
     fn let_go(&self, through: Index);
+
+    /// Entries behind this one are still there, in memory or in files.
+    fn oldest(&self) -> Index {
+        Index(self.status().log.0.0.saturating_sub(1))
+    }
+
+    /// The next agreed entries behind `after`, about a megabyte of them. `None`: they are gone, or there are none.
+    fn read(&self, _executor: &Rc<dyn Executor>, _after: Index) -> LocalFuture<'static, Option<Agreed>> {
+        Box::pin(std::future::ready(None))
+    }
+
+    /// This machine's clock with the time of day of the group; `None`: the group has none but this machine's.
+    fn clock(&self) -> Option<Arc<dyn Clock>> {
+        None
+    }
 
     /// Keep the log as it is now, from its first entry on.
     fn hold(&self) -> Hold;

@@ -12,13 +12,15 @@
 //! | a segment without a header of its own number | removes it: it was never begun |
 //! | a batch damaged, and a later one whole | refuses: what was damaged had been durable |
 //! | files of the front removed in part | begins with the first that is there; they go one by one, oldest first |
+//! | segments that were kept for others (`*.old`) | removes them: a copy that needs them is filled from tables |
 //! | `member` copied to another place | refuses: two copies with one id would count as one. It joins anew, under a new id |
 //!
 //! Nothing is cut in a file. A batch says which entry it comes behind, and replaces all that the log had from there on. Batches are numbered
 //! over all segments, so a stale one is noticed.
 //!
 //! Entries that are in tables are let go, and with them segments. A segment's header has index and term of the entry before its first, so
-//! that place survives. The members in force there are saved in `member` first.
+//! that place survives. The members in force there are saved in `member` first. A segment that another copy or a watch may
+//! need is renamed instead, and stays as long as [`Keep`] says.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -28,15 +30,19 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::raft::{Ballot, Config, Log, Work};
+use super::shelf::Shelf;
+use super::spares::Spares;
 use super::{CopyId, Index, Members, Place};
 use crate::error::{Error, Result};
 use crate::format::entry_log::{Batch, EntrySegment};
 use crate::format::member::MemberRecord;
 use crate::ids::{Lsn, ShardId};
-use crate::layout::{ENTRIES_DIR, MEMBER_FILE, is_unfinished_segment, parse_segment_name};
+use crate::layout::{
+    ENTRIES_DIR, MEMBER_FILE, is_old_segment, is_unfinished_segment, old_segment_name, parse_segment_name,
+};
 use crate::mirror::MirrorFile;
 use crate::runtime::{AlignedBuf, BLOCK, Executor, File, Fs, IoOp, OpenMode, off_core};
-use crate::wal::segments::{Segment, SegmentDir, Spare};
+use crate::wal::segments::{Segment, SegmentDir};
 use crate::wal::stage::LogIdentity;
 
 /// A copy that is about to take part in a group for the first time.
@@ -59,19 +65,46 @@ struct Held {
     capacity: u64,
 }
 
+/// A segment that this copy needs no more.
+struct Old {
+    sequence: u64,
+    /// It has no later entry.
+    last: Index,
+    bytes: u64,
+}
+
+/// Which segments stay though tables have their entries.
+#[derive(Clone, Copy)]
+pub struct Keep {
+    /// Those with entries behind this one, as long as they take no more than `bytes_max`.
+    pub behind: Index,
+    pub bytes_max: u64,
+    /// The newest ones, up to so many bytes.
+    pub history_bytes: u64,
+}
+
+/// Old segments take no more than one part in so many of the room that there would be without them.
+const ROOM_PARTS: u64 = 4;
+/// Longer writes gain less from zeros ahead than those cost.
+const SHORT_WRITE: u64 = 64 << 10;
+
 pub struct Store {
     dir: SegmentDir,
     member: Arc<Mutex<MirrorFile>>,
     record: MemberRecord,
     /// Oldest first; the last one is written to, if `is_begun`.
     held: VecDeque<Held>,
+    /// Oldest first; they come before those.
+    old: VecDeque<Old>,
+    /// What the disk allows them, as of the last one that came.
+    room_for_old: u64,
+    shelf: Arc<Mutex<Shelf>>,
     /// Whether this opening has a segment of its own.
     is_begun: bool,
     /// Where the next batch goes in the last segment.
     offset: u64,
-    spare: Option<Spare>,
+    spares: Spares,
     next_batch: u64,
-    next_segment: u64,
 }
 
 /// What an opening found.
@@ -164,21 +197,28 @@ impl Store {
             .log
             .ok_or_else(|| Error::corrupt(dir.shown(&dir.path), 0, "the log of entries has no first segment"))?;
         let store = Store {
+            spares: Spares::new(dir.clone(), last_name + 1),
             dir,
             member: Arc::new(Mutex::new(member)),
             record,
             held,
+            old: VecDeque::new(),
+            room_for_old: u64::MAX,
+            shelf: Arc::new(Mutex::new(replay.shelf)),
             is_begun: false,
             offset: 0,
-            spare: None,
             next_batch: replay.next_batch,
-            next_segment: last_name + 1,
         };
         Ok(Found { store, log, agreed: replay.agreed })
     }
 
     pub fn record(&self) -> &MemberRecord {
         &self.record
+    }
+
+    /// Has each entry once it is durable.
+    pub fn shelf(&self) -> Arc<Mutex<Shelf>> {
+        Arc::clone(&self.shelf)
     }
 
     /// Have the work durable.
@@ -202,11 +242,20 @@ impl Store {
             agreed: work.agreed,
             entries: work.entries.clone(),
         };
-        let (file, offset) = (Arc::clone(&last.file), self.offset);
+        let (file, offset, capacity) = (Arc::clone(&last.file), self.offset, last.capacity);
         write_durable(executor, &file, offset, batch.encode()).await?;
+        self.shelf.lock().note(&file, offset, len as usize, &batch);
         self.next_batch += 1;
         self.offset += len;
+        if self.offset > capacity / 2 {
+            self.spares.make_ahead(executor, len <= SHORT_WRITE);
+        }
         Ok(())
+    }
+
+    /// Ready when nothing is written to the files any more.
+    pub async fn end(mut self) {
+        self.spares.settle().await;
     }
 
     async fn save(&self, executor: &Rc<dyn Executor>) -> Result<()> {
@@ -215,17 +264,7 @@ impl Store {
     }
 
     async fn begin_segment(&mut self, executor: &Rc<dyn Executor>, before: Place, len: u64) -> Result<()> {
-        let spare = match self.spare.take() {
-            Some(spare) if spare.capacity >= len => spare,
-            small => {
-                if let Some(small) = small {
-                    let dir = self.dir.clone();
-                    off_core(&**executor, move || dir.discard(small)).await?;
-                }
-                self.dir.make_spare(executor, self.next_segment, len).await?
-            }
-        };
-        self.next_segment = self.next_segment.max(spare.sequence + 1);
+        let spare = self.spares.take(executor, len).await?;
         let (cluster, copy, batch) = (self.record.cluster, self.record.id, self.next_batch);
         let header = EntrySegment { cluster, copy, segment: spare.sequence, batch, before };
         write_durable(executor, &spare.file, 0, header.encode()).await?;
@@ -236,7 +275,13 @@ impl Store {
     }
 
     /// The log begins behind `before` now, where these members are in force. Files that it needs no more go, the oldest first.
-    pub async fn let_go(&mut self, executor: &Rc<dyn Executor>, before: Index, config: &(Index, Config)) -> Result<()> {
+    pub async fn let_go(
+        &mut self,
+        executor: &Rc<dyn Executor>,
+        before: Index,
+        config: &(Index, Config),
+        keep: Keep,
+    ) -> Result<()> {
         let needed_from = self.held.iter().rposition(|held| held.before <= before).unwrap_or(0);
         if needed_from == 0 {
             return Ok(());
@@ -245,7 +290,14 @@ impl Store {
             self.record.config = config.clone();
             self.save(executor).await?;
         }
-        for held in self.held.drain(..needed_from).collect::<Vec<_>>() {
+        for _ in 0..needed_from {
+            let held = self.held.pop_front().expect("counted above");
+            let last = self.held.front().expect("the last one stays").before;
+            if keep.history_bytes > 0 || (last > keep.behind && keep.bytes_max > 0) {
+                self.keep_old(executor, Old { sequence: held.sequence, last, bytes: held.capacity }).await?;
+                continue;
+            }
+            self.shelf.lock().forget(held.sequence);
             let segment = Segment {
                 file: held.file,
                 sequence: held.sequence,
@@ -253,22 +305,51 @@ impl Store {
                 capacity: held.capacity.saturating_sub(BLOCK as u64),
                 written: 0,
             };
-            let (dir, next) = (
-                self.dir.clone(),
-                self.spare.is_none().then(|| (self.next_segment, self.dir.bytes_of(self.next_segment))),
-            );
-            let recycled = off_core(&**executor, move || {
-                let spare = dir.recycle(segment, next)?;
-                // In order: an opening takes a gap for damage.
-                dir.fs.sync_dir(&dir.path).map_err(|e| Error::io("sync directory", dir.shown(&dir.path), e))?;
-                Ok::<_, Error>(spare)
-            });
-            if let Some(spare) = recycled.await? {
-                self.next_segment = spare.sequence + 1;
-                self.spare = Some(spare);
-            }
+            self.spares.recycle(executor, segment).await?;
         }
         Ok(())
+    }
+
+    async fn keep_old(&mut self, executor: &Rc<dyn Executor>, old: Old) -> Result<()> {
+        let (dir, sequence) = (self.dir.clone(), old.sequence);
+        let renamed = off_core(&**executor, move || {
+            let (from, to) = (dir.file_path(sequence), dir.path.join(old_segment_name(sequence)));
+            dir.fs.rename(&from, &to).map_err(|e| Error::io("rename", dir.shown(&from), e))?;
+            dir.fs.sync_dir(&dir.path).map_err(|e| Error::io("sync directory", dir.shown(&dir.path), e))?;
+            Ok::<_, Error>(dir.fs.space())
+        });
+        let space = renamed.await?;
+        self.old.push_back(old);
+        self.room_for_old = space.map_or(u64::MAX, |space| (space.free + self.old_bytes()) / ROOM_PARTS);
+        Ok(())
+    }
+
+    fn old_bytes(&self) -> u64 {
+        self.old.iter().map(|old| old.bytes).sum()
+    }
+
+    pub fn has_old(&self) -> bool {
+        !self.old.is_empty()
+    }
+
+    /// Whether the oldest of the old segments is to go.
+    pub fn has_surplus(&self, keep: Keep) -> bool {
+        self.old.front().is_some_and(|oldest| {
+            let for_copies = if oldest.last > keep.behind { keep.bytes_max } else { 0 };
+            self.old_bytes() > for_copies.max(keep.history_bytes).min(self.room_for_old)
+        })
+    }
+
+    /// Remove it. One at a time, so that entries are written in between.
+    pub async fn remove_oldest(&mut self, executor: &Rc<dyn Executor>) -> Result<()> {
+        let Some(Old { sequence, .. }) = self.old.pop_front() else { return Ok(()) };
+        let (dir, shelf) = (self.dir.clone(), self.shelf());
+        let remove = move || {
+            shelf.lock().forget(sequence);
+            let path = dir.path.join(old_segment_name(sequence));
+            dir.fs.remove_file(&path).map_err(|e| Error::io("remove", dir.shown(&path), e))
+        };
+        off_core(&**executor, remove).await
     }
 }
 
@@ -285,7 +366,7 @@ async fn write_durable(
 /// A file with its header.
 type Begun = (Arc<dyn File>, EntrySegment);
 
-/// Segments that were begun, oldest first, and the last number in use. What else lies there is removed: files that were being made, and spares.
+/// Segments that were begun, oldest first, and the last number in use. What else lies there is removed: files that were being made, old ones and spares.
 fn list(dir: &SegmentDir, record: &MemberRecord) -> Result<(Vec<Begun>, u64)> {
     let names = dir.fs.list(&dir.path).map_err(|e| Error::io("list", dir.shown(&dir.path), e))?;
     let mut segments = Vec::new();
@@ -294,7 +375,7 @@ fn list(dir: &SegmentDir, record: &MemberRecord) -> Result<(Vec<Begun>, u64)> {
         let path = dir.path.join(&name);
         let remove = || dir.fs.remove_file(&path).map_err(|e| Error::io("remove", dir.shown(&path), e));
         let Some(sequence) = parse_segment_name(&name) else {
-            if is_unfinished_segment(&name) {
+            if is_unfinished_segment(&name) || is_old_segment(&name) {
                 remove()?;
             }
             continue;
@@ -321,6 +402,7 @@ struct Replay {
     log: Option<Log>,
     agreed: Index,
     next_batch: u64,
+    shelf: Shelf,
 }
 
 impl Replay {
@@ -343,6 +425,7 @@ impl Replay {
             if batch.number != self.next_batch {
                 return Err(damaged(at, format!("is batch {}, and {} comes next", batch.number, self.next_batch)));
             }
+            self.shelf.note(file, at as u64, len, &batch);
             self.take(batch).map_err(|what| damaged(at, what.to_owned()))?;
             at += len;
         }

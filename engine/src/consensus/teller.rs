@@ -22,8 +22,8 @@ impl Teller {
         self.proposed = place;
     }
 
-    /// The next event for a user that has applied everything up to `applied`.
-    pub fn next(&mut self, raft: &Raft, applied: Index) -> Option<Event> {
+    /// The next event for a user that has applied everything up to `applied`. It is not told to lead before `knows_time`.
+    pub fn next(&mut self, raft: &Raft, applied: Index, knows_time: bool) -> Option<Event> {
         if let Some(term) = self.leads.filter(|term| raft.leads() != Some(*term)) {
             self.leads = None;
             return Some(Event::LeadsNoMore { term });
@@ -36,7 +36,7 @@ impl Teller {
         self.next_to_fill(raft)
             .or_else(|| self.next_agreed(raft))
             .or_else(|| self.next_entry(raft, applied))
-            .or_else(|| self.next_lead(raft))
+            .or_else(|| knows_time.then(|| self.next_lead(raft))?)
     }
 
     fn next_to_fill(&mut self, raft: &Raft) -> Option<Event> {

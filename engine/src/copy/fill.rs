@@ -16,8 +16,8 @@
 //! becomes a copy, and follows    ---->  lets the log go once the copy follows, or after a minute
 //! ```
 //!
-//! Entries that are held are in memory, so the hold ends at 256 MiB and another round begins. Each round is shorter than the one before,
-//! unless the leader writes faster than the new copy can.
+//! The hold ends when memory and files have no more room for it (`NodeOptions`), and another round begins. Each round is shorter than the
+//! one before, unless the leader writes faster than the new copy can.
 //!
 //! | a crash or a broken connection | leaves | what comes next |
 //! |---|---|---|
@@ -156,7 +156,7 @@ pub async fn give(
             }
         }
         drop(lent);
-        if group.status().log.0 > hold.place.index.next() {
+        if group.oldest() > hold.place.index {
             continue;
         }
         join(&**group, &**executor, member).await?;

@@ -3,8 +3,9 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use super::Voting;
 use super::lead::{self, Lead};
-use super::{Unsaved, Voting};
+use super::unsaved::Unsaved;
 use crate::consensus::{Event, Group, Index, Term};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
@@ -37,16 +38,16 @@ pub enum Taken {
 impl Copy {
     /// Open a copy. It takes all entries that `group` still has, and passes over what its tables have.
     pub async fn open(host: Arc<dyn Host>, options: Options, group: Arc<dyn Group>) -> Result<Copy> {
-        let following = Following::open(&host, options).await?;
+        let following = Following::open(&host, options, group.clock().unwrap_or_else(|| host.clock())).await?;
         // What is gone from the log is in the tables here.
         let applied = Index(group.status().log.0.0.saturating_sub(1));
         Ok(Copy {
             host,
             group,
+            unsaved: Unsaved::new(following.options(), following.shards()),
             following,
             joiner: Joiner::default(),
             applied,
-            unsaved: Unsaved::default(),
             is_left_behind: false,
             voting: Voting::default(),
         })
@@ -92,8 +93,13 @@ impl Copy {
         self.applied = index;
         let cut = self.joiner.add(entry).map_err(|damage| damage.in_file(&self.host.fs().root(), 0))?;
         let Some(cut) = cut else { return Ok(()) };
-        let (through, in_tables) = self.following.take(cut).await?;
-        self.unsaved.push(index, through);
+        let len = cut.len();
+        self.unsaved.push(index, self.following.take(cut)?, len);
+        if self.following.has_enough() { self.apply().await } else { Ok(()) }
+    }
+
+    async fn apply(&mut self) -> Result<()> {
+        let in_tables = self.following.apply(self.unsaved.overdue()).await?;
         if let Some(last) = self.unsaved.saved(in_tables) {
             self.group.let_go(last);
         }
@@ -106,6 +112,7 @@ impl Copy {
         if !lead::reserve(&mut self, term, start, &*executor).await? {
             return Ok(Taken::Follows(Box::new(self)));
         }
+        self.apply().await?;
         let Copy { host, group, following, applied, unsaved, voting, .. } = self;
         let (lead, entries) = Lead::begin(group, term, applied, unsaved, voting, executor);
         let serving = following.serve(start, entries).await?;

@@ -4,18 +4,20 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Copy, Unsaved, Voting, members};
+use super::unsaved::Unsaved;
+use super::{Copy, Voting, members};
 use crate::canary::{Canary, planted};
 use crate::consensus::{ENTRY_LEN_MAX, Event, Group, Index, Refused, Term};
 use crate::error::{Error, Result};
 use crate::ids::{CommitTs, Lsn};
 use crate::pending::{Completer, Pending, pending};
-use crate::runtime::{Executor, TaskClass};
-use crate::shard::entries::{Cut, Entries, Lease, reserve as reserving};
+use crate::runtime::{Executor, LocalFuture, TaskClass};
+use crate::shard::entries::{Cut, Entries, OfGroup, ReadAgain, reserve as reserving};
 
 /// Longer cuts go in several entries, so that none holds up what else the nodes have to tell each other.
 const ENTRY_LEN: usize = if ENTRY_LEN_MAX < 4 << 20 { ENTRY_LEN_MAX } else { 4 << 20 };
@@ -65,15 +67,24 @@ impl Lead {
     }
 }
 
-/// The lease of this lead.
+/// The group as of this lead.
 struct OwnTerm {
     group: Arc<dyn Group>,
     term: Term,
 }
 
-impl Lease for OwnTerm {
-    fn may_answer(&self) -> bool {
+impl OfGroup for OwnTerm {
+    fn has_lease(&self) -> bool {
         self.group.may_answer(self.term)
+    }
+
+    fn kept(&self) -> Range<u64> {
+        self.group.oldest().0..self.group.status().agreed.0
+    }
+
+    fn read(&self, executor: &Rc<dyn Executor>, after: u64) -> LocalFuture<'static, Option<ReadAgain>> {
+        let read = self.group.read(executor, Index(after));
+        Box::pin(async move { read.await.map(|(entries, last)| (entries, last.0)) })
     }
 }
 
@@ -93,6 +104,7 @@ struct Leading {
 struct Sent {
     last: Index,
     through: CommitTs,
+    len: usize,
     ends: Vec<Lsn>,
     is_agreed: bool,
 }
@@ -147,13 +159,14 @@ async fn propose(leading: Rc<Leading>) {
                 return;
             }
             let Some(Cut { entries, through, ends }) = entries.cut(&**executor, ENTRY_LEN).await else { break };
+            let len = entries.iter().map(|entry| entry.len()).sum();
             let Some(last) = give(&**group, *term, &**executor, entries).await else { return };
-            sent.borrow_mut().push_back(Sent { last, through, ends, is_agreed: false });
+            sent.borrow_mut().push_back(Sent { last, through, len, ends, is_agreed: false });
         }
     }
 }
 
-/// Asks a majority whether this copy still leads, for all answers at once that wait for that.
+/// Asks a majority whether this copy still leads, for all requests at once that wait for that.
 async fn confirm(leading: Rc<Leading>) {
     let Leading { group, term, entries, .. } = &*leading;
     loop {
@@ -164,7 +177,7 @@ async fn confirm(leading: Rc<Leading>) {
         }
         let confirmed = group.ask(*term).await.map_err(|_| Error::Closed);
         let is_over = confirmed.is_err();
-        waiting.into_iter().for_each(|answer| answer(confirmed.clone()));
+        waiting.into_iter().for_each(|answer| answer.complete(confirmed.clone()));
         if is_over {
             return;
         }
@@ -231,17 +244,20 @@ impl Leading {
         while waiting.front().is_some_and(|sent| sent.last <= through)
             && let Some(sent) = waiting.pop_front()
         {
-            unsaved.push(sent.last, sent.through);
+            unsaved.push(sent.last, sent.through, sent.len);
             newest = Some(sent.ends);
         }
         drop(waiting);
         if let Some(ends) = newest {
             self.entries.kept(&ends);
         }
-        if unsaved.0.len() >= LOOK_EVERY
+        if (unsaved.len() >= LOOK_EVERY || unsaved.is_large())
             && let Some(last) = unsaved.saved(self.entries.in_tables())
         {
             self.group.let_go(last);
+        }
+        if let Some(through) = unsaved.overdue() {
+            self.entries.save(through);
         }
     }
 }

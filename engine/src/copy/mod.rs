@@ -12,8 +12,8 @@ mod fill;
 mod follow;
 mod lead;
 mod members;
+mod unsaved;
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 pub use alone::alone;
@@ -22,10 +22,8 @@ pub use follow::{Copy, Taken};
 pub use lead::Lead;
 pub use members::Voting;
 
-use crate::consensus::Index;
 use crate::engine::Engine;
 use crate::error::Result;
-use crate::ids::CommitTs;
 use crate::open::following::make_copy;
 use crate::options::Options;
 use crate::runtime::Host;
@@ -36,37 +34,4 @@ pub async fn found(host: &Arc<dyn Host>, options: Options) -> Result<()> {
     // Its tables have everything then.
     Engine::open_on(Arc::clone(host), options).await?.close_async().await?;
     make_copy(host)
-}
-
-/// Cuts that tables may lack, oldest first: the last entry of each, and its end.
-#[derive(Default)]
-struct Unsaved(VecDeque<(Index, CommitTs)>);
-
-impl Unsaved {
-    fn push(&mut self, last: Index, through: CommitTs) {
-        self.0.push_back((last, through));
-    }
-
-    /// Tables have every commit up to this one: up to which entry the group's log is not needed here any more.
-    fn saved(&mut self, in_tables: CommitTs) -> Option<Index> {
-        let count = self.0.iter().take_while(|(_, through)| *through <= in_tables).count();
-        self.0.drain(..count).next_back().map(|(last, _)| last)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn entries_go_once_tables_have_the_whole_cut() {
-        let mut unsaved = Unsaved::default();
-        for (last, through) in [(3, 10), (4, 20), (9, 30)] {
-            unsaved.push(Index(last), CommitTs(through));
-        }
-        assert_eq!(unsaved.saved(CommitTs(9)), None);
-        assert_eq!(unsaved.saved(CommitTs(20)), Some(Index(4)));
-        assert_eq!(unsaved.saved(CommitTs(29)), None);
-        assert_eq!(unsaved.saved(CommitTs::MAX), Some(Index(9)));
-    }
 }

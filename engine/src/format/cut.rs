@@ -118,6 +118,13 @@ fn begin_piece(piece: &mut [u8], place: u8) {
     piece[PIECE][0] = place;
 }
 
+/// Where the cut ends of which this entry is the first piece.
+pub fn begins_cut(entry: &[u8]) -> Option<CommitTs> {
+    let (header, cut) = entry.split_at_checked(PIECE_HEADER_LEN)?;
+    let cut = CutRef::decode(cut).ok().filter(|_| header[PIECE][0] & FIRST != 0)?;
+    Some(cut.head.through)
+}
+
 /// Puts the pieces of cuts together, in the order of the log.
 #[derive(Default)]
 pub struct Joiner {

@@ -1,8 +1,8 @@
 //! A frame of a group's consensus, from one copy to another.
 //!
 //! ```text
-//!  0     4         5      6   8         16     24   32     40  48  56  64      68
-//!  | crc | version | kind | 0 | cluster | from | to | term | a | b | c | count | entries (`entry.rs`) ...
+//!  0     4         5      6   8         16     24   32     40  48  56  64       72         80      84
+//!  | crc | version | kind | 0 | cluster | from | to | term | a | b | c | own_ms | group_ms | count | entries (`entry.rs`) ...
 //! ```
 //!
 //! `crc` covers all that follows it. `a`, `b` and `c` are what the kind says; the table is [`Frame::encode`]. Zero where it has no more.
@@ -17,7 +17,7 @@ use crate::consensus::{CopyId, Index, Place, Term};
 
 const CRC: Range<usize> = 0..4;
 const VERSION: u8 = 1;
-const HEADER_LEN: usize = 68;
+const HEADER_LEN: usize = 84;
 const KIND_AT: usize = 5;
 
 /// Whether a frame means the same ahead of others that were sent before it. Those that tell of the log do not: it would seem to have gaps.
@@ -26,12 +26,22 @@ pub fn may_overtake(frame: &[u8]) -> bool {
     frame.get(KIND_AT).is_some_and(|kind| (1..=7).contains(kind))
 }
 
+/// The sender's times of day, in beats and their answers. Milliseconds since 1970; zero: not told.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Clocks {
+    /// By its machine's clock.
+    pub own_ms: u64,
+    /// What it takes for the group's.
+    pub group_ms: u64,
+}
+
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Frame {
     pub cluster: u64,
     pub from: CopyId,
     pub to: CopyId,
     pub message: Message,
+    pub clocks: Clocks,
 }
 
 impl Frame {
@@ -54,7 +64,8 @@ impl Frame {
         };
         let mut out = Vec::with_capacity(HEADER_LEN + entries.iter().map(entry_len).sum::<usize>());
         out.extend_from_slice(&[0, 0, 0, 0, VERSION, kind, 0, 0]);
-        for number in [self.cluster, self.from.0, self.to.0, term.0, a, b, c] {
+        for number in [self.cluster, self.from.0, self.to.0, term.0, a, b, c, self.clocks.own_ms, self.clocks.group_ms]
+        {
             out.extend_from_slice(&number.to_le_bytes());
         }
         out.extend_from_slice(&(entries.len() as u32).to_le_bytes());
@@ -78,6 +89,7 @@ impl Frame {
         let (from, to) = (CopyId(reader.u64("a sender")?), CopyId(reader.u64("a receiver")?));
         let term = Term(reader.u64("a term")?);
         let (a, b, c) = (reader.u64("a number")?, reader.u64("a number")?, reader.u64("a number")?);
+        let clocks = Clocks { own_ms: reader.u64("a time")?, group_ms: reader.u64("a time")? };
         let place = Place { term: Term(a), index: Index(b) };
         let count = reader.u32("how many entries")?;
         let mut entries = Vec::new();
@@ -99,7 +111,7 @@ impl Frame {
             12 => Message::Gone { term, before: place },
             _ => return Err(Damage::new(5, format!("a frame of kind {kind}"))),
         };
-        Ok(Frame { cluster, from, to, message })
+        Ok(Frame { cluster, from, to, message, clocks })
     }
 }
 
@@ -113,12 +125,14 @@ mod tests {
         let entries = vec![Entry { term: Term(7), payload: Payload::Data(b"hi".as_slice().into()) }];
         let before = Place { term: Term(5), index: Index(6) };
         let message = Message::Append { term: Term(7), before, agreed: Index(4), entries };
-        let frame = Frame { cluster: 1, from: CopyId(2), to: CopyId(3), message };
+        let frame =
+            Frame { cluster: 1, from: CopyId(2), to: CopyId(3), message, clocks: Clocks { own_ms: 8, group_ms: 9 } };
         let bytes = frame.encode();
         assert_eq!(bytes[4..24], [1, 8, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0]);
         assert_eq!(bytes[24..48], [3, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0]);
-        assert_eq!(bytes[48..68], [6, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0]);
-        assert_eq!(bytes[68..], [7, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, b'h', b'i']);
+        assert_eq!(bytes[48..64], [6, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(bytes[64..84], [8, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0]);
+        assert_eq!(bytes[84..], [7, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, b'h', b'i']);
         assert_eq!(Frame::decode(&bytes), Ok(frame));
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();
@@ -146,7 +160,13 @@ mod tests {
             Message::Gone { term, before: place },
         ];
         for message in messages {
-            let frame = Frame { cluster: 1, from: CopyId(2), to: CopyId(3), message };
+            let frame = Frame {
+                cluster: 1,
+                from: CopyId(2),
+                to: CopyId(3),
+                message,
+                clocks: Clocks { own_ms: 8, group_ms: 9 },
+            };
             let of_log = matches!(
                 frame.message,
                 Message::Append { .. }

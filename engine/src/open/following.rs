@@ -26,6 +26,10 @@ use crate::report::Found;
 use crate::runtime::{Clock, Fs, Host};
 use crate::shard::entries::Entries;
 
+/// Shards are given so many cuts at once, or so many bytes of them. To wake them costs more than a short cut does, and nobody reads here.
+const CUTS_AT_ONCE: usize = 64;
+const BYTES_AT_ONCE: u64 = 256 << 10;
+
 /// See the module.
 pub struct Following {
     host: Arc<dyn Host>,
@@ -34,6 +38,8 @@ pub struct Following {
     found: Found,
     /// Every commit up to here is here.
     through: CommitTs,
+    /// Cuts that the shards were not given yet.
+    waiting: Vec<Vec<u8>>,
 }
 
 /// The time by which values expire in a copy that follows: what the leader said last. It is never ahead of the leader's. Where
@@ -115,21 +121,21 @@ pub(super) fn refuse_copied(fs: &Arc<dyn Fs>) -> Error {
 }
 
 impl Following {
-    /// Read back what the tables of this copy have. A copy keeps its number of shards.
-    pub async fn open(host: &Arc<dyn Host>, options: Options) -> Result<Following> {
+    /// Read back what the tables of this copy have. A copy keeps its number of shards. It goes by `time` once it leads.
+    pub async fn open(host: &Arc<dyn Host>, options: Options, time: Arc<dyn Clock>) -> Result<Following> {
         if options.keep_log.is_some() {
             return Err(Error::invalid("a copy of a group keeps no log beside it: other copies have one"));
         }
         let options = Options { create_if_missing: false, ..options };
         let clock = Arc::new(GroupClock { own: host.clock(), told: Mutex::default() });
-        let mut of = read_back(host, options, Some(Arc::clone(&clock) as Arc<dyn Clock>)).await?;
+        let mut of = read_back(host, options, time, Some(Arc::clone(&clock) as Arc<dyn Clock>)).await?;
         let Superblock { latest_ms, set_backs, .. } = of.root.record();
         *clock.told.lock() = Now { unix_ms: latest_ms, set_backs };
         match fates::decide(&of.root, &mut of.home, &of.started).await {
             Ok(decided) => {
                 let through = of.started.iter().map(|shard| shard.opened.max_commit).max().unwrap_or_default();
                 let found = Found { decided, resharded: None };
-                Ok(Following { host: Arc::clone(host), of, clock, found, through })
+                Ok(Following { host: Arc::clone(host), of, clock, found, through, waiting: Vec::new() })
             }
             Err(error) => {
                 leave(of.started).await;
@@ -138,9 +144,16 @@ impl Following {
         }
     }
 
-    /// The next cut that the group agreed on, which is durable in this copy's log. Gives its end, and up to which commit everything is in
-    /// tables.
-    pub async fn take(&mut self, cut: Vec<u8>) -> Result<(CommitTs, CommitTs)> {
+    pub fn options(&self) -> &Options {
+        &self.of.home.options
+    }
+
+    pub fn shards(&self) -> usize {
+        self.of.started.len()
+    }
+
+    /// The next cut that the group agreed on, which is durable in this copy's log. Gives its end.
+    pub fn take(&mut self, cut: Vec<u8>) -> Result<CommitTs> {
         let damaged = |damage: crate::format::damage::Damage| damage.in_file(&self.of.home.fs.root(), 0);
         let CutHead { through, reserved, clock_ms } = CutRef::decode(&cut).map_err(damaged)?.head;
         if !planted(Canary::ForgetReserved) {
@@ -152,10 +165,23 @@ impl Following {
         {
             self.of.root.change(|record| (record.latest_ms, record.set_backs) = (now.unix_ms, now.set_backs))?;
         }
-        let cut: Arc<[u8]> = cut.into();
-        let in_tables = ask_all(&self.of.started, |_, reply| Order::Take(Arc::clone(&cut), reply)).await?;
+        self.waiting.push(cut);
         self.through = self.through.max(through);
-        Ok((through, in_tables.into_iter().min().unwrap_or_default()))
+        Ok(through)
+    }
+
+    /// Whether it is time to [apply](Following::apply) the cuts.
+    pub fn has_enough(&self) -> bool {
+        let bytes: usize = self.waiting.iter().map(Vec::len).sum();
+        self.waiting.len() >= CUTS_AT_ONCE || bytes as u64 >= BYTES_AT_ONCE.min(self.options().memtable_bytes / 4)
+    }
+
+    /// Give the shards all cuts that were taken. Those with a commit up to `overdue` in memory write tables. Gives up to which commit
+    /// everything is in tables.
+    pub async fn apply(&mut self, overdue: Option<CommitTs>) -> Result<CommitTs> {
+        let cuts: Arc<[Vec<u8>]> = std::mem::take(&mut self.waiting).into();
+        let in_tables = ask_all(&self.of.started, |_, reply| Order::Take(Arc::clone(&cuts), overdue, reply)).await?;
+        Ok(in_tables.into_iter().min().unwrap_or_default())
     }
 
     /// This copy leads: a life begins. Commits and tokens come behind the number that is given, once the group has agreed on that.
@@ -163,7 +189,7 @@ impl Following {
         let root = &self.of.root;
         root.clock().heard(self.clock.now());
         let (_, start) = root.begin_life(self.through, 0)?;
-        // The logs here have nothing that a watch could go on from.
+        // The shards' own logs have nothing that a watch could go on from, should this become a database alone.
         root.change(|record| record.history_after = start)?;
         Ok(start)
     }
@@ -172,7 +198,7 @@ impl Following {
         self.of.root.clock().wall_ms()
     }
 
-    /// Serve. What is committed from now on leaves in `entries`, and somebody has to take it from there already.
+    /// Serve, once all cuts are applied. What is committed from now on leaves in `entries`, and somebody has to take it from there already.
     pub async fn serve(self, start: CommitTs, entries: Arc<Entries>) -> Result<Serving> {
         let Following { host, of: ReadBack { lock, root, home, started }, found, .. } = self;
         let beginning = Beginning { start, journal: None, found, entries: Some(entries) };

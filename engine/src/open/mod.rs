@@ -45,7 +45,7 @@ struct ReadBack {
 
 /// Open the database of a host, be it a machine or a simulated one.
 pub async fn open(host: &Arc<dyn Host>, options: Options) -> Result<Serving> {
-    let ReadBack { lock, root, mut home, mut started } = read_back(host, options, None).await?;
+    let ReadBack { lock, root, mut home, mut started } = read_back(host, options, host.clock(), None).await?;
     match begin(host, &mut home, &root, &mut started).await {
         Ok(beginning) => serve::serve(host, &home.options, root, beginning, started, lock).await,
         Err(error) => {
@@ -64,14 +64,19 @@ fn lock(host: &Arc<dyn Host>) -> Result<Lock> {
     })
 }
 
-/// `group_clock`: by which values expire in a copy of a group; a machine alone has its own.
-async fn read_back(host: &Arc<dyn Host>, options: Options, group_clock: Option<Arc<dyn Clock>>) -> Result<ReadBack> {
+/// Values expire by `time`; in a copy of a group, until it leads, by `group_clock`.
+async fn read_back(
+    host: &Arc<dyn Host>,
+    options: Options,
+    time: Arc<dyn Clock>,
+    group_clock: Option<Arc<dyn Clock>>,
+) -> Result<ReadBack> {
     options.check()?;
     let fs = host.fs();
     let lock = lock(host)?;
     let (mirror, superblock) = create::find_or_create(host, &options)?;
     following::check_kind(&fs, &superblock, group_clock.is_some())?;
-    let root = Arc::new(Root::new(host, mirror, superblock));
+    let root = Arc::new(Root::new(host, time, mirror, superblock));
     let options = options.fitted(options.shards.unwrap_or(0).max(superblock.shards), host.memory());
     let copied = if root.is_copy() { pulse::judge(&fs, superblock.life, superblock.shards)? } else { None };
     let is_copy = copied.is_some();

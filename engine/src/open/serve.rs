@@ -164,7 +164,6 @@ pub async fn serve(
             Box::new(move || host.random_u64())
         },
         closed: AtomicBool::new(false),
-        is_plain: AtomicBool::new(entries.is_none()),
         entries,
     });
     redo_all(&Client::new(Arc::clone(&shared)), &spawns, edits_left).await;

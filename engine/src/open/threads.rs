@@ -33,8 +33,8 @@ pub enum Order {
     MoveOut(MoveOrder, Completer<Moved>),
     /// Name files that others wrote for this shard, and cover every commit up to the one given.
     TakeIn(Vec<Vec<TableMeta>>, CommitTs, Completer<()>),
-    /// Take a cut that the group agreed on. Tells up to which commit everything is in tables.
-    Take(Arc<[u8]>, Completer<CommitTs>),
+    /// Take cuts that the group agreed on, and have the commit that is given in tables. Tells up to which commit everything is there.
+    Take(Arc<[Vec<u8>]>, Option<CommitTs>, Completer<CommitTs>),
     /// Tell the sessions that are this shard's by the ring given.
     Sessions(Arc<Ring>, Completer<Vec<(SessionId, CommitTs, StoredSession)>>),
     /// Tells the edits of collections that it has found, too.
@@ -202,7 +202,7 @@ async fn live(
             Order::Settle(reply) => reply.complete(offline.settle().await),
             Order::MoveOut(order, reply) => reply.complete(offline.move_out(&order).await),
             Order::TakeIn(tables, newest, reply) => reply.complete(offline.take_in(tables, newest).await),
-            Order::Take(cut, reply) => reply.complete(offline.take(cut).await),
+            Order::Take(cuts, overdue, reply) => reply.complete(offline.take(&cuts, overdue).await),
             Order::Sessions(ring, reply) => reply.complete(offline.sessions(&ring)),
             Order::Leave => return Ok(()),
             Order::Serve(order, reply) => {

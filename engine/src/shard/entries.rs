@@ -2,24 +2,24 @@
 //!
 //! Guards: a cut has every commit up to one number, of all shards. Numbers are given out by who holds a shard. So the last one is read first, and
 //! then each shard is taken and gives what it has up to there: nothing up to that number can come later.
-//! What no entry carries, as a refusal, is answered only while this copy still leads ([`Lease`]), or once a majority says that it does.
 //! Does not: agree with other copies (`consensus/`), or know when the next cut is best made (`copy/`).
 
+use std::ops::Range;
+use std::rc::Rc;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::core::Outbox;
 use super::handle::ShardHandle;
-use super::request::Reply;
+use super::request::Request;
 use crate::canary::{Canary, planted};
-use crate::crowd::Wakes;
-use crate::error::{Error, Result, Stage};
+use crate::error::{Error, Stage};
 use crate::event::Event;
 use crate::format::cut::{CutHead, CutWriter};
 use crate::ids::{CommitTs, Lsn};
-use crate::runtime::{Clock, Executor};
+use crate::pending::{Completer, pending};
+use crate::runtime::{Clock, Executor, LocalFuture};
 use crate::txn::timestamps::Timestamps;
 
 /// Far more numbers than can be given out before the next cut is agreed: what is not agreed is in memory, which ends.
@@ -30,21 +30,25 @@ pub struct Entries {
     /// Somebody waits for the next cut.
     pub wanted: Event,
     served: OnceLock<Served>,
-    lease: Box<dyn Lease>,
+    pub group: Box<dyn OfGroup>,
     /// Somebody waits for [`Entries::take_unconfirmed`].
     pub asked: Event,
     /// `None`: this copy leads no more.
-    unconfirmed: Mutex<Option<Vec<Answer>>>,
+    unconfirmed: Mutex<Option<Vec<Completer<()>>>>,
 }
 
-/// Whether this copy may answer by itself.
-pub trait Lease: Send + Sync {
-    /// No other copy can have led, and answered anything, before this call. So first read, then ask.
-    fn may_answer(&self) -> bool;
+/// What an engine that leads knows of its group. Entries are named by their indexes.
+pub trait OfGroup: Send + Sync {
+    /// No other copy can have led, and answered anything, before this call.
+    fn has_lease(&self) -> bool;
+    /// The entries behind the first of these, up to the second, are agreed and can be read.
+    fn kept(&self) -> Range<u64>;
+    /// Some entries behind this one, and the last of them. `None`: they are gone.
+    fn read(&self, executor: &Rc<dyn Executor>, after: u64) -> LocalFuture<'static, Option<ReadAgain>>;
 }
 
-/// An answer that no entry carries, with whether it may be given.
-pub type Answer = Box<dyn FnOnce(Result<()>) + Send>;
+/// See [`OfGroup::read`].
+pub type ReadAgain = (Vec<Arc<[u8]>>, u64);
 
 struct Served {
     shards: Vec<Weak<ShardHandle>>,
@@ -71,27 +75,22 @@ fn head(through: CommitTs, clock_ms: u64) -> CutHead {
 }
 
 impl Entries {
-    pub fn new(lease: Box<dyn Lease>) -> Entries {
+    pub fn new(group: Box<dyn OfGroup>) -> Entries {
         Entries {
             wanted: Event::default(),
             served: OnceLock::new(),
-            lease,
+            group,
             asked: Event::default(),
             unconfirmed: Mutex::new(Some(Vec::new())),
         }
     }
 
-    /// Whether what was read before this call may be answered at once.
-    pub fn may_answer(&self) -> bool {
-        planted(Canary::AnswerWithoutLease) || self.lease.may_answer()
-    }
-
-    /// Have `answer` called once a majority has said, after this call, that this copy still leads.
-    pub fn confirm(&self, answer: Answer) {
+    /// Have `answer` completed once a majority has said, after this call, that this copy still leads.
+    pub fn confirm(&self, answer: Completer<()>) {
         let mut unconfirmed = self.unconfirmed.lock();
         let Some(waiting) = &mut *unconfirmed else {
             drop(unconfirmed);
-            return answer(Err(Error::Closed));
+            return answer.complete(Err(Error::Closed));
         };
         waiting.push(answer);
         drop(unconfirmed);
@@ -104,27 +103,8 @@ impl Entries {
     }
 
     /// All that wait for that.
-    pub fn take_unconfirmed(&self) -> Vec<Answer> {
+    pub fn take_unconfirmed(&self) -> Vec<Completer<()>> {
         self.unconfirmed.lock().as_mut().map(std::mem::take).unwrap_or_default()
-    }
-
-    /// Hand out answers. Those that no entry carries wait unless this copy may answer.
-    pub fn deliver(&self, mut outbox: Outbox) {
-        let is_carried = |(_, done): &(Reply, Result<CommitTs>)| match done {
-            Ok(commit) => *commit != CommitTs::ZERO,
-            Err(error) => matches!(error, Error::Poisoned(_) | Error::Closed),
-        };
-        if !outbox.replies.iter().all(is_carried) && !self.may_answer() {
-            let (carried, others) = std::mem::take(&mut outbox.replies).into_iter().partition(is_carried);
-            outbox.replies = carried;
-            self.confirm(Box::new(move |confirmed| {
-                let mut wakes = Wakes::default();
-                for (reply, done) in others {
-                    reply.give(confirmed.clone().and(done), &mut wakes);
-                }
-            }));
-        }
-        outbox.deliver();
     }
 
     /// From now on the commits of these shards, which are all there are, leave here.
@@ -178,10 +158,19 @@ impl Entries {
         self.shards().map(|(_, shard)| shard.with_core(|core| core.in_tables())).min().unwrap_or(CommitTs::ZERO)
     }
 
+    /// Have the shards begin to write tables that have a commit up to this one only in memory.
+    pub fn save(&self, through: CommitTs) {
+        for (_, shard) in self.shards().filter(|(_, shard)| shard.with_core(|core| core.in_tables()) < through) {
+            // One that fails is tried again by the shard.
+            let (reply, _) = pending(None);
+            shard.with_core(|core| core.execute(Request::Checkpoint { reply }));
+        }
+    }
+
     /// This copy leads no more. Whoever waits is told that nobody knows yet whether it happened.
     pub fn give_up(&self, why: &str) {
         let unconfirmed = self.unconfirmed.lock().take();
-        unconfirmed.into_iter().flatten().for_each(|answer| answer(Err(Error::Closed)));
+        unconfirmed.into_iter().flatten().for_each(|answer| answer.complete(Err(Error::Closed)));
         self.shards().for_each(|(_, shard)| shard.with_core(|core| core.poison(Stage::Sync, why.to_owned())));
     }
 }

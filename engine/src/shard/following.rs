@@ -16,13 +16,16 @@ use crate::table::compaction::Limits;
 use crate::txn::snapshots::Snapshots;
 
 impl Offline {
-    /// The next cut. Says up to which commit everything is in tables then.
-    pub async fn take(&mut self, cut: Arc<[u8]>) -> Result<CommitTs> {
-        let cut = CutRef::decode(&cut).map_err(|damage| self.damaged(damage))?;
-        let (ring, shard, after) = (&self.ring, self.shard, self.keeper.max_commit());
-        let taken = self.replay.take(&cut, after, |keyspace, key| ring.owner_of_key(placed_by(keyspace, key)) == shard);
-        taken.map_err(|damage| self.damaged(damage))?;
-        if self.replay.is_full() {
+    /// The next cuts. Says up to which commit everything is in tables then: at least up to `overdue`.
+    pub async fn take(&mut self, cuts: &[Vec<u8>], overdue: Option<CommitTs>) -> Result<CommitTs> {
+        for cut in cuts {
+            let cut = CutRef::decode(cut).map_err(|damage| self.damaged(damage))?;
+            let (ring, shard, after) = (&self.ring, self.shard, self.keeper.max_commit());
+            let taken =
+                self.replay.take(&cut, after, |keyspace, key| ring.owner_of_key(placed_by(keyspace, key)) == shard);
+            taken.map_err(|damage| self.damaged(damage))?;
+        }
+        if self.replay.is_full() || Some(in_tables(self.replay.memtables())) < overdue {
             self.write_tables().await?;
         }
         Ok(in_tables(self.replay.memtables()))

@@ -172,18 +172,7 @@ impl ShardHandle {
         if outbox.kick_locks {
             self.locks.set();
         }
-        match self.journal.entries() {
-            None => outbox.deliver(),
-            Some(entries) => entries.deliver(outbox),
-        }
-    }
-
-    /// Give an answer that no commit carries.
-    pub(super) fn answer(&self, answer: impl FnOnce(Result<()>) + Send + 'static) {
-        match self.journal.entries() {
-            Some(entries) if !entries.may_answer() => entries.confirm(Box::new(answer)),
-            _ => answer(Ok(())),
-        }
+        outbox.deliver();
     }
 
     /// Run `step` on several cores at once, each with what waits in its inbox executed before. They are given in the order of

@@ -96,7 +96,7 @@ impl Joint {
         });
         // Told once the shards are free.
         if let Some((program, error)) = refused {
-            shards[0].answer(move |confirmed| program.done(confirmed.and(Err(error))));
+            program.done(Err(error));
         }
         outcome
     }

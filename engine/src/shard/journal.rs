@@ -85,10 +85,6 @@ impl SharedJournal {
         self.entries.is_some()
     }
 
-    pub fn entries(&self) -> Option<&Arc<Entries>> {
-        self.entries.as_ref()
-    }
-
     /// Whether its file has less than so many bytes, and nobody extends it.
     pub fn is_shorter_than(&self, bytes: u64) -> bool {
         self.to_extend.lock().as_ref().is_some_and(|file| file.bytes < bytes)

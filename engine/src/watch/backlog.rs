@@ -8,10 +8,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::WatchEvent;
 use super::feed::change;
 use super::hub::{Backlog, Hub};
 use super::queue::Queue;
+use super::{WatchEvent, cuts};
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::format::record::{RecordKind, RecordRef};
@@ -52,6 +52,10 @@ async fn read_on(
     // Everything up to this number is in the logs once they are synced.
     let upto = client.hub().last();
     client.sync().await?;
+    if let Some(entries) = client.entries() {
+        let is_taken = cuts::read_on(&*entries.group, executor, queue, from, upto).await?;
+        return Ok(is_taken.then(|| queue.reach_reading(upto)).map(|()| upto));
+    }
     for handle in client.shards() {
         let end = handle.with_core(|core| core.log().marks().appended());
         handle.logged(end).await?;

@@ -5,10 +5,11 @@
 //! Crash leaves: nothing of its own; what was delivered is in the log.
 //!
 //! `feed.rs` is a shard's end, `hub.rs` merges what the shards show, `queue.rs` is a watcher's end, `backlog.rs` reads what lies
-//! further back than memory, `expiry.rs` has deleted what is over, `dispatch.rs` is the task that moves it all. `follow.rs` tells of changes at once,
+//! further back than memory (at a copy of a group `cuts.rs`), `expiry.rs` has deleted what is over, `dispatch.rs` is the task that moves it all. `follow.rs` tells of changes at once,
 //! without an order.
 
 mod backlog;
+mod cuts;
 pub(crate) mod dispatch;
 mod expiry;
 pub(crate) mod feed;

@@ -13,7 +13,7 @@ use corering_engine::consensus::{CopyId, Founding, Group, Index, Member, Node, N
 use corering_engine::copy::{Copy, Taken, found};
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::runtime::sim::{CrashKind, Link, Phase, Rng, Sim, Stop, World};
-use corering_engine::runtime::{Executor, Host};
+use corering_engine::runtime::{Clock, Executor, Host};
 use corering_engine::{Client, Error, Keyspace, Options, ScanRange};
 use parking_lot::Mutex;
 
@@ -43,6 +43,8 @@ pub struct Totals {
     take_overs: u64,
     answered: u64,
     lost: u64,
+    answered_alone: u64,
+    caught_up: u64,
 }
 
 struct Copies {
@@ -56,8 +58,10 @@ struct Copies {
     /// The first thing that was not as it must be.
     wrong: Rc<RefCell<Option<String>>>,
     take_overs: Rc<Cell<u64>>,
-    /// Where the machines' wall clocks differ.
+    /// Where the machines' wall clocks are set back.
     clocks: Option<Rc<Clocks>>,
+    /// The clock of the engine that began to serve last, and its node.
+    serving: Serving,
 }
 
 /// One process of a node.
@@ -70,7 +74,10 @@ struct Process {
     known: Rc<Known>,
     take_overs: Rc<Cell<u64>>,
     clocks: Option<Rc<Clocks>>,
+    serving: Serving,
 }
+
+type Serving = Rc<RefCell<Option<(usize, Arc<dyn Clock>)>>>;
 
 /// Copies have different numbers of shards, and little memory, so that tables take part.
 fn options(seed: u64, at: usize) -> Options {
@@ -95,15 +102,16 @@ impl Process {
         let mut copy = open(&host, self.options.clone(), Arc::clone(&self.group)).await?;
         loop {
             let term = copy.follow().await.map_err(text)?;
-            self.clocks.iter().for_each(|clocks| clocks.elected(host.clock().wall_ms()));
             copy = match copy.lead(term, Rc::clone(&self.executor)).await.map_err(text)? {
                 Taken::Follows(copy) => *copy,
                 Taken::Leads(engine, lead) => {
-                    if let Ok(client) = engine.client().confirmed().await {
+                    let client = engine.client();
+                    if client.let_in().await.is_ok() {
                         let leads = || self.group.may_answer(term);
                         check(&client, &self.known, leads).map_err(|e| format!("node {} leads: {e}", self.at))?;
                     }
                     self.take_overs.set(self.take_overs.get() + 1);
+                    self.serving.replace(Some((self.at, Arc::clone(client.clock()))));
                     serve(&self.sim, &engine, &self.known);
                     let ended = async { lead.ended().await.map_err(text) };
                     futures_lite::future::or(ended, self.watch_clocks(engine.client(), term)).await?;
@@ -140,7 +148,13 @@ impl Copies {
                 let founding = Founding { cluster: 7, id: CopyId(1 + at as u64), members, filled: Place::default() };
                 // From the second life on it is refused, as it must be.
                 let _ = founding.create(&host.fs());
-                let options = NodeOptions { failover: 100 * MS, segment_bytes: 256 << 10, ..NodeOptions::default() };
+                let options = NodeOptions {
+                    failover: 100 * MS,
+                    leases: self.seed % 4 != 3,
+                    segment_bytes: 256 << 10,
+                    history_bytes: if self.seed.is_multiple_of(3) { 1 << 20 } else { 0 },
+                    ..NodeOptions::default()
+                };
                 let node = Arc::new(Node::open(&host, Arc::clone(&peers), &executor, options).unwrap());
                 let receiver = Arc::clone(&node);
                 drop(sim.spawn("receiver", async move {
@@ -178,6 +192,7 @@ impl Copies {
             known: Rc::clone(&self.known),
             take_overs: Rc::clone(&self.take_overs),
             clocks: self.clocks.clone(),
+            serving: Rc::clone(&self.serving),
         };
         let wrong = Rc::clone(&self.wrong);
         drop(sim.spawn("process", async move {
@@ -190,6 +205,7 @@ impl Copies {
     fn crash(&self, at: usize, kind: CrashKind) {
         self.board.lock().dies(at);
         self.groups.borrow_mut()[at] = None;
+        self.serving.borrow_mut().take_if(|(node, _)| *node == at);
         self.world.crash(NodeId(at as u16), kind);
     }
 
@@ -250,16 +266,31 @@ impl Copies {
         }
     }
 
-    /// Whoever leads goes on alone for a while, so that entries of its fall.
-    fn cut_leader_off(&self, kind: CrashKind) -> Result<(), String> {
+    /// Whoever leads goes on alone for a while, so that entries of its fall. Meanwhile `each` is called for the other nodes, and then for it.
+    fn cut_leader_off(&self, kind: CrashKind, each: impl Fn(usize)) -> Result<(), String> {
         let Some((leader, _)) = self.leader() else { return Ok(()) };
         for other in (0..NODES as u16).map(NodeId).filter(|other| *other != leader) {
             self.world.cut(leader, other);
             self.world.cut(other, leader);
+            each(other.0.into());
         }
         self.run_for(200 * MS, kind)?;
+        each(leader.0.into());
         self.world.heal();
         Ok(())
+    }
+
+    /// Run until all copies have all there is, and for a while longer.
+    fn come_together(&self, kind: CrashKind) -> Result<(), String> {
+        let mut were_together = false;
+        for _ in 0..100 {
+            self.run_for(100 * MS, kind)?;
+            if std::mem::replace(&mut were_together, self.are_together()) && were_together {
+                return Ok(());
+            }
+        }
+        let status = self.groups.borrow().iter().flatten().map(|group| group.status()).collect::<Vec<_>>();
+        Err(format!("the copies do not come together: {status:?}"))
     }
 
     /// All that a copy has after the loss of its memory.
@@ -281,10 +312,10 @@ impl Copies {
             Ok(contents)
         });
         // A new leader may have to be found, and then says what is agreed.
+        self.come_together(CrashKind::Machine)?;
         let mut last = 0;
-        self.run_for(2_000 * MS, CrashKind::Machine)?;
         while std::mem::replace(&mut last, alone.last()) != alone.last() {
-            self.run_for(500 * MS, CrashKind::Machine)?;
+            self.run_for(200 * MS, CrashKind::Machine)?;
         }
         alone.lead();
         self.world.block_on(found).map_err(text)?.map_err(|e| format!("node {at} in the end: {e}"))
@@ -312,21 +343,20 @@ pub fn run_elected(seed: u64) -> Result<Totals, String> {
     run_with(seed, Leaders::Elected, None)
 }
 
-/// Each machine's wall clock is off by up to a minute, and leaders are often cut off.
+/// Leaders are often cut off, and all wall clocks are set back then.
 pub fn run_with_wrong_clocks(seed: u64) -> Result<Totals, String> {
     let clocks = Rc::<Clocks>::default();
     let totals = run_with(seed, Leaders::Elected, Some(Rc::clone(&clocks)))?;
     clocks.check_numbers().map(|()| totals)
 }
 
-fn run_with(seed: u64, leaders: Leaders, clocks: Option<Rc<Clocks>>) -> Result<Totals, String> {
+fn three(seed: u64, leaders: Leaders, clocks: Option<Rc<Clocks>>) -> Copies {
     let world = World::with(seed, Link { lost: 50_000, twice: 50_000, ..Link::of_seed(seed) });
     for _ in 0..NODES {
         world.add_machine();
     }
-    let mut rng = Rng::stream(seed, "disturbances");
-    let copies = Copies {
-        world: world.clone(),
+    Copies {
+        world,
         seed,
         leaders,
         board: Arc::default(),
@@ -335,10 +365,48 @@ fn run_with(seed: u64, leaders: Leaders, clocks: Option<Rc<Clocks>>) -> Result<T
         wrong: Rc::default(),
         take_overs: Rc::default(),
         clocks,
-    };
-    if copies.clocks.is_some() {
-        (0..NODES).for_each(|at| copies.sim(at).jump_wall_ms(rng.below(120_000) as i64 - 60_000));
+        serving: Rc::default(),
     }
+}
+
+/// One machine after the other has a clock that is wrong by hours, also while it leads or takes over. Gives how often such a one served.
+pub fn run_with_one_wrong_clock(seed: u64) -> Result<u64, String> {
+    const HOUR_MS: i64 = 3_600_000;
+    let (copies, mut rng) = (three(seed, Leaders::Elected, None), Rng::stream(seed, "disturbances"));
+    let (kind, mut served) = (CrashKind::Process, 0);
+    let mut jump = (rng.index(NODES), HOUR_MS);
+    copies.sim(jump.0).jump_wall_ms(jump.1);
+    (0..NODES).for_each(|at| copies.begin(at));
+    for _ in 0..6 {
+        for _ in 0..12 {
+            copies.run_for(25 * MS, kind)?;
+            let Some((at, clock)) = copies.serving.borrow().clone() else { continue };
+            let (shown, right) = (clock.wall_ms(), copies.sim((jump.0 + 1) % NODES).host().clock().wall_ms());
+            if shown.abs_diff(right) > 1_000 {
+                return Err(format!("node {at} serves by the time {shown}, and it is {right}"));
+            }
+            served += u64::from(at == jump.0);
+        }
+        copies.sim(jump.0).jump_wall_ms(-jump.1);
+        copies.run_for(50 * MS, kind)?;
+        jump = (rng.index(NODES), if rng.coin() { HOUR_MS } else { -HOUR_MS });
+        copies.sim(jump.0).jump_wall_ms(jump.1);
+        match copies.leader() {
+            Some((leader, _)) if rng.coin() => {
+                copies.crash(leader.0.into(), kind);
+                copies.begin(leader.0.into());
+            }
+            _ if rng.coin() => copies.cut_leader_off(kind, drop)?,
+            _ => {}
+        }
+    }
+    copies.world.power_off();
+    Ok(served)
+}
+
+fn run_with(seed: u64, leaders: Leaders, clocks: Option<Rc<Clocks>>) -> Result<Totals, String> {
+    let (copies, mut rng) = (three(seed, leaders, clocks), Rng::stream(seed, "disturbances"));
+    let world = copies.world.clone();
     (0..NODES).for_each(|at| copies.begin(at));
     // One machine dies at a write or a sync of its own, whatever it is doing then.
     let phase = if rng.coin() { Phase::Before } else { Phase::After };
@@ -347,7 +415,8 @@ fn run_with(seed: u64, leaders: Leaders, clocks: Option<Rc<Clocks>>) -> Result<T
     for _ in 0..16 {
         copies.run_for(MS * rng.between(5, 60) as u32, kind)?;
         if copies.clocks.is_some() && rng.one_in(4) {
-            copies.cut_leader_off(kind)?;
+            let back_ms = -(rng.between(2_000, 60_000) as i64);
+            copies.cut_leader_off(kind, |at| copies.sim(at).jump_wall_ms(back_ms))?;
         } else {
             copies.disturb(&mut rng);
         }
@@ -355,17 +424,7 @@ fn run_with(seed: u64, leaders: Leaders, clocks: Option<Rc<Clocks>>) -> Result<T
     world.heal();
     copies.run_for(500 * MS, kind)?;
     copies.known.over.set(true);
-    for _ in 0..200 {
-        copies.run_for(50 * MS, kind)?;
-        if copies.are_together() {
-            break;
-        }
-    }
-    copies.run_for(100 * MS, kind)?;
-    if !copies.are_together() {
-        let status = copies.groups.borrow().iter().flatten().map(|group| group.status()).collect::<Vec<_>>();
-        return Err(format!("the copies do not come together: {status:?}"));
-    }
+    copies.come_together(kind)?;
     let mut all: Vec<Contents> = (0..NODES).map(|at| copies.contents(at)).collect::<Result<_, _>>()?;
     if copies.clocks.is_some() {
         // Each was read by its own clock.
@@ -378,7 +437,8 @@ fn run_with(seed: u64, leaders: Leaders, clocks: Option<Rc<Clocks>>) -> Result<T
     if let Some(at) = all.iter().position(|one| one != &all[0]) {
         return Err(format!("copies 0 and {at} differ: {:?}\n{:?}", all[0], all[at]));
     }
-    Ok(Totals { take_overs, answered, lost })
+    let (answered_alone, caught_up) = (copies.known.answered_alone.get(), copies.known.caught_up.get());
+    Ok(Totals { take_overs, answered, lost, answered_alone, caught_up })
 }
 
 #[test]
@@ -388,7 +448,7 @@ fn what_was_answered_outlives_every_leader_and_all_copies_are_equal() {
 
 #[test]
 fn what_was_answered_outlives_every_leader_that_the_copies_elect() {
-    outlives(run_elected);
+    assert!(outlives(run_elected).values().any(|totals| totals.caught_up > 0), "no watch goes on over a take-over");
 }
 
 #[test]
@@ -397,10 +457,16 @@ fn numbers_and_expiries_hold_whatever_the_clocks_say() {
     assert!(totals.values().map(|totals| totals.take_overs).sum::<u64>() > totals.len() as u64);
 }
 
-fn outlives(run: fn(u64) -> Result<Totals, String>) {
+#[test]
+fn one_wrong_clock_has_no_effect() {
+    assert!(for_each_seed(0..4, run_with_one_wrong_clock).values().sum::<u64>() > 0);
+}
+
+fn outlives(run: fn(u64) -> Result<Totals, String>) -> BTreeMap<u64, Totals> {
     let totals = for_each_seed(0..8, run);
     let sum = |of: fn(&Totals) -> u64| totals.values().map(of).sum::<u64>();
     let (take_overs, answered, lost) = (sum(|t| t.take_overs), sum(|t| t.answered), sum(|t| t.lost));
     println!("{} seeds: {take_overs} take-overs, {answered} answers, {lost} frames lost", totals.len());
-    assert!(take_overs > totals.len() as u64 && answered > 0 && lost > 0);
+    assert!(take_overs > totals.len() as u64 && answered > 0 && lost > 0 && sum(|t| t.answered_alone) > 0);
+    totals
 }

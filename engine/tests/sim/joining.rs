@@ -5,16 +5,18 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
+use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corering_engine::consensus::{CopyId, Founding, Group, Member, Node, NodeOptions, Place, Status};
+use corering_engine::consensus::{CopyId, Founding, Group, Member, Members, Node, NodeOptions, Place, Status};
 use corering_engine::copy::{Copy, Taken, fill, found, give, has_copy};
+use corering_engine::layout::is_old_segment;
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::runtime::sim::{CrashKind, Link, Phase, Rng, Sim, Stop, World};
 use corering_engine::runtime::{Executor, Host};
-use corering_engine::{Engine, Options};
+use corering_engine::{Client, Engine, Error, Keyspace, Options, WriteOptions};
 
 use crate::copies::{Contents, read_all};
 use crate::support::for_each_seed;
@@ -41,6 +43,8 @@ pub struct Totals {
     filled: u64,
     broken_off: u64,
     left_behind: u64,
+    /// Of the members, as far as leaders were seen with them.
+    changes: u64,
     take_overs: u64,
     answered: u64,
 }
@@ -57,7 +61,11 @@ struct Shared {
     is_founded: Cell<bool>,
     ids: Cell<u64>,
     known: Rc<Known>,
+    /// Of the engine that began to serve last.
+    client: RefCell<Option<Client>>,
     totals: Cell<Totals>,
+    /// As a leader was last seen with them.
+    members: RefCell<Members>,
     wrong: RefCell<Option<String>>,
 }
 
@@ -163,7 +171,14 @@ impl Process {
     fn open_node(&self) -> Result<Arc<Node>, String> {
         let (peers, executor) = (self.shared.world.peers(node(self.at)), self.sim.executor("group"));
         let kept_bytes = if self.shared.seed.is_multiple_of(2) { 256 << 10 } else { 64 << 20 };
-        let options = NodeOptions { failover: 100 * MS, segment_bytes: 64 << 10, kept_bytes, ..NodeOptions::default() };
+        let filed_bytes = [0, 256 << 10, 4 << 30][(self.shared.seed / 2 % 3) as usize];
+        let options = NodeOptions {
+            failover: 100 * MS,
+            segment_bytes: 64 << 10,
+            kept_bytes,
+            filed_bytes,
+            ..NodeOptions::default()
+        };
         let opened = Arc::new(Node::open(&self.host, Arc::clone(&peers), &executor, options).map_err(text)?);
         let receiver = Arc::downgrade(&opened);
         drop(self.sim.spawn("receiver", async move {
@@ -196,11 +211,13 @@ impl Process {
                 Taken::Follows(copy) => *copy,
                 Taken::Leads(engine, lead) => {
                     let known = &self.shared.known;
-                    if let Ok(client) = engine.client().confirmed().await {
+                    let client = engine.client();
+                    if client.let_in().await.is_ok() {
                         let checked = check(&client, known, || group.may_answer(term));
                         checked.map_err(|e| format!("machine {} leads: {e}", self.at))?;
                     }
                     self.shared.count(|totals| totals.take_overs += 1);
+                    self.shared.client.replace(Some(client));
                     serve(&self.sim, &engine, known);
                     let desk = self.give_to_all(&engine, &group);
                     futures_lite::future::or(async { lead.ended().await.map_err(text) }, desk).await?;
@@ -264,6 +281,10 @@ impl Group3 {
                     }
                     _ => return Err(text(stop)),
                 },
+            }
+            if let Some((_, status)) = self.shared.leader() {
+                let has_changed = self.shared.members.replace(status.members.clone()) != status.members;
+                self.shared.count(|totals| totals.changes += u64::from(has_changed));
             }
             if let Some(wrong) = self.shared.wrong.borrow().clone() {
                 return Err(wrong);
@@ -364,7 +385,9 @@ fn run_with(seed: u64, scenario: fn(&Group3, &mut Rng) -> Result<(), String>) ->
         is_founded: Cell::new(false),
         ids: Cell::new(0),
         known: Rc::default(),
+        client: RefCell::default(),
         totals: Cell::default(),
+        members: RefCell::default(),
         wrong: RefCell::default(),
     };
     let group = Group3 { shared: Rc::new(shared) };
@@ -412,6 +435,51 @@ fn put_back(group: &Group3, rng: &mut Rng) -> Result<(), String> {
     come_together(group)
 }
 
+/// A follower is away while the others write far more than memory keeps for it.
+fn away(group: &Group3, rng: &mut Rng) -> Result<(), String> {
+    (0..NODES).for_each(|at| group.begin(at));
+    group.wait_until("not all vote", Shared::do_all_vote)?;
+    let (leader, _) = group.shared.leader().expect("it was seen");
+    let at = (leader + 1 + rng.index(NODES - 1)) % NODES;
+    let had = group.shared.nodes.borrow()[at].as_ref().expect("it votes").status().log.1;
+    group.crash(at, CrashKind::Machine);
+    let is_gone = |shared: &Shared| shared.leader().is_some_and(|(_, now)| now.log.0.0 > had.0 + 600);
+    group.wait_until("memory keeps all entries", is_gone)?;
+    group.begin(at);
+    group.shared.known.over.set(true);
+    group.wait_until("the follower does not catch up", Shared::is_whole)?;
+    let has_old = |at| {
+        let names = group.shared.world.machine(node(at)).host().fs().list(Path::new("entries")).unwrap();
+        names.iter().any(|name| is_old_segment(name))
+    };
+    group.wait_until("files are kept for nobody", |_| !(0..NODES).any(has_old))?;
+    come_together(group)
+}
+
+#[test]
+fn a_shard_that_gets_no_more_writes_does_not_hold_the_log() {
+    let short = |group: &Group3, _: &mut Rng| {
+        group.shared.known.over.set(true);
+        (0..NODES).for_each(|at| group.begin(at));
+        group.wait_until("not all vote", Shared::do_all_vote)?;
+        let client = group.shared.client.borrow().clone().expect("one leads");
+        let write = async move {
+            // Some keys for each shard, then one alone.
+            for key in (0..20).chain([0; 600]) {
+                client.put(Keyspace::DEFAULT, &[key], b"", WriteOptions::default()).await?;
+            }
+            Ok::<_, Error>(())
+        };
+        let (world, (leader, _)) = (&group.shared.world, group.shared.leader().expect("it was seen"));
+        world.block_on(world.machine(node(leader)).spawn("writer", write)).map_err(text)?.map_err(text)?;
+        group.run_for(100 * MS)?;
+        let logs: Vec<_> = group.shared.nodes.borrow().iter().flatten().map(|node| node.status().log).collect();
+        if logs.iter().all(|(first, last)| last.0 - first.0 < 200) { Ok(()) } else { Err(format!("logs: {logs:?}")) }
+    };
+    // Three shards.
+    run_with(2, short).unwrap();
+}
+
 fn come_together(group: &Group3) -> Result<(), String> {
     group.shared.known.over.set(true);
     group.wait_until("the copies do not come together", Shared::is_whole)?;
@@ -427,15 +495,22 @@ fn empty_machines_join_a_database_that_serves_and_lack_nothing() {
     let totals = for_each_seed(11..16, run);
     let sum = |of: fn(&Totals) -> u64| totals.values().map(of).sum::<u64>();
     println!(
-        "{} seeds: {} copies filled, {} attempts broken off, {} left behind, {} take-overs, {} answers",
+        "{} seeds: {} copies filled, {} attempts broken off, {} left behind, {} changes of members, {} take-overs, {} answers",
         totals.len(),
         sum(|t| t.filled),
         sum(|t| t.broken_off),
         sum(|t| t.left_behind),
+        sum(|t| t.changes),
         sum(|t| t.take_overs),
         sum(|t| t.answered),
     );
     assert!(sum(|t| t.filled) >= 2 * totals.len() as u64 && sum(|t| t.broken_off) > 0 && sum(|t| t.answered) > 0);
+}
+
+#[test]
+fn a_copy_that_was_away_catches_up_from_files_or_else_is_filled_anew() {
+    // No files are kept, few, and many.
+    assert_eq!([0, 2, 4].map(|seed| run_with(seed, away).unwrap().left_behind), [1, 1, 0]);
 }
 
 #[test]

@@ -74,17 +74,17 @@ fn an_image_of_several_moments_is_found() {
 
 #[test]
 fn an_answer_before_the_group_agreed_is_found() {
-    find(Canary::AnswerBeforeAgreement, 12..13, copies::run);
+    find(Canary::AnswerBeforeAgreement, 0..16, copies::run);
 }
 
 #[test]
 fn a_cut_of_several_moments_is_found() {
-    find(Canary::CutAtWork, 16..18, copies::run);
+    find(Canary::CutAtWork, 0..16, copies::run);
 }
 
 #[test]
 fn reads_of_a_leader_that_leads_no_more_are_found() {
-    find(Canary::AnswerWithoutLease, 13..16, copies::run_elected);
+    find(Canary::AnswerWithoutLease, 0..16, copies::run_elected);
 }
 
 #[test]
@@ -115,6 +115,11 @@ fn a_former_leader_that_keeps_its_memory_is_found() {
 #[test]
 fn a_leader_that_forgets_the_groups_clock_is_found() {
     find(Canary::ForgetGroupClock, 0..8, copies::run_with_wrong_clocks);
+}
+
+#[test]
+fn a_leader_that_trusts_its_own_clock_is_found() {
+    find(Canary::TrustOwnClock, 0..4, copies::run_with_one_wrong_clock);
 }
 
 #[test]

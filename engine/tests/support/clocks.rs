@@ -1,5 +1,5 @@
-//! What has to hold of a group whose machines have wrong wall clocks: no commit number comes twice, and a clock that was ahead has no effect on
-//! keys that are written after its lead.
+//! What has to hold of a group whose machines have wrong wall clocks: no commit number comes twice, and a time that was set back has no
+//! effect on keys that are written afterwards.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -18,16 +18,11 @@ const RUN_MS: u64 = 15_000;
 pub struct Clocks {
     /// The first and the last commit number that the leader of each term was seen at, whether the group agreed on it or not.
     numbers: Arc<Mutex<BTreeMap<Term, (u64, u64)>>>,
-    /// Keys that no leader's clock has come near since: when they expire, and whether their write was answered.
-    lasting: RefCell<BTreeMap<String, (u64, bool)>>,
+    /// Keys that last longer than the run, and whether their write was answered.
+    lasting: RefCell<BTreeMap<String, bool>>,
 }
 
 impl Clocks {
-    /// A copy with this clock is about to lead.
-    pub fn elected(&self, wall_ms: u64) {
-        self.lasting.borrow_mut().retain(|_, (until_ms, _)| *until_ms > wall_ms + RUN_MS);
-    }
-
     /// For as long as a copy leads. Ends only with what is wrong.
     pub async fn watch(&self, client: Client, term: Term, executor: &dyn Executor) -> String {
         let lasts = async {
@@ -41,18 +36,17 @@ impl Clocks {
 
     /// Looks for the keys of earlier leads, and writes another.
     async fn outlast(&self, client: &Client, term: Term) -> Option<String> {
-        let answered = |(key, (_, is_answered)): (&String, &(u64, bool))| is_answered.then(|| key.clone());
+        let answered = |(key, is_answered): (&String, &bool)| is_answered.then(|| key.clone());
         let keys: Vec<String> = self.lasting.borrow().iter().filter_map(answered).collect();
-        let confirmed = client.confirmed().await.ok()?;
-        if let Some(key) = keys.iter().find(|key| matches!(confirmed.get(Keyspace::DEFAULT, key.as_bytes()), Ok(None)))
-        {
+        client.let_in().await.ok()?;
+        if let Some(key) = keys.iter().find(|key| matches!(client.get(Keyspace::DEFAULT, key.as_bytes()), Ok(None))) {
             return Some(format!("{key} has expired before its time, in term {term}"));
         }
         let (key, until_ms) = (format!("lasting:{term}"), client.clock().wall_ms() + 2 * RUN_MS);
-        self.lasting.borrow_mut().insert(key.clone(), (until_ms, false));
+        self.lasting.borrow_mut().insert(key.clone(), false);
         let options = WriteOptions { expiry: Expiry::at_ms(until_ms), ..WriteOptions::default() };
         client.put(Keyspace::DEFAULT, key.as_bytes(), b"", options).await.ok()?;
-        self.lasting.borrow_mut().get_mut(&key)?.1 = true;
+        self.lasting.borrow_mut().insert(key, true);
         None
     }
 

@@ -9,12 +9,14 @@ use corering_engine::runtime::Executor;
 use corering_engine::runtime::sim::{Rng, Sim};
 use corering_engine::{
     Acquire, Client, Collection, CommitTs, Direction, Durability, Engine, Error, Expiry, Guard, Keys, Keyspace, Kind,
-    LockHandle, Mode, NewSession, PagesOf, SessionKey, TransactionOptions, View, Wait, WriteBatch, WriteOptions,
+    LockHandle, Mode, NewSession, PagesOf, SessionKey, TransactionOptions, View, Wait, WatchKeys, WatchOptions, What,
+    WriteBatch, WriteOptions,
 };
 
 const KS: Keyspace = Keyspace::DEFAULT;
 const LISTS: u64 = 2;
 const PAIR: [&[u8]; 4] = [b"pair:a", b"pair:b", b"pair:c", b"pair:d"];
+const COUNTER: &[u8] = b"counter";
 const ACCOUNTS: u64 = 5;
 const MONEY: u64 = 1000;
 const MS: Duration = Duration::from_millis(1);
@@ -39,6 +41,12 @@ pub struct Known {
     accounts: Cell<bool>,
     /// Lists, with the lengths that pushes were answered.
     pushed: RefCell<BTreeSet<(u64, u64)>>,
+    /// Writes below `sync` that the leader answered by itself.
+    pub answered_alone: Cell<u64>,
+    /// The last version and count that the watcher was told.
+    watched: Cell<Option<(CommitTs, u64)>>,
+    /// Changes that it was told by a later leader than the one that made them.
+    pub caught_up: Cell<u64>,
 }
 
 fn text(e: impl std::fmt::Display) -> String {
@@ -174,6 +182,12 @@ pub fn serve(sim: &Sim, engine: &Engine, known: &Rc<Known>) {
     drop(sim.spawn("reader", async move { reader.go_on(async |user| user.read().await).await }));
     let passing = user("passing");
     drop(sim.spawn("passing", async move { passing.go_on(async |user| user.expire().await).await }));
+    let weak = user("weak");
+    drop(sim.spawn("weak", async move { weak.go_on(async |user| user.put_weakly().await).await }));
+    let counter = user("counter");
+    drop(sim.spawn("counter", async move { counter.go_on(async |user| user.count().await).await }));
+    let (watcher, began) = (user("watcher"), engine.client().last_commit());
+    drop(sim.spawn("watcher", async move { watcher.go_on(async |user| user.watch(began).await).await }));
 }
 
 struct User {
@@ -200,10 +214,10 @@ impl User {
         }
     }
 
-    fn options(&self) -> WriteOptions {
-        // A copy waits for the others, whatever the level.
-        let level = if self.rng.borrow_mut().one_in(4) { Durability::None } else { Durability::Sync };
-        WriteOptions { durability: Some(level), ..WriteOptions::default() }
+    /// As a server has it for a request that has come. So what a user knows is looked up first.
+    async fn client(&self) -> Result<Client, Error> {
+        let client = self.engine.client();
+        client.let_in().await.map(|()| client)
     }
 
     fn told(&self, before: u64, version: CommitTs) {
@@ -213,16 +227,76 @@ impl User {
     async fn put(&self, n: u64) -> Result<(), Error> {
         let name = format!("one:{n}");
         let (next, before) = (self.known.try_next(&name), self.known.version.get());
-        self.told(before, self.engine.client().put(KS, name.as_bytes(), &next.to_le_bytes(), self.options()).await?);
+        self.told(
+            before,
+            self.client().await?.put(KS, name.as_bytes(), &next.to_le_bytes(), WriteOptions::default()).await?,
+        );
         self.known.answer(&name, next);
         Ok(())
+    }
+
+    /// A write below `sync` may go with its leader, unless a later one at `sync` was answered.
+    async fn put_weakly(&self) -> Result<(), Error> {
+        self.executor.sleep(4 * MS).await;
+        let (next, before) = (self.known.try_next("one:weak"), self.known.version.get());
+        let client = self.client().await?;
+        let options = WriteOptions { durability: Some(Durability::None), ..WriteOptions::default() };
+        let mut put = client.put(KS, b"one:weak", &next.to_le_bytes(), options);
+        let version = match futures_lite::future::poll_once(&mut put).await {
+            Some(version) => version.inspect(|_| self.known.answered_alone.update(|count| count + 1)),
+            None => put.await,
+        };
+        self.told(before, version?);
+        if self.rng.borrow_mut().one_in(4) {
+            client.put(KS, b"later", b"", WriteOptions::default()).await?;
+            self.known.answer("one:weak", next);
+        }
+        Ok(())
+    }
+
+    async fn count(&self) -> Result<(), Error> {
+        self.executor.sleep(3 * MS).await;
+        let counted = self.client().await?.run(COUNTER, WriteOptions::default(), |tx| {
+            let next = tx.value(KS, COUNTER)?.map_or(0, |value| number(value.bytes)) + 1;
+            tx.put(KS, COUNTER, &next.to_le_bytes(), Kind::BYTES, Expiry::NEVER)
+        });
+        counted.await.map(drop)
+    }
+
+    /// Is told each count once and in order, whoever led when it was made; or that it is gone. This lead began behind `began`.
+    async fn watch(&self, began: CommitTs) -> Result<(), Error> {
+        let mut at = self.known.watched.get();
+        let client = self.client().await?;
+        let options = WatchOptions { from: at.map(|(version, _)| version), ..WatchOptions::default() };
+        let watch = client.watch(KS, WatchKeys::One(COUNTER.to_vec()), options)?;
+        loop {
+            let event = match watch.next().await {
+                Err(Error::Compacted { .. }) => {
+                    self.known.watched.set(None);
+                    return Ok(());
+                }
+                event => event?,
+            };
+            let What::Put { value, .. } = &event.changes[0].what else { panic!("{event:?}") };
+            assert!(
+                at.is_none_or(|(version, count)| version < event.at && count + 1 == number(value)),
+                "{at:?}, then {event:?}"
+            );
+            at = Some((event.at, number(value)));
+            self.known.watched.set(at);
+            self.known.caught_up.update(|count| count + u64::from(event.at <= began));
+            // It falls behind, so that a take-over finds it there.
+            let pause = self.rng.borrow_mut().below(12);
+            self.executor.sleep(MS * pause as u32).await;
+            client.let_in().await?;
+        }
     }
 
     /// What was answered is seen, or nothing is: the copy may lead no more without knowing it.
     async fn read(&self) -> Result<(), Error> {
         let name = format!("one:{}", self.rng.borrow_mut().below(3));
         let answered = self.known.grown.borrow().get(&name).map_or(0, |(answered, _)| *answered);
-        let there = self.engine.client().get(KS, name.as_bytes())?.map_or(0, |value| number(&value.bytes));
+        let there = self.client().await?.get(KS, name.as_bytes())?.map_or(0, |value| number(&value.bytes));
         assert!(there >= answered, "{name} is read as {there}, and {answered} was answered before");
         Ok(())
     }
@@ -233,7 +307,7 @@ impl User {
         for key in PAIR {
             batch.put(KS, key, &next.to_le_bytes());
         }
-        self.told(before, self.engine.client().write_batch(batch, self.options()).await?);
+        self.told(before, self.client().await?.write_batch(batch, WriteOptions::default()).await?);
         self.known.answer("pair", next);
         Ok(())
     }
@@ -242,7 +316,7 @@ impl User {
         let n = self.rng.borrow_mut().below(LISTS);
         let name = format!("list:{n}");
         self.known.try_next(&name);
-        let pushed = self.engine.client().run(&list_name(n), self.options(), move |tx| {
+        let pushed = self.client().await?.run(&list_name(n), WriteOptions::default(), move |tx| {
             tx.edit::<_, Error>(KS, &list_name(n), Kind::FIRST_COLLECTION, 1, |edit| {
                 let len = edit.tree(0).len();
                 // Long enough for a few pages.
@@ -257,7 +331,7 @@ impl User {
     }
 
     async fn transfer(&self) -> Result<(), Error> {
-        let client = self.engine.client();
+        let client = self.client().await?;
         if !self.known.accounts.get() {
             let mut batch = WriteBatch::new();
             for n in 0..ACCOUNTS {
@@ -283,8 +357,8 @@ impl User {
     }
 
     async fn lock(&self) -> Result<(), Error> {
-        let client = self.engine.client();
         let (before, kept) = (self.known.token.get(), self.known.kept.borrow().clone());
+        let client = self.client().await?;
         if let Some((name, session, token)) = &kept {
             client.keep_alive(*session)?;
             let info = client.lock_info(name.as_bytes()).await?;
@@ -292,8 +366,9 @@ impl User {
             assert!(holds, "the lock with token {token} is gone");
         }
         let session = client.create_session(NewSession { ttl: 3_600_000 * MS, label: Vec::new() }).await?;
-        let ask =
-            Acquire { session, mode: Mode::Exclusive, wait: Wait::No, lease: None, durability: Some(Durability::Sync) };
+        // A copy waits for the others with a lock, whatever the level.
+        let level = if self.rng.borrow_mut().coin() { Durability::None } else { Durability::Sync };
+        let ask = Acquire { session, mode: Mode::Exclusive, wait: Wait::No, lease: None, durability: Some(level) };
         // One is never given back. Each attempt at it has a name of its own: an answer may be lost, and the lock held.
         let name =
             if kept.is_none() { format!("kept:{}", self.known.try_next("kept")) } else { "passed on".to_owned() };
@@ -312,7 +387,7 @@ impl User {
     }
 
     async fn expire(&self) -> Result<(), Error> {
-        let client = self.engine.client();
+        let client = self.client().await?;
         let key = format!("passing:{}", self.known.try_next("passing"));
         let until = Expiry::at_ms(client.clock().wall_ms() + 10);
         client.put(KS, key.as_bytes(), b"value", WriteOptions { expiry: until, ..WriteOptions::default() }).await?;

@@ -61,11 +61,13 @@ pub fn status(session: &mut Session, _: Request<'_>) -> Outcome {
     reply.bulk(b"nodes");
     reply.array(nodes.len());
     for node in &nodes {
-        reply.map(4);
+        reply.map(5);
         reply.bulk(b"node");
         reply.integer(node.number.into());
         reply.bulk(b"address");
         reply.bulk(node.address.as_bytes());
+        reply.bulk(b"version");
+        reply.bulk(node.version.as_bytes());
         reply.bulk(b"does");
         reply.bulk(node.does.as_str().as_bytes());
         reply.bulk(b"behind");
@@ -133,6 +135,7 @@ mod tests {
             number: 0,
             address: format!("10.0.0.{id}:6380"),
             nodes_address: format!("10.0.0.{id}:16380"),
+            version: String::new(),
             does,
             behind: Some(0),
         };

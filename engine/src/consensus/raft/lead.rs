@@ -24,7 +24,6 @@ pub struct Lead {
     /// The latest question that a majority answered.
     pub(super) followed: u64,
     pub(super) beat_at: u64,
-    pub(super) tell_at: Option<u64>,
     /// To whom the lead is being given, and since when.
     pub(super) handing: Option<(CopyId, u64)>,
     /// A copy may have been told to stand in this term.
@@ -36,8 +35,13 @@ impl Lead {
         self.begun
     }
 
+    /// When it began.
+    pub fn since(&self) -> u64 {
+        self.since
+    }
+
     pub(super) fn due(&self) -> u64 {
-        self.tell_at.map_or(self.beat_at, |at| at.min(self.beat_at))
+        self.beat_at
     }
 
     pub fn followed(&self) -> u64 {
@@ -76,7 +80,6 @@ impl Raft {
             asked: now,
             followed: 0,
             beat_at: now,
-            tell_at: None,
             handing: None,
             has_handed: false,
         });
@@ -106,20 +109,17 @@ impl Raft {
             self.follow(None);
             return;
         }
-        let (beat_is_due, tell_is_due) = (now >= lead.beat_at, lead.tell_at.is_some_and(|at| now >= at));
+        let beat_is_due = now >= lead.beat_at;
         let late: Vec<CopyId> = lead.copies.iter().filter(|(_, copy)| copy.is_late(now)).map(|(id, _)| *id).collect();
         for id in late {
             self.resend(now, id);
-        }
-        if tell_is_due {
-            self.tell();
         }
         if beat_is_due {
             self.question(now);
         }
     }
 
-    /// Find out what is agreed now.
+    /// Find out what is agreed now. The others hear it with the next entry or beat.
     pub(super) fn agree(&mut self, now: u64) {
         let Role::Leader(lead) = &self.role else { return };
         // Others may have it before this copy does.
@@ -133,10 +133,6 @@ impl Raft {
             return;
         }
         self.agreed = reached;
-        let tell_at = now + self.times.tell;
-        if let Role::Leader(lead) = &mut self.role {
-            lead.tell_at.get_or_insert(tell_at);
-        }
         self.go_on_with_members(now);
     }
 

@@ -19,7 +19,7 @@ pub enum Message {
     Beat { term: Term, asked: u64, agreed: Index, needed: Index },
     /// "I follow", to that question.
     Follow { term: Term, asked: u64 },
-    /// Entries that come behind `before`, none to tell what is agreed.
+    /// Entries that come behind `before`, none to ask whether that is there.
     Append { term: Term, before: Place, agreed: Index, entries: Vec<Entry> },
     /// "My log is yours up to here, durably."
     Have { term: Term, through: Index },

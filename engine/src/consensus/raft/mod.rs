@@ -43,22 +43,13 @@ pub struct Times {
     pub patience_max: u64,
     /// Entries that were not acknowledged are sent again after this.
     pub resend: u64,
-    /// Followers are told what is agreed at most so much later.
-    pub tell: u64,
 }
 
 impl Times {
     /// All times for a fail-over within about `failover`.
     pub fn of_failover(failover: std::time::Duration) -> Times {
         let whole = u64::try_from(failover.as_nanos()).unwrap_or(u64::MAX).clamp(70 * MS, 3_600_000 * MS);
-        Times {
-            beat: whole / 14,
-            lease: whole * 5 / 14,
-            silence: whole / 2,
-            patience_max: whole,
-            resend: whole / 7,
-            tell: MS,
-        }
+        Times { beat: whole / 14, lease: whole * 5 / 14, silence: whole / 2, patience_max: whole, resend: whole / 7 }
     }
 }
 
@@ -139,6 +130,10 @@ pub struct Raft {
     writing: Option<Writing>,
     /// Some copy may lack what comes behind this: who leads next sends it.
     needed: Index,
+    /// Entries behind this one can be read from files, though memory has let them go.
+    filed: Index,
+    /// Copies that lack such entries, with the last one that each has.
+    reads: Vec<(CopyId, Index)>,
     /// Members since the oldest that may come into force again, by the index of their entry.
     configs: Vec<(Index, Config)>,
     /// No vote, and no candidacy, before this time.
@@ -189,6 +184,8 @@ impl Raft {
             log,
             writing: None,
             needed: Index::ZERO,
+            filed: Index(u64::MAX),
+            reads: Vec::new(),
             configs,
             silent_until: now + silence,
             waited: 0,
@@ -313,16 +310,30 @@ impl Raft {
     /// So do those behind `held`, for a copy that is being filled, which takes longer than to catch up.
     pub fn let_go(&mut self, through: Index, held: Index) {
         let through = through.min(self.agreed).min(self.durable);
-        let needed = self.lead().map_or(self.needed, Lead::needed_from);
         let kept = |from: Index, weight_max: u64| {
             let is_kept = self.log.weight_between(from, through) <= weight_max;
             if is_kept { through.min(from) } else { through }
         };
-        let through = kept(needed, self.kept_weight).min(kept(held, self.kept_weight.saturating_mul(HELD)));
+        let through = kept(self.needed(), self.kept_weight).min(kept(held, self.kept_weight.saturating_mul(HELD)));
         self.log.let_go(through);
         let before = self.log.before().index;
         let in_force = self.configs.partition_point(|(index, _)| *index <= before);
         self.configs.drain(..in_force.saturating_sub(1));
+    }
+
+    /// Some copy may lack what comes behind this.
+    pub fn needed(&self) -> Index {
+        self.lead().map_or(self.needed, Lead::needed_from)
+    }
+
+    /// Entries behind this one can be read from files; `None`: none can.
+    pub fn set_filed(&mut self, filed: Option<Index>) {
+        self.filed = filed.unwrap_or(Index(u64::MAX));
+    }
+
+    /// Entries behind this one can be sent, from memory or from files.
+    pub fn oldest(&self) -> Index {
+        self.filed.min(self.log.before().index)
     }
 
     /// Whether this copy's disk is too slow to lead with. A leader hands over; others stand later than they would.

@@ -1,8 +1,9 @@
 //! A leader brings each copy what it lacks.
 //!
 //! Guards: a copy is sent entries that come behind what it has, as soon as it is known what that is. What is lost is sent again.
+//! Entries that only files have go one message at a time: [`Raft::take_read`] says which, and [`Raft::send_read`] brings them.
 
-use super::{Message, Raft, Role};
+use super::{Entry, Message, Raft, Role};
 use crate::consensus::{CopyId, Index, Place, Term};
 
 /// Entries of this weight go in one message, unless one alone weighs more.
@@ -70,9 +71,7 @@ impl Raft {
     }
 
     pub(super) fn send_all(&mut self, now: u64) {
-        let Role::Leader(lead) = &mut self.role else { return };
-        // What is sent tells what is agreed, too.
-        lead.tell_at = None;
+        let Role::Leader(lead) = &self.role else { return };
         let ids: Vec<CopyId> = lead.copies.keys().copied().collect();
         ids.into_iter().for_each(|id| self.send_entries(now, id));
     }
@@ -80,7 +79,7 @@ impl Raft {
     /// Send a copy what it lacks, as far as that may be under way.
     pub(super) fn send_entries(&mut self, now: u64, id: CopyId) {
         let (term, last, agreed) = (self.ballot.term, self.log.last(), self.agreed);
-        let gone = Message::Gone { term, before: self.log.before() };
+        let (gone, oldest) = (Message::Gone { term, before: self.log.before() }, self.oldest());
         let Role::Leader(lead) = &mut self.role else { return };
         let Some(copy) = lead.copies.get_mut(&id) else { return };
         while copy.next <= last.index && !(copy.is_probed && now < copy.resend_at) {
@@ -90,6 +89,13 @@ impl Raft {
                 return;
             }
             let Some(before) = self.log.term_at(sent) else {
+                if sent >= oldest {
+                    copy.probe(copy.next, now + copy.patience);
+                    self.reads.retain(|(other, _)| *other != id);
+                    // Nothing is read for a copy that is away.
+                    self.reads.extend((now < copy.heard_at + self.times.silence).then_some((id, sent)));
+                    return;
+                }
                 // What it answers to this says when it has been filled.
                 copy.needs_filling = true;
                 copy.probe(last.index.next(), now + copy.patience);
@@ -105,6 +111,25 @@ impl Raft {
                 copy.next = Index(copy.next.0 + entries.len() as u64);
             }
             let before = Place { term: before, index: sent };
+            self.sends.push((id, Message::Append { term, before, agreed, entries }));
+        }
+    }
+
+    /// Whether [`Raft::take_read`] gives something.
+    pub fn has_reads(&self) -> bool {
+        !self.reads.is_empty()
+    }
+
+    /// A copy that waits for entries from files, and the one behind which they come.
+    pub fn take_read(&mut self) -> Option<(CopyId, Index)> {
+        self.has_reads().then(|| self.reads.remove(0))
+    }
+
+    /// These were read for a copy. They are agreed, so they are right in any term.
+    pub fn send_read(&mut self, now: u64, id: CopyId, before: Place, entries: Vec<Entry>) {
+        let (term, agreed) = (self.ballot.term, self.agreed);
+        if let Some(copy) = self.copy_in(id, term).filter(|copy| copy.next == before.index.next()) {
+            copy.resend_at = now + copy.patience;
             self.sends.push((id, Message::Append { term, before, agreed, entries }));
         }
     }
@@ -140,16 +165,6 @@ impl Raft {
         }
     }
 
-    /// Tell those who have all what is agreed.
-    pub(super) fn tell(&mut self) {
-        let (term, last, agreed) = (self.ballot.term, self.log.last(), self.agreed);
-        let Role::Leader(lead) = &mut self.role else { return };
-        lead.tell_at = None;
-        let near = lead.copies.iter().filter(|(_, copy)| !copy.is_probed && copy.next > last.index);
-        let tells = near.map(|(id, _)| (*id, Message::Append { term, before: last, agreed, entries: Vec::new() }));
-        self.sends.extend(tells);
-    }
-
     /// This copy's progress table in the term of a message; none if that is over.
     pub(super) fn copy_in(&mut self, id: CopyId, term: Term) -> Option<&mut Progress> {
         if term > self.ballot.term {
@@ -179,17 +194,21 @@ impl Raft {
     }
 
     pub(super) fn on_lack(&mut self, now: u64, from: CopyId, term: Term, refused: Index, hint: Place) {
-        let log_before = self.log.before().index;
+        let (log_before, oldest) = (self.log.before().index, self.oldest());
         let mut common = hint.index.min(self.log.last_index());
         while self.log.term_at(common).is_some_and(|term| term > hint.term) && common > log_before {
             common = Index(common.0 - 1);
+        }
+        if refused <= log_before && common > oldest {
+            // Memory has no terms to go by. Single steps would cost a read each, and what a copy has already does it no harm.
+            common = oldest.max(Index(common.0.saturating_sub(AHEAD_MAX)));
         }
         let Some(copy) = self.copy_in(from, term) else { return };
         let is_late = refused <= copy.matched || (copy.is_probed && refused.next() != copy.next);
         if is_late {
             return;
         }
-        let was_filled = copy.needs_filling && common >= log_before;
+        let was_filled = copy.needs_filling && common >= oldest;
         if copy.needs_filling && !was_filled {
             return;
         }

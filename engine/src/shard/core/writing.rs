@@ -183,10 +183,10 @@ impl ShardCore {
         if appended.staged {
             return need;
         }
-        // Off the stage only a completed write outlives the process.
+        // Off the stage only a completed write outlives the process. A leader answers alone, while the write leaves for the other copies.
         self.log.write_by(0);
         self.outbox.kick_flusher = true;
-        Need::Written(appended.end)
+        if self.log.leaves_in_entries() { need } else { Need::Written(appended.end) }
     }
 
     fn unwritten(&self, refused: Refused) -> Unwritten {

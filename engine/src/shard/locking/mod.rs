@@ -388,6 +388,8 @@ impl ShardCore {
         change: Op<'_>,
         level: Durability,
     ) -> std::result::Result<(CommitTs, Need), Unwritten> {
+        // The next leader could not wait for a lock of which it knows nothing.
+        let level = if self.log.leaves_in_entries() { Durability::Sync } else { level };
         let mut key = std::mem::take(&mut self.locks.key);
         hold_key(self.locks.table.name(place), session, &mut key);
         let logged = self.write(std::iter::once(OpRef { keyspace: HOLDS, key: &key, change }), level);

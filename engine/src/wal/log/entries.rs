@@ -11,14 +11,13 @@
 //! | `journaled`, so [`Log::secured`] | durable there | agreed |
 //! | [`Watermarks::durable`](crate::wal::Watermarks::durable) | durable in the log | agreed, and durable here |
 
-use super::{Log, SLOT_BATCH_AT, Sealed, Stretch};
+use super::{Log, SLOT_BATCH_AT, Sealed};
 use crate::format::batch::BATCH_HEADER_LEN;
 use crate::format::cut::CutWriter;
 use crate::format::frame::{decode_again, frame_len};
 use crate::format::record::RecordRef;
 use crate::ids::{CommitTs, Lsn};
 use crate::runtime::buffer::Backing;
-use crate::wal::Segment;
 
 /// What the log of a copy knows besides.
 pub(super) struct Entries {
@@ -97,7 +96,7 @@ impl Log {
         self.retire();
     }
 
-    /// Writers at weaker levels wait for the group, too: memory alone has what they wrote.
+    /// What is written at weaker levels leaves at once, too: memory alone has it.
     pub(super) fn want_all_agreed(&mut self) {
         (self.sync_due_ns, self.write_due_ns) = (None, None);
         self.want_durable(self.marks.appended());
@@ -123,11 +122,5 @@ impl Log {
                 Backing::Heap(_) => self.heap_batches -= 1,
             }
         }
-    }
-
-    /// The files do not have what readers of the log look for: they are told that it is gone.
-    pub(super) fn nothing_to_reread(&self) -> Stretch {
-        let end = self.marks.durable();
-        Stretch { segment: Segment { base: end, capacity: 0, ..self.segments.active.clone() }, end }
     }
 }

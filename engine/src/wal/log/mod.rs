@@ -334,9 +334,6 @@ impl Log {
 
     /// What can be read of the log now, oldest first: whole batches that are durable.
     pub fn stretches(&self) -> Vec<Stretch> {
-        if self.entries.is_some() {
-            return vec![self.nothing_to_reread()];
-        }
         let sealed =
             self.segments.sealed.iter().map(|segment| Stretch { segment: segment.clone(), end: segment.end() });
         let active = Stretch { segment: self.segments.active.clone(), end: self.marks.durable() };

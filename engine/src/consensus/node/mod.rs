@@ -3,6 +3,8 @@
 //! Guards: messages leave in the order in which the state machine made them, and what they promise is durable by then.
 //! Leaves to its user: to bring the frames that arrive ([`Node::arrived`]); connections carry those of others, too.
 
+mod files;
+
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::rc::Rc;
@@ -14,13 +16,15 @@ use parking_lot::Mutex;
 
 use super::lease::Lease;
 use super::pulse::DiskPulse;
-use super::raft::{Config, Lead, Payload, Raft, Start, Times, Work};
+use super::raft::{Entry, Lead, Message, Payload, Raft, Start, Times};
+use super::shelf::Shelf;
 use super::store::{Found, Store};
 use super::teller::Teller;
-use super::{CopyId, ENTRY_LEN_MAX, Event, Group, Hold, Index, Members, Place, Refused, Status, Term};
+use super::time::{GroupTime, Opinions, UNHEARD_NS, Verdict};
+use super::{Agreed, CopyId, ENTRY_LEN_MAX, Event, Group, Hold, Index, Members, Place, Refused, Status, Term};
 use crate::error::{Error, Result};
 use crate::event::Event as Flag;
-use crate::format::peer::Frame;
+use crate::format::peer::{Clocks, Frame};
 use crate::runtime::peers::{Arrived, NodeId, Peers};
 use crate::runtime::{Clock, Executor, Host, LocalFuture, TaskClass};
 
@@ -37,6 +41,10 @@ pub struct NodeOptions {
     /// So much of the log is kept in memory, beside what is not in tables yet, for copies that are behind, and four times as much while one is
     /// being filled.
     pub kept_bytes: u64,
+    /// So much more is kept in files for them, but no more than a quarter of the disk's room.
+    pub filed_bytes: u64,
+    /// So much is kept in files whoever is behind, for [`Group::read`].
+    pub history_bytes: u64,
 }
 
 impl Default for NodeOptions {
@@ -44,8 +52,10 @@ impl Default for NodeOptions {
         NodeOptions {
             failover: Duration::from_millis(700),
             leases: true,
-            segment_bytes: 64 << 20,
+            segment_bytes: 32 << 20,
             kept_bytes: 64 << 20,
+            filed_bytes: 4 << 30,
+            history_bytes: 0,
         }
     }
 }
@@ -58,13 +68,15 @@ pub struct Node {
 struct Shared {
     cluster: u64,
     id: CopyId,
-    leases: bool,
+    options: NodeOptions,
     lease: Lease,
-    clock: Arc<dyn Clock>,
+    clock: Arc<GroupTime>,
+    shelf: Arc<Mutex<Shelf>>,
     peers: Arc<dyn Peers>,
     state: Mutex<State>,
-    /// There may be something to write, to tell, or an earlier moment to wake up at.
+    /// There may be something to write, to read, to tell, or an earlier moment to wake up at.
     to_write: Flag,
+    to_read: Flag,
     to_tell: Flag,
     to_tick: Flag,
 }
@@ -80,6 +92,11 @@ struct State {
     let_go: Index,
     /// See [`Hold::from`].
     holds: Vec<Weak<Index>>,
+    /// Files are kept that may be needed no more.
+    has_old_files: bool,
+    opinions: Opinions,
+    /// The last term in which this copy led and came to know the group's time.
+    timed: Option<Term>,
     disk: DiskPulse,
     failed: Option<Error>,
     is_told_of_failure: bool,
@@ -100,13 +117,18 @@ impl State {
         self.holds.retain(|hold| hold.strong_count() > 0);
         self.holds.iter().filter_map(Weak::upgrade).map(|from| *from).min().unwrap_or(Index(u64::MAX))
     }
-}
 
-/// What those who wait may wait for.
-fn look(raft: &Raft) -> (Term, Option<CopyId>, [Index; 2], [bool; 2], Option<u64>) {
-    let followed = raft.lead().map(Lead::followed);
-    let (marks, states) = ([raft.agreed(), raft.durable()], [raft.has_room(), raft.is_left_behind()]);
-    (raft.term(), raft.leader(), marks, states, followed)
+    fn knows_time(&self) -> bool {
+        self.timed.is_some() && self.timed == self.raft.leads()
+    }
+
+    /// What those who wait may wait for.
+    fn look(&self) -> (Term, Option<CopyId>, [Index; 2], [bool; 3], Option<u64>) {
+        let raft = &self.raft;
+        let followed = raft.lead().map(Lead::followed);
+        let states = [raft.has_room(), raft.is_left_behind(), self.knows_time()];
+        (raft.term(), raft.leader(), [raft.agreed(), raft.durable()], states, followed)
+    }
 }
 
 impl Node {
@@ -118,7 +140,7 @@ impl Node {
         executor: &Rc<dyn Executor>,
         options: NodeOptions,
     ) -> Result<Node> {
-        let Found { store, log, agreed } = Store::open(&host.fs(), options.segment_bytes)?;
+        let Found { mut store, log, agreed } = Store::open(&host.fs(), options.segment_bytes)?;
         let (record, clock) = (store.record(), host.clock());
         let start = Start {
             id: record.id,
@@ -130,14 +152,19 @@ impl Node {
             chance: host.random_u64(),
             kept_weight: options.kept_bytes,
         };
+        let (mut raft, shelf) = (Raft::new(start, clock.boot_ns()), store.shelf());
+        raft.set_filed(shelf.lock().begins());
         let state = State {
-            raft: Raft::new(start, clock.boot_ns()),
+            raft,
             teller: Teller::default(),
             routes: BTreeMap::new(),
             outbox: Vec::new(),
             is_sending: false,
             let_go: Index::ZERO,
             holds: Vec::new(),
+            has_old_files: false,
+            opinions: Opinions::default(),
+            timed: None,
             disk: DiskPulse::default(),
             failed: None,
             is_told_of_failure: false,
@@ -148,22 +175,26 @@ impl Node {
         let shared = Arc::new(Shared {
             cluster: record.cluster,
             id: record.id,
-            leases: options.leases,
+            options,
             lease: Lease::default(),
-            clock,
+            clock: Arc::new(GroupTime::new(clock)),
+            shelf,
             peers,
             state: Mutex::new(state),
             to_write: Flag::default(),
+            to_read: Flag::default(),
             to_tell: Flag::default(),
             to_tick: Flag::default(),
         });
         let (writing, on) = (Arc::clone(&shared), Rc::clone(executor));
         let write = async move {
-            write(&writing, on, store).await;
+            files::write(&writing, on, &mut store).await;
+            store.end().await;
             writing.state.lock().has_ended = true;
             writing.wake_all();
         };
         executor.spawn(TaskClass::Foreground, Box::pin(write));
+        executor.spawn(TaskClass::Foreground, Box::pin(files::send(Arc::clone(&shared), Rc::clone(executor))));
         executor.spawn(TaskClass::Foreground, Box::pin(tick(Arc::clone(&shared), Rc::clone(executor))));
         Ok(Node { shared })
     }
@@ -176,9 +207,21 @@ impl Node {
         }
         self.shared.act(|state, now| {
             state.routes.insert(frame.from, arrived.from);
+            match frame.message {
+                Message::Beat { term, .. } if term >= state.raft.term() => self.shared.clock.hear(frame.clocks, now),
+                Message::Follow { term, asked } if state.raft.leads() == Some(term) => {
+                    state.opinions.hear(&self.shared.clock, frame.from, frame.clocks, asked, now);
+                }
+                _ => {}
+            }
             state.raft.step(now, frame.from, frame.message);
         });
         Ok(())
+    }
+
+    /// How far this machine's clock is ahead of the group's.
+    pub fn clock_off_ms(&self) -> i64 {
+        self.shared.clock.off_ms()
     }
 
     /// Take part no more. What was proposed and is not agreed stays in the log.
@@ -204,19 +247,25 @@ impl Shared {
     /// Do something with the state, send what follows from it, and wake whom it concerns.
     fn act<T>(&self, f: impl FnOnce(&mut State, u64) -> T) -> T {
         let mut state = self.state.lock();
-        let (before, due) = (look(&state.raft), state.raft.due());
+        let (before, due) = (state.look(), state.raft.due());
         let now = self.clock.boot_ns();
         let value = f(&mut state, now);
+        if !state.knows_time() {
+            self.settle_time(&mut state, now);
+        }
         self.collect(&mut state);
-        let may_lead = self.leases && !state.is_over();
+        let may_lead = self.options.leases && !state.is_over();
         self.lease.set(state.raft.term(), if may_lead { state.raft.lease_until(now) } else { 0 });
-        let has_changed = look(&state.raft) != before;
-        let (has_work, is_sooner) = (state.raft.has_work(), state.raft.due() < due);
+        let has_changed = state.look() != before;
+        let (has_work, has_reads, is_sooner) = (state.raft.has_work(), state.raft.has_reads(), state.raft.due() < due);
         let waiting = if has_changed { std::mem::take(&mut state.waiting) } else { Vec::new() };
         drop(state);
         self.send();
         if has_work {
             self.to_write.set();
+        }
+        if has_reads {
+            self.to_read.set();
         }
         if has_changed {
             self.to_tell.set();
@@ -228,6 +277,22 @@ impl Shared {
         value
     }
 
+    /// A leader sets the group's time. A new one waits for a majority of clocks that agree; if they do not, as long as a lease lasts.
+    fn settle_time(&self, state: &mut State, now: u64) {
+        let Some(lead) = state.raft.lead() else {
+            state.opinions = Opinions::default();
+            return;
+        };
+        let patience = match state.opinions.settle(&self.clock, self.id, state.raft.config()) {
+            Verdict::Agreed => 0,
+            Verdict::Divided => Times::of_failover(self.options.failover).lease,
+            Verdict::Unheard => UNHEARD_NS,
+        };
+        if now.saturating_sub(lead.since()) >= patience {
+            state.timed = state.raft.leads();
+        }
+    }
+
     fn collect(&self, state: &mut State) {
         if let Some(why) = state.raft.broken().filter(|_| state.failed.is_none()) {
             state.failed = Some(Error::invalid(format!("this copy of the group cannot go on: {why}")));
@@ -235,7 +300,9 @@ impl Shared {
         for (to, message) in state.raft.take_sends() {
             let known = state.raft.config().member(to).map(|member| member.node);
             if let Some(node) = known.or_else(|| state.routes.get(&to).copied()).filter(|_| !state.is_over()) {
-                state.outbox.push((node, Frame { cluster: self.cluster, from: self.id, to, message }));
+                let tells_time = matches!(message, Message::Beat { .. } | Message::Follow { .. });
+                let clocks = if tells_time { self.clock.to_tell() } else { Clocks::default() };
+                state.outbox.push((node, Frame { cluster: self.cluster, from: self.id, to, message, clocks }));
             }
         }
     }
@@ -261,7 +328,7 @@ impl Shared {
     fn wake_all(&self) {
         let waiting = std::mem::take(&mut self.state.lock().waiting);
         waiting.into_iter().for_each(Waker::wake);
-        [&self.to_write, &self.to_tell, &self.to_tick].into_iter().for_each(Flag::set);
+        [&self.to_write, &self.to_read, &self.to_tell, &self.to_tick].into_iter().for_each(Flag::set);
     }
 
     fn fail(&self, error: Error) {
@@ -287,67 +354,6 @@ impl Shared {
     }
 }
 
-/// Writes all there is to write, again and again.
-async fn write(shared: &Arc<Shared>, executor: Rc<dyn Executor>, mut store: Store) {
-    let mut before = Index::ZERO;
-    loop {
-        let (work, let_go) = {
-            let mut state = shared.state.lock();
-            if state.is_over() {
-                return;
-            }
-            let (through, held) = (state.let_go, state.held());
-            state.raft.let_go(through, held);
-            let begins = state.raft.log().before().index;
-            let let_go = (begins != before).then(|| (begins, state.raft.config_at(begins).clone()));
-            let work = state.raft.take_work();
-            if work.is_some() || let_go.is_some() {
-                state.disk.begin(shared.clock.monotonic_ns());
-            }
-            (work, let_go)
-        };
-        if work.is_none() && let_go.is_none() {
-            shared.to_write.wait().await;
-            continue;
-        }
-        if let Err(error) = perform(&mut store, &executor, &work, &let_go).await {
-            pass_lead_on(shared).await;
-            shared.fail(error);
-            return;
-        }
-        before = let_go.map_or(before, |(before, _)| before);
-        shared.act(|state, now| {
-            state.disk.end(shared.clock.monotonic_ns());
-            state.raft.written(now);
-        });
-    }
-}
-
-/// A write has failed: a leader has another copy stand at once, so that the group need not wait for a silence. Meanwhile the write counts as
-/// under way, so nothing is promised.
-async fn pass_lead_on(shared: &Arc<Shared>) {
-    let handed =
-        shared.act(|state, now| state.raft.leads().filter(|term| state.raft.hand_over(now, *term, None).is_ok()));
-    if handed.is_some() {
-        shared.when(move |state| (state.is_over() || state.raft.leads() != handed).then_some(())).await;
-    }
-}
-
-async fn perform(
-    store: &mut Store,
-    executor: &Rc<dyn Executor>,
-    work: &Option<Work>,
-    let_go: &Option<(Index, (Index, Config))>,
-) -> Result<()> {
-    if let Some(work) = work {
-        store.write(executor, work).await?;
-    }
-    match let_go {
-        Some((before, config)) => store.let_go(executor, *before, config).await,
-        None => Ok(()),
-    }
-}
-
 /// Lets the state machine know that time passes.
 async fn tick(shared: Arc<Shared>, executor: Rc<dyn Executor>) {
     loop {
@@ -355,7 +361,11 @@ async fn tick(shared: Arc<Shared>, executor: Rc<dyn Executor>) {
             if now >= state.raft.due() {
                 let is_slow = state.disk.is_slow(shared.clock.monotonic_ns());
                 state.raft.set_slow(now, is_slow);
+                shared.settle_time(state, now);
                 state.raft.tick(now);
+                if state.has_old_files {
+                    shared.to_write.set();
+                }
             }
             (!state.is_over()).then(|| state.raft.due().saturating_sub(now))
         });
@@ -395,8 +405,9 @@ impl Group for Node {
                         state.is_told_of_failure = true;
                         return Event::Failed { error };
                     }
+                    let knows_time = state.knows_time();
                     let State { raft, teller, .. } = &mut *state;
-                    if let Some(event) = teller.next(raft, applied) {
+                    if let Some(event) = teller.next(raft, applied, knows_time) {
                         return event;
                     }
                 }
@@ -423,6 +434,24 @@ impl Group for Node {
     fn let_go(&self, through: Index) {
         self.shared.act(|state, _| state.let_go = state.let_go.max(through));
         self.shared.to_write.set();
+    }
+
+    fn oldest(&self) -> Index {
+        self.shared.state.lock().raft.oldest()
+    }
+
+    fn read(&self, executor: &Rc<dyn Executor>, after: Index) -> LocalFuture<'static, Option<Agreed>> {
+        let (shared, executor) = (Arc::clone(&self.shared), Rc::clone(executor));
+        Box::pin(async move {
+            let (_, entries) = files::read(&shared, &*executor, after).await?;
+            let last = Index(after.0 + entries.len() as u64);
+            let bytes = |entry: Entry| if let Payload::Data(bytes) = entry.payload { Some(bytes) } else { None };
+            Some((entries.into_iter().filter_map(bytes).collect(), last))
+        })
+    }
+
+    fn clock(&self) -> Option<Arc<dyn Clock>> {
+        Some(Arc::clone(&self.shared.clock) as Arc<dyn Clock>)
     }
 
     fn hold(&self) -> Hold {
