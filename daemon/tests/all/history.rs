@@ -4,15 +4,16 @@
 //! Calls under way at a kill stay unknown: they may be found done later, but only once, and never before they were asked
 //! for. `CORERING_TEST_HISTORY_ROUNDS` sets how many lives the daemon has (default 5 for each level).
 
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, Ordering};
 use std::time::Duration;
 
-use crate::common::{Client, Server};
+use crate::common::Server;
+use crate::common::door::Door;
 use corering_daemon::resp::Value;
 use corering_proof::load::Load;
 use corering_proof::{Client as Recorder, Condition, History, Monotonic, Op, Ret, Told, linear};
 
-const CLIENTS: u32 = 5;
+pub const CLIENTS: u32 = 5;
 const KEYS: u64 = 6;
 
 fn rounds() -> u32 {
@@ -20,8 +21,8 @@ fn rounds() -> u32 {
 }
 
 /// The command of a call, and what its reply means.
-fn command(key: u64, op: Op) -> Vec<String> {
-    let key = format!("register:{key}");
+fn command(prefix: &str, key: u64, op: Op) -> Vec<String> {
+    let key = format!("{prefix}:{key}");
     let words: Vec<String> = match op {
         Op::Get => vec!["GET".into(), key],
         Op::Put(value) => vec!["SET".into(), key, value.to_string()],
@@ -51,15 +52,23 @@ fn told(op: Op, reply: std::io::Result<Value>) -> Told<Ret> {
     })
 }
 
-/// Call until the server is gone.
-fn run_client(port: u16, clock: Monotonic, number: u32, answered: &AtomicU32, over: &AtomicBool) -> History<Op, Ret> {
+/// Call until the connection is gone. The keys begin with `prefix`.
+pub fn run_client(
+    door: Door<'_>,
+    prefix: &str,
+    clock: Monotonic,
+    number: u32,
+    answered: &AtomicU32,
+    over: &AtomicBool,
+) -> History<Op, Ret> {
     let mut recorder = Recorder::new(clock, number);
-    let mut load = Load::new(u64::from(port), number, KEYS).without_comparisons();
-    let Ok(mut client) = Client::try_connect(port) else { return Vec::new() };
+    let mut load = Load::new(fastrand::u64(..), number, KEYS).without_comparisons();
+    let Some(mut client) = door.connect() else { return Vec::new() };
     while !over.load(Ordering::Relaxed) {
+        door.pause();
         let (key, op) = load.draw();
         recorder.ask(key, op);
-        let told = told(op, client.try_call(&command(key, op)));
+        let told = told(op, door.heard(client.try_call(&command(prefix, key, op))));
         let gone = told == Told::Nothing;
         recorder.told(told);
         if gone {
@@ -86,12 +95,12 @@ fn run(flags: &[&str], seed: u64) {
     for round in 0..rounds() {
         let mut server = Server::start_in(&dir, flags);
         let (answered, over) = (AtomicU32::new(0), AtomicBool::new(false));
-        let port = server.port;
+        let port = AtomicU16::new(server.port);
         std::thread::scope(|scope| {
             let clients: Vec<_> = (0..CLIENTS)
                 .map(|n| {
-                    let (answered, over, number) = (&answered, &over, round * CLIENTS + n);
-                    scope.spawn(move || run_client(port, clock, number, answered, over))
+                    let (door, answered, over, number) = (Door::Alone(&port), &answered, &over, round * CLIENTS + n);
+                    scope.spawn(move || run_client(door, "register", clock, number, answered, over))
                 })
                 .collect();
             for _ in 0..3 {
@@ -118,7 +127,7 @@ fn run(flags: &[&str], seed: u64) {
     let mut recorder = Recorder::new(clock, rounds() * CLIENTS);
     for key in 0..KEYS {
         recorder.ask(key, Op::Get);
-        recorder.told(told(Op::Get, client.try_call(&command(key, Op::Get))));
+        recorder.told(told(Op::Get, client.try_call(&command("register", key, Op::Get))));
     }
     history.extend(recorder.into_calls());
     let accepted = linear::check(history).unwrap_or_else(|refusal| panic!("{flags:?}, seed {seed}: {refusal}"));

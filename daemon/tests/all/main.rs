@@ -4,6 +4,8 @@
 mod backup;
 mod clients;
 mod cluster;
+mod cluster_answers;
+mod cluster_history;
 mod cluster_members;
 mod cluster_upkeep;
 mod collections;

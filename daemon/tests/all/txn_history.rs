@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU16, AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::common::client::encode;
+use crate::common::door::Door;
 use crate::common::{Client, Server};
 use corering_daemon::resp::Value;
 use corering_proof::txn::load::{Course, Doing, Judged, Plan, Step, Way, judge};
@@ -37,7 +38,7 @@ impl From<std::io::Error> for Ended {
 
 /// One client; it connects again whenever the server is back.
 struct Player<'a> {
-    port: &'a AtomicU16,
+    door: Door<'a>,
     client: Option<Client>,
     number: u32,
     course: Course,
@@ -62,7 +63,7 @@ impl Player<'_> {
 
     fn connected(&mut self) -> &mut Client {
         while self.client.is_none() {
-            self.client = Client::try_connect(self.port.load(Ordering::SeqCst)).ok();
+            self.client = self.door.connect();
             if self.client.is_none() {
                 std::thread::sleep(Duration::from_millis(2));
             }
@@ -70,10 +71,14 @@ impl Player<'_> {
         self.client.as_mut().expect("connected just now")
     }
 
+    fn try_call(&mut self, args: &[&[u8]]) -> std::io::Result<Value> {
+        let reply = self.connected().try_call(args);
+        self.door.heard(reply)
+    }
+
     /// A reply that is not an error, unless it is one that says that nothing was done.
     fn call(&mut self, args: &[&[u8]]) -> Result<Value, Ended> {
-        let reply = self.connected().try_call(args)?;
-        Player::accept(reply)
+        Player::accept(self.try_call(args)?)
     }
 
     fn accept(reply: Value) -> Result<Value, Ended> {
@@ -92,6 +97,7 @@ impl Player<'_> {
     fn one(&mut self) -> Txn {
         let mut random = self.random.fork();
         let plan = self.course.plan(|n| random.u64(..n), self.values);
+        self.door.pause();
         self.connected();
         let asked = self.tick();
         let mut doing = Doing::new(self.course);
@@ -165,9 +171,12 @@ impl Player<'_> {
                 }
             }
         }
-        let commit = match self.connected().try_call(&[b"TX.COMMIT", &id[..]]) {
+        let commit = match self.try_call(&[b"TX.COMMIT", &id[..]]) {
             Ok(reply) => Player::accept(reply)?.as_integer().expect("a commit's number"),
-            Err(_) => self.fate(&id).ok_or(Ended::Refused)?,
+            Err(_) => {
+                self.client = None;
+                self.fate(&id).ok_or(Ended::Refused)?
+            }
         };
         // Now and then, what is told is told again.
         if commit > 0 && self.random.u32(..16) == 0 {
@@ -180,7 +189,7 @@ impl Player<'_> {
     /// What became of a transaction of which nobody told.
     fn fate(&mut self, id: &[u8]) -> Option<i64> {
         loop {
-            match self.connected().try_call(&[b"TX.FATE", id]) {
+            match self.try_call(&[b"TX.FATE", id]) {
                 Ok(Value::Null) => return None,
                 Ok(Value::Integer(commit)) => return Some(commit),
                 Ok(Value::Error(text)) if text.starts_with(b"TRYAGAIN ") => {}
@@ -218,7 +227,7 @@ impl Player<'_> {
             }
             client.reply()
         });
-        let reply = Player::accept(replied.map_err(|_| Ended::Unknown)?)?;
+        let reply = Player::accept(self.door.heard(replied).map_err(|_| Ended::Unknown)?)?;
         let mut told = Doing::new(self.course);
         let parts = reply.as_array().expect("EXEC answers an array");
         assert_eq!(parts.len(), plan.steps.len());
@@ -257,7 +266,7 @@ impl Player<'_> {
             }
             client.reply()
         });
-        match Player::accept(replied.map_err(|_| Ended::Unknown)?)? {
+        match Player::accept(self.door.heard(replied).map_err(|_| Ended::Unknown)?)? {
             Value::Null => Err(Ended::Refused),
             _ => Ok(()),
         }
@@ -271,10 +280,10 @@ fn changed(step: &Step) -> Option<u64> {
     }
 }
 
-fn played(port: &AtomicU16, course: Course) -> Vec<Txn> {
+pub fn played(door: Door<'_>, course: Course) -> Vec<Txn> {
     let (ticks, values) = (AtomicU64::new(0), AtomicI64::new(1));
     let player = |number: u32| Player {
-        port,
+        door,
         client: None,
         number,
         course,
@@ -373,7 +382,7 @@ fn transactions_over_sockets_are_strictly_serializable() {
             let mut total = Judged::default();
             while total.transactions < wanted {
                 let course = Course::of(total.courses);
-                let history = played(&port, course);
+                let history = played(Door::Alone(&port), course);
                 total.add(&judge(&history).unwrap_or_else(|why| panic!("{course:?}: {why}")));
             }
             total

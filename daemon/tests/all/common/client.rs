@@ -31,7 +31,11 @@ impl Client {
     }
 
     pub fn try_connect(port: u16) -> std::io::Result<Client> {
-        let stream = TcpStream::connect(("127.0.0.1", port))?;
+        Client::try_connect_to(([127, 0, 0, 1], port).into())
+    }
+
+    pub fn try_connect_to(address: std::net::SocketAddr) -> std::io::Result<Client> {
+        let stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(PATIENCE))?;
         stream.set_write_timeout(Some(PATIENCE))?;

@@ -5,6 +5,7 @@
 pub mod client;
 pub mod cluster;
 pub mod dialogue;
+pub mod door;
 pub mod redis;
 pub mod server;
 

@@ -1,0 +1,46 @@
+//! Where the clients whose histories are judged find their servers: one that comes and goes, or the nodes of a cluster.
+
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU16, Ordering};
+use std::time::Duration;
+
+use corering_daemon::resp::Value;
+
+use super::Client;
+
+#[derive(Clone, Copy)]
+pub enum Door<'a> {
+    /// The server's port of the moment.
+    Alone(&'a AtomicU16),
+    /// Clients pause so long between two calls.
+    Nodes(&'a [SocketAddr], Duration),
+}
+
+impl Door<'_> {
+    pub fn connect(self) -> Option<Client> {
+        match self {
+            Door::Alone(port) => Client::try_connect(port.load(Ordering::SeqCst)).ok(),
+            Door::Nodes(nodes, _) => Client::try_connect_to(nodes[fastrand::usize(..nodes.len())]).ok(),
+        }
+    }
+
+    pub fn pause(self) {
+        if let Door::Nodes(_, pause) = self {
+            std::thread::sleep(pause.mul_f64(2.0 * fastrand::f64()));
+        }
+    }
+
+    /// The answer to a call; an error also if a node tells that it has lost the lead, or finds no leader. Whether the call was done is
+    /// unknown then.
+    pub fn heard(self, reply: std::io::Result<Value>) -> std::io::Result<Value> {
+        let is_lost = |text: &str| {
+            ["CLUSTERDOWN", "another copy leads", "the engine is closed"].iter().any(|cause| text.contains(cause))
+        };
+        match (self, reply?) {
+            (Door::Nodes(..), Value::Error(text)) if is_lost(&String::from_utf8_lossy(&text)) => {
+                Err(std::io::ErrorKind::ConnectionAborted.into())
+            }
+            (_, reply) => Ok(reply),
+        }
+    }
+}
