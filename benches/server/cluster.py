@@ -1,8 +1,9 @@
-"""Three nodes of ours beside three of etcd, all on this machine: durable puts, and the pause after a leader is lost.
+"""Three nodes of ours beside three of etcd, all on this machine: durable puts, the pause after a leader is lost, the filling of a new node.
 
-    python3 benches/server/cluster.py [--program FILE] [--seconds N] [--take-overs N] [puts] [take_overs]
+    cargo build --release -p corering -p corering-benches --bin corering --bin floor
+    python3 benches/server/cluster.py [--program FILE] [--seconds N] [--take-overs N] [--gigabytes N] [puts] [take_overs] [filling]
 
-Needs redis-cli and etcd (Debian: redis-tools, etcd-server). One client loop drives both, by RESP and by gRPC.
+Needs redis-cli and etcd (Debian: redis-tools, etcd-server). One client loop drives all, by RESP and by gRPC.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
 from itertools import count, islice
 from pathlib import Path
 from statistics import median
@@ -34,10 +36,13 @@ HOST = "127.0.0.1"
 NODES = 3
 ROUNDS = 3
 VALUE = b"v" * 100
+#: Values in a request that loads a database, and the length of each.
+BULK, BULK_LEN = 250, 4000
 #: A cluster that is not ready by then has failed.
 READY_S = 60
 Rows = Iterator[list[str]]
 T = TypeVar("T")
+C = TypeVar("C", bound="Cluster")
 
 
 class Writer(ABC):
@@ -211,7 +216,7 @@ class Ours(Cluster):
 
     def leader(self) -> int | None:
         status = self.ask(0, "CLUSTER", "STATUS")
-        whole = {int(port): does for port, does in re.findall(r":(\d+)\ndoes\n(leads|votes)\nbehind\n0\n", status)}
+        whole = {int(port): does for port, does in re.findall(r":(\d+)\nversion\n.*\ndoes\n(leads|votes)\nbehind\n0\n", status)}
         roles = [whole.get(port) for port in self.ports]
         return roles.index("leads") if all(roles) else None
 
@@ -246,12 +251,31 @@ class Etcd(Cluster):
         return [state["header"]["member_id"] for state in states].index(states[0]["leader"])
 
 
+class Floor(Cluster):
+    """Programs that only store a block and answer: benches/floor."""
+
+    name = "the floor"
+    writer = RespWriter
+
+    def command(self, node: int) -> Sequence[object]:
+        return [self.program.with_name("floor"), self.ports[node], self.home / str(node), *(self.ports[1:] if node == 0 else ())]
+
+    def found(self) -> None:
+        for node in reversed(range(NODES)):
+            self.start(node)
+            self.until(partial(socket.create_connection, (HOST, self.ports[node]))).close()
+
+    def leader(self) -> int | None:
+        return 0
+
+
 @contextmanager
-def running(kind: type[Cluster], program: Path) -> Iterator[Cluster]:
+def running(kind: type[C], program: Path, *, is_founded: bool = True) -> Iterator[C]:
     with tempfile.TemporaryDirectory(dir=os.environ.get("CORERING_BENCH_DIR")) as home:
         cluster = kind(Path(home), program)
         try:
-            cluster.found()
+            if is_founded:
+                cluster.found()
             yield cluster
         finally:
             for node in list(cluster.processes):
@@ -290,13 +314,16 @@ def percentile(values: Sequence[float], percent: int) -> float:
 
 
 def puts(options: argparse.Namespace) -> Rows:
-    """Durable puts of 100 bytes, by writers that each wait for their answer. The two clusters take turns; each figure is the median of the
-    rounds. The client is one Python thread, whose share of a processor is given: near 100 % the client is the limit."""
+    """Durable puts of 100 bytes, by writers that each wait for their answer. The clusters take turns; each figure is the median of the
+    rounds. The client is one Python thread, whose share of a processor is given: near 100 % the client is the limit. The floor is three
+    programs that write a block each and answer once two have, without TLS."""
     yield ["writers", "at", "cluster", "puts a second", "p50, us", "p99, us", "client", "rate over etcd's"]
-    with running(Ours, options.program) as ours, running(Etcd, options.program) as etcd:
+    with running(Ours, options.program) as ours, running(Etcd, options.program) as etcd, running(Floor, options.program) as floor:
         for writers, place in ((1, "the leader"), (1, "a follower"), (64, "the leader")):
             rounds: dict[Cluster, list[tuple[float, ...]]] = {ours: [], etcd: []}
-            for cluster in [ours, etcd] * ROUNDS:
+            if (writers, place) == (1, "the leader"):
+                rounds[floor] = []
+            for cluster in [*rounds] * ROUNDS:
                 node, used = (cluster.until(cluster.leader) + (place == "a follower")) % NODES, time.process_time()
                 times = load(cluster, node, writers, options.seconds)
                 share = (time.process_time() - used) / options.seconds
@@ -347,13 +374,48 @@ def take_overs(options: argparse.Namespace) -> Rows:
             yield [loss.name, kind.name, str(len(pauses)), *(f"{percentile(pauses, percent):.2f}" for percent in (50, 90, 99, 100))]
 
 
+def filling(options: argparse.Namespace) -> Rows:
+    """A second node joins a database of random values while eight clients write durable puts at the first. Both have the same disk."""
+    yield ["the second node", "seconds", "MB a second", "puts a second", "p50, us", "p99, us"]
+    with running(Ours, options.program, is_founded=False) as ours:
+        ours.start(0)
+        with closing(ours.until(partial(RespWriter, ours.ports[0], READY_S))) as writer:
+            for number in range(int(options.gigabytes * 1e9) // (BULK * BULK_LEN)):
+                keys = (b"bulk:%07d:%03d" % (number, nth) for nth in range(BULK))
+                words = [b"MSET", *(word for name in keys for word in (name, random.randbytes(BULK_LEN)))]
+                writer.socket.sendall(b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words))
+                while not writer.receive():
+                    pass
+        invitation = ours.ask(0, "CLUSTER", "START").strip()
+        ours.until(lambda: ours.ask(0, "SET", "ready", "1") == "OK\n" or None)
+        data = Server(ours.processes[0].pid, ours.ports[0], ours.home / "0")
+        # Merges end first.
+        written = -1
+        while written != (written := data.written()):
+            time.sleep(3)
+
+        def row(state: str, goes_on: Callable[[float], bool], megabytes: float) -> list[str]:
+            began, times = time.perf_counter(), []
+            while goes_on(seconds := time.perf_counter() - began):
+                times += load(ours, 0, 8, 1)
+            figures = (seconds, megabytes / seconds, len(times) / seconds, percentile(times, 50) * 1e6, percentile(times, 99) * 1e6)
+            return [state, *(f"{figure:,.0f}" for figure in figures)]
+
+        yield row("is not there", lambda seconds: seconds < 5 * options.seconds, 0)
+        ours.start(1, "--join", invitation)
+        yield row("is filled", lambda _: "joined the cluster" not in (ours.home / "1.log").read_text(), options.gigabytes * 1e3)
+        ours.until(lambda: ours.ask(0, "CLUSTER", "STATUS").count("behind\n0\n") == 2 or None)
+        yield row("follows", lambda seconds: seconds < 5 * options.seconds, 0)
+
+
 def main() -> None:
-    tables = {table.__name__: table for table in (puts, take_overs)}
+    tables = {table.__name__: table for table in (puts, take_overs, filling)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("tables", nargs="*", default=list(tables), help="puts, take_overs; both if none is named")
+    parser.add_argument("tables", nargs="*", default=list(tables), help="puts, take_overs, filling; all if none is named")
     parser.add_argument("--program", type=Path, default=BUILT, help="our daemon [default: the release build]")
     parser.add_argument("--seconds", type=float, default=3, help="of each round of puts [default: 3]")
     parser.add_argument("--take-overs", type=int, default=100, help="for each cluster and signal [default: 100]")
+    parser.add_argument("--gigabytes", type=float, default=10, help="of the database that a node is filled with [default: 10]")
     options = parser.parse_args()
     if not set(options.tables) <= set(tables):
         parser.error(f"the tables are {', '.join(tables)}")

@@ -1,8 +1,11 @@
-"""Leaders are killed, stopped and cut off while 100 clients write: ours, and Redis with Sentinel. Prints benches/results/LOSSES.md.
+"""Leaders are killed, stopped and cut off while 100 clients write: ours, and Redis with Sentinel. Another cluster of ours has
+`corering chaos` meanwhile. Prints benches/results/LOSSES.md.
 
-    python3 benches/server/losses.py [--program FILE] [--take-overs N] [--redis-take-overs N]
+    python3 benches/server/losses.py [--program FILE] [--take-overs N] [--redis-take-overs N] [--chaos-minutes N] [--judges FILE]
 
 Each node has a network namespace. Needs root, iproute2, nftables and redis-server. Ends with 1 if anything of ours is wrong.
+The judges are the program of the daemon's tests, which `cargo test --workspace --test all --no-run` names: its clients record histories
+meanwhile (daemon/tests/all/cluster_history.rs).
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ import argparse
 import asyncio
 import os
 import random
+import re
 import signal
 import subprocess
 import sys
@@ -20,6 +24,8 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
+from dataclasses import dataclass, field
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any, TypeVar
@@ -97,7 +103,8 @@ class Ours(Servers):
 
     def start(self, node: int, *flags: str) -> None:
         place = ["--bind", self.hosts[node].address, "--port", PORT, "--dir", self.home / str(node)]
-        self.servers[node] = self.spawn(node, self.program, "serve", *place, "--shards", 2, "--protected-mode", "no", *flags)
+        settings = ["--shards", 2, "--protected-mode", "no", "--chaos", "yes"]
+        self.servers[node] = self.spawn(node, self.program, "serve", *place, *settings, *flags)
 
     async def found(self) -> None:
         self.start(0)
@@ -175,12 +182,11 @@ async def take_over(servers: Servers, loss: str) -> float:
             # A master that is cut off goes on answering.
             return time.perf_counter() if server.writer.get_extra_info("peername")[0] != host.address else None
 
+    began = time.perf_counter()
     if loss == "cut":
         await asyncio.to_thread(host.cut)
     else:
         process.send_signal(signal.SIGKILL if loss == "kill" else signal.SIGSTOP)
-    began = time.perf_counter()
-    if loss != "cut":
         # Until the signal has had its effect, the leader may still answer.
         os.waitid(os.P_PID, process.pid, os.WEXITED | os.WSTOPPED | os.WNOWAIT)
     pause = await servers.until(write, pause_s=0.005) - began
@@ -194,18 +200,57 @@ async def take_over(servers: Servers, loss: str) -> float:
     return pause
 
 
-async def measure(servers: Servers, take_overs: int) -> tuple[list[list[str]], list[str], int]:
-    """A row of times for each kind of loss, the row of faults, and their sum."""
+@dataclass
+class Outcome:
+    #: A row for each kind of loss, and the row of faults.
+    times: list[list[str]] = field(default_factory=list)
+    faults: list[str] = field(default_factory=list)
+    judged: str = ""
+    is_wrong: bool = False
+
+
+async def lose_leaders(take_overs: int, servers: Servers, outcome: Outcome) -> str:
+    pauses: dict[str, list[float]] = {loss: [] for loss in LOSSES}
+    for nth in range(take_overs):
+        loss = LOSSES[nth % len(LOSSES)]
+        pauses[loss].append(await take_over(servers, loss))
+    for loss, seen in pauses.items():
+        outcome.times.append([loss, servers.name, str(len(seen)), *(f"{percentile(seen, part):.2f}" for part in (50, 90, 99, 100))])
+    return f"{take_overs:,} take-overs"
+
+
+async def have_chaos(minutes: float, servers: Servers, _: Outcome) -> str:
+    words = ["chaos", "--host", servers.hosts[0].address, "--port", PORT, "--every", "4s", "--for", "3s", "stop,kill,cut,slow-disk,lead"]
+    with tempfile.TemporaryFile() as said:
+        chaos = subprocess.Popen(servers.hosts[0].command(servers.program, *words), env=environment(), stdout=said)
+        servers.others.append(chaos)
+        await asyncio.sleep(60 * minutes)
+        assert chaos.poll() is None, "`corering chaos` has ended"
+        chaos.kill()
+        said.seek(0)
+        return f"{said.read().count(b' at node '):,} faults of `corering chaos` in {minutes:g} minutes"
+
+
+Disturb = Callable[[Servers, Outcome], Awaitable[str]]
+
+
+async def measure(servers: Servers, disturb: Disturb, judges: Path | None) -> Outcome:
     await servers.found()
     await servers.until(servers.leader)
     kinds = (Strings, Pushes, StreamEntries, Transactions)
     own: list[Writes] = [kinds[who % len(kinds)](f"writer:{who}:") for who in range(WRITERS * 4 // 5)]
     locks = [servers.holds(f"lock:{number}") for number in range(WRITERS // 20)]
     writers = [asyncio.create_task(keep_writing(servers, who % NODES, writes)) for who, writes in enumerate([*own, *locks * 4])]
-    pauses: dict[str, list[float]] = {loss: [] for loss in LOSSES}
-    for nth in range(take_overs):
-        loss = LOSSES[nth % len(LOSSES)]
-        pauses[loss].append(await take_over(servers, loss))
+    outcome, judging = Outcome(), None
+    if judges:
+        nodes = {"CORERING_TEST_NODES": ",".join(f"{host.address}:{PORT}" for host in servers.hosts)}
+        judging = subprocess.Popen([judges, "cluster_history::", "--nocapture"], env=nodes, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        servers.others.append(judging)
+    troubles = await disturb(servers, outcome)
+    if judging:
+        said, _ = await asyncio.to_thread(judging.communicate)
+        outcome.judged = "".join(re.findall(r"judged: (.*)", said.decode()))
+        outcome.is_wrong = judging.returncode != 0 or not outcome.judged
     leader = await servers.until(servers.leader)
     for writer in writers:
         if writer.done():
@@ -219,35 +264,42 @@ async def measure(servers: Servers, take_overs: int) -> tuple[list[list[str]], l
         for writes in (*own, *locks):
             assert writes.answered, f"{servers.name} has answered no write of {writes.key}"
             faults += await writes.faults(server)
-    parts = (50, 90, 99, 100)
-    times = [[loss, servers.name, str(len(seen)), *(f"{percentile(seen, part):.2f}" for part in parts)] for loss, seen in pauses.items()]
-    figures = (take_overs, sum(len(writes.answered) for writes in (*own, *locks)), *(faults[fault] for fault in FAULTS))
-    return times, [servers.name, *(f"{figure:,}" for figure in figures)], sum(faults.values())
+    figures = (sum(len(writes.answered) for writes in (*own, *locks)), *(faults[fault] for fault in FAULTS))
+    outcome.faults = [servers.name, troubles, *(f"{figure:,}" for figure in figures)]
+    if judges:
+        outcome.judged = f"- {troubles}: {'REFUSED' if outcome.is_wrong else 'accepted'}. {outcome.judged}."
+    outcome.is_wrong |= faults.total() > 0
+    return outcome
 
 
-async def run(kind: type[Servers], numbers: range, program: Path, take_overs: int) -> tuple[list[list[str]], list[str], int]:
-    with hosts(numbers) as places, tempfile.TemporaryDirectory(dir=os.environ.get("CORERING_BENCH_DIR")) as home:
+async def run(kind: type[Servers], first: int, program: Path, disturb: Disturb, judges: Path | None) -> Outcome:
+    with hosts(range(first, first + NODES)) as places, tempfile.TemporaryDirectory(dir=os.environ.get("CORERING_BENCH_DIR")) as home:
         servers = kind(places, Path(home), program)
         try:
-            return await measure(servers, take_overs)
+            return await measure(servers, disturb, judges)
         finally:
             servers.end()
 
 
 async def report(options: argparse.Namespace) -> int:
-    ours, theirs = await asyncio.gather(
-        run(Ours, range(1, 1 + NODES), options.program, options.take_overs),
-        run(Sentinels, range(11, 11 + NODES), options.program, options.redis_take_overs),
-    )
-    print("# What the loss of a leader costs\n\nMade by `python3 benches/server/losses.py`, both systems at the same time.")
+    runs = [
+        run(Ours, 1, options.program, partial(lose_leaders, options.take_overs), options.judges),
+        run(Ours, 21, options.program, partial(have_chaos, options.chaos_minutes), options.judges),
+        run(Sentinels, 11, options.program, partial(lose_leaders, options.redis_take_overs), None),
+    ]
+    *ours, theirs = await asyncio.gather(*runs)
+    print("# What the loss of a leader costs\n\nMade by `python3 benches/server/losses.py`, all clusters at the same time.")
     print(f"Three nodes each, in network namespaces; all of them and the clients share one disk and {processor()}.")
     print(f"\n## Faults\n\n{WRITERS} clients at all nodes write strings, lists, streams, transactions over six keys, and under locks.")
     print("Counted in the end: answered writes that are not there, and the like. Redis has `appendfsync always`, and no `WAIT`.\n")
-    print_table([["system", "take-overs", "answered writes", *FAULTS], ours[1], theirs[1]])
+    print_table([["system", "troubles", "answered writes", *FAULTS], *(one.faults for one in (*ours, theirs))])
+    if options.judges:
+        print("\nFurther clients of ours record histories, which the judges of `proof/` check:\n", *(one.judged for one in ours), sep="\n")
     print("\n## Pauses\n\nSeconds until another node answers a write. A cut parts the leader from the other nodes, not from its clients.")
+    print("Its time includes the start of the program that makes it.")
     print("`failover` and `down-after-milliseconds` are 700.\n")
-    print_table([["loss", "system", "take-overs", "p50", "p90", "p99", "max"], *ours[0], *theirs[0]])
-    return int(ours[2] > 0)
+    print_table([["loss", "system", "take-overs", "p50", "p90", "p99", "max"], *ours[0].times, *theirs.times])
+    return int(any(one.is_wrong for one in ours))
 
 
 def main() -> None:
@@ -255,6 +307,8 @@ def main() -> None:
     parser.add_argument("--program", type=Path, default=BUILT, help="our daemon [default: the release build]")
     parser.add_argument("--take-overs", type=int, default=2000, help="of ours, a good second each [default: 2000]")
     parser.add_argument("--redis-take-overs", type=int, default=100, help="some twenty seconds each [default: 100]")
+    parser.add_argument("--chaos-minutes", type=float, default=60, help="of `corering chaos`, at a cluster of its own [default: 60]")
+    parser.add_argument("--judges", type=Path, help="the program of the daemon's tests [default: no histories are judged]")
     options = parser.parse_args()
     if min(options.take_overs, options.redis_take_overs) < len(LOSSES):
         parser.error(f"give {len(LOSSES)} take-overs at least, one of each kind")

@@ -1,0 +1,98 @@
+//! The least that a durable put costs in three copies: a write here and one at either of two others, with nothing else done.
+//!
+//! `floor PORT FILE [OTHER_PORT ...]` listens on loopback. It stores each piece of input that comes as one block, passes it on to the
+//! others, and answers `+OK` once its own write and one of theirs are durable. A connection has one request under way.
+//! `benches/server/cluster.py` measures it.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+
+use corering_engine::runtime::{AlignedBuf, BLOCK};
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::fs::OFlags;
+
+const BLOCKS: u64 = 4096;
+/// Between nodes every request has this length, so that none is taken for a part of another.
+const FRAME: usize = 256;
+const OK: &[u8] = b"+OK\r\n";
+
+/// A file that was written whole before, and is written round and round.
+struct Ring {
+    file: File,
+    block: AlignedBuf,
+    written: u64,
+}
+
+impl Ring {
+    fn create(path: &str) -> io::Result<Ring> {
+        let flags = (OFlags::DIRECT | OFlags::DSYNC).bits().cast_signed();
+        let file = OpenOptions::new().write(true).create_new(true).custom_flags(flags).open(path)?;
+        file.write_all_at(&AlignedBuf::zeroed(BLOCKS as usize * BLOCK), 0)?;
+        Ok(Ring { file, block: AlignedBuf::zeroed(BLOCK), written: 0 })
+    }
+
+    fn store(&mut self, frame: &[u8]) -> io::Result<()> {
+        self.block[..frame.len()].copy_from_slice(frame);
+        self.written += 1;
+        self.file.write_all_at(&self.block, self.written % BLOCKS * BLOCK as u64)
+    }
+}
+
+/// Another node, and how many bytes of answers it owes.
+struct Other(TcpStream, usize);
+
+/// Until one of them has answered all.
+fn await_one(others: &mut [Other]) -> io::Result<()> {
+    while others.iter().all(|other| other.1 > 0) {
+        let mut asked: Vec<PollFd<'_>> = others.iter().map(|other| PollFd::new(&other.0, PollFlags::IN)).collect();
+        poll(&mut asked, None)?;
+        let ready: Vec<bool> = asked.iter().map(|one| !one.revents().is_empty()).collect();
+        for (other, _) in others.iter_mut().zip(ready).filter(|(_, is_ready)| *is_ready) {
+            other.1 -=
+                Some(other.0.read(&mut [0; 4096])?).filter(|len| *len > 0).ok_or(io::ErrorKind::UnexpectedEof)?;
+        }
+    }
+    Ok(())
+}
+
+fn serve(mut client: TcpStream, ring: &mut Ring, others: &mut [Other]) -> io::Result<()> {
+    client.set_nodelay(true)?;
+    let mut frame = [0; FRAME];
+    loop {
+        if others.is_empty() {
+            client.read_exact(&mut frame)?;
+            ring.store(&frame)?;
+        } else {
+            if client.read(&mut frame)? == 0 {
+                return Ok(());
+            }
+            for other in others.iter_mut() {
+                other.0.write_all(&frame)?;
+                other.1 += OK.len();
+            }
+            ring.store(&frame)?;
+            await_one(others)?;
+        }
+        client.write_all(OK)?;
+    }
+}
+
+fn main() -> io::Result<()> {
+    let words: Vec<String> = std::env::args().skip(1).collect();
+    let [port, path, others @ ..] = &words[..] else {
+        return Err(io::Error::other("usage: floor PORT FILE [OTHER_PORT ...]"));
+    };
+    let mut ring = Ring::create(path)?;
+    let connect = |port: &String| {
+        let stream = TcpStream::connect(format!("127.0.0.1:{port}"))?;
+        stream.set_nodelay(true).map(|()| Other(stream, 0))
+    };
+    let mut others: Vec<Other> = others.iter().map(connect).collect::<io::Result<_>>()?;
+    for client in TcpListener::bind(format!("127.0.0.1:{port}"))?.incoming() {
+        // Clients go without a word.
+        let _ = serve(client?, &mut ring, &mut others);
+    }
+    Ok(())
+}
