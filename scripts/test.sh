@@ -37,8 +37,8 @@ build_debug() { [ -n "$built" ] || of_all build --all-targets; }
 step_build() { build_debug; }
 step_benches() { of_all test --bench micro; }
 # Instructions of the steps of a put and a get, which no busy machine changes.
-build_count() { CARGO_PROFILE_RELEASE_DEBUG=false cargo build "${jobs[@]}" --release -p corering-benches --bin count; }
-step_count() { build_count && "$target/release/count"; }
+build_count() { cargo build "${jobs[@]}" --profile count -p corering-benches --bin count; }
+step_count() { build_count && "$target/count/count"; }
 step_scripts() { bash scripts/lint.sh scripts && "${PYTHON:-python3}" scripts/notices.py --check; }
 # The wheel with the engine's checks on, and not optimised: that would take longer than all its tests.
 export MATURIN_PEP517_ARGS="--profile plain"
@@ -56,7 +56,7 @@ step_readme() {
     build_debug && "${PYTHON:-python3}" scripts/readme-test.py && "${PYTHON:-python3}" scripts/manual-test.py
 }
 # C and C++ are compiled and run by the tests of the crate corering-ffi, in the step `rust`.
-all_steps=(prepare format scripts build rust benches python node install readme count clippy surface)
+all_steps=(prepare format scripts build rust python node install readme count clippy benches surface)
 
 steps=("$@")
 summary=()

@@ -26,7 +26,6 @@ fn text(e: impl std::fmt::Display) -> String {
 fn options(shards: u16) -> Options {
     Options {
         shards: Some(shards),
-        // The stage grows with it, and the simulation looks through the stage at each step.
         segment_bytes: 1 << 20,
         memtable_bytes: 16 << 20,
         compression: Compression::None,
@@ -48,7 +47,7 @@ async fn put_all(engine: &Engine, model: &Model, fill: u8) -> Result<(), String>
 fn verify(engine: &Engine, model: &Model) -> Result<(), String> {
     for (key, fill) in &*model.borrow() {
         let found = engine.client().get(KS, &key.to_be_bytes()).map_err(text)?;
-        let is_right = found.is_some_and(|v| v.bytes.len() == VALUE_LEN && v.bytes.iter().all(|byte| byte == fill));
+        let is_right = found.is_some_and(|v| v.bytes == vec![*fill; VALUE_LEN]);
         if !is_right {
             return Err(format!("key {key} is not {fill}"));
         }
@@ -73,7 +72,12 @@ type Course = Pin<Box<dyn Future<Output = Result<(), String>>>>;
 /// Take a course on a machine that begins to lie as soon as the course says so, lose the power, and look what is left. Says whether
 /// there was a lie.
 fn on_a_liar(nth: u64, fault: Fault, course: fn(Liar) -> Course) -> Result<bool, String> {
-    let sim = Sim::with(nth, SimConfig { step_budget: 4_000_000, ..SimConfig::of_seed(nth) }, Disk::new());
+    // The machine stops only at the end.
+    let sim = Sim::with(
+        nth,
+        SimConfig { step_budget: 4_000_000, region_points: false, ..SimConfig::of_seed(nth) },
+        Disk::new(),
+    );
     let model = Model::default();
     let lie = FaultRule::new("*.table", fault, When::Nth(nth));
     sim.block_on(course(Liar { sim: sim.clone(), model: Rc::clone(&model), lie })).map_err(text)??;

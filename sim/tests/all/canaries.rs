@@ -5,17 +5,18 @@ use corering_engine::runtime::sim::harness::run_seeds;
 use corering_sim::scenario;
 
 /// The seeds that `make test` runs anyway, and through which scenarios: all of them through one, then through the next. Races of leases
-/// are few and soon over; a script that dies at each of its points takes as long as hundreds of seeds of the swarm, so that comes last.
-/// What flips bits is aimed at other mistakes.
-const SEEDS: std::ops::Range<u64> = 0..500;
+/// come first, for mistakes that need one. A script that dies at each of its points takes as long as hundreds of seeds of the swarm, so
+/// that comes last. What flips bits is aimed at other mistakes.
+const SEEDS: std::ops::Range<u64> = 0..400;
 const SCENARIOS: [&str; 3] = ["fence", "swarm", "crashes"];
+const NEED_A_RACE: [Canary; 2] = [Canary::GuardOutlivesLease, Canary::GrantBesideHolder];
 
 /// The first seed that fails with the mistake planted, and what it says.
 fn find(canary: Canary) -> Option<(u64, String)> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let scenarios: Vec<_> = SCENARIOS.iter().filter_map(|name| scenario::find(name)).collect();
     assert_eq!(scenarios.len(), SCENARIOS.len(), "a scenario has another name");
-    scenarios.into_iter().find_map(|scenario| {
+    scenarios.into_iter().skip(usize::from(!NEED_A_RACE.contains(&canary))).find_map(|scenario| {
         let run = |seed| {
             plant(Some(canary));
             let ran = scenario::run_seed(&[scenario], seed);

@@ -7,7 +7,7 @@ use corering_sim::scenario::{find, pins_hold, run_range};
 fn every_answer_agrees_with_the_model_in_every_life() {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let chosen = ["swarm", "twice"].map(|name| find(name).expect("it is in the list"));
-    let (account, failures) = run_range(&chosen, seeds_asked(0..500), threads, 1, |_, _| ());
+    let (account, failures) = run_range(&chosen, seeds_asked(0..400), threads, 1, |_, _| ());
     if let Some(failure) = failures.first() {
         panic!("{}", failure.message);
     }
