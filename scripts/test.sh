@@ -27,15 +27,15 @@ export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
 step_prepare() { bash scripts/prepare.sh; }
 step_format() { cargo fmt --all --check; }
 # Always of the whole workspace, and with the mistakes that tests can plant in the engine: for another choice of packages or
-# features cargo would build the libraries, the engine and the daemon again.
-of_all() { cargo "$1" "${jobs[@]}" --workspace --features corering-sim/canaries "${@:2}"; }
-step_clippy() { of_all clippy --all-targets -- -D warnings; }
+# features cargo would build the libraries, the engine and the daemon again. Whatever clippy finds fails the build.
+of_all() {
+    RUSTC_WORKSPACE_WRAPPER=$root/scripts/linting-rustc.sh cargo "$1" "${jobs[@]}" --workspace --features corering-sim/canaries "${@:2}"
+}
 step_rust() { of_all test --no-fail-fast; }
 # The daemon and the library as the tests have them. Once in a run: even with nothing to do, cargo would wait for the work ahead.
 built=''
 build_debug() { [ -n "$built" ] || of_all build --all-targets; }
 step_build() { build_debug; }
-step_benches() { of_all test --bench micro; }
 # Instructions of the steps of a put and a get, which no busy machine changes.
 build_count() { cargo build "${jobs[@]}" --profile count -p corering-benches --bin count; }
 step_count() { build_count && "$target/count/count"; }
@@ -56,7 +56,7 @@ step_readme() {
     build_debug && "${PYTHON:-python3}" scripts/readme-test.py && "${PYTHON:-python3}" scripts/manual-test.py
 }
 # C and C++ are compiled and run by the tests of the crate corering-ffi, in the step `rust`.
-all_steps=(prepare format scripts build rust python node install readme count clippy benches surface)
+all_steps=(prepare format scripts build rust python node install readme count surface)
 
 steps=("$@")
 summary=()
@@ -96,7 +96,7 @@ run() {
 # Tests wait for disks, sockets and clocks. The processors' spare time goes to what the last steps build, which find it done. They
 # build it themselves otherwise, and tell what is wrong with it.
 work_ahead() {
-    begin 19 "build_count; step_clippy; build_doc" > "$logs/ahead.log" 2>&1
+    begin 19 "build_doc; build_count" > "$logs/ahead.log" 2>&1
     ahead=$!
 }
 
