@@ -420,7 +420,7 @@ def main() -> None:
     if not set(options.tables) <= set(tables):
         parser.error(f"the tables are {', '.join(tables)}")
     etcd = subprocess.run(["etcd", "--version"], capture_output=True, text=True, check=True).stdout.split()[2]
-    print("# Three nodes beside etcd\n\nMade by `python3 benches/server/cluster.py`, in one run.")
+    print("# Three nodes beside etcd\n\nMade by `python3 benches/server/cluster.py`. Each table is of one run.")
     print(f"All nodes and the client share one disk and {processor()}. etcd {etcd}.")
     for name in options.tables:
         print(f"\n## {name.capitalize().replace('_', '-')}\n\n{' '.join(str(tables[name].__doc__).split())}\n")
