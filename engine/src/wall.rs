@@ -20,7 +20,7 @@ use crate::runtime::{Clock, off_core};
 use crate::txn::timestamps::Timestamps;
 
 /// While somebody asks for the time, it is noted on disk this often.
-const NOTE_MS: u64 = 60_000;
+pub const NOTE_MS: u64 = 60_000;
 /// After a note that failed.
 const RETRY: Duration = Duration::from_secs(10);
 
@@ -57,7 +57,7 @@ impl WallClock {
         // Notices what happened while the database was closed.
         self.now();
         let mut set_backs = self.set_backs.lock();
-        set_backs.0.iter_mut().for_each(|back| back.up_to = back.up_to.min(last));
+        *set_backs = set_backs.up_to(last);
         (self.latest_ms.load(Ordering::Acquire), *set_backs)
     }
 

@@ -127,7 +127,7 @@ async fn give(group: &dyn Group, term: Term, executor: &dyn Executor, entries: V
 
 /// Have the group agree that numbers behind `start` are this copy's to give out. False if it leads no more.
 pub(super) async fn reserve(copy: &mut Copy, term: Term, start: CommitTs, executor: &dyn Executor) -> Result<bool> {
-    let cut = reserving(start, copy.following.clock_ms(), ENTRY_LEN);
+    let cut = reserving(start, copy.following.now(), ENTRY_LEN);
     let Some(last) = give(&*copy.group, term, executor, cut).await else { return Ok(false) };
     loop {
         match copy.group.next(copy.applied).await {

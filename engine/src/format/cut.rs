@@ -6,8 +6,8 @@
 //!  | version | piece | 0 | bytes of the cut ...
 //!
 //!  a cut, its pieces put together:
-//!  0         8          16         24
-//!  | through | reserved | clock_ms | commits ...
+//!  0         8          16         23      24
+//!  | through | reserved | clock_ms | backs | set-backs: `backs` pairs (set_backs.rs) ... | commits ...
 //!
 //!  a commit:
 //!  0     4          8           16
@@ -21,7 +21,8 @@
 //! have a number of shards of its own. The commits of one shard stand in their order, one shard behind the other; a commit over several shards comes once
 //! for each of them, with the same number.
 //!
-//! Whoever leads next gives out numbers behind `reserved`. `clock_ms` is the leader's wall clock. The log has checksums; there is none here.
+//! Whoever leads next gives out numbers behind `reserved`. `clock_ms` and the set-backs are the moment by which the leader judged
+//! expiries. The log has checksums; there is none here.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -29,7 +30,9 @@ use std::sync::Arc;
 use super::damage::Damage;
 use super::le::{fixed_u32, fixed_u64, is_zero};
 use super::record::{RecordKind, RecordRef};
+use super::set_backs::{self, PAIR_LEN};
 use crate::ids::CommitTs;
+use crate::now::Now;
 
 const VERSION: Range<usize> = 0..1;
 const PIECE: Range<usize> = VERSION.end..VERSION.end + 1;
@@ -38,6 +41,9 @@ const PIECE_HEADER_LEN: usize = PIECE.end + 6;
 const THROUGH: Range<usize> = 0..8;
 const RESERVED: Range<usize> = THROUGH.end..THROUGH.end + 8;
 const CLOCK_MS: Range<usize> = RESERVED.end..RESERVED.end + 8;
+/// The highest byte of the former.
+const BACKS: usize = CLOCK_MS.end - 1;
+const CLOCK_MS_MAX: u64 = u64::MAX >> 8;
 const CUT_HEADER_LEN: usize = CLOCK_MS.end;
 
 const LEN: Range<usize> = 0..4;
@@ -58,8 +64,8 @@ pub struct CutHead {
     pub through: CommitTs,
     /// Numbers up to here may have been given out before the next cut is agreed.
     pub reserved: CommitTs,
-    /// Milliseconds since 1970, by the leader.
-    pub clock_ms: u64,
+    /// By the leader.
+    pub now: Now,
 }
 
 /// Builds a cut.
@@ -96,7 +102,12 @@ impl CutWriter {
         let header = &mut self.bytes[PIECE_HEADER_LEN..];
         header[THROUGH].copy_from_slice(&head.through.0.to_le_bytes());
         header[RESERVED].copy_from_slice(&head.reserved.0.to_le_bytes());
-        header[CLOCK_MS].copy_from_slice(&head.clock_ms.to_le_bytes());
+        header[CLOCK_MS].copy_from_slice(&head.now.unix_ms.min(CLOCK_MS_MAX).to_le_bytes());
+        header[BACKS] = head.now.set_backs.iter().count() as u8;
+        if header[BACKS] > 0 {
+            let commits = PIECE_HEADER_LEN + CUT_HEADER_LEN;
+            self.bytes.splice(commits..commits, set_backs::encode(&head.now.set_backs));
+        }
         if self.bytes.len() <= len_max {
             begin_piece(&mut self.bytes, FIRST | LAST);
             return vec![self.bytes.into()];
@@ -157,25 +168,28 @@ impl Joiner {
 pub struct CutRef<'a> {
     pub head: CutHead,
     commits: &'a [u8],
+    len: usize,
 }
 
 impl<'a> CutRef<'a> {
     pub fn decode(cut: &'a [u8]) -> Result<CutRef<'a>, Damage> {
-        let (header, commits) =
-            cut.split_at_checked(CUT_HEADER_LEN).ok_or_else(|| Damage::new(0, "a cut without a header"))?;
+        let headless = || Damage::new(0, "a cut without a header");
+        let (header, rest) = cut.split_at_checked(CUT_HEADER_LEN).ok_or_else(headless)?;
+        let (backs, commits) = rest.split_at_checked(usize::from(header[BACKS]) * PAIR_LEN).ok_or_else(headless)?;
+        let set_backs = set_backs::decode(backs).ok_or_else(|| Damage::new(BACKS, "too many set-backs"))?;
         let head = CutHead {
             through: CommitTs(fixed_u64(header, THROUGH)),
             reserved: CommitTs(fixed_u64(header, RESERVED)),
-            clock_ms: fixed_u64(header, CLOCK_MS),
+            now: Now { unix_ms: fixed_u64(header, CLOCK_MS) & CLOCK_MS_MAX, set_backs },
         };
-        Ok(CutRef { head, commits })
+        Ok(CutRef { head, commits, len: cut.len() })
     }
 
     /// Call `each` with what each shard of the leader had of each commit. Stops at the first that cannot be read.
     pub fn for_each(&self, mut each: impl FnMut(RecordRef<'a>) -> Result<(), Damage>) -> Result<(), Damage> {
         let mut left = self.commits;
         while !left.is_empty() {
-            let at = CUT_HEADER_LEN + self.commits.len() - left.len();
+            let at = self.len - left.len();
             let short = || Damage::new(at, "a commit is shorter than its length says");
             let (header, rest) = left.split_at_checked(COMMIT_HEADER_LEN).ok_or_else(short)?;
             let (ops, rest) = rest.split_at_checked(fixed_u32(header, LEN) as usize).ok_or_else(short)?;
@@ -203,8 +217,10 @@ mod tests {
     use crate::format::block::Op;
     use crate::format::record::{OpRef, encode, encoded_len};
     use crate::ids::{Keyspace, ShardId};
+    use crate::now::{SetBack, SetBacks};
 
-    const HEAD: CutHead = CutHead { through: CommitTs(0x0102), reserved: CommitTs(0x0304), clock_ms: 0x0506 };
+    const NOW: Now = Now { unix_ms: 0x0506, set_backs: SetBacks::NONE };
+    const HEAD: CutHead = CutHead { through: CommitTs(0x0102), reserved: CommitTs(0x0304), now: NOW };
 
     fn record(commit: u64, shards: &[ShardId], keys: &[&[u8]]) -> Vec<u8> {
         let ops = || keys.iter().map(|key| OpRef { keyspace: Keyspace::DEFAULT, key, change: Op::Delete });
@@ -247,6 +263,17 @@ mod tests {
         let joined = Joiner::default().add(&entries[0]).unwrap().expect("it is whole");
         assert_eq!(CutRef::decode(&joined).unwrap().head, HEAD);
         assert_eq!(commits(&joined).unwrap(), [(0x0102, vec![b"k".to_vec()])]);
+    }
+
+    #[test]
+    fn set_backs_stand_before_the_commits() {
+        let set_backs = SetBacks::from_iter([SetBack { up_to: CommitTs(7), latest_ms: 0x0908 }]);
+        let head = CutHead { now: Now { set_backs, ..NOW }, ..HEAD };
+        let joined = Joiner::default().add(&cut(&[record(9, &[], &[b"k"])]).finish(head, 1 << 20)[0]).unwrap().unwrap();
+        assert_eq!(joined[16..40], [6, 5, 0, 0, 0, 0, 0, 1, 7, 0, 0, 0, 0, 0, 0, 0, 8, 9, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(CutRef::decode(&joined).unwrap().head, head);
+        assert_eq!(commits(&joined).unwrap(), [(9, vec![b"k".to_vec()])]);
+        assert!(CutRef::decode(&joined[..39]).is_err());
     }
 
     #[test]

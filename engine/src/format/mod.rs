@@ -34,5 +34,6 @@ pub mod placement;
 pub mod pulse;
 pub mod record;
 pub mod segment;
+mod set_backs;
 pub mod superblock;
 pub mod table_index;

@@ -6,7 +6,7 @@
 //!  | version | vnodes | 0 | db_id | life | ring_version | shards | 0 | reserved_commits | unsynced_lease | boot | history_after | sessions_lost | sessions_lost_boot | journal_salt | place | latest_ms | set_backs |
 //! ```
 //!
-//! `set_backs` are two pairs of a commit and a time in milliseconds ([`SetBack`]). Version 4 is that of a copy of a group (`copy/`), laid out as 3: builds
+//! `set_backs` (`set_backs.rs`) are filled up with zeros to two pairs; further ones make the record longer. Version 4 is that of a copy of a group (`copy/`), laid out as 3: builds
 //! that know nothing of groups refuse it. Version 2 ends before `place`. Builds that wrote it made no notes of the segments that logs began (`format/begun.rs`).
 //!
 //! Kept by `format/mirror.rs`, which checks it.
@@ -14,8 +14,9 @@
 use std::ops::Range;
 
 use super::le::{fixed_u16, fixed_u64, is_zero};
+use super::set_backs::{self, PAIR_LEN};
 use crate::ids::{CommitTs, Life};
-use crate::now::{SetBack, SetBacks};
+use crate::now::SetBacks;
 
 const VERSION: Range<usize> = 0..2;
 const VNODES: Range<usize> = VERSION.end..VERSION.end + 2;
@@ -32,8 +33,7 @@ const SESSIONS_LOST_BOOT: Range<usize> = SESSIONS_LOST.end..SESSIONS_LOST.end + 
 const JOURNAL_SALT: Range<usize> = SESSIONS_LOST_BOOT.end..SESSIONS_LOST_BOOT.end + 8;
 const PLACE: Range<usize> = JOURNAL_SALT.end..JOURNAL_SALT.end + 8;
 const LATEST_MS: Range<usize> = PLACE.end..PLACE.end + 8;
-const SET_BACKS: Range<usize> = LATEST_MS.end..LATEST_MS.end + 2 * SET_BACK_LEN;
-const SET_BACK_LEN: usize = 16;
+const SET_BACKS: Range<usize> = LATEST_MS.end..LATEST_MS.end + 2 * PAIR_LEN;
 const SUPERBLOCK_LEN: usize = 144;
 const _: () = assert!(SHARDS.end == 34 && HISTORY_AFTER.end == 72 && SET_BACKS.end == SUPERBLOCK_LEN);
 const FORMAT_VERSION: u16 = 3;
@@ -106,7 +106,7 @@ impl Superblock {
             (true, true) => VERSION_OF_COPY,
             (false, _) => VERSION_BEFORE,
         };
-        let mut out = vec![0; SUPERBLOCK_LEN];
+        let mut out = vec![0; SET_BACKS.start];
         out[VERSION].copy_from_slice(&version.to_le_bytes());
         out[VNODES].copy_from_slice(&self.vnodes.to_le_bytes());
         out[DB_ID].copy_from_slice(&self.db_id.to_le_bytes());
@@ -122,11 +122,8 @@ impl Superblock {
         out[JOURNAL_SALT].copy_from_slice(&self.journal_salt.to_le_bytes());
         out[PLACE].copy_from_slice(&self.place.to_le_bytes());
         out[LATEST_MS].copy_from_slice(&self.latest_ms.to_le_bytes());
-        for (out, back) in out[SET_BACKS].chunks_exact_mut(SET_BACK_LEN).zip(self.set_backs.0) {
-            out[..8].copy_from_slice(&back.up_to.0.to_le_bytes());
-            out[8..].copy_from_slice(&back.latest_ms.to_le_bytes());
-        }
-        out.truncate(if self.is_noted { SUPERBLOCK_LEN } else { LEN_BEFORE });
+        out.extend(set_backs::encode(&self.set_backs));
+        out.resize(if self.is_noted { out.len().max(SUPERBLOCK_LEN) } else { LEN_BEFORE }, 0);
         out
     }
 
@@ -135,14 +132,13 @@ impl Superblock {
             return Err(BadSuperblock::Length(bytes.len()));
         }
         let version = fixed_u16(bytes, VERSION);
-        let len = match version {
-            FORMAT_VERSION | VERSION_OF_COPY => SUPERBLOCK_LEN,
-            VERSION_BEFORE => LEN_BEFORE,
+        let set_backs = match version {
+            FORMAT_VERSION | VERSION_OF_COPY if bytes.len() < SUPERBLOCK_LEN => None,
+            FORMAT_VERSION | VERSION_OF_COPY => set_backs::decode(&bytes[SET_BACKS.start..]),
+            VERSION_BEFORE => (bytes.len() == LEN_BEFORE).then_some(SetBacks::NONE),
             _ => return Err(BadSuperblock::Version(version)),
         };
-        if bytes.len() != len {
-            return Err(BadSuperblock::Length(bytes.len()));
-        }
+        let set_backs = set_backs.ok_or(BadSuperblock::Length(bytes.len()))?;
         let is_noted = version != VERSION_BEFORE;
         let found = Superblock {
             db_id: fixed_u64(bytes, DB_ID),
@@ -159,7 +155,7 @@ impl Superblock {
             journal_salt: fixed_u64(bytes, JOURNAL_SALT),
             place: if is_noted { fixed_u64(bytes, PLACE) } else { 0 },
             latest_ms: if is_noted { fixed_u64(bytes, LATEST_MS) } else { 0 },
-            set_backs: if is_noted { set_backs(&bytes[SET_BACKS]) } else { SetBacks::default() },
+            set_backs,
             is_noted,
             is_copy_of_group: version == VERSION_OF_COPY,
         };
@@ -174,16 +170,10 @@ impl Superblock {
     }
 }
 
-fn set_backs(bytes: &[u8]) -> SetBacks {
-    SetBacks([0, SET_BACK_LEN].map(|at| SetBack {
-        up_to: CommitTs(fixed_u64(bytes, at..at + 8)),
-        latest_ms: fixed_u64(bytes, at + 8..at + SET_BACK_LEN),
-    }))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::now::SetBack;
 
     #[test]
     fn golden_bytes() {
@@ -202,7 +192,7 @@ mod tests {
             journal_salt: 0x0c0b,
             place: 0x0e0d,
             latest_ms: 0x0f,
-            set_backs: SetBacks([
+            set_backs: SetBacks::from_iter([
                 SetBack { up_to: CommitTs(0x10), latest_ms: 0x11 },
                 SetBack { up_to: CommitTs(0x12), latest_ms: 0x13 },
             ]),
@@ -222,6 +212,11 @@ mod tests {
         for cut in 0..144 {
             assert_eq!(Superblock::decode(&expected[..cut]), Err(BadSuperblock::Length(cut)));
         }
+        let third = SetBack { up_to: CommitTs(0x14), latest_ms: 0x15 };
+        let longer = Superblock { set_backs: superblock.set_backs.iter().chain([third]).collect(), ..superblock };
+        assert_eq!(longer.encode(), [&expected[..], &0x14_u64.to_le_bytes(), &0x15_u64.to_le_bytes()].concat());
+        assert_eq!(Superblock::decode(&longer.encode()), Ok(longer));
+        assert_eq!(Superblock::decode(&longer.encode()[..150]), Err(BadSuperblock::Length(150)));
         let mut before = expected[..96].to_vec();
         before[0] = 2;
         let superblock =

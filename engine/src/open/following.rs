@@ -20,11 +20,12 @@ use crate::format::superblock::Superblock;
 use crate::ids::CommitTs;
 use crate::layout::SUPERBLOCK_FILE;
 use crate::mirror::MirrorFile;
-use crate::now::{Now, SetBack};
+use crate::now::Now;
 use crate::options::Options;
 use crate::report::Found;
 use crate::runtime::{Clock, Fs, Host};
 use crate::shard::entries::Entries;
+use crate::wall::NOTE_MS;
 
 /// Shards are given so many cuts at once, or so many bytes of them. To wake them costs more than a short cut does, and nobody reads here.
 const CUTS_AT_ONCE: usize = 64;
@@ -42,23 +43,10 @@ pub struct Following {
     waiting: Vec<Vec<u8>>,
 }
 
-/// The time by which values expire in a copy that follows: what the leader said last. It is never ahead of the leader's. Where
-/// that is earlier than what was said before, the clock was set back: so a leader whose clock was ahead has no effect on later keys.
+/// The time by which values expire in a copy that follows: what the newest cut says. Until there is one, nothing expires.
 struct GroupClock {
     own: Arc<dyn Clock>,
-    told: Mutex<Now>,
-}
-
-impl GroupClock {
-    /// A leader says so behind the commit `up_to`. Gives the time if the clock is set back by that.
-    fn hear(&self, unix_ms: u64, up_to: CommitTs) -> Option<Now> {
-        let mut told = self.told.lock();
-        let latest_ms = std::mem::replace(&mut told.unix_ms, unix_ms);
-        (unix_ms < latest_ms).then(|| {
-            told.set_backs = told.set_backs.with(SetBack { up_to, latest_ms });
-            *told
-        })
-    }
+    told: Mutex<Option<Now>>,
 }
 
 impl Clock for GroupClock {
@@ -75,7 +63,7 @@ impl Clock for GroupClock {
     }
 
     fn now(&self) -> Now {
-        *self.told.lock()
+        self.told.lock().unwrap_or_default()
     }
 
     fn pause(&self, time: Duration) {
@@ -129,8 +117,6 @@ impl Following {
         let options = Options { create_if_missing: false, ..options };
         let clock = Arc::new(GroupClock { own: host.clock(), told: Mutex::default() });
         let mut of = read_back(host, options, time, Some(Arc::clone(&clock) as Arc<dyn Clock>)).await?;
-        let Superblock { latest_ms, set_backs, .. } = of.root.record();
-        *clock.told.lock() = Now { unix_ms: latest_ms, set_backs };
         match fates::decide(&of.root, &mut of.home, &of.started).await {
             Ok(decided) => {
                 let through = of.started.iter().map(|shard| shard.opened.max_commit).max().unwrap_or_default();
@@ -155,19 +141,32 @@ impl Following {
     /// The next cut that the group agreed on, which is durable in this copy's log. Gives its end.
     pub fn take(&mut self, cut: Vec<u8>) -> Result<CommitTs> {
         let damaged = |damage: crate::format::damage::Damage| damage.in_file(&self.of.home.fs.root(), 0);
-        let CutHead { through, reserved, clock_ms } = CutRef::decode(&cut).map_err(damaged)?.head;
+        let CutHead { through, reserved, now } = CutRef::decode(&cut).map_err(damaged)?.head;
         if !planted(Canary::ForgetReserved) {
             self.of.root.note_reserved(reserved)?;
         }
-        // After an opening, cuts come again that some tables have.
-        if !planted(Canary::ForgetGroupClock)
-            && let Some(now) = self.clock.hear(clock_ms, self.through.min(through))
-        {
-            self.of.root.change(|record| (record.latest_ms, record.set_backs) = (now.unix_ms, now.set_backs))?;
+        // After an opening, cuts come again that some tables have. Their time is not that of those tables.
+        if through >= self.through && !planted(Canary::ForgetGroupClock) {
+            self.hear(now)?;
         }
         self.waiting.push(cut);
         self.through = self.through.max(through);
         Ok(through)
+    }
+
+    fn hear(&self, now: Now) -> Result<()> {
+        *self.clock.told.lock() = Some(now);
+        // For an opening that finds no cut in the log.
+        let noted = self.noted();
+        if noted.set_backs != now.set_backs || now.unix_ms >= noted.unix_ms.saturating_add(NOTE_MS) {
+            self.of.root.change(|record| (record.latest_ms, record.set_backs) = (now.unix_ms, now.set_backs))?;
+        }
+        Ok(())
+    }
+
+    fn noted(&self) -> Now {
+        let Superblock { latest_ms, set_backs, .. } = self.of.root.record();
+        Now { unix_ms: latest_ms, set_backs }
     }
 
     /// Whether it is time to [apply](Following::apply) the cuts.
@@ -187,15 +186,17 @@ impl Following {
     /// This copy leads: a life begins. Commits and tokens come behind the number that is given, once the group has agreed on that.
     pub fn begin(&mut self) -> Result<CommitTs> {
         let root = &self.of.root;
-        root.clock().heard(self.clock.now());
+        let told = *self.clock.told.lock();
+        root.clock().heard(told.unwrap_or_else(|| self.noted()));
         let (_, start) = root.begin_life(self.through, 0)?;
         // The shards' own logs have nothing that a watch could go on from, should this become a database alone.
         root.change(|record| record.history_after = start)?;
         Ok(start)
     }
 
-    pub fn clock_ms(&self) -> u64 {
-        self.of.root.clock().wall_ms()
+    /// By the clock that it leads by.
+    pub fn now(&self) -> Now {
+        self.of.root.clock().now()
     }
 
     /// Serve, once all cuts are applied. What is committed from now on leaves in `entries`, and somebody has to take it from there already.

@@ -18,6 +18,7 @@ use crate::error::{Error, Stage};
 use crate::event::Event;
 use crate::format::cut::{CutHead, CutWriter};
 use crate::ids::{CommitTs, Lsn};
+use crate::now::Now;
 use crate::pending::{Completer, pending};
 use crate::runtime::{Clock, Executor, LocalFuture};
 use crate::txn::timestamps::Timestamps;
@@ -66,12 +67,12 @@ pub struct Cut {
 }
 
 /// A cut without commits: numbers behind `start` may be given out once it is agreed.
-pub fn reserve(start: CommitTs, clock_ms: u64, entry_len_max: usize) -> Vec<Arc<[u8]>> {
-    CutWriter::default().finish(head(start, clock_ms), entry_len_max)
+pub fn reserve(start: CommitTs, now: Now, entry_len_max: usize) -> Vec<Arc<[u8]>> {
+    CutWriter::default().finish(head(start, now), entry_len_max)
 }
 
-fn head(through: CommitTs, clock_ms: u64) -> CutHead {
-    CutHead { through, reserved: CommitTs(through.0.saturating_add(RESERVE)), clock_ms }
+fn head(through: CommitTs, now: Now) -> CutHead {
+    CutHead { through, reserved: CommitTs(through.0.saturating_add(RESERVE)), now: now.as_of(through) }
 }
 
 impl Entries {
@@ -136,7 +137,7 @@ impl Entries {
         if cut.is_empty() {
             return None;
         }
-        let entries = cut.finish(head(through, served.clock.wall_ms()), entry_len_max);
+        let entries = cut.finish(head(through, served.clock.now()), entry_len_max);
         if planted(Canary::AnswerBeforeAgreement) {
             self.agreed(&ends);
         }
@@ -171,6 +172,6 @@ impl Entries {
     pub fn give_up(&self, why: &str) {
         let unconfirmed = self.unconfirmed.lock().take();
         unconfirmed.into_iter().flatten().for_each(|answer| answer.complete(Err(Error::Closed)));
-        self.shards().for_each(|(_, shard)| shard.with_core(|core| core.poison(Stage::Sync, why.to_owned())));
+        self.shards().for_each(|(_, shard)| shard.with_core(|core| core.stop_for_good(Stage::Sync, why.to_owned())));
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::error::Error;
 use crate::format::block::Op;
 use crate::ids::{CommitTs, Expiry, Keyspace, Kind};
-use crate::now::{Now, SetBack, SetBacks};
+use crate::now::{Now, SetBacks};
 use crate::table::compaction::{Limits, Retention, pick};
 use crate::table::file::file_name;
 use crate::table::gap::Gap;
@@ -22,7 +22,7 @@ use crate::table::{Lookup, MemWriter, NewVersion, Order};
 
 const KS: Keyspace = Keyspace(1);
 const KEYS: u64 = 300;
-const AT_FIRST: Now = Now { unix_ms: 0, set_backs: SetBacks([SetBack { up_to: CommitTs::ZERO, latest_ms: 0 }; 2]) };
+const AT_FIRST: Now = Now { unix_ms: 0, set_backs: SetBacks::NONE };
 const ALL: Retention<'_> = Retention { snapshots: &[], bottom: true, now: AT_FIRST, keep: None };
 
 fn name(key: u64) -> Vec<u8> {

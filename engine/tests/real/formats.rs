@@ -150,7 +150,7 @@ proptest! {
             journal_salt,
             place: boot,
             latest_ms: reserved,
-            set_backs: SetBacks([SetBack { up_to: CommitTs(history), latest_ms: sessions }, SetBack::default()]),
+            set_backs: SetBacks::from_iter([SetBack { up_to: CommitTs(history), latest_ms: sessions }]),
             is_noted: true,
             is_copy_of_group: false,
         };

@@ -462,9 +462,14 @@ impl ShardCore {
         self.outbox.replies.push((reply, Err(error)));
     }
 
-    /// Stop for good: nobody who waits is acknowledged, nothing is written any more.
+    /// [Stop](Self::stop_for_good) after a failure.
     pub fn poison(&mut self, stage: Stage, cause: String) {
         tracing::error!(shard = self.view.id.0, %stage, cause, "the shard stops");
+        self.stop_for_good(stage, cause);
+    }
+
+    /// Nobody who waits is acknowledged, nothing is written any more.
+    pub fn stop_for_good(&mut self, stage: Stage, cause: String) {
         self.view.poison(Arc::new(Poisoned { shard: self.view.id, stage, cause }));
         self.outbox.kick_pump = true;
         self.refuse_waiters();
