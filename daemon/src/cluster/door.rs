@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use super::about::About;
 use super::identity::hex;
 use super::node::Node;
-use super::secure::{Fingerprint, Incoming};
+use super::secure::{Fingerprint, Incoming, Opener};
 use super::{chaos, invitation, members, orders, shared_secret, words};
 use crate::client::nodes::Cluster as _;
 use crate::exit::{self, Failure};
@@ -90,7 +90,8 @@ fn answer(mut stream: Incoming, key: &Fingerprint, wish: &Value, node: &Arc<Node
             };
             words::say(&mut stream, &json!({}))?;
             set_patience(stream.get_ref(), None)?;
-            node.links.take_from(from, &mut stream)
+            node.links.take_from(from, stream.sock, Box::new(Opener(stream.conn)));
+            Ok(())
         }
         Some("move") => {
             let about = wish.get("about").and_then(About::from_json).filter(|about| about.key == *key);

@@ -190,10 +190,11 @@ impl Node {
             NodeOptions { failover, leases, history_bytes: options.history_bytes, ..NodeOptions::default() };
         let life = Life { host, options, voting, control, bells: Arc::clone(&bells) };
         let chaos = Arc::new(Chaos::new(allows_chaos));
-        let (mut peers, of_group) = (Arc::clone(&links) as Arc<dyn Peers>, Arc::clone(&chaos));
+        let (to_read, of_group) = (Arc::clone(&links), Arc::clone(&chaos));
         let thread = machine.start_thread("corering-group", move |executor| {
             Box::pin(async move {
-                let mut of_log = Rc::clone(&executor);
+                to_read.read_on(&executor);
+                let (mut peers, mut of_log) = (to_read as Arc<dyn Peers>, Rc::clone(&executor));
                 if of_group.is_allowed {
                     peers = Arc::new(Cuttable { peers, chaos: Arc::clone(&of_group) });
                     of_log = Rc::new(Slowable { executor: of_log, chaos: of_group });

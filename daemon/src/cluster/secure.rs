@@ -3,11 +3,12 @@
 //! Guards: whoever connects talks to the node with the fingerprint that it expects, or to nobody. Whoever accepts is told the fingerprint of
 //! the other end, which has proved that it has the key.
 
-use std::io;
+use std::io::{self, Read};
 use std::net::TcpStream;
 use std::sync::Arc;
 
 use aws_lc_rs::digest::{SHA256, digest};
+use corering_engine::runtime::links::Inlet;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{AlwaysResolvesClientRawPublicKeys, Resumption};
 use rustls::crypto::{CryptoProvider, verify_tls13_signature_with_raw_key};
@@ -26,6 +27,26 @@ pub type Fingerprint = [u8; 32];
 
 pub type Outgoing = StreamOwned<ClientConnection, TcpStream>;
 pub type Incoming = StreamOwned<ServerConnection, TcpStream>;
+
+/// Of an [`Incoming`] stream whose socket somebody else reads, and on which nothing is answered any more.
+pub struct Opener(pub ServerConnection);
+
+impl Inlet for Opener {
+    fn open(&mut self, mut received: &[u8], plain: &mut Vec<u8>) -> io::Result<()> {
+        loop {
+            let state = self.0.process_new_packets().map_err(io::Error::other)?;
+            let start = plain.len();
+            plain.resize(start + state.plaintext_bytes_to_read(), 0);
+            self.0.reader().read_exact(&mut plain[start..])?;
+            if received.is_empty() {
+                return Ok(());
+            }
+            if self.0.read_tls(&mut received)? == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+        }
+    }
+}
 
 fn fingerprint(key: &[u8]) -> Fingerprint {
     let mut bytes = [0; 32];
@@ -222,7 +243,7 @@ impl Secure {
 
 #[cfg(test)]
 mod tests {
-    use std::io::{Read as _, Write as _};
+    use std::io::Write as _;
     use std::net::TcpListener;
 
     use super::super::identity::Identity;

@@ -5,19 +5,14 @@
 //! they lose costs another election.
 //! Crash leaves: frames that were lost. The other end drops the frame that it had in part.
 //! Does not: know the other end of a stream, or hide its bytes. [`Dial`] does both.
-//!
-//! A stream carries frames in one direction, in pieces:
-//!
-//! ```text
-//!  0     4      5   8     12
-//!  | len | kind | 0 | crc | bytes: len ...
-//! ```
-//!
-//! `kind`: 1 a whole frame, 2 a part that more follow, 3 the last part. `crc` covers everything else. Whole frames may come between parts.
+
+mod inbox;
+mod pieces;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::net::TcpStream;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -25,21 +20,15 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use super::LocalFuture;
+pub use self::inbox::Inlet;
+use self::inbox::{Accepted, Inbox};
+use self::pieces::{HEADER, LAST, PART, PIECE, WHOLE, put_piece};
 use super::host::sys::wish_for_slices_of;
 use super::peers::{Arrived, FRAME_LEN_MAX, Full, NodeId, Peers};
-use crate::event::Event;
+use super::{Executor, LocalFuture, TaskClass};
 
-/// A longer frame goes in parts of this length.
-const PIECE: usize = 64 << 10;
-const HEADER: usize = 12;
-const WHOLE: u8 = 1;
-const PART: u8 = 2;
-const LAST: u8 = 3;
 /// Bytes that may wait for one node before a frame is refused.
 const WAITING_MAX: usize = 8 << 20;
-/// Received bytes that may wait to be taken. Then streams are not read, which holds their senders up.
-const ARRIVED_MAX: usize = 32 << 20;
 /// Between two attempts to reach a node.
 const PAUSE: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(320);
@@ -74,25 +63,12 @@ pub trait Dial: Send + Sync {
     fn dial(&self, to: NodeId) -> io::Result<Box<dyn Outlet>>;
 }
 
-/// One node's streams. There is a thread for each node that it sends to, for frames that cannot leave at once. Whoever accepts streams gives threads for those that arrive.
+/// One node's streams. There is a thread for each node that it sends to, for frames that cannot leave at once.
 pub struct Links {
-    shared: Arc<Shared>,
-}
-
-struct Shared {
     dial: Arc<dyn Dial>,
     may_go_ahead: fn(&[u8]) -> bool,
     lanes: Mutex<BTreeMap<NodeId, Arc<Lane>>>,
-    inbox: Mutex<Inbox>,
-    came: Event,
-    taken: Condvar,
-}
-
-#[derive(Default)]
-struct Inbox {
-    frames: VecDeque<Arrived>,
-    bytes: usize,
-    is_closed: bool,
+    inbox: Arc<Inbox>,
 }
 
 /// What waits to be sent to one node.
@@ -113,17 +89,6 @@ struct Queue {
     /// The stream, while the lane's thread has nothing to send.
     resting: Option<Box<dyn Outlet>>,
     is_closed: bool,
-}
-
-fn put_piece(out: &mut Vec<u8>, kind: u8, bytes: &[u8]) {
-    let start = out.len();
-    out.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
-    out.extend_from_slice(&[kind, 0, 0, 0]);
-    let mut crc = crc32fast::Hasher::new();
-    crc.update(&out[start..]);
-    crc.update(bytes);
-    out.extend_from_slice(&crc.finalize().to_le_bytes());
-    out.extend_from_slice(bytes);
 }
 
 impl Queue {
@@ -232,44 +197,26 @@ fn send(dial: &dyn Dial, to: NodeId, stream: &mut Option<Box<dyn Outlet>>, bytes
 impl Links {
     /// `may_go_ahead` says of a frame whether it may overtake others.
     pub fn new(dial: Arc<dyn Dial>, may_go_ahead: fn(&[u8]) -> bool) -> Links {
-        let shared = Shared {
-            dial,
-            may_go_ahead,
-            lanes: Mutex::default(),
-            inbox: Mutex::default(),
-            came: Event::default(),
-            taken: Condvar::new(),
-        };
-        Links { shared: Arc::new(shared) }
+        Links { dial, may_go_ahead, lanes: Mutex::default(), inbox: Arc::default() }
     }
 
-    /// Take the frames that `from` sends over a stream, to its end. Bytes that are no frames end it with an error.
-    pub fn take_from(&self, from: NodeId, stream: &mut dyn Read) -> io::Result<()> {
-        let _ = wish_for_slices_of(SLICE_NS);
-        let mut parts = Vec::new();
-        while let Some(frame) = read_frame(stream, &mut parts)? {
-            let mut inbox = self.shared.inbox.lock();
-            while inbox.bytes > ARRIVED_MAX && !inbox.is_closed {
-                self.shared.taken.wait(&mut inbox);
-            }
-            if inbox.is_closed {
-                return Ok(());
-            }
-            inbox.bytes += frame.len();
-            inbox.frames.push_back(Arrived { from, frame });
-            drop(inbox);
-            self.shared.came.set();
-        }
-        Ok(())
+    /// Read the streams that arrive on this thread, for as long as it lives. It is the one that [receives](Peers::receive).
+    pub fn read_on(&self, executor: &Rc<dyn Executor>) {
+        executor.spawn(TaskClass::Foreground, Box::pin(Arc::clone(&self.inbox).read_all(Rc::clone(executor))));
+    }
+
+    /// Have the frames taken that `from` sends over a connection, to its end or to bytes that are no frames.
+    pub fn take_from(&self, from: NodeId, socket: TcpStream, inlet: Box<dyn Inlet>) {
+        self.inbox.accept(Accepted { from, socket, inlet });
     }
 
     fn lane(&self, to: NodeId) -> Option<Arc<Lane>> {
-        let mut lanes = self.shared.lanes.lock();
+        let mut lanes = self.lanes.lock();
         if let Some(lane) = lanes.get(&to) {
             return Some(Arc::clone(lane));
         }
         let lane = Arc::<Lane>::default();
-        let (dial, of_thread) = (Arc::clone(&self.shared.dial), Arc::clone(&lane));
+        let (dial, of_thread) = (Arc::clone(&self.dial), Arc::clone(&lane));
         let started = thread::Builder::new()
             .name(format!("corering-to-{to}"))
             .spawn(move || carry(&*dial, to, &of_thread))
@@ -286,7 +233,7 @@ impl Peers for Links {
             return Err(Full);
         }
         let lane = self.lane(to).ok_or(Full)?;
-        let goes_ahead = frame.len() <= PIECE && (self.shared.may_go_ahead)(&frame);
+        let goes_ahead = frame.len() <= PIECE && (self.may_go_ahead)(&frame);
         let mut queue = lane.queue.lock();
         if queue.send_at_once(&frame) {
             return Ok(());
@@ -304,77 +251,29 @@ impl Peers for Links {
     }
 
     fn receive(&self) -> LocalFuture<'static, Arrived> {
-        let shared = Arc::clone(&self.shared);
-        Box::pin(async move {
-            loop {
-                {
-                    let mut inbox = shared.inbox.lock();
-                    if let Some(arrived) = inbox.frames.pop_front() {
-                        let was_full = inbox.bytes > ARRIVED_MAX;
-                        inbox.bytes -= arrived.frame.len();
-                        if was_full {
-                            shared.taken.notify_all();
-                        }
-                        return arrived;
-                    }
-                }
-                shared.came.wait().await;
-            }
-        })
+        Box::pin(Arc::clone(&self.inbox).next())
     }
 }
 
 impl Drop for Links {
     fn drop(&mut self) {
-        for lane in self.shared.lanes.lock().values() {
+        for lane in self.lanes.lock().values() {
             lane.queue.lock().is_closed = true;
             lane.changed.notify_all();
-        }
-        self.shared.inbox.lock().is_closed = true;
-        self.shared.taken.notify_all();
-    }
-}
-
-/// The next frame of a stream; `None` at its end. `parts` keeps a frame of which more follows.
-fn read_frame(stream: &mut dyn Read, parts: &mut Vec<u8>) -> io::Result<Option<Arc<[u8]>>> {
-    let wrong = |what: &str| Err(io::Error::new(io::ErrorKind::InvalidData, what.to_owned()));
-    loop {
-        let mut header = [0; HEADER];
-        if stream.read(&mut header[..1])? == 0 {
-            return Ok(None);
-        }
-        stream.read_exact(&mut header[1..])?;
-        let [a, b, c, d, kind, ..] = header;
-        let len = u32::from_le_bytes([a, b, c, d]) as usize;
-        if !(1..=PIECE).contains(&len) || !(WHOLE..=LAST).contains(&kind) || parts.len() + len > FRAME_LEN_MAX {
-            return wrong("these bytes are no frame");
-        }
-        let mut bytes = vec![0; len];
-        stream.read_exact(&mut bytes)?;
-        let mut crc = crc32fast::Hasher::new();
-        crc.update(&header[..8]);
-        crc.update(&bytes);
-        if header[8..] != crc.finalize().to_le_bytes() {
-            return wrong("a frame does not check");
-        }
-        match kind {
-            WHOLE => return Ok(Some(bytes.into())),
-            PART => parts.append(&mut bytes),
-            _ => {
-                parts.append(&mut bytes);
-                return Ok(Some(std::mem::take(parts).into()));
-            }
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io::Read;
     use std::net::{Shutdown, TcpListener};
 
     use futures_lite::future::block_on;
 
+    use super::pieces::frames_in;
     use super::*;
+    use crate::runtime::host::Machine;
 
     /// Dials a listener of this test, and remembers the streams.
     struct Local {
@@ -385,6 +284,15 @@ mod tests {
     impl Outlet for TcpStream {
         fn socket(&self) -> &TcpStream {
             self
+        }
+    }
+
+    struct Plain;
+
+    impl Inlet for Plain {
+        fn open(&mut self, received: &[u8], plain: &mut Vec<u8>) -> io::Result<()> {
+            plain.extend_from_slice(received);
+            Ok(())
         }
     }
 
@@ -404,11 +312,15 @@ mod tests {
         let sender = Links::new(Arc::clone(&dial) as Arc<dyn Dial>, is_beat);
         let receiver = Arc::new(Links::new(Arc::clone(&dial) as Arc<dyn Dial>, is_beat));
         let links = Arc::clone(&receiver);
+        let read = move |executor: Rc<dyn Executor>| -> LocalFuture<'static, ()> {
+            links.read_on(&executor);
+            Box::pin(std::future::pending())
+        };
+        let dir = tempfile::tempdir().unwrap();
+        Machine::new(dir.path(), false).unwrap().start_thread("reader", read).unwrap().started().unwrap();
+        let links = Arc::clone(&receiver);
         thread::spawn(move || {
-            for stream in listener.incoming() {
-                let links = Arc::clone(&links);
-                thread::spawn(move || links.take_from(NodeId(7), &mut stream.unwrap()));
-            }
+            listener.incoming().for_each(|stream| links.take_from(NodeId(7), stream.unwrap(), Box::new(Plain)));
         });
         (sender, receiver, dial)
     }
@@ -448,7 +360,9 @@ mod tests {
                     Err(_) => thread::sleep(IDLE),
                 }
             };
-            assert_eq!(*read_frame(&mut stream, &mut Vec::new()).unwrap().unwrap(), [life; 5]);
+            let mut bytes = [0; HEADER + 5];
+            stream.read_exact(&mut bytes).unwrap();
+            assert_eq!(*frames_in(&bytes, 1).unwrap()[0], [life; 5]);
             stream.shutdown(Shutdown::Both).unwrap();
             // Returns once the end has reached the sender.
             assert_eq!(dial.made.lock()[usize::from(life)].peek(&mut [0]).unwrap(), 0);
@@ -470,9 +384,7 @@ mod tests {
             queue.take(&mut out);
             stream.append(&mut out);
         }
-        let (mut stream, mut parts) = (&stream[..], Vec::new());
-        let order: Vec<_> = std::iter::from_fn(|| read_frame(&mut stream, &mut parts).unwrap()).collect();
-        assert_eq!(order, [&frames[2], &frames[0], &frames[1]].map(Arc::clone));
+        assert_eq!(frames_in(&stream, 1_000).unwrap(), [&frames[2], &frames[0], &frames[1]].map(Arc::clone));
 
         struct Nowhere;
         impl Dial for Nowhere {
@@ -485,24 +397,5 @@ mod tests {
         let long: Arc<[u8]> = vec![0; FRAME_LEN_MAX / 4].into();
         let taken = (0..20).take_while(|_| alone.send(NodeId(1), Arc::clone(&long)).is_ok()).count();
         assert!((2..=4).contains(&taken), "{taken} frames of 4 MiB");
-    }
-
-    #[test]
-    fn bytes_that_are_no_frames_are_refused_at_once() {
-        let mut stream = Vec::new();
-        put_piece(&mut stream, WHOLE, b"hello");
-        assert_eq!(stream[..8], [5, 0, 0, 0, 1, 0, 0, 0]);
-        let read = |bytes: &[u8]| read_frame(&mut &bytes[..], &mut Vec::new());
-        assert_eq!(read(&stream).unwrap().as_deref(), Some(b"hello".as_slice()));
-        assert!(read(b"").unwrap().is_none());
-        assert!(read(b"GET / HTTP/1.1\r\n\r\n").is_err());
-        for bit in 0..stream.len() * 8 {
-            let mut flipped = stream.clone();
-            flipped[bit / 8] ^= 1 << (bit % 8);
-            assert!(read(&flipped).is_err(), "bit {bit}");
-        }
-        for len in 1..stream.len() {
-            assert!(read(&stream[..len]).is_err(), "cut to {len}");
-        }
     }
 }
