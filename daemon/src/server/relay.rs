@@ -227,15 +227,17 @@ impl Passer {
         }
     }
 
-    /// One attempt to connect to the leader. Attempts run one at a time, and each at a machine that is gone takes [`CONNECT`]. So the leader is
-    /// looked up when an attempt's turn has come: otherwise every waiting client would try the old one, ahead of those that know the new one.
+    /// One attempt to connect to the leader. Attempts run one at a time, and one at a machine that is gone takes [`CONNECT`]. So the leader is
+    /// looked up when an attempt's turn has come, and the attempt ends with that one's lead.
     async fn attempt(&self) -> Option<(u16, Stream)> {
         let (_turn, ended) = oneshot::channel();
         if let Some(before) = self.last_attempt.replace(Some(ended)) {
             let _ = before.await;
         }
         let (leader, address) = self.node.leader()?;
-        Some((leader, self.net.connect(&*self.executor, address, CONNECT).await.ok()?))
+        let node = Arc::clone(&self.node);
+        let still_leads = move || node.leader().is_some_and(|(now, _)| now == leader);
+        Some((leader, self.net.connect(&*self.executor, address, CONNECT, still_leads).await.ok()?))
     }
 }
 

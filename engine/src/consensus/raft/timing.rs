@@ -76,6 +76,14 @@ fn a_split_vote_costs_one_beat() {
 }
 
 #[test]
+fn a_canvass_that_cannot_win_wakes_the_copy_that_can() {
+    let mut three = Three::new();
+    three.copies[1].push(Entry { term: Term(0), payload: Payload::Begin });
+    (three.copies[0].patience, three.copies[1].patience) = (three.times.silence, three.times.patience_max);
+    assert!(three.until(|three| three.copies[1].leads().is_some()) <= three.times.silence + MS);
+}
+
+#[test]
 fn a_copy_that_comes_back_gets_its_entries_with_the_next_beat() {
     for away_ms in [4_000, 4_500] {
         let mut three = Three::new();

@@ -74,6 +74,9 @@ impl Raft {
             self.sends.push((from, Message::Behind { term: self.ballot.term }));
         } else if last >= self.log.last() {
             self.sends.push((from, Message::Would { term }));
+        } else if matches!(self.role, Role::Follower { .. }) && !self.is_slow {
+            // That one lacks entries, and hears no leader either. With the third copy dead only this one can win.
+            self.canvass(now);
         }
     }
 
