@@ -22,7 +22,7 @@ use crate::layout::{SUPERBLOCK_FILE, ShardPaths};
 use crate::mirror::MirrorFile;
 use crate::options::Options;
 use crate::runtime::chunks::Chunks;
-use crate::runtime::{AlignedBuf, BLOCK, Executor, Host, IoBuf, IoOp, OpenMode, UNSYNCED_MAX};
+use crate::runtime::{AlignedBuf, BLOCK, Executor, Host, IoBuf, IoOp, OpenMode};
 use crate::shard::recover::{Home, create_shard, sync_dir};
 
 /// See the module.
@@ -101,7 +101,7 @@ impl Received {
             move || fs.open(&path, OpenMode::CreateNewDirect)
         };
         let file = self.carrier.aside(create).await.map_err(|error| Error::io("create", &shown, error))?;
-        let (mut at, mut unsynced, mut sum) = (0, 0, Xxh3::new());
+        let (mut at, mut sum) = (0, Xxh3::new());
         while at < len {
             let chunk = chunks.receive().await.map_err(failed)?;
             let part = chunk.len() as u64;
@@ -111,15 +111,11 @@ impl Received {
             sum.update(&chunk);
             let mut buf = AlignedBuf::zeroed(chunk.len());
             buf.copy_from_slice(&chunk);
-            let op = IoOp::Write { offset: at, buf: IoBuf::heap(buf, chunk.len()) };
+            // Each by itself: a long sync would hold up whoever else writes to this disk.
+            let op = IoOp::WriteDurable { offset: at, buf: IoBuf::heap(buf, chunk.len()) };
             let written = self.carrier.executor.io(&file, op).await.written();
             written.map_err(|error| Error::io_at("write", &shown, at, error))?;
-            (at, unsynced) = (at + part, unsynced + part);
-            if unsynced >= UNSYNCED_MAX || at == len {
-                let synced = self.carrier.executor.io(&file, IoOp::SyncData).await.result;
-                synced.map_err(|error| Error::io("sync", &shown, error))?;
-                unsynced = 0;
-            }
+            at += part;
         }
         if chunks.receive().await.map_err(failed)? != sum.digest().to_le_bytes() {
             return Err(Error::corrupt(&shown, 0, "the table did not come as it was sent"));

@@ -187,6 +187,13 @@ pub struct Status {
     pub silent: Vec<(CopyId, Duration)>,
 }
 
+impl Status {
+    /// The log in memory begins behind this entry.
+    pub fn before(&self) -> Index {
+        Index(self.log.0.0.saturating_sub(1))
+    }
+}
+
 /// The group's log from one place on, which this copy keeps as long as this value lives, for a copy that is being filled. If that takes too
 /// much room the entries go nevertheless, as [`Group::oldest`] tells.
 #[derive(Clone, Debug)]
@@ -234,7 +241,7 @@ pub trait Group: Send + Sync {
 
     /// Entries behind this one are still there, in memory or in files.
     fn oldest(&self) -> Index {
-        Index(self.status().log.0.0.saturating_sub(1))
+        self.status().before()
     }
 
     /// The next agreed entries behind `after`, about a megabyte of them. `None`: they are gone, or there are none.

@@ -82,12 +82,8 @@ impl Stretch {
         while at < self.len {
             let (batch, len) =
                 Batch::decode(&bytes[at..], self.segment).and_then(|found| found.ok()).ok_or_else(|| damaged(at))?;
-            if !log.has(batch.before) {
+            if !log.replace(batch.before, batch.entries) {
                 return Err(damaged(at));
-            }
-            log.cut_from(batch.before.index.next());
-            for entry in batch.entries {
-                log.push(entry);
             }
             at += len;
         }

@@ -9,6 +9,7 @@
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::rc::Rc;
+use std::time::Duration;
 
 use crate::error::{Error, Result};
 use crate::pending::{Pending, pending};
@@ -19,6 +20,8 @@ use crate::wal::segments::{Segment, SegmentDir, Spare};
 const SPARES_MAX: usize = 4;
 /// So many zeros are written at once: a write of the log may have to wait behind them.
 const ZEROS: usize = 256 << 10;
+/// Between two of those, so that the log's next sync has no more of them to wait for.
+const REST: Duration = Duration::from_millis(3);
 
 pub struct Spares {
     dir: SegmentDir,
@@ -85,7 +88,7 @@ impl Spares {
         let next = (self.ready.len() < SPARES_MAX).then(|| (self.next, dir.bytes_of(self.next)));
         let recycled = off_core(&**executor, move || {
             let spare = dir.recycle(segment, next)?;
-            dir.fs.sync_dir(&dir.path).map_err(|e| Error::io("sync directory", dir.shown(&dir.path), e))?;
+            dir.sync()?;
             Ok::<_, Error>(spare)
         });
         if let Some(spare) = recycled.await? {
@@ -107,6 +110,7 @@ async fn make(dir: &SegmentDir, executor: &Rc<dyn Executor>, sequence: u64, stop
             break;
         }
         offset += len as u64;
+        executor.sleep(REST).await;
     }
     Ok(spare)
 }

@@ -315,7 +315,7 @@ impl Store {
         let renamed = off_core(&**executor, move || {
             let (from, to) = (dir.file_path(sequence), dir.path.join(old_segment_name(sequence)));
             dir.fs.rename(&from, &to).map_err(|e| Error::io("rename", dir.shown(&from), e))?;
-            dir.fs.sync_dir(&dir.path).map_err(|e| Error::io("sync directory", dir.shown(&dir.path), e))?;
+            dir.sync()?;
             Ok::<_, Error>(dir.fs.space())
         });
         let space = renamed.await?;
@@ -444,12 +444,9 @@ impl Replay {
         if batch.before.index < log.before().index {
             // All that the first segment calls gone was replaced later.
             *log = Log::behind(batch.before);
-        } else if !log.has(batch.before) {
-            return Err("its entries come behind one that is not there");
         }
-        log.cut_from(batch.before.index.next());
-        for entry in batch.entries {
-            log.push(entry);
+        if !log.replace(batch.before, batch.entries) {
+            return Err("its entries come behind one that is not there");
         }
         self.agreed = self.agreed.max(batch.agreed);
         self.next_batch += 1;

@@ -40,7 +40,7 @@ impl Copy {
     pub async fn open(host: Arc<dyn Host>, options: Options, group: Arc<dyn Group>) -> Result<Copy> {
         let following = Following::open(&host, options, group.clock().unwrap_or_else(|| host.clock())).await?;
         // What is gone from the log is in the tables here.
-        let applied = Index(group.status().log.0.0.saturating_sub(1));
+        let applied = group.status().before();
         Ok(Copy {
             host,
             group,

@@ -169,6 +169,11 @@ impl SegmentDir {
         self.path.join(segment_name(sequence))
     }
 
+    /// Have the names in it durable.
+    pub fn sync(&self) -> Result<()> {
+        self.fs.sync_dir(&self.path).map_err(|e| Error::io("sync directory", self.shown(&self.path), e))
+    }
+
     pub fn shown(&self, path: &Path) -> PathBuf {
         self.fs.root().join(path)
     }

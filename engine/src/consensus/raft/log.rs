@@ -96,6 +96,18 @@ impl Log {
         self.last()
     }
 
+    /// Have these entries behind `before`, in place of all that are there. False, and nothing happens, if it does not have that place.
+    pub fn replace(&mut self, before: Place, entries: Vec<Entry>) -> bool {
+        if !self.has(before) {
+            return false;
+        }
+        self.cut_from(before.index.next());
+        for entry in entries {
+            self.push(entry);
+        }
+        true
+    }
+
     /// Forget this entry and all behind it.
     pub fn cut_from(&mut self, index: Index) {
         let kept = index.0.saturating_sub(self.before.index.0 + 1);
