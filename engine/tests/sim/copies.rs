@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use corering_engine::consensus::{CopyId, Founding, Group, Index, Member, Node, NodeOptions, Place, Term};
 use corering_engine::copy::{Copy, Taken, found};
+use corering_engine::now::SET_BACKS_MAX;
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::runtime::sim::{CrashKind, Link, Phase, Rng, Sim, Stop, World};
 use corering_engine::runtime::{Clock, Executor, Host};
@@ -266,14 +267,30 @@ impl Copies {
         }
     }
 
+    fn isolate(&self, node: NodeId) {
+        for other in (0..NODES as u16).map(NodeId).filter(|other| *other != node) {
+            self.world.cut(node, other);
+            self.world.cut(other, node);
+        }
+    }
+
+    /// Run until the engine that began to serve last is that of a leader.
+    fn until_served(&self, kind: CrashKind) -> Result<(), String> {
+        for _ in 0..5_000 {
+            let serves = self.serving.borrow().as_ref().map(|(at, _)| NodeId(*at as u16));
+            if self.leader().is_some_and(|(leader, _)| Some(leader) == serves) {
+                return Ok(());
+            }
+            self.run_for(2 * MS, kind)?;
+        }
+        Err("nobody serves for 10 s".to_owned())
+    }
+
     /// Whoever leads goes on alone for a while, so that entries of its fall. Meanwhile `each` is called for the other nodes, and then for it.
     fn cut_leader_off(&self, kind: CrashKind, each: impl Fn(usize)) -> Result<(), String> {
         let Some((leader, _)) = self.leader() else { return Ok(()) };
-        for other in (0..NODES as u16).map(NodeId).filter(|other| *other != leader) {
-            self.world.cut(leader, other);
-            self.world.cut(other, leader);
-            each(other.0.into());
-        }
+        self.isolate(leader);
+        (0..NODES).filter(|at| *at != usize::from(leader.0)).for_each(&each);
         self.run_for(200 * MS, kind)?;
         each(leader.0.into());
         self.world.heal();
@@ -313,10 +330,6 @@ impl Copies {
         });
         // A new leader may have to be found, and then says what is agreed.
         self.come_together(CrashKind::Machine)?;
-        let mut last = 0;
-        while std::mem::replace(&mut last, alone.last()) != alone.last() {
-            self.run_for(200 * MS, CrashKind::Machine)?;
-        }
         alone.lead();
         self.world.block_on(found).map_err(text)?.map_err(|e| format!("node {at} in the end: {e}"))
     }
@@ -336,17 +349,21 @@ pub fn read_all(client: &Client) -> Result<Contents, String> {
 }
 
 pub fn run(seed: u64) -> Result<Totals, String> {
-    run_with(seed, Leaders::Set, None)
+    run_with(seed, Leaders::Set, None, many_troubles)
 }
 
 pub fn run_elected(seed: u64) -> Result<Totals, String> {
-    run_with(seed, Leaders::Elected, None)
+    run_with(seed, Leaders::Elected, None, many_troubles)
+}
+
+fn run_briefly(seed: u64) -> Result<Totals, String> {
+    run_with(seed, Leaders::Elected, None, one_loss)
 }
 
 /// Leaders are often cut off, and all wall clocks are set back then.
 pub fn run_with_wrong_clocks(seed: u64) -> Result<Totals, String> {
     let clocks = Rc::<Clocks>::default();
-    let totals = run_with(seed, Leaders::Elected, Some(Rc::clone(&clocks)))?;
+    let totals = run_with(seed, Leaders::Elected, Some(Rc::clone(&clocks)), many_troubles)?;
     clocks.check_numbers().map(|()| totals)
 }
 
@@ -404,7 +421,56 @@ pub fn run_with_one_wrong_clock(seed: u64) -> Result<u64, String> {
     Ok(served)
 }
 
-fn run_with(seed: u64, leaders: Leaders, clocks: Option<Rc<Clocks>>) -> Result<Totals, String> {
+/// What befalls three copies from their start. In the end the network is whole.
+type Course = fn(&Copies, &mut Rng, CrashKind) -> Result<(), String>;
+
+fn many_troubles(copies: &Copies, rng: &mut Rng, kind: CrashKind) -> Result<(), String> {
+    // Take-overs between clocks that differ a little set the time back, too.
+    let mut set_backs_left = SET_BACKS_MAX - 2;
+    for _ in 0..16 {
+        copies.run_for(MS * rng.between(5, 60) as u32, kind)?;
+        if copies.clocks.is_some() && set_backs_left > 0 && rng.one_in(4) {
+            set_backs_left -= 1;
+            let back_ms = -(rng.between(2_000, 60_000) as i64);
+            copies.cut_leader_off(kind, |at| copies.sim(at).jump_wall_ms(back_ms))?;
+        } else {
+            copies.disturb(rng);
+        }
+    }
+    copies.world.heal();
+    copies.run_for(500 * MS, kind)
+}
+
+/// The leader is killed, stopped or cut off while its users write. Other troubles come before that, and during the election.
+fn one_loss(copies: &Copies, rng: &mut Rng, kind: CrashKind) -> Result<(), String> {
+    copies.until_served(kind)?;
+    copies.run_for(MS * rng.between(1, 20) as u32, kind)?;
+    if rng.coin() {
+        copies.disturb(rng);
+        copies.run_for(MS * rng.between(1, 5) as u32, kind)?;
+    }
+    let before = copies.take_overs.get();
+    if let Some((leader, _)) = copies.leader() {
+        match rng.below(3) {
+            0 => {
+                copies.crash(leader.0.into(), kind);
+                copies.begin(leader.0.into());
+            }
+            1 => copies.world.pause(leader, MS * rng.between(100, 130) as u32),
+            _ => copies.isolate(leader),
+        }
+    }
+    copies.run_for(MS * rng.between(50, 100) as u32, kind)?;
+    if rng.coin() {
+        copies.disturb(rng);
+    }
+    copies.run_for(MS * rng.between(1, 20) as u32, kind)?;
+    copies.world.heal();
+    copies.until_served(kind)?;
+    copies.run_for(MS * if copies.take_overs.get() > before { 5 } else { 1 }, kind)
+}
+
+fn run_with(seed: u64, leaders: Leaders, clocks: Option<Rc<Clocks>>, course: Course) -> Result<Totals, String> {
     let (copies, mut rng) = (three(seed, leaders, clocks), Rng::stream(seed, "disturbances"));
     let world = copies.world.clone();
     (0..NODES).for_each(|at| copies.begin(at));
@@ -412,19 +478,10 @@ fn run_with(seed: u64, leaders: Leaders, clocks: Option<Rc<Clocks>>) -> Result<T
     let phase = if rng.coin() { Phase::Before } else { Phase::After };
     copies.sim(rng.index(NODES)).crash_at(rng.below(POINTS), phase);
     let kind = if rng.coin() { CrashKind::Process } else { CrashKind::Machine };
-    for _ in 0..16 {
-        copies.run_for(MS * rng.between(5, 60) as u32, kind)?;
-        if copies.clocks.is_some() && rng.one_in(4) {
-            let back_ms = -(rng.between(2_000, 60_000) as i64);
-            copies.cut_leader_off(kind, |at| copies.sim(at).jump_wall_ms(back_ms))?;
-        } else {
-            copies.disturb(&mut rng);
-        }
-    }
-    world.heal();
-    copies.run_for(500 * MS, kind)?;
+    course(&copies, &mut rng, kind)?;
     copies.known.over.set(true);
     copies.come_together(kind)?;
+    (0..NODES).for_each(|at| copies.sim(at).crash_nowhere());
     let mut all: Vec<Contents> = (0..NODES).map(|at| copies.contents(at)).collect::<Result<_, _>>()?;
     if copies.clocks.is_some() {
         // Each was read by its own clock.
@@ -432,7 +489,8 @@ fn run_with(seed: u64, leaders: Leaders, clocks: Option<Rc<Clocks>>) -> Result<T
         all.iter_mut().for_each(|(values, _)| values.retain(|key, _| !expires(key)));
     }
     let (lost, answered) = (world.carried().lost, copies.known.answered.get());
-    let take_overs = copies.take_overs.get();
+    // The first leader takes over from nobody.
+    let take_overs = copies.take_overs.get().saturating_sub(1);
     world.power_off();
     if let Some(at) = all.iter().position(|one| one != &all[0]) {
         return Err(format!("copies 0 and {at} differ: {:?}\n{:?}", all[0], all[at]));
@@ -452,6 +510,11 @@ fn what_was_answered_outlives_every_leader_that_the_copies_elect() {
 }
 
 #[test]
+fn what_was_answered_outlives_the_loss_of_one_leader() {
+    outlives(run_briefly);
+}
+
+#[test]
 fn numbers_and_expiries_hold_whatever_the_clocks_say() {
     let totals = for_each_seed(0..8, run_with_wrong_clocks);
     assert!(totals.values().map(|totals| totals.take_overs).sum::<u64>() > totals.len() as u64);
@@ -467,6 +530,6 @@ fn outlives(run: fn(u64) -> Result<Totals, String>) -> BTreeMap<u64, Totals> {
     let sum = |of: fn(&Totals) -> u64| totals.values().map(of).sum::<u64>();
     let (take_overs, answered, lost) = (sum(|t| t.take_overs), sum(|t| t.answered), sum(|t| t.lost));
     println!("{} seeds: {take_overs} take-overs, {answered} answers, {lost} frames lost", totals.len());
-    assert!(take_overs > totals.len() as u64 && answered > 0 && lost > 0 && sum(|t| t.answered_alone) > 0);
+    assert!(take_overs > totals.len() as u64 / 2 && answered > 0 && lost > 0 && sum(|t| t.answered_alone) > 0);
     totals
 }

@@ -66,6 +66,8 @@ struct Shared {
     totals: Cell<Totals>,
     /// As a leader was last seen with them.
     members: RefCell<Members>,
+    /// Why a filling broke off last: as the new copy tells it, and as the leader does.
+    broke_off: [RefCell<String>; 2],
     wrong: RefCell<Option<String>>,
 }
 
@@ -161,7 +163,10 @@ impl Process {
                         shared.count(|totals| totals.filled += 1);
                         return filled.join(CLUSTER).map_err(text);
                     }
-                    Err(_) => shared.count(|totals| totals.broken_off += 1),
+                    Err(error) => {
+                        shared.count(|totals| totals.broken_off += 1);
+                        shared.broke_off[0].replace(text(error));
+                    }
                 }
             }
             self.executor.sleep(5 * MS).await;
@@ -235,7 +240,12 @@ impl Process {
             let call = self.shared.calls[self.at].borrow_mut().pop_front();
             if let Some(mut line) = call {
                 let (client, group, executor) = (engine.client(), Arc::clone(group), Rc::clone(&self.executor));
-                drop(self.sim.spawn("giver", async move { drop(give(&client, &group, &executor, &mut line).await) }));
+                let shared = Rc::clone(&self.shared);
+                drop(self.sim.spawn("giver", async move {
+                    if let Err(error) = give(&client, &group, &executor, &mut line).await {
+                        shared.broke_off[1].replace(text(error));
+                    }
+                }));
             }
             self.executor.sleep(MS).await;
         }
@@ -282,7 +292,9 @@ impl Group3 {
                     _ => return Err(text(stop)),
                 },
             }
-            if let Some((_, status)) = self.shared.leader() {
+            if let Some((leader, status)) = self.shared.leader() {
+                // A node that does not lead turns away who wants to be filled.
+                (0..NODES).filter(|at| *at != leader).for_each(|at| self.shared.calls[at].borrow_mut().clear());
                 let has_changed = self.shared.members.replace(status.members.clone()) != status.members;
                 self.shared.count(|totals| totals.changes += u64::from(has_changed));
             }
@@ -330,7 +342,8 @@ impl Group3 {
         }
         let nodes = self.shared.nodes.borrow();
         let status: Vec<Option<Status>> = nodes.iter().map(|node| Some(node.as_ref()?.status())).collect();
-        Err(format!("{what}, after 10 s: {status:?}"))
+        let broke_off = self.shared.broke_off.each_ref().map(RefCell::take);
+        Err(format!("{what}, after 10 s: {broke_off:?}, {status:?}"))
     }
 
     /// All that a copy has after the loss of its memory.
@@ -353,11 +366,7 @@ impl Group3 {
             engine.close_async().await.map_err(text)?;
             Ok(contents)
         });
-        let mut last = 0;
-        self.run_for(1_000 * MS)?;
-        while std::mem::replace(&mut last, alone.last()) != alone.last() {
-            self.run_for(500 * MS)?;
-        }
+        self.wait_until("the copy does not come back", Shared::is_whole)?;
         alone.lead();
         self.shared.world.block_on(found).map_err(text)?.map_err(|e| format!("machine {at} in the end: {e}"))
     }
@@ -388,6 +397,7 @@ fn run_with(seed: u64, scenario: fn(&Group3, &mut Rng) -> Result<(), String>) ->
         client: RefCell::default(),
         totals: Cell::default(),
         members: RefCell::default(),
+        broke_off: Default::default(),
         wrong: RefCell::default(),
     };
     let group = Group3 { shared: Rc::new(shared) };

@@ -538,10 +538,9 @@ pub struct Alone {
 
 #[derive(Default)]
 struct Own {
-    /// The last entry of the group.
-    last: u64,
-    /// From when on it hears nothing of the others.
-    leads: bool,
+    is_to_lead: bool,
+    /// The last entry of the group that it took, once it hears nothing of the others.
+    last: Option<u64>,
     was_told: bool,
     proposed: Vec<Arc<[u8]>>,
     waiting: Vec<Completer<()>>,
@@ -552,28 +551,22 @@ impl Alone {
         Arc::new_cyclic(|this| Alone { this: Weak::clone(this), of, state: Mutex::default() })
     }
 
-    /// The last entry that the copy took.
-    pub fn last(&self) -> u64 {
-        self.state.lock().last
-    }
-
+    /// As soon as it has taken all that its node knows to be agreed.
     pub fn lead(&self) {
         let mut state = self.state.lock();
-        state.leads = true;
+        state.is_to_lead = true;
         state.waiting.drain(..).for_each(|waiting| waiting.complete(Ok(())));
     }
 }
 
 impl Own {
     fn event(&mut self, applied: u64) -> Option<Event> {
-        if !self.leads {
-            return None;
-        }
+        let last = self.last?;
         if !std::mem::replace(&mut self.was_told, true) {
             return Some(Event::Leads { term: Term(u64::MAX) });
         }
-        let next = applied.max(self.last) + 1;
-        let bytes = self.proposed.get((next - self.last - 1) as usize)?;
+        let next = applied + 1;
+        let bytes = self.proposed.get((applied - last) as usize)?;
         let place = Place { term: Term(u64::MAX), index: Index(next) };
         Some(Event::Entry { place, bytes: Arc::clone(bytes) })
     }
@@ -584,7 +577,7 @@ impl Group for Alone {
         let mut state = self.state.lock();
         state.proposed.push(entry);
         state.waiting.drain(..).for_each(|waiting| waiting.complete(Ok(())));
-        Ok(Place { term, index: Index(state.last + state.proposed.len() as u64) })
+        Ok(Place { term, index: Index(state.last.expect("it leads") + state.proposed.len() as u64) })
     }
 
     fn turn(&self, _: Term) -> LocalFuture<'static, Result<(), Refused>> {
@@ -595,25 +588,28 @@ impl Group for Alone {
         let this = self.this.upgrade().expect("somebody asks");
         Box::pin(async move {
             loop {
-                let (woken, leads) = {
+                let (woken, is_to_lead, leads) = {
                     let mut state = this.state.lock();
                     if let Some(event) = state.event(applied.0) {
                         return event;
                     }
                     let (waiting, woken) = pending(None);
                     state.waiting.push(waiting);
-                    (woken, state.leads)
+                    (woken, state.is_to_lead, state.last.is_some())
                 };
                 let woken = async {
                     woken.await.unwrap();
                     None
                 };
-                let of_group =
-                    async { if leads { std::future::pending().await } else { Some(this.of.next(applied).await) } };
-                let event = or(woken, of_group).await;
-                if let Some(Event::Entry { place, .. } | Event::Members { place, .. }) = &event {
-                    this.state.lock().last = place.index.0;
-                    return event.expect("seen above");
+                let event = match (is_to_lead, leads) {
+                    (_, true) => woken.await,
+                    (false, _) => or(woken, async { Some(this.of.next(applied).await) }).await,
+                    (true, _) => futures_lite::future::poll_once(this.of.next(applied)).await,
+                };
+                match event {
+                    Some(event @ (Event::Entry { .. } | Event::Members { .. })) => return event,
+                    None if is_to_lead && !leads => this.state.lock().last = Some(applied.0),
+                    _ => {}
                 }
             }
         })
