@@ -2,4 +2,5 @@
 
 mod commit;
 mod hand_over;
+mod lease;
 mod shard;
