@@ -11,6 +11,7 @@ use std::time::Duration;
 use corering_proof::txn::load::{Course, Judged, judge};
 use corering_proof::{Monotonic, linear};
 
+use crate::common::SetAtEnd;
 use crate::common::cluster::{Cluster, NODES};
 use crate::common::door::Door;
 use crate::history::{CLIENTS, run_client};
@@ -60,10 +61,10 @@ fn judge_during(door: Door<'_>, disturb: impl FnOnce()) {
     std::thread::scope(|scope| {
         let registers = scope.spawn(|| judge_registers(door, &over));
         let transactions = scope.spawn(|| judge_transactions(door, &over));
-        let disturbed = std::panic::catch_unwind(std::panic::AssertUnwindSafe(disturb));
-        over.store(true, Ordering::SeqCst);
+        let ends = SetAtEnd(&over);
+        disturb();
+        drop(ends);
         let (calls, judged) = (registers.join().unwrap(), transactions.join().unwrap());
-        disturbed.unwrap();
         println!("judged: {calls} calls on registers; {judged}");
         assert!(calls > 0 && judged.committed * 2 > judged.transactions, "{calls} calls; {judged}");
     });

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use corering_daemon::resp::Value;
 
-use crate::common::{Client, Server, corering};
+use crate::common::{Client, Server, SetAtEnd, corering};
 
 /// Small files, so that new ones are made soon.
 const SMALL: [&str; 6] = ["--shards", "2", "--memtable-bytes", "1mb", "--segment-bytes", "1mb"];
@@ -22,15 +22,6 @@ fn put(client: &mut Client, keys: std::ops::Range<u32>) {
 fn assert_has(client: &mut Client, keys: std::ops::Range<u32>) {
     let missing: Vec<u32> = keys.filter(|key| client.integer(&format!("EXISTS key:{key}")) == 0).collect();
     assert!(missing.is_empty(), "keys that were answered are gone: {missing:?}");
-}
-
-/// Sets a flag also when the test fails, so that a thread which waits for it ends.
-struct SetAtEnd<'a>(&'a AtomicBool);
-
-impl Drop for SetAtEnd<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
 }
 
 fn copy(from: &Path, to: &Path) {

@@ -178,7 +178,7 @@ impl Copies {
             (end == status.durable && end == status.agreed).then_some(end)
         };
         let all: Vec<Option<Index>> = self.groups.borrow().iter().map(ends).collect();
-        all[0].is_some() && all.iter().all(|end| *end == all[0])
+        self.known.is_still() && all[0].is_some() && all.iter().all(|end| *end == all[0])
     }
 
     fn begin(&self, at: usize) {
@@ -338,6 +338,17 @@ impl Copies {
 /// Values with their versions, and lists.
 pub type Contents = (BTreeMap<Vec<u8>, (u64, Vec<u8>)>, Vec<Vec<u64>>);
 
+pub fn check_equal(all: &[Contents]) -> Result<(), String> {
+    let Some(at) = all.iter().position(|one| one != &all[0]) else { return Ok(()) };
+    let ((values, lists), (others, other_lists)) = (&all[0], &all[at]);
+    Err(match values.keys().chain(others.keys()).find(|key| values.get(*key) != others.get(*key)) {
+        Some(key) => {
+            format!("{}: copy 0 has {:?}, copy {at} {:?}", key.escape_ascii(), values.get(key), others.get(key))
+        }
+        None => format!("copy 0 has the lists {lists:?}, copy {at} {other_lists:?}"),
+    })
+}
+
 pub fn read_all(client: &Client) -> Result<Contents, String> {
     let view = client.view().map_err(text)?;
     let mut all = BTreeMap::new();
@@ -492,9 +503,7 @@ fn run_with(seed: u64, leaders: Leaders, clocks: Option<Rc<Clocks>>, course: Cou
     // The first leader takes over from nobody.
     let take_overs = copies.take_overs.get().saturating_sub(1);
     world.power_off();
-    if let Some(at) = all.iter().position(|one| one != &all[0]) {
-        return Err(format!("copies 0 and {at} differ: {:?}\n{:?}", all[0], all[at]));
-    }
+    check_equal(&all)?;
     let (answered_alone, caught_up) = (copies.known.answered_alone.get(), copies.known.caught_up.get());
     Ok(Totals { take_overs, answered, lost, answered_alone, caught_up })
 }

@@ -18,7 +18,7 @@ use corering_engine::runtime::sim::{CrashKind, Link, Phase, Rng, Sim, Stop, Worl
 use corering_engine::runtime::{Executor, Host};
 use corering_engine::{Client, Engine, Error, Keyspace, Options, WriteOptions};
 
-use crate::copies::{Contents, read_all};
+use crate::copies::{Contents, check_equal, read_all};
 use crate::support::for_each_seed;
 use crate::support::group::Alone;
 use crate::support::line::{Line, connect};
@@ -492,12 +492,12 @@ fn a_shard_that_gets_no_more_writes_does_not_hold_the_log() {
 
 fn come_together(group: &Group3) -> Result<(), String> {
     group.shared.known.over.set(true);
+    group.wait_until("users do not end", |shared| shared.known.is_still())?;
+    // Until their weak writes are cut, and what they wrote has expired.
+    group.run_for(100 * MS)?;
     group.wait_until("the copies do not come together", Shared::is_whole)?;
     let all: Vec<Contents> = (0..NODES).map(|at| group.contents(at)).collect::<Result<_, _>>()?;
-    match all.iter().position(|one| one != &all[0]) {
-        Some(at) => Err(format!("copies 0 and {at} differ: {:?}\n{:?}", all[0], all[at])),
-        None => Ok(()),
-    }
+    check_equal(&all)
 }
 
 #[test]

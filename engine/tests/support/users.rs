@@ -29,6 +29,8 @@ type Grown = (u64, u64);
 pub struct Known {
     /// Users end.
     pub over: Cell<bool>,
+    /// Each user that may write holds it.
+    writers: Rc<()>,
     pub answered: Cell<u64>,
     grown: RefCell<BTreeMap<String, Grown>>,
     /// The newest version, and the newest token, that anybody was told.
@@ -58,6 +60,11 @@ fn number(bytes: &[u8]) -> u64 {
 }
 
 impl Known {
+    /// The last steps have ended.
+    pub fn is_still(&self) -> bool {
+        self.over.get() && Rc::strong_count(&self.writers) == 1
+    }
+
     /// The next number of this name.
     fn try_next(&self, name: &str) -> u64 {
         let mut grown = self.grown.borrow_mut();
@@ -163,6 +170,7 @@ pub fn serve(sim: &Sim, engine: &Engine, known: &Rc<Known>) {
     let user = |name: &str| User {
         engine: engine.clone(),
         known: Rc::clone(known),
+        _writes: (name != "watcher").then(|| Rc::clone(&known.writers)),
         executor: sim.executor(name),
         rng: RefCell::new(Rng::stream(sim.seed() ^ known.answered.get(), name)),
     };
@@ -193,6 +201,7 @@ pub fn serve(sim: &Sim, engine: &Engine, known: &Rc<Known>) {
 struct User {
     engine: Engine,
     known: Rc<Known>,
+    _writes: Option<Rc<()>>,
     executor: Rc<dyn Executor>,
     rng: RefCell<Rng>,
 }

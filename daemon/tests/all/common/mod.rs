@@ -14,7 +14,17 @@ pub use client::Client;
 pub use server::{Guarded, Server};
 
 use std::process::{Command, Output};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+
+/// Sets a flag also when the test fails, so that a thread which waits for it ends.
+pub struct SetAtEnd<'a>(pub &'a AtomicBool);
+
+impl Drop for SetAtEnd<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::SeqCst);
+    }
+}
 
 /// Run the program to its end.
 pub fn corering(args: &[&str]) -> Output {
