@@ -68,7 +68,7 @@ pub fn change(group: &dyn Group, change: impl Fn(&Status) -> Result<Members, Str
     };
     let place: Place = loop {
         let status = group.status();
-        match group.change(status.term, change(&status)?) {
+        match group.change(&status, change(&status)?) {
             Ok(place) => break place,
             Err(Refused::Members { why }) => wait(why)?,
             Err(Refused::Full | Refused::HandingOver) => wait("the cluster is busy")?,

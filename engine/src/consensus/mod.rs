@@ -262,7 +262,8 @@ pub trait Group: Send + Sync {
     fn hand_over(&self, term: Term, to: Option<CopyId>) -> Result<(), Refused>;
 
     /// Have these members from now on, all in one step. [`Event::Members`] says when it is so. One change at a time.
-    fn change(&self, term: Term, members: Members) -> Result<Place, Refused>;
+    /// Refused unless term and members are still those that were `seen`: it would undo a change that came in between.
+    fn change(&self, seen: &Status, members: Members) -> Result<Place, Refused>;
 
     /// See [`Status`].
     fn status(&self) -> Status;

@@ -117,7 +117,7 @@ impl Group for Heir {
         Err(Refused::Members { why: "there is no other copy" })
     }
 
-    fn change(&self, _: Term, _: Members) -> std::result::Result<Place, Refused> {
+    fn change(&self, _: &Status, _: Members) -> std::result::Result<Place, Refused> {
         Err(Refused::Members { why: "there is no other copy" })
     }
 

@@ -25,6 +25,7 @@
 //! | once the root record is saved | the same, and a root record | the same |
 //! | once `member` is saved | a whole copy that still has the mark | the same |
 //! | once the mark is removed | a copy ([`has_copy`]) | it is opened, and follows |
+//! | at the new copy, behind "that was all" | a member without a vote, maybe late | the next attempt replaces it, and is not replaced by it |
 //! | at the leader, at any time | a connection that ends | the new copy asks the next leader, from the beginning |
 
 use std::path::Path;
@@ -132,7 +133,7 @@ pub async fn give(
 ) -> Result<CopyId> {
     let carrier = Carrier::new(Rc::clone(executor), client.clock());
     let Request::Fill(member) = request(chunks).await? else { return Err(out_of_turn()) };
-    let id = member.id;
+    let (id, before) = (member.id, group.status().members);
     for _ in 0..ROUNDS_MAX {
         // In this order: tables may have more than they need to, and not less.
         let mut hold = group.hold();
@@ -159,7 +160,7 @@ pub async fn give(
         if group.oldest() > hold.place.index {
             continue;
         }
-        join(&**group, &**executor, member).await?;
+        join(&**group, &**executor, &before, member).await?;
         chunks.send(Answer::Whole.encode()).await.map_err(failed)?;
         return follows(&**group, &**executor, &hold, id).await.map(|()| id);
     }
@@ -188,23 +189,28 @@ async fn offer(hold: &Hold, lent: &Lent, chunks: &mut dyn Chunks) -> Result<()> 
     Ok(())
 }
 
-/// Have the group agree that this copy follows.
-async fn join(group: &dyn Group, executor: &dyn Executor, member: Member) -> Result<()> {
-    let term = group.status().term;
+/// Have the group agree that this copy follows. These were the members `before` its filling began.
+async fn join(group: &dyn Group, executor: &dyn Executor, before: &Members, member: Member) -> Result<()> {
     let refused = |refused: Refused| Error::invalid(format!("the new copy cannot join: {refused}"));
+    let too_late = || refused(Refused::Members { why: "its node has another one by now" });
     let place = loop {
-        match group.change(term, joined(&group.status().members, &member)) {
+        let status = group.status();
+        match group.change(&status, joined(&status.members, before, &member).ok_or_else(too_late)?) {
             Ok(place) => break place,
             // Another change is under way, or the lead goes elsewhere, which the next attempt will tell.
             Err(Refused::Members { .. } | Refused::HandingOver | Refused::Full) => executor.sleep(LOOK).await,
             Err(gone @ Refused::NotLeading { .. }) => return Err(refused(gone)),
         }
     };
-    while group.status().agreed < place.index {
-        group.ask(term).await.map_err(refused)?;
+    loop {
+        let is_agreed = group.status().agreed >= place.index;
+        // Asked afterwards: under another leader, another entry may be agreed in that place.
+        group.ask(place.term).await.map_err(refused)?;
+        if is_agreed {
+            return Ok(());
+        }
         executor.sleep(LOOK).await;
     }
-    Ok(())
 }
 
 /// Keep the log until the copy has taken it up.

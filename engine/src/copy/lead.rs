@@ -196,7 +196,7 @@ async fn keep_members(leading: Rc<Leading>, voting: Voting) {
         let near = |id| status.behind.iter().any(|(copy, matched)| *copy == id && *matched >= agreed);
         if let Some(members) = members::next(&status, voting, near) {
             // Refused while another change is under way: then it is looked again.
-            let _ = group.change(*term, members);
+            let _ = group.change(&status, members);
         }
         agreed = status.agreed;
         executor.sleep(MEMBERS_EVERY).await;

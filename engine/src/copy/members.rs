@@ -25,10 +25,13 @@ impl Default for Voting {
     }
 }
 
-/// The members when this copy has joined them. Another one on the same node that has no vote is of an attempt that broke off.
-pub fn joined(members: &Members, new: &Member) -> Members {
-    let stay = members.iter().filter(|member| member.id != new.id && (member.votes || member.node != new.node));
-    stay.cloned().chain([Member { votes: false, ..new.clone() }]).collect()
+/// The members when this copy has joined them. Another one on the same node that has no vote is of an attempt that broke off, if it was among
+/// those `before` this one began. `None`: one has joined there since, and this attempt may be the one that broke off.
+pub fn joined(members: &Members, before: &Members, new: &Member) -> Option<Members> {
+    let is_later = |member: &Member| member.node == new.node && before.iter().all(|known| known.id != member.id);
+    let others = || members.iter().filter(|member| member.id != new.id);
+    let stay = others().filter(|member| member.votes || member.node != new.node).cloned();
+    (!others().any(is_later)).then(|| stay.chain([Member { votes: false, ..new.clone() }]).collect())
 }
 
 /// The members that the leader has the group agree on next; `None`: those that there are. `near` has everything that was agreed a moment ago.
@@ -142,9 +145,11 @@ mod tests {
         let before = members(&[(1, 1), (2, 2), (3, 3)], &[1, 2, 3]);
         let new = |id| members(&[(id, 3)], &[]).remove(0);
         let with_new = members(&[(1, 1), (2, 2), (3, 3), (8, 3)], &[1, 2, 3]);
-        assert_eq!(joined(&before, &new(8)), with_new);
+        assert_eq!(joined(&before, &before, &new(8)).as_ref(), Some(&with_new));
+        // An attempt that began earlier comes late.
+        assert_eq!(joined(&with_new, &before, &new(7)), None);
         // It was interrupted, and begins once more.
-        assert_eq!(joined(&with_new, &new(9)), members(&[(1, 1), (2, 2), (3, 3), (9, 3)], &[1, 2, 3]));
+        assert_eq!(joined(&with_new, &with_new, &new(9)), Some(members(&[(1, 1), (2, 2), (3, 3), (9, 3)], &[1, 2, 3])));
         assert_eq!(next_of(with_new, &[8], &[]), Some(members(&[(1, 1), (2, 2), (8, 3)], &[1, 2, 8])));
     }
 }

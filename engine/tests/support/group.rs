@@ -509,7 +509,7 @@ impl Group for SetGroup {
         Err(Refused::Members { why: "the test sets the leader" })
     }
 
-    fn change(&self, _: Term, _: Members) -> Result<Place, Refused> {
+    fn change(&self, _: &Status, _: Members) -> Result<Place, Refused> {
         Err(Refused::Members { why: "the test sets the members" })
     }
 
@@ -633,8 +633,8 @@ impl Group for Alone {
         self.of.hand_over(term, to)
     }
 
-    fn change(&self, term: Term, members: Members) -> Result<Place, Refused> {
-        self.of.change(term, members)
+    fn change(&self, seen: &Status, members: Members) -> Result<Place, Refused> {
+        self.of.change(seen, members)
     }
 
     fn status(&self) -> Status {

@@ -467,8 +467,13 @@ impl Group for Node {
         self.shared.act(|state, now| state.raft.hand_over(now, term, to))
     }
 
-    fn change(&self, term: Term, members: Members) -> std::result::Result<Place, Refused> {
-        self.shared.act(|state, now| state.raft.change(now, term, members))
+    fn change(&self, seen: &Status, members: Members) -> std::result::Result<Place, Refused> {
+        self.shared.act(|state, now| {
+            if state.raft.config().members != seen.members {
+                return Err(Refused::Members { why: "the members have changed meanwhile" });
+            }
+            state.raft.change(now, seen.term, members)
+        })
     }
 
     fn status(&self) -> Status {
