@@ -1,6 +1,6 @@
 # Thin: each line is a command one could type. `make help` tells what there is.
 
-.PHONY: build help run test bench bench-micro lint references sim install uninstall
+.PHONY: build help run test bench bench-micro lint references sim sim-copies install uninstall
 
 # The daemon and the libraries, for `make install`.
 build:
@@ -17,6 +17,7 @@ help:
 #: make lint        formatting and clippy
 #: make references  write what is made from the code anew: include/corering.h, docs/commands.md, docs/settings.md
 #: make sim         the engine in the simulation, on all cores: SEEDS=0..20000
+#: make sim-copies  three machines in the simulation: SEEDS=0..100000, COURSE=joining::empty for another test of it
 #: make bench       beside other engines: SIZE=full WORKLOADS="put_durable_1 server" RESUME=1
 #: make bench-micro each step of a put and a get
 #: make fuzz        every decoder guided by coverage: SECONDS=60 each
@@ -37,6 +38,10 @@ bench-micro:
 SEEDS ?= 0..2000
 sim:
 	cargo run --release -p corering-sim -- run $(SEEDS)
+
+COURSE ?= the_loss_of_one_leader
+sim-copies:
+	SIM_SEEDS=$(SEEDS) cargo test --release -p corering-engine --test sim -- --nocapture $(COURSE)
 
 lint:
 	bash scripts/lint.sh
