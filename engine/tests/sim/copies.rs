@@ -300,8 +300,8 @@ impl Copies {
     /// Run until all copies have all there is, and for a while longer.
     fn come_together(&self, kind: CrashKind) -> Result<(), String> {
         let mut were_together = false;
-        for _ in 0..100 {
-            self.run_for(100 * MS, kind)?;
+        for _ in 0..600 {
+            self.run_for(15 * MS, kind)?;
             if std::mem::replace(&mut were_together, self.are_together()) && were_together {
                 return Ok(());
             }
