@@ -375,8 +375,9 @@ def take_overs(options: argparse.Namespace) -> Rows:
 
 
 def filling(options: argparse.Namespace) -> Rows:
-    """A second node joins a database of random values while eight clients write durable puts at the first. Both have the same disk."""
-    yield ["the second node", "seconds", "MB a second", "puts a second", "p50, us", "p99, us"]
+    """Eight clients write durable puts into a database of random values. A backup is made of it, by links, and read whole to check it. Then
+    a second node joins. All have the same disk."""
+    yield ["meanwhile", "seconds", "MB a second", "puts a second", "p50, us", "p99, us"]
     with running(Ours, options.program, is_founded=False) as ours:
         ours.start(0)
         with closing(ours.until(partial(RespWriter, ours.ports[0], READY_S))) as writer:
@@ -401,11 +402,15 @@ def filling(options: argparse.Namespace) -> Rows:
             figures = (seconds, megabytes / seconds, len(times) / seconds, percentile(times, 50) * 1e6, percentile(times, 99) * 1e6)
             return [state, *(f"{figure:,.0f}" for figure in figures)]
 
-        yield row("is not there", lambda seconds: seconds < 5 * options.seconds, 0)
+        yield row("nothing", lambda seconds: seconds < 5 * options.seconds, 0)
+        with subprocess.Popen([ours.program, "backup", ours.home / "0", ours.home / "image"], stdout=subprocess.DEVNULL) as backup:
+            yield row("a backup is made", lambda _: backup.poll() is None, options.gigabytes * 1e3)
+        assert backup.returncode == 0, "the backup has failed"
+        yield row("nothing", lambda seconds: seconds < 5 * options.seconds, 0)
         ours.start(1, "--join", invitation)
-        yield row("is filled", lambda _: "joined the cluster" not in (ours.home / "1.log").read_text(), options.gigabytes * 1e3)
+        yield row("a node is filled", lambda _: "joined the cluster" not in (ours.home / "1.log").read_text(), options.gigabytes * 1e3)
         ours.until(lambda: ours.ask(0, "CLUSTER", "STATUS").count("behind\n0\n") == 2 or None)
-        yield row("follows", lambda seconds: seconds < 5 * options.seconds, 0)
+        yield row("it follows", lambda seconds: seconds < 5 * options.seconds, 0)
 
 
 def main() -> None:

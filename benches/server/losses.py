@@ -20,6 +20,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import traceback
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
@@ -39,6 +40,8 @@ PORT, SENTINEL = 6380, 26380
 WRITERS = 100
 #: Of a writer between two writes, on average; and for an answer, before it connects again.
 PAUSE_S, PATIENCE_S = 0.1, 3.0
+#: The same pause under chaos, which lasts longest.
+CHAOS_PAUSE_S = 0.4
 LOSSES = ("kill", "stop", "cut")
 FAULTS = ("lost", "done twice", "half done", "token twice", "stale holder")
 T = TypeVar("T")
@@ -158,15 +161,15 @@ class Sentinels(Servers):
         return leader if len(named) == 1 and are_ready and are_online else None
 
 
-async def keep_writing(servers: Servers, node: int, writes: Writes) -> None:
+async def keep_writing(servers: Servers, node: int, writes: Writes, pause_s: float) -> None:
     numbers = count()
     while True:
         with suppress(*FAILED):
             async with await servers.connection(node) as server:
                 for number in numbers:
                     await asyncio.wait_for(writes.attempt(server, number), PATIENCE_S)
-                    await asyncio.sleep(random.uniform(0, 2 * PAUSE_S))
-        await asyncio.sleep(PAUSE_S)
+                    await asyncio.sleep(random.uniform(0, 2 * pause_s))
+        await asyncio.sleep(pause_s)
 
 
 async def take_over(servers: Servers, loss: str) -> float:
@@ -214,6 +217,8 @@ async def lose_leaders(take_overs: int, servers: Servers, outcome: Outcome) -> s
     for nth in range(take_overs):
         loss = LOSSES[nth % len(LOSSES)]
         pauses[loss].append(await take_over(servers, loss))
+        if nth % 100 == 99:
+            print(f"{servers.name}: {nth + 1} of {take_overs} take-overs", file=sys.stderr)
     for loss, seen in pauses.items():
         outcome.times.append([loss, servers.name, str(len(seen)), *(f"{percentile(seen, part):.2f}" for part in (50, 90, 99, 100))])
     return f"{take_overs:,} take-overs"
@@ -234,13 +239,13 @@ async def have_chaos(minutes: float, servers: Servers, _: Outcome) -> str:
 Disturb = Callable[[Servers, Outcome], Awaitable[str]]
 
 
-async def measure(servers: Servers, disturb: Disturb, judges: Path | None) -> Outcome:
+async def measure(servers: Servers, disturb: Disturb, judges: Path | None, pause_s: float) -> Outcome:
     await servers.found()
     await servers.until(servers.leader)
     kinds = (Strings, Pushes, StreamEntries, Transactions)
     own: list[Writes] = [kinds[who % len(kinds)](f"writer:{who}:") for who in range(WRITERS * 4 // 5)]
     locks = [servers.holds(f"lock:{number}") for number in range(WRITERS // 20)]
-    writers = [asyncio.create_task(keep_writing(servers, who % NODES, writes)) for who, writes in enumerate([*own, *locks * 4])]
+    writers = [asyncio.create_task(keep_writing(servers, who % NODES, writes, pause_s)) for who, writes in enumerate([*own, *locks * 4])]
     outcome, judging = Outcome(), None
     if judges:
         nodes = {"CORERING_TEST_NODES": ",".join(f"{host.address}:{PORT}" for host in servers.hosts)}
@@ -272,11 +277,15 @@ async def measure(servers: Servers, disturb: Disturb, judges: Path | None) -> Ou
     return outcome
 
 
-async def run(kind: type[Servers], first: int, program: Path, disturb: Disturb, judges: Path | None) -> Outcome:
+async def run(kind: type[Servers], first: int, program: Path, disturb: Disturb, judges: Path | None, pause_s: float = PAUSE_S) -> Outcome:
     with hosts(range(first, first + NODES)) as places, tempfile.TemporaryDirectory(dir=os.environ.get("CORERING_BENCH_DIR")) as home:
         servers = kind(places, Path(home), program)
         try:
-            return await measure(servers, disturb, judges)
+            return await measure(servers, disturb, judges, pause_s)
+        except (RuntimeError, AssertionError, *FAILED):
+            # The other clusters go on.
+            traceback.print_exc()
+            return Outcome(faults=[servers.name, "BROKE OFF", "", *("" for _ in FAULTS)], is_wrong=True)
         finally:
             servers.end()
 
@@ -284,12 +293,13 @@ async def run(kind: type[Servers], first: int, program: Path, disturb: Disturb, 
 async def report(options: argparse.Namespace) -> int:
     runs = [
         run(Ours, 1, options.program, partial(lose_leaders, options.take_overs), options.judges),
-        run(Ours, 21, options.program, partial(have_chaos, options.chaos_minutes), options.judges),
+        run(Ours, 21, options.program, partial(have_chaos, options.chaos_minutes), options.judges, CHAOS_PAUSE_S),
         run(Sentinels, 11, options.program, partial(lose_leaders, options.redis_take_overs), None),
     ]
     *ours, theirs = await asyncio.gather(*runs)
     print("# What the loss of a leader costs\n\nMade by `python3 benches/server/losses.py`, all clusters at the same time.")
     print(f"Three nodes each, in network namespaces; all of them and the clients share one disk and {processor()}.")
+    print(f"Others' programs included, {os.getloadavg()[2]:.1f} threads ran or waited to in the last quarter of an hour.")
     print(f"\n## Faults\n\n{WRITERS} clients at all nodes write strings, lists, streams, transactions over six keys, and under locks.")
     print("Counted in the end: answered writes that are not there, and the like. Redis has `appendfsync always`, and no `WAIT`.\n")
     print_table([["system", "troubles", "answered writes", *FAULTS], *(one.faults for one in (*ours, theirs))])
@@ -306,7 +316,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--program", type=Path, default=BUILT, help="our daemon [default: the release build]")
     parser.add_argument("--take-overs", type=int, default=2000, help="of ours, a good second each [default: 2000]")
-    parser.add_argument("--redis-take-overs", type=int, default=100, help="some twenty seconds each [default: 100]")
+    parser.add_argument("--redis-take-overs", type=int, default=30, help="some twenty seconds each [default: 30]")
     parser.add_argument("--chaos-minutes", type=float, default=60, help="of `corering chaos`, at a cluster of its own [default: 60]")
     parser.add_argument("--judges", type=Path, help="the program of the daemon's tests [default: no histories are judged]")
     options = parser.parse_args()
