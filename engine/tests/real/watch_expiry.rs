@@ -134,16 +134,20 @@ fn a_key_that_was_written_again_ends_by_its_last_time() {
 /// Nobody watched when it ended, and the engine was closed meanwhile: whoever goes on from before is told.
 #[test]
 fn what_ended_while_nobody_watched_is_told_to_whoever_goes_on_and_to_nobody_else() {
-    let mut db = Db::new();
-    let start = db.client().last_commit();
-    let in_table = db.put(b"k1", ms(50));
-    db.engine.as_ref().unwrap().checkpoint().unwrap();
-    let in_log = db.put(b"k2", ms(50));
-    db.reopen();
-    std::thread::sleep(Duration::from_millis(100));
+    // Tables must get the keys before they expire, however slow the machine is.
+    let written = [50, 500, 5_000, 50_000].into_iter().find_map(|life| {
+        let (mut db, until) = (Db::new(), now_ms() + life);
+        db.put(b"k1", ms(life));
+        db.engine.as_ref().unwrap().checkpoint().unwrap();
+        let last = db.put(b"k2", ms(life));
+        db.reopen();
+        (now_ms() < until).then_some((db, last, life))
+    });
+    let (mut db, last, life) = written.expect("the machine stands still");
+    std::thread::sleep(Duration::from_millis(life + 1));
     let fresh = db.watch(below(b"k"), None);
     assert!(fresh.wait(BRIEF).unwrap().is_none(), "it was over before");
-    let resumed = db.watch(below(b"k"), Some(in_log.max(in_table).max(start)));
+    let resumed = db.watch(below(b"k"), Some(last));
     let mut ended = [next(&resumed), next(&resumed)];
     ended.sort_by_key(|event| event.changes[0].key.clone());
     assert_ends(&ended[0], b"k1");
@@ -151,7 +155,7 @@ fn what_ended_while_nobody_watched_is_told_to_whoever_goes_on_and_to_nobody_else
     assert!(resumed.wait(BRIEF).unwrap().is_none());
     // The deletes are commits like others: they are read back by whoever goes on from before them.
     db.reopen();
-    let again = db.watch(below(b"k"), Some(in_log.max(in_table)));
+    let again = db.watch(below(b"k"), Some(last));
     assert_eq!([next(&again).at, next(&again).at].iter().max(), ended.iter().map(|event| &event.at).max());
     assert!(again.wait(BRIEF).unwrap().is_none());
 }
