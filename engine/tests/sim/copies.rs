@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corering_engine::consensus::{CopyId, Founding, Group, Index, Member, Node, NodeOptions, Place, Term};
+use corering_engine::consensus::{CopyId, Founding, Group, Index, Member, Node, NodeOptions, Place, Status, Term};
 use corering_engine::copy::{Copy, Taken, found};
 use corering_engine::now::SET_BACKS_MAX;
 use corering_engine::runtime::peers::NodeId;
@@ -61,7 +61,7 @@ struct Copies {
     take_overs: Rc<Cell<u64>>,
     /// Where the machines' wall clocks are set back.
     clocks: Option<Rc<Clocks>>,
-    /// The clock of the engine that began to serve last, and its node.
+    /// Node, term and clock of the engine that serves in the latest term.
     serving: Serving,
 }
 
@@ -78,7 +78,7 @@ struct Process {
     serving: Serving,
 }
 
-type Serving = Rc<RefCell<Option<(usize, Arc<dyn Clock>)>>>;
+type Serving = Rc<RefCell<Option<(usize, Term, Arc<dyn Clock>)>>>;
 
 /// Copies have different numbers of shards, and little memory, so that tables take part.
 fn options(seed: u64, at: usize) -> Options {
@@ -112,7 +112,9 @@ impl Process {
                         check(&client, &self.known, leads).map_err(|e| format!("node {} leads: {e}", self.at))?;
                     }
                     self.take_overs.set(self.take_overs.get() + 1);
-                    self.serving.replace(Some((self.at, Arc::clone(client.clock()))));
+                    if self.serving.borrow().as_ref().is_none_or(|(_, latest, _)| *latest < term) {
+                        self.serving.replace(Some((self.at, term, Arc::clone(client.clock()))));
+                    }
                     serve(&self.sim, &engine, &self.known);
                     let ended = async { lead.ended().await.map_err(text) };
                     futures_lite::future::or(ended, self.watch_clocks(engine.client(), term)).await?;
@@ -206,7 +208,7 @@ impl Copies {
     fn crash(&self, at: usize, kind: CrashKind) {
         self.board.lock().dies(at);
         self.groups.borrow_mut()[at] = None;
-        self.serving.borrow_mut().take_if(|(node, _)| *node == at);
+        self.serving.borrow_mut().take_if(|(node, ..)| *node == at);
         self.world.crash(NodeId(at as u16), kind);
     }
 
@@ -274,16 +276,16 @@ impl Copies {
         }
     }
 
-    /// Run until the engine that began to serve last is that of a leader.
+    /// Run until a leader serves.
     fn until_served(&self, kind: CrashKind) -> Result<(), String> {
         for _ in 0..5_000 {
-            let serves = self.serving.borrow().as_ref().map(|(at, _)| NodeId(*at as u16));
+            let serves = self.serving.borrow().as_ref().map(|(at, ..)| NodeId(*at as u16));
             if self.leader().is_some_and(|(leader, _)| Some(leader) == serves) {
                 return Ok(());
             }
             self.run_for(2 * MS, kind)?;
         }
-        Err("nobody serves for 10 s".to_owned())
+        Err(format!("nobody serves for 10 s: {:?}", self.statuses()))
     }
 
     /// Whoever leads goes on alone for a while, so that entries of its fall. Meanwhile `each` is called for the other nodes, and then for it.
@@ -306,8 +308,11 @@ impl Copies {
                 return Ok(());
             }
         }
-        let status = self.groups.borrow().iter().flatten().map(|group| group.status()).collect::<Vec<_>>();
-        Err(format!("the copies do not come together: {status:?}"))
+        Err(format!("the copies do not come together: {:?}", self.statuses()))
+    }
+
+    fn statuses(&self) -> Vec<Status> {
+        self.groups.borrow().iter().flatten().map(|group| group.status()).collect()
     }
 
     /// All that a copy has after the loss of its memory.
@@ -408,7 +413,7 @@ pub fn run_with_one_wrong_clock(seed: u64) -> Result<u64, String> {
     for _ in 0..6 {
         for _ in 0..12 {
             copies.run_for(25 * MS, kind)?;
-            let Some((at, clock)) = copies.serving.borrow().clone() else { continue };
+            let Some((at, _, clock)) = copies.serving.borrow().clone() else { continue };
             let (shown, right) = (clock.wall_ms(), copies.sim((jump.0 + 1) % NODES).host().clock().wall_ms());
             if shown.abs_diff(right) > 1_000 {
                 return Err(format!("node {at} serves by the time {shown}, and it is {right}"));
