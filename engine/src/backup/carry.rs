@@ -6,16 +6,18 @@
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::error::{Error, Result};
 use crate::runtime::{AlignedBuf, BLOCK, Clock, Executor, File, Fs, IoBuf, IoOp, OpenMode, UNSYNCED_MAX, off_core};
-use crate::shard::pace::Pace;
+use crate::shard::pace::{Pace, URGENT};
 use crate::table::file::Table;
 
-/// Bytes of one transfer.
-pub(super) const STEP: usize = 512 << 10;
+/// Bytes of one transfer, and how long it works between two rests. A client's durable write may wait for either, so they are about as short.
+pub(super) const STEP: usize = 128 << 10;
+const WORK: Duration = Duration::from_micros(250);
 
 /// How the bytes of a file came.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -25,21 +27,32 @@ pub enum Brought {
     Copied,
 }
 
-/// Carries files for somebody who is in no hurry.
+/// Carries files, and rests between its steps until it is told to hurry.
 pub struct Carrier {
     pub executor: Rc<dyn Executor>,
     pub clock: Arc<dyn Clock>,
     pace: Pace,
+    urgency: u32,
 }
 
 impl Carrier {
     pub fn new(executor: Rc<dyn Executor>, clock: &Arc<dyn Clock>) -> Carrier {
-        Carrier { executor, clock: Arc::clone(clock), pace: Pace::new(clock.monotonic_ns()) }
+        Carrier { executor, clock: Arc::clone(clock), pace: Pace::in_stretches(clock.monotonic_ns(), WORK), urgency: 0 }
+    }
+
+    /// One that never rests.
+    pub fn urgent(executor: Rc<dyn Executor>, clock: &Arc<dyn Clock>) -> Carrier {
+        Carrier { urgency: URGENT, ..Carrier::new(executor, clock) }
+    }
+
+    /// Rest less from now on; after [`URGENT`] calls not at all.
+    pub fn hurry(&mut self) {
+        self.urgency += 1;
     }
 
     /// Between two steps.
     pub async fn rest(&self) {
-        let rest = self.pace.rest(self.clock.monotonic_ns(), || 0);
+        let rest = self.pace.rest(self.clock.monotonic_ns(), || self.urgency);
         if rest.is_zero() { self.executor.yield_now().await } else { self.executor.sleep(rest).await }
     }
 
@@ -136,4 +149,28 @@ impl Carrier {
 /// Bytes of the step that begins here, in a file of so many.
 pub(super) fn part_of(at: u64, len: u64) -> usize {
     usize::try_from(len - at).map_or(STEP, |left| left.min(STEP))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::runtime::sim::Sim;
+
+    #[test]
+    fn each_call_to_hurry_shortens_the_rests_until_there_are_none() {
+        let sim = Sim::new(0);
+        let mut carrier = Carrier::new(sim.executor("carrier"), &sim.host().clock());
+        let rests = sim.block_on(async move {
+            let mut rests = Vec::new();
+            for _ in 0..5 {
+                carrier.executor.sleep(2 * WORK).await;
+                let began = carrier.clock.monotonic_ns();
+                carrier.rest().await;
+                rests.push((carrier.clock.monotonic_ns() - began) / (2 * WORK).as_nanos() as u64);
+                carrier.hurry();
+            }
+            rests
+        });
+        assert_eq!(rests.unwrap(), [3, 2, 1, 0, 0]);
+    }
 }

@@ -55,6 +55,7 @@ impl Received {
             if (home.ring_version, home.shards) != (ring_version, shards) {
                 return Err(Error::invalid("the leader's shards have changed meanwhile"));
             }
+            self.carrier.hurry();
             let named: BTreeMap<_, _> = image.tables().map(|table| (key_of(&table), table.print)).collect();
             let gone = self.there.iter().filter(|(key, print)| named.get(*key) != Some(*print));
             let gone: Vec<(ShardId, u64)> = gone.map(|(key, _)| *key).collect();

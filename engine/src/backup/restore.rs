@@ -108,7 +108,7 @@ pub async fn restore_on(
         options: Options::default(),
     };
     let mut restoring = Restoring {
-        carrier: Carrier::new(Rc::clone(executor), &clock),
+        carrier: Carrier::urgent(Rc::clone(executor), &clock),
         source,
         home: &home,
         report: RestoreReport { at, wall_ms, shards: superblock.shards, ..RestoreReport::default() },

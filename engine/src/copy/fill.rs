@@ -16,8 +16,8 @@
 //! becomes a copy, and follows    ---->  lets the log go once the copy follows, or after a minute
 //! ```
 //!
-//! The hold ends when memory and files have no more room for it (`NodeOptions`), and another round begins. Each round is shorter than the
-//! one before, unless the leader writes faster than the new copy can.
+//! The hold ends when memory and files have no more room for it (`NodeOptions`), and another round begins. The first round gives way to
+//! clients, and each later one less. It is shorter than the one before, unless the leader writes faster than the new copy can.
 //!
 //! | a crash or a broken connection | leaves | what comes next |
 //! |---|---|---|
@@ -131,7 +131,7 @@ pub async fn give(
     executor: &Rc<dyn Executor>,
     chunks: &mut dyn Chunks,
 ) -> Result<CopyId> {
-    let carrier = Carrier::new(Rc::clone(executor), client.clock());
+    let mut carrier = Carrier::new(Rc::clone(executor), client.clock());
     let Request::Fill(member) = request(chunks).await? else { return Err(out_of_turn()) };
     let (id, before) = (member.id, group.status().members);
     for _ in 0..ROUNDS_MAX {
@@ -158,6 +158,7 @@ pub async fn give(
         }
         drop(lent);
         if group.oldest() > hold.place.index {
+            carrier.hurry();
             continue;
         }
         join(&**group, &**executor, &before, member).await?;

@@ -24,19 +24,25 @@ pub fn merge_urgency(runs_behind: usize) -> u32 {
 
 /// The pace of one work.
 pub struct Pace {
+    work: Duration,
     /// When it began to work after its last rest.
     began_ns: Cell<u64>,
 }
 
 impl Pace {
     pub fn new(now_ns: u64) -> Pace {
-        Pace { began_ns: Cell::new(now_ns) }
+        Pace::in_stretches(now_ns, WORK)
+    }
+
+    /// One that works only so long before it rests.
+    pub fn in_stretches(now_ns: u64, work: Duration) -> Pace {
+        Pace { work, began_ns: Cell::new(now_ns) }
     }
 
     /// How long it is to rest now, before it goes on. How urgent it is, from zero to [`URGENT`], is asked only when a rest is due.
     pub fn rest(&self, now_ns: u64, urgency: impl FnOnce() -> u32) -> Duration {
         let worked = Duration::from_nanos(now_ns.saturating_sub(self.began_ns.get()));
-        if worked < WORK {
+        if worked < self.work {
             return Duration::ZERO;
         }
         let rest = (worked * REST.saturating_sub(urgency())).min(REST_MAX);
