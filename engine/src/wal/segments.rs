@@ -260,7 +260,7 @@ impl SegmentDir {
         self.fs.rename(&unfinished.path, &to).map_err(|e| Error::io("rename", self.shown(&unfinished.path), e))?;
         unfinished.path.clone_from(&to);
         if !planted(Canary::SkipDirectorySync) {
-            self.fs.sync_dir(&self.path).map_err(|e| Error::io("sync directory of", &shown, e))?;
+            self.sync()?;
         }
         // The handle still shows the old name in messages.
         let file = self.fs.open(&to, OpenMode::Direct).map_err(|e| Error::io("open", &shown, e))?;
@@ -289,7 +289,7 @@ impl SegmentDir {
         };
         let to = self.file_path(sequence);
         self.fs.rename(&from, &to).map_err(|e| Error::io("rename", &shown, e))?;
-        self.fs.sync_dir(&self.path).map_err(|e| Error::io("sync directory of", &shown, e))?;
+        self.sync()?;
         // The handle still shows the old name in messages; open it under the new one.
         let file = self.fs.open(&to, OpenMode::Direct).map_err(|e| Error::io("open", self.shown(&to), e))?;
         let capacity = bytes - SEGMENT_HEADER_LEN as u64;
