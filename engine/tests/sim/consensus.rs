@@ -101,11 +101,6 @@ impl Group3 {
         self.others(node).into_iter().for_each(|other| self.world.cut(other, node));
     }
 
-    fn isolate(&self, node: NodeId) {
-        self.silence(node);
-        self.others(node).into_iter().for_each(|other| self.world.cut(node, other));
-    }
-
     /// The newest leader. An older one may not know yet.
     fn leader(&self) -> Option<NodeId> {
         let newest = (0..COPIES).max_by_key(|at| self.copies[*at].borrow().leads)?;
@@ -383,7 +378,7 @@ fn disturb(group: &Rc<Group3>, rng: &mut Rng) -> u64 {
     match rng.below(12) {
         0 => world.cut(node, peer),
         1 => world.cut(peer, node),
-        2 => group.isolate(node),
+        2 => group.world.isolate(node),
         3 => {
             world.pause(node, time);
             return world.now_ns() + time.as_nanos() as u64;
@@ -417,7 +412,7 @@ fn scheme(group: &Rc<Group3>, rng: &mut Rng) -> Result<(), String> {
     match rng.below(4) {
         // The leader is gone. Who votes dies at that, and who was elected by it is cut off.
         0 => {
-            group.isolate(leader);
+            group.world.isolate(leader);
             run_for(group, 5 * MS)?;
             let before = group.truth.borrow().led.len();
             dies_soon(group, one, rng.below(4));
@@ -429,7 +424,7 @@ fn scheme(group: &Rc<Group3>, rng: &mut Rng) -> Result<(), String> {
             }
             let elected = group.truth.borrow().led.values().next_back().map(|at| NodeId(*at as u16));
             world.heal();
-            group.isolate(elected.expect("there was a leader"));
+            group.world.isolate(elected.expect("there was a leader"));
             group.revive();
             run_for(group, 900 * MS)?;
         }
@@ -440,7 +435,7 @@ fn scheme(group: &Rc<Group3>, rng: &mut Rng) -> Result<(), String> {
             world.cut(leader, other);
             world.cut(other, leader);
             run_for(group, MS * rng.between(350, 900) as u32)?;
-            group.isolate(leader);
+            group.world.isolate(leader);
             crash(group, usize::from(one.0), CrashKind::Process);
             group.is_quiet.set(false);
             run_for(group, 400 * MS)?;
@@ -467,7 +462,7 @@ fn scheme(group: &Rc<Group3>, rng: &mut Rng) -> Result<(), String> {
             dies_soon(group, leader, rng.below(20));
             run_for(group, 50 * MS)?;
             world.heal();
-            group.isolate(one);
+            group.world.isolate(one);
             group.revive();
             run_for(group, 1_200 * MS)?;
         }
@@ -655,4 +650,27 @@ fn a_leader_whose_disk_fails_hands_over_before_any_silence_could_end() {
     let soon = times.values().filter(|ns| **ns < options().failover.as_nanos() as u64 / 4).count();
     // The others' disks are slow now and then.
     assert!(soon >= times.len() * 3 / 4, "{times:?}");
+}
+
+/// Two copies that join at once must not take each other's places.
+#[test]
+fn members_that_were_chosen_before_another_change_are_refused() {
+    let world = World::with(0, Link::CALM);
+    let at = world.add_machine();
+    let (sim, all) = (world.machine(at), members());
+    let host = sim.host();
+    let first_and = |other: usize| vec![all[0].clone(), Member { votes: false, ..all[other].clone() }];
+    let founding = Founding { cluster: CLUSTER, id: id(0), members: all[..1].to_vec(), filled: Place::default() };
+    founding.create(&host.fs()).unwrap();
+    // Their machines never answer.
+    (1..COPIES).for_each(|_| _ = world.add_machine());
+    let node = Node::open(&host, world.peers(at), &sim.executor("consensus"), options()).unwrap();
+    world.run_for(2_000 * MS).unwrap();
+    let seen = node.status();
+    node.change(&seen, first_and(1)).unwrap();
+    world.run_for(500 * MS).unwrap();
+    assert!(matches!(node.change(&seen, first_and(2)), Err(Refused::Members { .. })));
+    assert_eq!(node.status().members, first_and(1));
+    node.change(&node.status(), first_and(2)).unwrap();
+    world.power_off();
 }

@@ -269,13 +269,6 @@ impl Copies {
         }
     }
 
-    fn isolate(&self, node: NodeId) {
-        for other in (0..NODES as u16).map(NodeId).filter(|other| *other != node) {
-            self.world.cut(node, other);
-            self.world.cut(other, node);
-        }
-    }
-
     /// Run until a leader serves.
     fn until_served(&self, kind: CrashKind) -> Result<(), String> {
         for _ in 0..5_000 {
@@ -291,7 +284,7 @@ impl Copies {
     /// Whoever leads goes on alone for a while, so that entries of its fall. Meanwhile `each` is called for the other nodes, and then for it.
     fn cut_leader_off(&self, kind: CrashKind, each: impl Fn(usize)) -> Result<(), String> {
         let Some((leader, _)) = self.leader() else { return Ok(()) };
-        self.isolate(leader);
+        self.world.isolate(leader);
         (0..NODES).filter(|at| *at != usize::from(leader.0)).for_each(&each);
         self.run_for(200 * MS, kind)?;
         each(leader.0.into());
@@ -473,7 +466,7 @@ fn one_loss(copies: &Copies, rng: &mut Rng, kind: CrashKind) -> Result<(), Strin
                 copies.begin(leader.0.into());
             }
             1 => copies.world.pause(leader, MS * rng.between(100, 130) as u32),
-            _ => copies.isolate(leader),
+            _ => copies.world.isolate(leader),
         }
     }
     copies.run_for(MS * rng.between(50, 100) as u32, kind)?;

@@ -146,6 +146,15 @@ impl World {
         self.set_link(from, to, |link| link.is_cut = true);
     }
 
+    /// Cut a machine off from all others, in both directions.
+    pub fn isolate(&self, node: NodeId) {
+        let nodes = 0..self.parts.machines.borrow().len() as u16;
+        for other in nodes.map(NodeId).filter(|other| *other != node) {
+            self.cut(node, other);
+            self.cut(other, node);
+        }
+    }
+
     /// Undo [`World::cut`] everywhere.
     pub fn heal(&self) {
         let nodes = 0..self.parts.machines.borrow().len() as u16;
