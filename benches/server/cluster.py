@@ -38,6 +38,8 @@ ROUNDS = 3
 VALUE = b"v" * 100
 #: Values in a request that loads a database, and the length of each.
 BULK, BULK_LEN = 250, 4000
+#: Seconds of puts with nothing beside them.
+PLAIN_S = 15
 #: A cluster that is not ready by then has failed.
 READY_S = 60
 Rows = Iterator[list[str]]
@@ -374,43 +376,60 @@ def take_overs(options: argparse.Namespace) -> Rows:
             yield [loss.name, kind.name, str(len(pauses)), *(f"{percentile(pauses, percent):.2f}" for percent in (50, 90, 99, 100))]
 
 
+def load_bulk(ours: Ours, gigabytes: float) -> None:
+    """Random values, into the first node. Returns once it has merged them."""
+    with closing(ours.until(partial(RespWriter, ours.ports[0], READY_S))) as writer:
+        for number in range(int(gigabytes * 1e9) // (BULK * BULK_LEN)):
+            keys = (b"bulk:%07d:%03d" % (number, nth) for nth in range(BULK))
+            words = [b"MSET", *(word for name in keys for word in (name, random.randbytes(BULK_LEN)))]
+            writer.socket.sendall(b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words))
+            while not writer.receive():
+                pass
+    data, written = Server(ours.processes[0].pid, ours.ports[0], ours.home / "0"), -1
+    while written != (written := data.written()):
+        time.sleep(3)
+
+
 def filling(options: argparse.Namespace) -> Rows:
     """Eight clients write durable puts into a database of random values. A backup is made of it, by links, and read whole to check it. Then
-    a second node joins. All have the same disk."""
+    a second node joins. All have the same disk. The new node is stopped for every fourth second, so that the filling is compared with
+    the same minutes of this machine."""
+
+    def row(state: str, seconds: list[list[float]], gigabytes: float = 0) -> list[str]:
+        times = [took for second in seconds for took in second]
+        rates = (len(seconds), gigabytes * 1e3 / len(seconds), len(times) / len(seconds))
+        return [state, *(f"{figure:,.0f}" for figure in (*rates, percentile(times, 50) * 1e6, percentile(times, 99) * 1e6))]
+
     yield ["meanwhile", "seconds", "MB a second", "puts a second", "p50, us", "p99, us"]
     with running(Ours, options.program, is_founded=False) as ours:
+        second = partial(load, ours, 0, 8, 1)
         ours.start(0)
-        with closing(ours.until(partial(RespWriter, ours.ports[0], READY_S))) as writer:
-            for number in range(int(options.gigabytes * 1e9) // (BULK * BULK_LEN)):
-                keys = (b"bulk:%07d:%03d" % (number, nth) for nth in range(BULK))
-                words = [b"MSET", *(word for name in keys for word in (name, random.randbytes(BULK_LEN)))]
-                writer.socket.sendall(b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words))
-                while not writer.receive():
-                    pass
+        load_bulk(ours, options.gigabytes)
         invitation = ours.ask(0, "CLUSTER", "START").strip()
         ours.until(lambda: ours.ask(0, "SET", "ready", "1") == "OK\n" or None)
-        data = Server(ours.processes[0].pid, ours.ports[0], ours.home / "0")
-        # Merges end first.
-        written = -1
-        while written != (written := data.written()):
-            time.sleep(3)
-
-        def row(state: str, goes_on: Callable[[float], bool], megabytes: float) -> list[str]:
-            began, times = time.perf_counter(), []
-            while goes_on(seconds := time.perf_counter() - began):
-                times += load(ours, 0, 8, 1)
-            figures = (seconds, megabytes / seconds, len(times) / seconds, percentile(times, 50) * 1e6, percentile(times, 99) * 1e6)
-            return [state, *(f"{figure:,.0f}" for figure in figures)]
-
-        yield row("nothing", lambda seconds: seconds < 5 * options.seconds, 0)
+        yield row("nothing", [second() for _ in range(PLAIN_S)])
         with subprocess.Popen([ours.program, "backup", ours.home / "0", ours.home / "image"], stdout=subprocess.DEVNULL) as backup:
-            yield row("a backup is made", lambda _: backup.poll() is None, options.gigabytes * 1e3)
+            meanwhile = [second()]
+            while backup.poll() is None:
+                meanwhile.append(second())
+            yield row("a backup is made", meanwhile, options.gigabytes)
         assert backup.returncode == 0, "the backup has failed"
-        yield row("nothing", lambda seconds: seconds < 5 * options.seconds, 0)
+        yield row("nothing", [second() for _ in range(PLAIN_S)])
         ours.start(1, "--join", invitation)
-        yield row("a node is filled", lambda _: "joined the cluster" not in (ours.home / "1.log").read_text(), options.gigabytes * 1e3)
+        goes_on: list[list[float]] = []
+        stands: list[list[float]] = []
+        while "joined the cluster" not in (ours.home / "1.log").read_text():
+            goes_on.append(second())
+            if len(goes_on) % 3 == 1:
+                ours.processes[1].send_signal(signal.SIGSTOP)
+                # The leader sends until the connection is full.
+                time.sleep(0.1)
+                stands.append(second())
+                ours.processes[1].send_signal(signal.SIGCONT)
+        yield row("a node is filled", goes_on, options.gigabytes)
+        yield row("that node is stopped", stands)
         ours.until(lambda: ours.ask(0, "CLUSTER", "STATUS").count("behind\n0\n") == 2 or None)
-        yield row("it follows", lambda seconds: seconds < 5 * options.seconds, 0)
+        yield row("it follows", [second() for _ in range(PLAIN_S)])
 
 
 def main() -> None:
