@@ -93,10 +93,14 @@ run() {
     return "$status"
 }
 
-# Tests wait for disks, sockets and clocks. The processors' spare time goes to what the last steps build, which find it done. They
-# build it themselves otherwise, and tell what is wrong with it.
-work_ahead() {
-    begin 19 "build_doc; build_count" > "$logs/ahead.log" 2>&1
+# The first steps wait for downloads, and tests for disks, sockets and clocks. The processors' spare time goes to what later steps
+# build, which find it done. They build it themselves otherwise, and tell what is wrong with it.
+work_ahead_of() {
+    case $1 in
+        prepare) begin 19 build_debug ;;
+        rust) begin 19 "build_doc; build_count" ;;
+        *) return ;;
+    esac >> "$logs/ahead.log" 2>&1
     ahead=$!
 }
 
@@ -110,10 +114,11 @@ tests_in() {
 
 passed=0 failed=0 tests=0
 began=$SECONDS
+rm -f "$logs/ahead.log"
 for step in "${steps[@]}"; do
     echo "== $step"
     start=$SECONDS
-    [ "$step" != rust ] || [ $# != 0 ] || work_ahead
+    [ $# != 0 ] || work_ahead_of "$step"
     run "$step"
     status=$?
     seconds=$((SECONDS - start))
