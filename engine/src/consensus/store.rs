@@ -76,14 +76,14 @@ struct Old {
 /// Which segments stay though tables have their entries.
 #[derive(Clone, Copy)]
 pub struct Keep {
-    /// Those with entries behind this one, as long as they take no more than `bytes_max`.
+    /// Those with entries behind this one, as long as all segments together take no more than `bytes_max`.
     pub behind: Index,
     pub bytes_max: u64,
     /// The newest ones, up to so many bytes.
     pub history_bytes: u64,
 }
 
-/// Old segments take no more than one part in so many of the room that there would be without them.
+/// Old segments are kept within one part in so many of the room that there would be without the log.
 const ROOM_PARTS: u64 = 4;
 /// Longer writes gain less from zeros ahead than those cost.
 const SHORT_WRITE: u64 = 64 << 10;
@@ -320,7 +320,7 @@ impl Store {
         });
         let space = renamed.await?;
         self.old.push_back(old);
-        self.room_for_old = space.map_or(u64::MAX, |space| (space.free + self.old_bytes()) / ROOM_PARTS);
+        self.room_for_old = space.map_or(u64::MAX, |space| (space.free + self.all_bytes()) / ROOM_PARTS);
         Ok(())
     }
 
@@ -328,15 +328,20 @@ impl Store {
         self.old.iter().map(|old| old.bytes).sum()
     }
 
+    fn all_bytes(&self) -> u64 {
+        self.old_bytes() + self.held.iter().map(|held| held.capacity).sum::<u64>()
+    }
+
     pub fn has_old(&self) -> bool {
         !self.old.is_empty()
     }
 
-    /// Whether the oldest of the old segments is to go.
+    /// Whether the oldest of the old segments is to go. For copies the others count, too: they become old many at a time, and as many would
+    /// go at once, under a copy that has just begun to read them.
     pub fn has_surplus(&self, keep: Keep) -> bool {
         self.old.front().is_some_and(|oldest| {
-            let for_copies = if oldest.last > keep.behind { keep.bytes_max } else { 0 };
-            self.old_bytes() > for_copies.max(keep.history_bytes).min(self.room_for_old)
+            let is_for_copies = oldest.last > keep.behind && self.all_bytes() <= keep.bytes_max.min(self.room_for_old);
+            !is_for_copies && self.old_bytes() > keep.history_bytes.min(self.room_for_old)
         })
     }
 

@@ -652,25 +652,46 @@ fn a_leader_whose_disk_fails_hands_over_before_any_silence_could_end() {
     assert!(soon >= times.len() * 3 / 4, "{times:?}");
 }
 
+/// A copy that leads a group of its own. The other machines never answer.
+fn sole_leader(options: NodeOptions) -> (World, Node) {
+    let world = World::with(0, Link::CALM);
+    let [at, ..] = [(); COPIES].map(|()| world.add_machine());
+    let sim = world.machine(at);
+    let founding = Founding { cluster: CLUSTER, id: id(0), members: members()[..1].to_vec(), filled: Place::default() };
+    founding.create(&sim.host().fs()).unwrap();
+    let node = Node::open(&sim.host(), world.peers(at), &sim.executor("consensus"), options).unwrap();
+    world.run_for(2_000 * MS).unwrap();
+    (world, node)
+}
+
 /// Two copies that join at once must not take each other's places.
 #[test]
 fn members_that_were_chosen_before_another_change_are_refused() {
-    let world = World::with(0, Link::CALM);
-    let at = world.add_machine();
-    let (sim, all) = (world.machine(at), members());
-    let host = sim.host();
+    let ((world, node), all) = (sole_leader(options()), members());
     let first_and = |other: usize| vec![all[0].clone(), Member { votes: false, ..all[other].clone() }];
-    let founding = Founding { cluster: CLUSTER, id: id(0), members: all[..1].to_vec(), filled: Place::default() };
-    founding.create(&host.fs()).unwrap();
-    // Their machines never answer.
-    (1..COPIES).for_each(|_| _ = world.add_machine());
-    let node = Node::open(&host, world.peers(at), &sim.executor("consensus"), options()).unwrap();
-    world.run_for(2_000 * MS).unwrap();
     let seen = node.status();
     node.change(&seen, first_and(1)).unwrap();
     world.run_for(500 * MS).unwrap();
     assert!(matches!(node.change(&seen, first_and(2)), Err(Refused::Members { .. })));
     assert_eq!(node.status().members, first_and(1));
     node.change(&node.status(), first_and(2)).unwrap();
+    world.power_off();
+}
+
+/// A copy that was filled just in time must not lose its entries a moment later.
+#[test]
+fn a_log_that_is_at_its_limit_loses_one_segment_at_a_time() {
+    // An entry takes a block, so a segment has 15, the files 240, and memory is let go some 60 at a time.
+    let (world, node) = sole_leader(NodeOptions { kept_bytes: 64 << 10, filed_bytes: 1 << 20, ..options() });
+    let (_hold, term) = (node.hold(), node.status().term);
+    let mut oldest = node.oldest();
+    for _ in 0..500 {
+        let last = node.propose(term, [7; 1_000].into()).unwrap().index;
+        world.run_for(50 * MS).unwrap();
+        node.let_go(last);
+        let before = std::mem::replace(&mut oldest, node.oldest());
+        assert!(oldest.0 - before.0 <= 16, "from {before} to {oldest}");
+        assert!((last.0.min(200)..=260).contains(&(last.0 - oldest.0)), "{oldest} to {last}");
+    }
     world.power_off();
 }

@@ -176,7 +176,7 @@ impl Process {
     fn open_node(&self) -> Result<Arc<Node>, String> {
         let (peers, executor) = (self.shared.world.peers(node(self.at)), self.sim.executor("group"));
         let kept_bytes = if self.shared.seed.is_multiple_of(2) { 256 << 10 } else { 64 << 20 };
-        let filed_bytes = [0, 256 << 10, 4 << 30][(self.shared.seed / 2 % 3) as usize];
+        let filed_bytes = [0, 1 << 20, 4 << 30][(self.shared.seed / 2 % 3) as usize];
         let options = NodeOptions {
             failover: 100 * MS,
             segment_bytes: 64 << 10,

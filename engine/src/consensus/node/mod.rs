@@ -38,10 +38,9 @@ pub struct NodeOptions {
     pub leases: bool,
     /// The largest files of the log.
     pub segment_bytes: u64,
-    /// So much of the log is kept in memory, beside what is not in tables yet, for copies that are behind, and four times as much while one is
-    /// being filled.
+    /// So much of the log is kept in memory, beside what is not in tables yet, for copies that are behind or being filled.
     pub kept_bytes: u64,
-    /// So much more is kept in files for them, but no more than a quarter of the disk's room.
+    /// For them all files of the log may take so much, but no more than a quarter of the disk's room.
     pub filed_bytes: u64,
     /// So much is kept in files whoever is behind, for [`Group::read`].
     pub history_bytes: u64,

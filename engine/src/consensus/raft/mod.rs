@@ -307,14 +307,14 @@ impl Raft {
     }
 
     /// Forget entries up to here, which are agreed and durable. Those that a copy near needs stay, unless they weigh too much.
-    /// So do those behind `held`, for a copy that is being filled, which takes longer than to catch up.
+    /// So do those behind `held`, for a copy that is being filled.
     pub fn let_go(&mut self, through: Index, held: Index) {
         let through = through.min(self.agreed).min(self.durable);
-        let kept = |from: Index, weight_max: u64| {
-            let is_kept = self.log.weight_between(from, through) <= weight_max;
+        let kept = |from: Index| {
+            let is_kept = self.log.weight_between(from, through) <= self.kept_weight;
             if is_kept { through.min(from) } else { through }
         };
-        let through = kept(self.needed(), self.kept_weight).min(kept(held, self.kept_weight.saturating_mul(HELD)));
+        let through = kept(self.needed()).min(kept(held));
         self.log.let_go(through);
         let before = self.log.before().index;
         let in_force = self.configs.partition_point(|(index, _)| *index <= before);
@@ -433,5 +433,3 @@ impl Raft {
 
 /// As much is written at a time.
 const WRITE_WEIGHT_MAX: u64 = 16 << 20;
-/// So many times as much is kept for a copy that is being filled as for one that is behind.
-const HELD: u64 = 4;
