@@ -390,10 +390,26 @@ def load_bulk(ours: Ours, gigabytes: float) -> None:
         time.sleep(3)
 
 
+def fill(ours: Ours, node: int, second: Callable[[], list[float]]) -> tuple[list[list[float]], list[list[float]]]:
+    """Has the node join. Gives the seconds of puts during which it was filled, and those during which it was stopped."""
+    ours.start(node, "--join", ours.ask(0, "CLUSTER", "INVITE").strip())
+    goes_on, stands = [], []
+    while "joined the cluster" not in (ours.home / f"{node}.log").read_text():
+        goes_on.append(second())
+        if len(goes_on) % 3 == 1:
+            ours.processes[node].send_signal(signal.SIGSTOP)
+            # The leader sends until the connection is full.
+            time.sleep(0.1)
+            stands.append(second())
+            ours.processes[node].send_signal(signal.SIGCONT)
+    ours.until(lambda: ours.ask(0, "CLUSTER", "STATUS").count("behind\n0\n") == 2 or None)
+    return goes_on, stands
+
+
 def filling(options: argparse.Namespace) -> Rows:
     """Eight clients write durable puts into a database of random values. A backup is made of it, by links, and read whole to check it. Then
-    a second node joins. All have the same disk. The new node is stopped for every fourth second, so that the filling is compared with
-    the same minutes of this machine."""
+    a new node is filled, twice. Its directory in memory stands for a disk of its own; it still shares the processors. It is stopped for
+    every fourth second, which shows what the machine gives in the same minutes."""
 
     def row(state: str, seconds: list[list[float]], gigabytes: float = 0) -> list[str]:
         times = [took for second in seconds for took in second]
@@ -405,7 +421,7 @@ def filling(options: argparse.Namespace) -> Rows:
         second = partial(load, ours, 0, 8, 1)
         ours.start(0)
         load_bulk(ours, options.gigabytes)
-        invitation = ours.ask(0, "CLUSTER", "START").strip()
+        ours.ask(0, "CLUSTER", "START")
         ours.until(lambda: ours.ask(0, "SET", "ready", "1") == "OK\n" or None)
         yield row("nothing", [second() for _ in range(PLAIN_S)])
         with subprocess.Popen([ours.program, "backup", ours.home / "0", ours.home / "image"], stdout=subprocess.DEVNULL) as backup:
@@ -414,22 +430,17 @@ def filling(options: argparse.Namespace) -> Rows:
                 meanwhile.append(second())
             yield row("a backup is made", meanwhile, options.gigabytes)
         assert backup.returncode == 0, "the backup has failed"
-        yield row("nothing", [second() for _ in range(PLAIN_S)])
-        ours.start(1, "--join", invitation)
-        goes_on: list[list[float]] = []
-        stands: list[list[float]] = []
-        while "joined the cluster" not in (ours.home / "1.log").read_text():
-            goes_on.append(second())
-            if len(goes_on) % 3 == 1:
-                ours.processes[1].send_signal(signal.SIGSTOP)
-                # The leader sends until the connection is full.
-                time.sleep(0.1)
-                stands.append(second())
-                ours.processes[1].send_signal(signal.SIGCONT)
-        yield row("a node is filled", goes_on, options.gigabytes)
-        yield row("that node is stopped", stands)
-        ours.until(lambda: ours.ask(0, "CLUSTER", "STATUS").count("behind\n0\n") == 2 or None)
-        yield row("it follows", [second() for _ in range(PLAIN_S)])
+        for node, place, parent in ((1, "in memory", Path("/dev/shm")), (2, "on the same disk", ours.home)):
+            with tempfile.TemporaryDirectory(dir=parent) as directory:
+                (ours.home / str(node)).symlink_to(directory)
+                yield row("nothing", [second() for _ in range(PLAIN_S)])
+                goes_on, stands = fill(ours, node, second)
+                yield row(f"a node is filled, {place}", goes_on, options.gigabytes)
+                yield row("that node is stopped", stands)
+                yield row("it follows", [second() for _ in range(PLAIN_S)])
+                ours.kill(node)
+            removed = ours.ask(0, "CLUSTER", "REMOVE", f"{HOST}:{ours.ports[node]}")
+            assert removed == "OK\n", removed
 
 
 def main() -> None:
