@@ -4,6 +4,7 @@
     python3 benches/server/cluster.py [--program FILE] [--seconds N] [--take-overs N] [--gigabytes N] [puts] [take_overs] [filling]
 
 Needs redis-cli and etcd (Debian: redis-tools, etcd-server). One client loop drives all, by RESP and by gRPC.
+`filling` needs room for the database in /dev/shm, and twice on the disk.
 """
 
 from __future__ import annotations
