@@ -11,6 +11,8 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use rustix::fs::{AtFlags, StatxFlags, statx};
+
 use super::map::{self, Shortage};
 use super::sys;
 use crate::runtime::{BLOCK, File, Mapping, Space};
@@ -37,6 +39,19 @@ impl HostFile {
 
     pub fn is_direct(&self) -> bool {
         self.direct
+    }
+
+    /// Its length and the number of its names, without its times. Once somebody has asked for those, as `fstat` does, Linux 6.13 and later
+    /// give the next write an exact time: that changes the inode, and can double what a durable write costs.
+    fn size_and_names(&self) -> io::Result<(u64, u64)> {
+        let wanted = StatxFlags::SIZE | StatxFlags::NLINK;
+        match statx(&self.file, c"", AtFlags::EMPTY_PATH, wanted) {
+            Ok(found) if StatxFlags::from_bits_retain(found.stx_mask).contains(wanted) => {
+                Ok((found.stx_size, found.stx_nlink.into()))
+            }
+            // Some sandboxes forbid that call.
+            _ => self.file.metadata().map(|found| (found.len(), found.nlink())),
+        }
     }
 }
 
@@ -99,7 +114,7 @@ impl File for HostFile {
     }
 
     fn size(&self) -> io::Result<u64> {
-        Ok(self.file.metadata()?.len())
+        self.size_and_names().map(|(size, _)| size)
     }
 
     fn read_blocking(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
@@ -180,11 +195,11 @@ impl File for HostFile {
 
     fn names(&self) -> u64 {
         // Where that cannot be told, nobody may shorten it.
-        self.file.metadata().map_or(u64::MAX, |found| found.nlink())
+        self.size_and_names().map_or(u64::MAX, |(_, names)| names)
     }
 
     fn is_removed(&self) -> bool {
-        rustix::fs::fstat(&self.file).is_ok_and(|stat| stat.st_nlink == 0)
+        self.names() == 0
     }
 
     fn as_any(&self) -> &dyn Any {

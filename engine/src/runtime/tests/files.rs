@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use super::{machine, on_shard};
 use crate::runtime::host::Machine;
@@ -302,6 +303,24 @@ fn names_lengths_and_mappings() {
             let error = fs.open(Path::new(outside), OpenMode::Read).err().unwrap();
             assert_eq!(error.kind(), std::io::ErrorKind::InvalidInput, "{outside}");
         }
+    });
+}
+
+/// A write within a tick of the kernel's clock leaves a file's time alone, unless somebody has asked for that.
+#[test]
+fn a_look_at_a_file_does_not_make_its_next_write_change_the_inode() {
+    everywhere(|host| {
+        let (file, block) = (host.fs().open(Path::new("f"), OpenMode::CreateNew).unwrap(), filled(BLOCK, 1));
+        let keeps_its_time = || {
+            file.write_blocking(0, &block).unwrap();
+            assert_eq!((file.is_removed(), file.names(), file.size().unwrap()), (false, 1, BLOCK as u64));
+            let between = SystemTime::now();
+            file.write_blocking(0, &block).unwrap();
+            std::fs::metadata(file.path()).unwrap().modified().unwrap() < between
+        };
+        // A tick may come in between.
+        let kept = (0..1_000).filter(|_| keeps_its_time()).count();
+        assert!(kept > 500, "{kept} of 1,000");
     });
 }
 
