@@ -109,7 +109,7 @@ fn read_note(note: &[u8]) -> Option<Library> {
 pub fn find_kept(client: &Client, functions: &Functions) -> Result<(), Error> {
     future::block_on(async {
         let snapshot = client.snapshot_async().await?;
-        let mut notes = client.scan_async(&snapshot, ScanRange::prefix(NOTES, PREFIX)).await?;
+        let mut notes = client.scan_once(&snapshot, ScanRange::prefix(NOTES, PREFIX)).await?;
         let mut found = Vec::new();
         while let Some((key, value)) = notes.next_ref()? {
             match read_note(value.bytes) {

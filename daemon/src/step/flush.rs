@@ -65,7 +65,7 @@ pub fn in_step(keyspace: Option<Keyspace>) -> Step {
 pub fn finish(client: &Client) -> Result<(), Error> {
     future::block_on(async {
         let snapshot = client.snapshot_async().await?;
-        let mut notes = client.scan_async(&snapshot, ScanRange::prefix(NOTES, UNDER_WAY)).await?;
+        let mut notes = client.scan_once(&snapshot, ScanRange::prefix(NOTES, UNDER_WAY)).await?;
         let mut found = Vec::new();
         while let Some((key, _)) = notes.next_ref()? {
             found.push(key.to_vec());

@@ -520,3 +520,24 @@ fn prometheus_is_answered() {
     let _silent = std::net::TcpStream::connect(("127.0.0.1", port)).unwrap();
     assert_eq!(http(port, "GET /metrics HTTP/1.0\r\n\r\n").0, "HTTP/1.1 200 OK");
 }
+
+/// Where it does, a `SET` of a new key takes half as long again.
+#[test]
+fn a_server_keeps_no_key_order_until_a_client_scans() {
+    const SORTS: &str = "memory is kept in key order";
+    let dir = tempfile::tempdir().unwrap();
+    let start = || Server::start_in(dir.path(), &["--shards", "2", "--log-level", "debug"]);
+    let mut server = start();
+    let library = "#!lua name=kept\nredis.register_function('one', function() return 1 end)";
+    assert!(!server.client().call(&["FUNCTION", "LOAD", library]).is_error());
+    server.kill();
+    let server = start();
+    let mut client = server.client();
+    for line in ["FCALL one 0", "SET a 1 EX 100", "MSET b 2 c 3", "HSET h f v", "HGETALL h", "DEL b", "DBSIZE", "INFO"]
+    {
+        assert!(!client.words(line).is_error(), "{line}");
+    }
+    assert!(!server.log_text().contains(SORTS));
+    assert!(!client.words("SCAN 0").is_error());
+    until("it is in the log", || server.log_text().contains(SORTS));
+}

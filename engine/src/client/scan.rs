@@ -231,7 +231,8 @@ impl Client {
         Ok((Snapshot { registered }, waits))
     }
 
-    /// The entries of `range` as the view has them, in key order over all shards.
+    /// The entries of `range` as the view has them, in key order over all shards. From the first scan on, memory is kept in key order, and a
+    /// put of a new key costs more.
     pub fn scan(&self, snapshot: &Snapshot, range: ScanRange) -> Result<Scan> {
         self.check_open()?;
         self.keep_order()?;
@@ -256,6 +257,18 @@ impl Client {
             }
             client.begin_scan(range, view)
         })
+    }
+
+    /// As [`Client::scan_async`], for a program that scans once, as at its start: later puts cost no more for it. Each call has what is in
+    /// memory sorted, and written as tables.
+    pub async fn scan_once(&self, snapshot: &Snapshot, range: ScanRange) -> Result<Scan> {
+        self.check_open()?;
+        for handle in &self.shared.shards {
+            if !handle.view.is_ordered_up_to(snapshot.registered.at(handle.view.id)) {
+                ask(handle, |reply| Request::Order { lasts: false, reply }).await?;
+            }
+        }
+        self.scan_of(snapshot, range)
     }
 
     fn begin_scan(&self, range: ScanRange, view: Registered) -> Result<Scan> {
@@ -303,7 +316,7 @@ impl Client {
     /// Shards whose memtable is not kept in key order yet are asked to.
     pub(super) fn order_waits(&self) -> Vec<Pending<()>> {
         let unordered = self.shared.shards.iter().filter(|handle| !handle.view.is_ordered());
-        unordered.map(|handle| ask(handle, |reply| Request::KeepOrder { reply })).collect()
+        unordered.map(|handle| ask(handle, |reply| Request::Order { lasts: true, reply })).collect()
     }
 }
 

@@ -155,12 +155,18 @@ impl ShardCore {
         self.outbox.kick_background = true;
     }
 
-    pub(super) fn keep_order(&mut self) {
-        if self.order == Order::Deferred {
-            self.order = Order::Kept;
-            // Whoever scans waits for nothing more, but is faster once all is in tables: they are written without rests.
-            self.checkpoint(Reply::new(|_| {}));
+    /// What is sealed can be read in key order. If the order `lasts`, so can the next memtables, where a new key then costs more.
+    pub(super) fn put_in_order(&mut self, lasts: bool) {
+        if self.order == Order::Kept {
+            return;
         }
+        if !lasts {
+            return self.seal_memtable();
+        }
+        tracing::debug!(shard = self.view.id.0, "memory is kept in key order from now on, for scans");
+        self.order = Order::Kept;
+        // Whoever scans waits for nothing more, but is faster once all is in tables: they are written without rests.
+        self.checkpoint(Reply::new(|_| {}));
     }
 
     pub(super) fn checkpoint(&mut self, reply: Reply) {

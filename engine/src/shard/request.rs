@@ -67,8 +67,8 @@ pub enum Request {
     Fence { reply: Completer<()> },
     /// Answered when everything before it is durable.
     Sync { reply: Completer<()> },
-    /// From now on keep the memtable in key order, for scans.
-    KeepOrder { reply: Completer<()> },
+    /// Have what is in memory readable in key order, for scans; if that `lasts`, all that comes later, too.
+    Order { lasts: bool, reply: Completer<()> },
     /// Write what is in memory as tables and trim the log; answered when that is done.
     Checkpoint { reply: Completer<()> },
     /// Merge all tables, and leave out what nobody can see any more; answered when that is done.
@@ -89,7 +89,7 @@ impl Request {
             Request::KeepKey { reply, .. } => reply.complete(Err(error)),
             Request::Fence { reply }
             | Request::Sync { reply }
-            | Request::KeepOrder { reply }
+            | Request::Order { reply, .. }
             | Request::Checkpoint { reply }
             | Request::Merge { reply } => reply.complete(Err(error)),
         }

@@ -69,6 +69,12 @@ impl ShardView {
         self.state.load().active.order() == Order::Kept
     }
 
+    /// The same of the commits up to this one.
+    pub fn is_ordered_up_to(&self, at: CommitTs) -> bool {
+        let active = &self.state.load().active;
+        active.order() == Order::Kept || active.min_ts() > at
+    }
+
     /// Of its tables.
     pub fn runs(&self) -> usize {
         self.state.load().tables.runs().len()

@@ -109,6 +109,21 @@ fn verify_strictly(engine: &Engine, model: &Model) -> Result<(), String> {
     Ok(())
 }
 
+/// Whoever saves what a failed database has may be the first who scans it.
+async fn scan_agrees_with_gets(engine: &Engine) -> Result<(), String> {
+    let client = engine.client();
+    let snapshot = client.snapshot_async().await.map_err(|e| format!("a snapshot: {e}"))?;
+    let scan = client.scan_async(&snapshot, ScanRange::all(KS)).await.map_err(|e| format!("a scan: {e}"))?;
+    let scanned: BTreeMap<_, _> =
+        scan.map(|row| row.map(|row| (row.key, row.value.bytes))).collect::<Result<_, _>>().map_err(text)?;
+    for key in (0..KEYS).map(name) {
+        if scanned.get(&key) != client.get(KS, &key).map_err(text)?.map(|value| value.bytes).as_ref() {
+            return Err(format!("a scan and a get differ in {}", key.escape_ascii()));
+        }
+    }
+    Ok(())
+}
+
 /// Open without faults, compare, close, check every byte.
 async fn verify_reopened(host: &Arc<dyn Host>, model: &Model) -> Result<(), String> {
     let engine = open(host).await.map_err(|e| format!("reopening: {e}"))?;
@@ -176,6 +191,7 @@ pub fn a_broken_log(seed: u64) -> Result<u64, String> {
                     }
                     verify_strictly(&engine, &model)?;
                 }
+                scan_agrees_with_gets(&engine).await?;
                 Ok(stopped.len() as u64)
             };
             let outcome = outcome.await;

@@ -1,9 +1,10 @@
-//! What scans of a shard set going: its tables are merged further than others', once scans have lost as much time as that takes.
+//! What scans of a shard set going: its memory is kept in order, and its tables are merged further than others', once scans have lost as much
+//! time as that takes.
 
 use std::time::Duration;
 
 use corering_engine::runtime::sim::Sim;
-use corering_engine::{Client, Durability, Engine, Keyspace, Options, ScanRange, WriteOptions};
+use corering_engine::{Client, Durability, Engine, Keyspace, Options, Scan, ScanRange, WriteOptions};
 
 const KS: Keyspace = Keyspace::DEFAULT;
 const KEYS: u32 = 300;
@@ -17,7 +18,10 @@ async fn put_all(client: &Client, fill: u8) {
 
 async fn check(client: &Client, fill: u8) {
     let snapshot = client.snapshot_async().await.unwrap();
-    let rows = client.scan_async(&snapshot, ScanRange::all(KS)).await.unwrap();
+    check_rows(client.scan_async(&snapshot, ScanRange::all(KS)).await.unwrap(), fill);
+}
+
+fn check_rows(rows: Scan, fill: u8) {
     let rows: Vec<_> = rows.map(Result::unwrap).collect();
     assert!((0..KEYS).map(|key| key.to_be_bytes().to_vec()).eq(rows.iter().map(|row| row.key.clone())));
     assert!(rows.iter().all(|row| row.value.bytes == [fill; 100]));
@@ -52,6 +56,30 @@ fn scans_pay_for_a_merge_of_the_tables() {
         executor.sleep(Duration::from_secs(1)).await;
         assert_eq!(sources(&engine), (0, 1));
         check(&client, 4).await;
+        engine.close_async().await.unwrap();
+    });
+    outcome.unwrap_or_else(|stop| panic!("{stop}"));
+}
+
+#[test]
+fn a_scan_that_is_made_once_sees_its_moment_and_leaves_later_puts_unsorted() {
+    let sim = Sim::new(1);
+    let host = sim.host();
+    let outcome = sim.block_on(async move {
+        let engine = Engine::open_on(host, Options { shards: Some(2), ..Options::default() }).await.unwrap();
+        let client = engine.client();
+        for fill in [0, 2] {
+            put_all(&client, fill).await;
+            let snapshot = client.snapshot_async().await.unwrap();
+            for _ in 0..2 {
+                put_all(&client, fill + 1).await;
+                check_rows(client.scan_once(&snapshot, ScanRange::all(KS)).await.unwrap(), fill);
+            }
+        }
+        let in_a_step = || client.run(b"", WriteOptions::default(), |tx| tx.scan(ScanRange::all(KS), |_, _| true));
+        assert!(in_a_step().await.unwrap_err().to_string().contains("keeps no order"));
+        check(&client, 3).await;
+        in_a_step().await.unwrap();
         engine.close_async().await.unwrap();
     });
     outcome.unwrap_or_else(|stop| panic!("{stop}"));

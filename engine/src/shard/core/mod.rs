@@ -316,7 +316,10 @@ impl ShardCore {
 
     /// Execute one request. The only place that tells kinds of requests apart.
     pub fn execute(&mut self, request: Request) {
-        if let Some(error) = self.refusal() {
+        // Reads go on at a shard that has stopped, its first scan among them.
+        if let Some(error) = self.refusal()
+            && (self.closing || !matches!(request, Request::Order { .. }))
+        {
             return request.refuse(error);
         }
         match request {
@@ -328,8 +331,8 @@ impl ShardCore {
             Request::Sync { reply } => {
                 self.when_durable(Place::LogOrJournal, self.log.marks().appended(), plain_reply(reply));
             }
-            Request::KeepOrder { reply } => {
-                self.keep_order();
+            Request::Order { lasts, reply } => {
+                self.put_in_order(lasts);
                 reply.complete(Ok(()));
             }
             Request::Checkpoint { reply } => self.checkpoint(plain_reply(reply)),
