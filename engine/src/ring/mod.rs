@@ -42,7 +42,7 @@ fn may_have_open_brace(key: &[u8]) -> bool {
         let zero_where_open = u64::from_ne_bytes(*chunk) ^ BRACES;
         zero_where_open.wrapping_sub(ONES) & !zero_where_open & (ONES << 7) != 0
     };
-    chunks.iter().any(is_in) || rest.contains(&b'{')
+    chunks.iter().any(is_in) || !rest.is_empty() && key.last_chunk().map_or_else(|| rest.contains(&b'{'), is_in)
 }
 
 pub fn token_of(key: &[u8]) -> Token {
