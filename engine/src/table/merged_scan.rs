@@ -297,8 +297,8 @@ impl<'a> MergedScan<'a> {
         None
     }
 
-    /// To the next key that counts. Gives the cursor that has its version.
-    #[inline]
+    /// To the next key that counts. Gives the cursor that has its version. Not inlined, so that the plain way fits into its caller's loop.
+    #[inline(never)]
     fn advance(&mut self) -> Result<Option<usize>> {
         let mut deleted = Deleted::default();
         let found = self.advance_over(&mut deleted)?;
