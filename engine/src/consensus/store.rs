@@ -96,6 +96,8 @@ pub struct Store {
     held: VecDeque<Held>,
     /// Oldest first; they come before those.
     old: VecDeque<Old>,
+    /// Their sum: it is asked for in each turn of the writer, and a long history has thousands.
+    old_bytes: u64,
     /// What the disk allows them, as of the last one that came.
     room_for_old: u64,
     shelf: Arc<Mutex<Shelf>>,
@@ -203,6 +205,7 @@ impl Store {
             record,
             held,
             old: VecDeque::new(),
+            old_bytes: 0,
             room_for_old: u64::MAX,
             shelf: Arc::new(Mutex::new(replay.shelf)),
             is_begun: false,
@@ -319,17 +322,14 @@ impl Store {
             Ok::<_, Error>(dir.fs.space())
         });
         let space = renamed.await?;
+        self.old_bytes += old.bytes;
         self.old.push_back(old);
         self.room_for_old = space.map_or(u64::MAX, |space| (space.free + self.all_bytes()) / ROOM_PARTS);
         Ok(())
     }
 
-    fn old_bytes(&self) -> u64 {
-        self.old.iter().map(|old| old.bytes).sum()
-    }
-
     fn all_bytes(&self) -> u64 {
-        self.old_bytes() + self.held.iter().map(|held| held.capacity).sum::<u64>()
+        self.old_bytes + self.held.iter().map(|held| held.capacity).sum::<u64>()
     }
 
     pub fn has_old(&self) -> bool {
@@ -341,13 +341,14 @@ impl Store {
     pub fn has_surplus(&self, keep: Keep) -> bool {
         self.old.front().is_some_and(|oldest| {
             let is_for_copies = oldest.last > keep.behind && self.all_bytes() <= keep.bytes_max.min(self.room_for_old);
-            !is_for_copies && self.old_bytes() > keep.history_bytes.min(self.room_for_old)
+            !is_for_copies && self.old_bytes > keep.history_bytes.min(self.room_for_old)
         })
     }
 
     /// Remove it. One at a time, so that entries are written in between.
     pub async fn remove_oldest(&mut self, executor: &Rc<dyn Executor>) -> Result<()> {
-        let Some(Old { sequence, .. }) = self.old.pop_front() else { return Ok(()) };
+        let Some(Old { sequence, bytes, .. }) = self.old.pop_front() else { return Ok(()) };
+        self.old_bytes -= bytes;
         let (dir, shelf) = (self.dir.clone(), self.shelf());
         let remove = move || {
             shelf.lock().forget(sequence);
