@@ -225,3 +225,89 @@ async fn follows(group: &dyn Group, executor: &dyn Executor, hold: &Hold, id: Co
     }
     Err(Error::invalid(format!("copy {id} was filled, and does not follow")))
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+    use super::*;
+    use crate::consensus::{Event, Index, Status, Term};
+    use crate::runtime::LocalFuture;
+    use crate::runtime::peers::NodeId;
+    use crate::runtime::sim::Sim;
+
+    type Verdict<T> = std::result::Result<T, Refused>;
+
+    const CHANGE: Place = Place { term: Term(1), index: Index(5) };
+
+    /// A leader of which each look shows one more entry agreed. Its term is over once `deposed_at` is.
+    struct Leader {
+        agreed: AtomicU64,
+        deposed_at: u64,
+    }
+
+    impl Group for Leader {
+        fn status(&self) -> Status {
+            let agreed = Index(self.agreed.fetch_add(1, Relaxed) + 1);
+            Status {
+                id: CopyId(1),
+                term: CHANGE.term,
+                leader: None,
+                members: Members::new(),
+                log: (Index(1), agreed),
+                durable: agreed,
+                agreed,
+                behind: Vec::new(),
+                silent: Vec::new(),
+            }
+        }
+
+        fn change(&self, _: &Status, _: Members) -> Verdict<Place> {
+            Ok(CHANGE)
+        }
+
+        fn ask(&self, term: Term) -> LocalFuture<'static, Verdict<()>> {
+            let leads = self.may_answer(term);
+            Box::pin(async move { leads.then_some(()).ok_or(Refused::NotLeading { leader: None }) })
+        }
+
+        fn may_answer(&self, _: Term) -> bool {
+            self.agreed.load(Relaxed) < self.deposed_at
+        }
+
+        fn propose(&self, _: Term, _: Arc<[u8]>) -> Verdict<Place> {
+            unreachable!()
+        }
+
+        fn turn(&self, _: Term) -> LocalFuture<'static, Verdict<()>> {
+            unreachable!()
+        }
+
+        fn next(&self, _: Index) -> LocalFuture<'static, Event> {
+            unreachable!()
+        }
+
+        fn let_go(&self, _: Index) {
+            unreachable!()
+        }
+
+        fn hold(&self) -> Hold {
+            unreachable!()
+        }
+
+        fn hand_over(&self, _: Term, _: Option<CopyId>) -> Verdict<()> {
+            unreachable!()
+        }
+    }
+
+    /// Else the new node has a copy that is no member, and waits for ever.
+    #[test]
+    fn a_copy_has_not_joined_if_the_next_leader_may_have_filled_the_place_of_its_entry() {
+        for deposed_at in 2..10 {
+            let (sim, leader) = (Sim::new(0), Leader { agreed: AtomicU64::new(0), deposed_at });
+            let new = Member { id: CopyId(2), node: NodeId(1), votes: false, about: [].into() };
+            let joined = sim.block_on(join(&leader, &*sim.executor("leader"), &Members::new(), new)).unwrap();
+            assert_eq!(joined.is_ok(), deposed_at > CHANGE.index.0, "deposed at {deposed_at}: {joined:?}");
+        }
+    }
+}
