@@ -18,15 +18,15 @@ use corering_engine::runtime::{Executor, Host};
 
 use crate::support::for_each_seed;
 
-const MS: Duration = Duration::from_millis(1);
-const COPIES: usize = 3;
-const CLUSTER: u64 = 0xc1;
+pub const MS: Duration = Duration::from_millis(1);
+pub const COPIES: usize = 3;
+pub const CLUSTER: u64 = 0xc1;
 
-fn id(at: usize) -> CopyId {
+pub fn id(at: usize) -> CopyId {
     CopyId(at as u64 + 1)
 }
 
-fn members() -> Members {
+pub fn members() -> Members {
     let member = |at| Member { id: id(at), node: NodeId(at as u16), votes: true, about: [].into() };
     (0..COPIES).map(member).collect()
 }
@@ -171,7 +171,7 @@ impl Group3 {
     }
 }
 
-fn options() -> NodeOptions {
+pub fn options() -> NodeOptions {
     NodeOptions { segment_bytes: 64 << 10, ..NodeOptions::default() }
 }
 
@@ -650,48 +650,4 @@ fn a_leader_whose_disk_fails_hands_over_before_any_silence_could_end() {
     let soon = times.values().filter(|ns| **ns < options().failover.as_nanos() as u64 / 4).count();
     // The others' disks are slow now and then.
     assert!(soon >= times.len() * 3 / 4, "{times:?}");
-}
-
-/// A copy that leads a group of its own. The other machines never answer.
-fn sole_leader(options: NodeOptions) -> (World, Node) {
-    let world = World::with(0, Link::CALM);
-    let [at, ..] = [(); COPIES].map(|()| world.add_machine());
-    let sim = world.machine(at);
-    let founding = Founding { cluster: CLUSTER, id: id(0), members: members()[..1].to_vec(), filled: Place::default() };
-    founding.create(&sim.host().fs()).unwrap();
-    let node = Node::open(&sim.host(), world.peers(at), &sim.executor("consensus"), options).unwrap();
-    world.run_for(2_000 * MS).unwrap();
-    (world, node)
-}
-
-/// Two copies that join at once must not take each other's places.
-#[test]
-fn members_that_were_chosen_before_another_change_are_refused() {
-    let ((world, node), all) = (sole_leader(options()), members());
-    let first_and = |other: usize| vec![all[0].clone(), Member { votes: false, ..all[other].clone() }];
-    let seen = node.status();
-    node.change(&seen, first_and(1)).unwrap();
-    world.run_for(500 * MS).unwrap();
-    assert!(matches!(node.change(&seen, first_and(2)), Err(Refused::Members { .. })));
-    assert_eq!(node.status().members, first_and(1));
-    node.change(&node.status(), first_and(2)).unwrap();
-    world.power_off();
-}
-
-/// A copy that was filled just in time must not lose its entries a moment later.
-#[test]
-fn a_log_that_is_at_its_limit_loses_one_segment_at_a_time() {
-    // An entry takes a block, so a segment has 15, the files 240, and memory is let go some 60 at a time.
-    let (world, node) = sole_leader(NodeOptions { kept_bytes: 64 << 10, filed_bytes: 1 << 20, ..options() });
-    let (_hold, term) = (node.hold(), node.status().term);
-    let mut oldest = node.oldest();
-    for _ in 0..500 {
-        let last = node.propose(term, [7; 1_000].into()).unwrap().index;
-        world.run_for(50 * MS).unwrap();
-        node.let_go(last);
-        let before = std::mem::replace(&mut oldest, node.oldest());
-        assert!(oldest.0 - before.0 <= 16, "from {before} to {oldest}");
-        assert!((last.0.min(200)..=260).contains(&(last.0 - oldest.0)), "{oldest} to {last}");
-    }
-    world.power_off();
 }

@@ -26,6 +26,7 @@ mod planted;
 mod register;
 mod reshard;
 mod scans;
+mod sole_leader;
 mod space;
 mod stall;
 #[path = "../support/mod.rs"]

@@ -148,8 +148,7 @@ impl World {
 
     /// Cut a machine off from all others, in both directions.
     pub fn isolate(&self, node: NodeId) {
-        let nodes = 0..self.parts.machines.borrow().len() as u16;
-        for other in nodes.map(NodeId).filter(|other| *other != node) {
+        for other in self.nodes().filter(|other| *other != node) {
             self.cut(node, other);
             self.cut(other, node);
         }
@@ -157,10 +156,13 @@ impl World {
 
     /// Undo [`World::cut`] everywhere.
     pub fn heal(&self) {
-        let nodes = 0..self.parts.machines.borrow().len() as u16;
-        for (from, to) in nodes.clone().flat_map(|from| nodes.clone().map(move |to| (NodeId(from), NodeId(to)))) {
+        for (from, to) in self.nodes().flat_map(|from| self.nodes().map(move |to| (from, to))) {
             self.set_link(from, to, |link| link.is_cut = false);
         }
+    }
+
+    fn nodes(&self) -> impl Iterator<Item = NodeId> + use<> {
+        (0..self.parts.machines.borrow().len() as u16).map(NodeId)
     }
 
     /// The machine does nothing for so long, and its clocks go on, as if its process were stopped or its host busy. What arrives meanwhile waits.

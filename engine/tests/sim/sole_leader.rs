@@ -1,0 +1,50 @@
+//! What a leader decides by itself, without elections or faults: which changes of members it takes, and when its log loses segments.
+
+use corering_engine::consensus::{Founding, Group, Member, Node, NodeOptions, Place, Refused};
+use corering_engine::runtime::sim::{Link, World};
+
+use crate::consensus::{CLUSTER, COPIES, MS, id, members, options};
+
+/// A copy that leads a group of its own. The other machines never answer.
+fn sole_leader(options: NodeOptions) -> (World, Node) {
+    let world = World::with(0, Link::CALM);
+    let [at, ..] = [(); COPIES].map(|()| world.add_machine());
+    let sim = world.machine(at);
+    let founding = Founding { cluster: CLUSTER, id: id(0), members: members()[..1].to_vec(), filled: Place::default() };
+    founding.create(&sim.host().fs()).unwrap();
+    let node = Node::open(&sim.host(), world.peers(at), &sim.executor("consensus"), options).unwrap();
+    world.run_for(2_000 * MS).unwrap();
+    (world, node)
+}
+
+/// Two copies that join at once must not take each other's places.
+#[test]
+fn members_that_were_chosen_before_another_change_are_refused() {
+    let ((world, node), all) = (sole_leader(options()), members());
+    let first_and = |other: usize| vec![all[0].clone(), Member { votes: false, ..all[other].clone() }];
+    let seen = node.status();
+    node.change(&seen, first_and(1)).unwrap();
+    world.run_for(500 * MS).unwrap();
+    assert!(matches!(node.change(&seen, first_and(2)), Err(Refused::Members { .. })));
+    assert_eq!(node.status().members, first_and(1));
+    node.change(&node.status(), first_and(2)).unwrap();
+    world.power_off();
+}
+
+/// A copy that was filled just in time must not lose its entries a moment later.
+#[test]
+fn a_log_that_is_at_its_limit_loses_one_segment_at_a_time() {
+    // An entry takes a block, so a segment has 15, the files 240, and memory is let go some 60 at a time.
+    let (world, node) = sole_leader(NodeOptions { kept_bytes: 64 << 10, filed_bytes: 1 << 20, ..options() });
+    let (_hold, term) = (node.hold(), node.status().term);
+    let mut oldest = node.oldest();
+    for _ in 0..500 {
+        let last = node.propose(term, [7; 1_000].into()).unwrap().index;
+        world.run_for(50 * MS).unwrap();
+        node.let_go(last);
+        let before = std::mem::replace(&mut oldest, node.oldest());
+        assert!(oldest.0 - before.0 <= 16, "from {before} to {oldest}");
+        assert!((last.0.min(200)..=260).contains(&(last.0 - oldest.0)), "{oldest} to {last}");
+    }
+    world.power_off();
+}
