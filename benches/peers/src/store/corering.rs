@@ -59,9 +59,12 @@ impl Store for Corering {
 
     fn settings(&self) -> String {
         format!(
-            "durable: Durability::Sync; not waiting: Durability::None; {} shards; memtable_bytes={} MiB a shard; {}",
+            "durable: Durability::Sync; not waiting: Durability::None; {} shards; {}; {}",
             self.engine.shard_count(),
-            self.memtable_bytes >> 20,
+            match self.memtable_bytes {
+                0 => "memtables as by default".to_owned(),
+                bytes => format!("memtable_bytes={} MiB a shard", bytes >> 20),
+            },
             match self.rest {
                 Rest::Memory => "data where these leave it, compacted if that is in tables",
                 Rest::Tables => "data in tables (a compaction after loading)",
