@@ -109,7 +109,7 @@ impl Joiner {
 
 impl Scan {
     /// The next entry, lent where it lies.
-    #[inline]
+    #[inline(always)] // as a call, with its long result, a row costs a sixth more
     pub fn next_ref(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
         self.rows += 1;
         match self.merged.next()? {
@@ -126,6 +126,7 @@ impl Scan {
 
     /// As [`Scan::next_ref`], for callers that hand out pointers: the bytes stay where they are,
     /// unchanged, until another call than this one, such as [`Scan::release`].
+    #[inline(always)]
     pub fn next_kept(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
         self.rows += 1;
         match self.merged.next_kept()? {

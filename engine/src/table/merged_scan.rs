@@ -238,14 +238,26 @@ impl<'a> MergedScan<'a> {
     #[allow(clippy::should_implement_trait)] // what it gives is borrowed from it
     #[inline(always)]
     pub fn next(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
-        let found = self.next_cursor()?;
-        Ok(found.and_then(|i| self.cursors.get(i)?.place()).map(Place::row))
+        // Each way ends by itself: the plain one has the place at hand, and would have to find it again where they meet.
+        if let Some(next) = self.advance_plainly() {
+            return Ok(self.row_of(next));
+        }
+        Ok(self.advance()?.and_then(|next| self.row_of(next)))
+    }
+
+    #[inline(always)]
+    fn row_of(&self, cursor: usize) -> Option<(&[u8], ValueRef<'_>)> {
+        self.cursors.get(cursor)?.place().map(Place::row)
     }
 
     /// As [`MergedScan::next`]; the bytes stay where they are until [`MergedScan::release`].
-    #[inline]
+    #[inline(always)]
     pub fn next_kept(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
-        let Some(source) = self.next_cursor()?.and_then(|i| self.cursors.get_mut(i)) else { return Ok(None) };
+        let next = match self.advance_plainly() {
+            None => self.advance()?,
+            next => next,
+        };
+        let Some(source) = next.and_then(|next| self.cursors.get_mut(next)) else { return Ok(None) };
         if let Cursor::Run(run) = &source.cursor
             && let Some(block) = run.own_block()
             && source.kept.last().is_none_or(|last| !std::ptr::eq(last.bytes(), block.bytes()))
@@ -258,14 +270,6 @@ impl<'a> MergedScan<'a> {
     /// No row that it gave is looked at any more.
     pub fn release(&mut self) {
         self.cursors.iter_mut().for_each(|source| source.kept.clear());
-    }
-
-    #[inline(always)]
-    fn next_cursor(&mut self) -> Result<Option<usize>> {
-        match self.advance_plainly() {
-            None => self.advance(),
-            found => Ok(found),
-        }
     }
 
     /// As [`MergedScan::advance`], for what most rows are on the way forward: at hand already, and with a fence of their own. None: it is not so,
