@@ -329,8 +329,11 @@ fn change_in_step(
         let mut cell = Cell::new(tx, keyspace, &key, tells);
         let answer = f(&mut cell).unwrap_or_else(Answer::Failed);
         let is_awaited = cell.is_changed() && poppers.as_ref().is_some_and(|poppers| poppers.are_waiting());
-        let grown = is_awaited.then(|| Told::grown(keyspace, &key));
-        Ok((answer, cell.into_told().into_iter().chain(grown).collect()))
+        let mut told = cell.into_told().map_or_else(Vec::new, |told| vec![told]);
+        if is_awaited {
+            told.push(Told::grown(keyspace, &key));
+        }
+        Ok((answer, told))
     })
 }
 

@@ -183,7 +183,9 @@ impl Tx<'_> {
 
     /// As [`Tx::put`]; the key stays whose it is.
     pub fn update(&mut self, keyspace: Keyspace, key: &[u8], value: &[u8], kind: Kind, expiry: Expiry) -> Result<()> {
-        let owner = self.owner(keyspace, key)?;
+        // Most shards have no ephemeral keys: then the key's own need not be found twice.
+        let may_be_owned = self.says_owners() || self.parts.iter().any(|part| !part.ephemerals.is_empty());
+        let owner = if may_be_owned { self.owner(keyspace, key)? } else { None };
         self.put(keyspace, key, value, kind, expiry)?;
         if let Some(id) = owner {
             // Also of one that has ended by now: its keys go with it.

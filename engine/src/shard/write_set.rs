@@ -14,6 +14,8 @@ use crate::write_batch::{Bound, Goes, WriteBatch};
 
 /// Of so many writes a key's is found by looking at them all.
 const LOOKED_THROUGH: usize = 12;
+/// The index begins with room for so many: each time that it grows, all keys are hashed again.
+const INDEXED_FIRST: usize = 4 * LOOKED_THROUGH;
 
 #[derive(Clone, Debug)]
 pub(super) struct WriteSet {
@@ -93,6 +95,7 @@ impl WriteSet {
             }
             batch.push(op);
             if batch.len() > LOOKED_THROUGH {
+                index.reserve(INDEXED_FIRST, |at| hash_at(batch, *at, *seed));
                 for at in 0..batch.len() {
                     index.insert_unique(hash_at(batch, at, *seed), at, |at| hash_at(batch, *at, *seed));
                 }
