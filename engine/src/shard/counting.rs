@@ -9,15 +9,12 @@ use crate::format::record::OpRef;
 use crate::ids::{CommitTs, Keyspace};
 use crate::now::Now;
 use crate::table::read_state::ReadState;
-use crate::table::{KeyCount, NewVersion, Order, Tally};
+use crate::table::{KeyCount, NewVersion, Tally};
 
 impl ShardCore {
     /// Count what is written from now on, in the first keyspaces. Gives what the shard had before.
     pub fn begin_tally(&mut self, keyspaces: u16, now: Now, since: CommitTs) -> Arc<ReadState> {
-        if self.order == Order::Deferred {
-            // What is sealed can be read in order, and others need not keep it for that.
-            self.seal_memtable();
-        }
+        self.put_in_order(false);
         self.tally = Some(Box::new(Tally::new(keyspaces, now, since)));
         self.read_state()
     }
