@@ -11,7 +11,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustix::fs::{AtFlags, StatxFlags, statx};
+use rustix::fs::StatxFlags;
 
 use super::map::{self, Shortage};
 use super::sys;
@@ -44,13 +44,10 @@ impl HostFile {
     /// Its length and the number of its names, without its times. Once somebody has asked for those, as `fstat` does, Linux 6.13 and later
     /// give the next write an exact time: that changes the inode, and can double what a durable write costs.
     fn size_and_names(&self) -> io::Result<(u64, u64)> {
-        let wanted = StatxFlags::SIZE | StatxFlags::NLINK;
-        match statx(&self.file, c"", AtFlags::EMPTY_PATH, wanted) {
-            Ok(found) if StatxFlags::from_bits_retain(found.stx_mask).contains(wanted) => {
-                Ok((found.stx_size, found.stx_nlink.into()))
-            }
+        match sys::facts_of(&self.file, StatxFlags::SIZE | StatxFlags::NLINK) {
+            Some(found) => Ok((found.stx_size, found.stx_nlink.into())),
             // Some sandboxes forbid that call.
-            _ => self.file.metadata().map(|found| (found.len(), found.nlink())),
+            None => self.file.metadata().map(|found| (found.len(), found.nlink())),
         }
     }
 }

@@ -9,7 +9,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
-use rustix::fs::FallocateFlags;
+use rustix::fs::{AtFlags, FallocateFlags, Statx, StatxFlags};
 
 use crate::runtime::{BLOCK, CoreUsage};
 
@@ -123,23 +123,18 @@ pub fn set_direct(file: &File, on: bool) -> io::Result<()> {
 /// What direct I/O on this file must be aligned to (memory, offsets); `None` where the kernel does not say.
 /// Zeros mean that there is no direct I/O.
 pub fn direct_alignment(file: &File) -> Option<(u32, u32)> {
-    // SAFETY: `statx` is plain numbers, for which zeros are a value.
-    let mut stat: libc::statx = unsafe { std::mem::zeroed() };
-    // SAFETY: the empty path is a C string; `stat` is written before the call returns.
-    let done = unsafe {
-        libc::statx(file.as_raw_fd(), c"".as_ptr(), libc::AT_EMPTY_PATH, libc::STATX_DIOALIGN, &raw mut stat)
-    };
-    (done == 0 && stat.stx_mask & libc::STATX_DIOALIGN != 0)
-        .then_some((stat.stx_dio_mem_align, stat.stx_dio_offset_align))
+    facts_of(file, StatxFlags::DIOALIGN).map(|found| (found.stx_dio_mem_align, found.stx_dio_offset_align))
+}
+
+/// What the kernel knows of a file; `None` unless it tells all that is `wanted`.
+pub fn facts_of(file: &File, wanted: StatxFlags) -> Option<Statx> {
+    let found = rustix::fs::statx(file, c"", AtFlags::EMPTY_PATH, wanted).ok()?;
+    StatxFlags::from_bits_retain(found.stx_mask).contains(wanted).then_some(found)
 }
 
 /// When a file was made, which `cp`, `tar` and `rsync` cannot give to a copy; `None` where the file system does not keep it.
 pub fn birth_of(file: &File) -> Option<[u8; 12]> {
-    let wanted = rustix::fs::StatxFlags::BTIME;
-    let stat = rustix::fs::statx(file, c"", rustix::fs::AtFlags::EMPTY_PATH, wanted).ok()?;
-    if !rustix::fs::StatxFlags::from_bits_retain(stat.stx_mask).contains(wanted) {
-        return None;
-    }
+    let stat = facts_of(file, StatxFlags::BTIME)?;
     let mut birth = [0; 12];
     birth[..8].copy_from_slice(&stat.stx_btime.tv_sec.to_le_bytes());
     birth[8..].copy_from_slice(&stat.stx_btime.tv_nsec.to_le_bytes());
