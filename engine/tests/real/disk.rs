@@ -1,6 +1,6 @@
 //! The engine within a program on a disk that fills up or fails, for real: errors say what happened, nothing is acknowledged that is
 //! not there afterwards, reads and deletes go on as far as they can. Needs root and loop devices, or says that it was skipped; the
-//! same scenarios are in `tests/sim/faults.rs`.
+//! same scenarios are in `tests/sim/faults/`.
 
 use std::collections::BTreeMap;
 use std::path::Path;

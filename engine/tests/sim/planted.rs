@@ -29,7 +29,7 @@ fn find<T: Send>(canary: Canary, seeds: std::ops::Range<u64>, run: fn(u64) -> Re
 
 #[test]
 fn a_failed_sync_that_is_tried_again_is_found() {
-    find(Canary::RetryFailedSync, 0..16, faults::a_broken_log);
+    find(Canary::RetryFailedSync, 0..16, faults::failing::a_broken_log);
 }
 
 #[test]

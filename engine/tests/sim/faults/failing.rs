@@ -1,0 +1,220 @@
+//! A write or a sync fails: of a log, of the journal, or at an opening.
+
+use super::*;
+
+/// A log that fails stops its shard for good.
+pub fn a_broken_log(seed: u64) -> Result<u64, String> {
+    let sim = machine(seed, Disk::new());
+    let (host, model) = (sim.host(), Model::default());
+    let (fault, kind) = [
+        (Fault::SyncError, CrashKind::Machine),
+        (Fault::SyncError, CrashKind::Process),
+        (Fault::WriteError, CrashKind::Machine),
+        (Fault::ShortWrite, CrashKind::Process),
+    ][(seed % 4) as usize];
+    let ran = sim.block_on({
+        let (sim, host, model) = (sim.clone(), Arc::clone(&host), Rc::clone(&model));
+        async move {
+            let engine = open(&host).await.map_err(text)?;
+            let outcome = async {
+                fill(&engine, &model).await?;
+                // One failure only: the disk works again behind it, and must not be believed.
+                sim.set_faults(Faults::new([FaultRule::new("*.seg", fault, When::Nth(seed % 3))]));
+                let mut stopped = BTreeMap::new();
+                for n in 0..40 {
+                    let key = n % KEYS;
+                    let shard = engine.client().shard_of(&name(key)).0;
+                    match write(&engine, &model, key, Some(1_000 + n), 500).await {
+                        Ok(()) if stopped.contains_key(&shard) => {
+                            return Err(format!("shard {shard} acknowledged write {n} after it had stopped"));
+                        }
+                        Ok(()) => {}
+                        Err(error @ Error::Poisoned(_)) if error.may_have_committed() => {
+                            let first = stopped.entry(shard).or_insert_with(|| error.to_string());
+                            if *first != error.to_string() {
+                                return Err(format!("the first cause was {first}, now it is {error}"));
+                            }
+                        }
+                        Err(error) => return Err(format!("write {n}: {error}")),
+                    }
+                    verify_strictly(&engine, &model)?;
+                }
+                scan_agrees_with_gets(&engine).await?;
+                Ok(stopped.len() as u64)
+            };
+            let outcome = outcome.await;
+            let closed = engine.close_async().await;
+            let stopped = outcome?;
+            match closed {
+                Err(Error::Poisoned(_)) if stopped > 0 => Ok(stopped),
+                Ok(()) if stopped == 0 => Ok(stopped),
+                other => Err(format!("{stopped} shards stopped, and the close said {other:?}")),
+            }
+        }
+    });
+    let stopped = ran.map_err(text)??;
+    if stopped == 0 && sim.counters().fault(Fault::SyncError) > 0 {
+        return Err("a sync of the log failed, and no shard stopped".into());
+    }
+    sim.set_faults(Faults::default());
+    sim.crash(kind);
+    sim.block_on(verify_reopened(&sim.host(), &model)).map_err(text)??;
+    sim.power_off();
+    Ok(stopped)
+}
+
+#[test]
+fn a_failed_write_or_sync_of_the_log_stops_its_shard_and_loses_nothing_answered() {
+    let stopped = for_seeds(0..16, a_broken_log);
+    assert!(stopped > 0, "no fault struck the log");
+}
+
+/// A write through the ring that moves too few bytes says so only in its count.
+fn a_short_write(seed: u64) -> Result<u64, String> {
+    let config = SimConfig { durable_way: Some(DurableWay::Ring), ..SimConfig::of_seed(seed) };
+    let sim = Sim::with(seed, config, Disk::new());
+    let model = Model::default();
+    let ran = sim.block_on({
+        let (sim, host, model) = (sim.clone(), sim.host(), Rc::clone(&model));
+        async move {
+            let engine = open(&host).await.map_err(text)?;
+            fill(&engine, &model).await?;
+            sim.set_faults(Faults::new([FaultRule::new("*.seg", Fault::ShortWrite, When::From(0))]));
+            // Too long for the journal.
+            let outcome = write(&engine, &model, 0, Some(7), 40_000).await;
+            std::mem::forget(engine);
+            match outcome {
+                Err(Error::Poisoned(_)) => Ok(1),
+                other => Err(format!("a short write was answered with {other:?}")),
+            }
+        }
+    });
+    let noticed = ran.map_err(text)??;
+    sim.crash(CrashKind::Machine);
+    sim.set_faults(Faults::default());
+    sim.block_on(verify_reopened(&sim.host(), &model)).map_err(text)??;
+    sim.power_off();
+    Ok(noticed)
+}
+
+#[test]
+fn a_short_write_through_the_ring_stops_the_shard() {
+    for_seeds(0..8, a_short_write);
+}
+
+/// A journal that fails is not used any more, and nobody notices: the logs have in memory what it should have taken.
+fn a_broken_journal(seed: u64) -> Result<u64, String> {
+    let sim = machine(seed, Disk::new());
+    let model = Model::default();
+    let fault = [Fault::SyncError, Fault::WriteError, Fault::ShortWrite][(seed % 3) as usize];
+    let ran = sim.block_on({
+        let (sim, host, model) = (sim.clone(), sim.host(), Rc::clone(&model));
+        async move {
+            let engine = open(&host).await.map_err(text)?;
+            sim.set_faults(Faults::new([FaultRule::new("journal", fault, When::Nth(seed / 3))]));
+            for n in 0..4 * KEYS {
+                write(&engine, &model, n % KEYS, Some(n), 100).await.map_err(text)?;
+                verify_strictly(&engine, &model)?;
+            }
+            if seed.is_multiple_of(2) {
+                engine.close_async().await.map_err(text)?;
+            }
+            std::mem::forget(engine);
+            Ok::<u64, String>(sim.counters().fault(fault))
+        }
+    });
+    let struck = ran.map_err(text)??;
+    sim.set_faults(Faults::default());
+    sim.crash([CrashKind::Machine, CrashKind::Process][(seed % 2) as usize]);
+    sim.block_on(verify_reopened(&sim.host(), &model)).map_err(text)??;
+    sim.power_off();
+    Ok(struck)
+}
+
+#[test]
+fn a_failed_write_of_the_journal_harms_nobody() {
+    let struck = for_seeds(0..24, a_broken_journal);
+    assert!(struck > 20, "{struck} faults struck the journal");
+}
+
+/// An opening that a failed sync refused leaves what reads well and may never become durable; the next one must not believe it.
+fn an_opening_tried_again(seed: u64) -> Result<u64, String> {
+    let sim = machine(seed, Disk::new());
+    let model = Model::default();
+    let files = ["*.seg", "superblock", "*/manifest", "*"][(seed % 4) as usize];
+    // Half of them while the database is created, the others after a kill.
+    if seed.is_multiple_of(2) {
+        let (host, model) = (sim.host(), Rc::clone(&model));
+        let filled = sim.block_on(async move {
+            let engine = open(&host).await.map_err(text)?;
+            let filled = fill(&engine, &model).await;
+            std::mem::forget(engine);
+            filled
+        });
+        filled.map_err(text)??;
+        sim.crash(CrashKind::Process);
+    }
+    sim.set_faults(Faults::new([FaultRule::new(files, Fault::SyncError, When::Nth(seed / 8 % 7))]));
+    let ran = sim.block_on({
+        let (sim, host, model) = (sim.clone(), sim.host(), Rc::clone(&model));
+        async move {
+            let first = open(&host).await;
+            sim.set_faults(Faults::default());
+            let (engine, refused) = match first {
+                Ok(engine) => (engine, 0),
+                Err(Error::Io { op: "sync" | "write" | "clear", .. }) => (open(&host).await.map_err(text)?, 1),
+                Err(error) => return Err(format!("the opening was refused with {error}")),
+            };
+            let mut written = Ok(());
+            for key in 0..KEYS {
+                match write(&engine, &model, key, Some(key + 500), 2_000).await {
+                    Ok(()) | Err(Error::Poisoned(_)) => {}
+                    Err(error) => written = Err(error.to_string()),
+                }
+            }
+            std::mem::forget(engine);
+            written.map(|()| refused)
+        }
+    });
+    let refused = ran.map_err(text)??;
+    sim.crash(CrashKind::Machine);
+    sim.block_on(verify_reopened(&sim.host(), &model)).map_err(text)??;
+    sim.power_off();
+    Ok(refused)
+}
+
+#[test]
+fn an_opening_does_not_believe_what_a_failed_sync_left() {
+    assert!(for_seeds(0..112, an_opening_tried_again) > 10, "hardly any opening was refused");
+}
+
+/// A shard that stops while its memory is full refuses at once what waits for room there, and all that comes.
+fn stopped_when_full(seed: u64) -> Result<u64, String> {
+    let sim = machine(seed, Disk::new());
+    sim.set_faults(Faults::new([FaultRule::new("*/manifest", Fault::SyncError, When::Nth(5))]));
+    let host = sim.host();
+    let ran = sim.block_on(async move {
+        let options = Options { shards: Some(1), memtable_bytes: 64 << 10, inbox_len: 4, ..options() };
+        let engine = Engine::open_on(host, options).await.map_err(text)?;
+        let client = engine.client();
+        let options = WriteOptions { durability: Some(Durability::None), ..WriteOptions::default() };
+        let mut refused = 0;
+        for n in 0..400u64 {
+            match client.put(KS, &name(n), &value(n, 3_000), options).await {
+                Ok(_) | Err(Error::Busy { .. }) => {}
+                Err(Error::Poisoned(_)) => refused += 1,
+                Err(error) => return Err(format!("write {n}: {error}")),
+            }
+        }
+        std::mem::forget(engine);
+        Ok(refused)
+    });
+    let refused = ran.map_err(text)??;
+    sim.power_off();
+    Ok(refused)
+}
+
+#[test]
+fn a_shard_that_stopped_keeps_nobody_waiting_for_room() {
+    assert!(for_seeds(0..16, stopped_when_full) > 100, "no shard stopped");
+}

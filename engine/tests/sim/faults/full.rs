@@ -1,0 +1,238 @@
+//! The disk is full, or what the background needs cannot be made.
+
+use super::*;
+
+fn bytes_used(sim: &Sim) -> u64 {
+    sim.disk(|disk| disk.bytes_used())
+}
+
+/// A full disk refuses puts and nothing else; with room, work goes on.
+fn a_full_disk(seed: u64) -> Result<u64, String> {
+    let sim = machine(seed, Disk::new());
+    let (host, model) = (sim.host(), Model::default());
+    let executor = sim.executor("timer");
+    let stay_full = seed.is_multiple_of(2);
+    let ran = sim.block_on({
+        let (sim, model) = (sim.clone(), Rc::clone(&model));
+        async move {
+            // Half of the smallest segment holds seven deletes that are synced one by one.
+            let (options, deletes) = if seed.is_multiple_of(3) { (options(), KEYS / 2) } else { (roomy(), KEYS) };
+            let engine = Engine::open_on(host, options).await.map_err(text)?;
+            let outcome = async {
+                fill(&engine, &model).await?;
+                sim.set_capacity(Some(bytes_used(&sim)));
+                let mut refused = 0;
+                for n in 0..200 {
+                    match write(&engine, &model, n % KEYS, Some(1_000 + n), 30_000).await {
+                        Ok(()) => {}
+                        Err(error @ Error::NoSpace { .. }) if error.is_retryable() => refused += 1,
+                        Err(error) => return Err(format!("write {n}: {error}")),
+                    }
+                }
+                if refused == 0 {
+                    return Err("the disk never became full".into());
+                }
+                verify_strictly(&engine, &model)?;
+                for key in 0..deletes {
+                    write(&engine, &model, key, None, 0).await.map_err(|e| format!("deleting: {e}"))?;
+                }
+                verify_strictly(&engine, &model)?;
+                if !stay_full {
+                    sim.set_capacity(None);
+                    executor.sleep(Duration::from_secs(5)).await;
+                    for key in 0..KEYS {
+                        write(&engine, &model, key, Some(5_000 + key), 3_000)
+                            .await
+                            .map_err(|e| format!("after room was made: {e}"))?;
+                    }
+                    engine.checkpoint_async().await.map_err(text)?;
+                }
+                verify_strictly(&engine, &model)?;
+                Ok(refused)
+            };
+            let outcome = outcome.await;
+            let closed = engine.close_async().await.map_err(|e| format!("closing: {e}"));
+            outcome.and_then(|refused| closed.map(|()| refused))
+        }
+    });
+    let refused = ran.map_err(text)??;
+    sim.set_capacity(None);
+    sim.crash(CrashKind::Machine);
+    sim.block_on(verify_reopened(&sim.host(), &model)).map_err(text)??;
+    sim.power_off();
+    Ok(refused)
+}
+
+#[test]
+fn a_full_disk_refuses_puts_lets_deletes_pass_and_goes_on_when_there_is_room() {
+    assert!(for_seeds(0..12, a_full_disk) > 0);
+}
+
+/// Locks are held when the disk becomes full: they can be let go of, one by one and with their session, and stay so.
+fn unlocks_on_a_full_disk(seed: u64) -> Result<u64, String> {
+    const LOCKS: usize = 8;
+    let sim = machine(seed, Disk::new());
+    let (host, model) = (sim.host(), Model::default());
+    let names: Vec<Vec<u8>> = (0..LOCKS).map(|n| format!("lock:{n}").into_bytes()).collect();
+    let ran = sim.block_on({
+        let (sim, model, names) = (sim.clone(), Rc::clone(&model), names.clone());
+        async move {
+            let engine = Engine::open_on(host, roomy()).await.map_err(text)?;
+            let client = engine.client();
+            fill(&engine, &model).await?;
+            let new = || NewSession { ttl: Duration::from_secs(3600), label: Vec::new() };
+            let [one, other] = [client.create_session(new()).await, client.create_session(new()).await];
+            let (one, other) = (one.map_err(text)?, other.map_err(text)?);
+            let ask = |session| Acquire {
+                session,
+                mode: Mode::Exclusive,
+                wait: Wait::No,
+                lease: None,
+                durability: Some(Durability::Sync),
+            };
+            for (n, name) in names.iter().enumerate() {
+                client.acquire(name, ask(if n % 2 == 0 { one } else { other })).await.map_err(text)?;
+            }
+            sim.set_capacity(Some(bytes_used(&sim)));
+            let mut refused = 0;
+            for n in 0..200 {
+                match write(&engine, &model, n % KEYS, Some(1_000 + n), 30_000).await {
+                    Ok(()) => {}
+                    Err(Error::NoSpace { .. }) => refused += 1,
+                    Err(error) => return Err(format!("write {n}: {error}")),
+                }
+            }
+            for name in names.iter().step_by(2) {
+                let lock = LockHandle { name, session: one, token: None };
+                let let_go = client.release(lock, Some(Durability::Sync)).await;
+                let_go.map_err(|e| format!("a release on a full disk: {e}"))?;
+            }
+            client.end_session(other).await.map_err(|e| format!("a session's end on a full disk: {e}"))?;
+            for name in &names {
+                if client.lock_info(name).await.map_err(text)?.is_some_and(|info| !info.holds.is_empty()) {
+                    return Err("a lock is still held".into());
+                }
+            }
+            if let Ok(grant) = client.acquire(&names[0], ask(one)).await {
+                return Err(format!("a lock was granted without room for it: {grant:?}"));
+            }
+            std::mem::forget(engine);
+            Ok(refused)
+        }
+    });
+    let refused = ran.map_err(text)??;
+    sim.crash(CrashKind::Machine);
+    let checked = sim.block_on({
+        let (sim, host) = (sim.clone(), sim.host());
+        async move {
+            // Still full.
+            let engine = Engine::open_on(Arc::clone(&host), roomy()).await.map_err(|e| format!("opening: {e}"))?;
+            for name in &names {
+                if engine.client().lock_info(name).await.map_err(text)?.is_some_and(|info| !info.holds.is_empty()) {
+                    return Err("a lock that was let go of is held after a crash".to_owned());
+                }
+            }
+            sim.set_capacity(None);
+            engine.close_async().await.map_err(text)
+        }
+    });
+    checked.map_err(text)??;
+    sim.block_on(verify_reopened(&sim.host(), &model)).map_err(text)??;
+    sim.power_off();
+    Ok(refused)
+}
+
+#[test]
+fn a_full_disk_lets_locks_go() {
+    assert!(for_seeds(0..8, unlocks_on_a_full_disk) > 0);
+}
+
+/// What the background needs and cannot have: puts are refused with the reason, and nothing else waits.
+fn a_blocked_background(seed: u64) -> Result<u64, String> {
+    let sim = machine(seed, Disk::new());
+    let (host, model) = (sim.host(), Model::default());
+    let executor = sim.executor("timer");
+    let (files, fault) = [
+        ("*.table", Fault::NoSpace),
+        ("*.table", Fault::WriteError),
+        ("*.table", Fault::NameError),
+        ("*.seg", Fault::NameError),
+    ][(seed % 4) as usize];
+    let ran = sim.block_on({
+        let (sim, model) = (sim.clone(), Rc::clone(&model));
+        async move {
+            let small = Options { memtable_bytes: 64 << 10, segment_bytes: 256 << 10, ..options() };
+            let engine = Engine::open_on(host, small).await.map_err(text)?;
+            let outcome = async {
+                fill(&engine, &model).await?;
+                sim.set_faults(Faults::new([FaultRule::new(files, fault, When::From(0))]));
+                let mut refused = 0;
+                for n in 0..400 {
+                    match write(&engine, &model, n % KEYS, Some(1_000 + n), 5_000).await {
+                        Ok(()) => {}
+                        Err(error @ Error::NoSpace { .. }) if fault == Fault::NoSpace && error.is_retryable() => {
+                            refused += 1;
+                        }
+                        Err(error @ Error::Io { .. }) if fault != Fault::NoSpace && !error.may_have_committed() => {
+                            refused += 1;
+                        }
+                        Err(error) => return Err(format!("write {n}: {error}")),
+                    }
+                }
+                if refused == 0 {
+                    return Err("nothing was refused".into());
+                }
+                verify_strictly(&engine, &model)?;
+                for key in 0..KEYS {
+                    write(&engine, &model, key, None, 0).await.map_err(|e| format!("deleting: {e}"))?;
+                }
+                verify_strictly(&engine, &model)?;
+                sim.set_faults(Faults::default());
+                executor.sleep(Duration::from_secs(5)).await;
+                for key in 0..KEYS {
+                    let put = write(&engine, &model, key, Some(5_000 + key), 3_000).await;
+                    put.map_err(|e| format!("after it was mended: {e}"))?;
+                }
+                engine.checkpoint_async().await.map_err(text)?;
+                verify_strictly(&engine, &model)?;
+                Ok(refused)
+            };
+            let outcome = outcome.await;
+            let closed = engine.close_async().await.map_err(|e| format!("closing: {e}"));
+            outcome.and_then(|refused| closed.map(|()| refused))
+        }
+    });
+    let refused = ran.map_err(|stop| format!("{files} {fault:?}: {stop}"))??;
+    sim.crash(CrashKind::Machine);
+    sim.block_on(verify_reopened(&sim.host(), &model)).map_err(text)??;
+    sim.power_off();
+    Ok(refused)
+}
+
+#[test]
+fn where_tables_or_segments_cannot_be_made_puts_are_refused_and_deletes_and_reads_pass() {
+    assert!(for_seeds(0..16, a_blocked_background) > 0);
+}
+
+/// A value larger than the spare segment, on a full disk, is refused and keeps nobody else waiting.
+#[test]
+fn a_value_that_no_segment_can_hold_is_refused_on_a_full_disk() {
+    let sim = machine(5, Disk::new());
+    let (host, model) = (sim.host(), Model::default());
+    sim.block_on({
+        let (sim, model) = (sim.clone(), Rc::clone(&model));
+        async move {
+            let engine = open(&host).await.unwrap();
+            fill(&engine, &model).await.unwrap();
+            sim.set_capacity(Some(bytes_used(&sim)));
+            let refused = write(&engine, &model, 1, Some(9), 200_000).await;
+            assert!(matches!(refused, Err(Error::NoSpace { .. })), "{refused:?}");
+            write(&engine, &model, 1, None, 0).await.unwrap();
+            write(&engine, &model, 2, Some(10), 100).await.unwrap();
+            verify_strictly(&engine, &model).unwrap();
+            engine.close_async().await.unwrap();
+        }
+    })
+    .unwrap();
+    sim.power_off();
+}

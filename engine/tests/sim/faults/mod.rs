@@ -1,0 +1,160 @@
+//! Disks that fail, fill up, crawl or rot: what was answered is there at the next opening, what was not is refused in
+//! the words that docs/internals/recovery.md promises, and nothing is read that was never written.
+
+pub mod failing;
+mod full;
+mod mixed;
+mod unreadable;
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use corering_engine::runtime::sim::harness::seeds_asked;
+use corering_engine::runtime::sim::{
+    CrashKind, Disk, Fault, FaultRow, FaultRule, Faults, Rng, Sim, SimConfig, When, faults,
+};
+use corering_engine::runtime::{DurableWay, Host};
+use corering_engine::{
+    Acquire, Durability, Engine, Error, Keyspace, LockHandle, Mode, NewSession, Options, ScanRange, Wait, WriteOptions,
+};
+
+use crate::support::for_each_seed;
+
+const KS: Keyspace = Keyspace::DEFAULT;
+const KEYS: u64 = 12;
+
+/// What the world outside knows of one key: the value answered last, and those tried since.
+#[derive(Clone, Default, Debug)]
+struct Known {
+    answered: Option<u64>,
+    tried: Vec<Option<u64>>,
+}
+
+type Model = Rc<RefCell<BTreeMap<u64, Known>>>;
+
+fn text(e: impl std::fmt::Display) -> String {
+    e.to_string()
+}
+
+fn options() -> Options {
+    Options { shards: Some(2), segment_bytes: 64 << 10, memtable_bytes: 1 << 20, ..Options::default() }
+}
+
+/// Segments that hold many of the values written here.
+fn roomy() -> Options {
+    Options { segment_bytes: 1 << 20, memtable_bytes: 8 << 20, ..options() }
+}
+
+async fn open(host: &Arc<dyn Host>) -> corering_engine::Result<Engine> {
+    Engine::open_on(Arc::clone(host), options()).await
+}
+
+fn name(key: u64) -> Vec<u8> {
+    format!("key:{key:04}").into_bytes()
+}
+
+fn value(number: u64, len: usize) -> Vec<u8> {
+    let mut value = vec![number as u8; len.max(8)];
+    value[..8].copy_from_slice(&number.to_le_bytes());
+    value
+}
+
+fn number_of(value: &[u8]) -> Result<u64, String> {
+    let head = value.get(..8).ok_or("a short value")?;
+    let number = u64::from_le_bytes(head.try_into().map_err(text)?);
+    if value[8..].iter().all(|b| *b == number as u8) { Ok(number) } else { Err(format!("a mixed value {number}")) }
+}
+
+/// Put a number, or delete, and note how it went.
+async fn write(engine: &Engine, model: &Model, key: u64, number: Option<u64>, len: usize) -> Result<(), Error> {
+    let options = WriteOptions { durability: Some(Durability::Sync), ..WriteOptions::default() };
+    model.borrow_mut().entry(key).or_default().tried.push(number);
+    let outcome = match number {
+        Some(number) => engine.client().put(KS, &name(key), &value(number, len), options).await.map(drop),
+        None => engine.client().delete(KS, &name(key), options).await.map(drop),
+    };
+    let mut model = model.borrow_mut();
+    let known = model.entry(key).or_default();
+    match &outcome {
+        Ok(()) => *known = Known { answered: number, tried: Vec::new() },
+        // Nothing was done.
+        Err(error) if !error.may_have_committed() => drop(known.tried.pop()),
+        Err(_) => {}
+    }
+    outcome
+}
+
+fn read(engine: &Engine, key: u64) -> Result<Option<u64>, String> {
+    let value = engine.client().get(KS, &name(key)).map_err(text)?;
+    value.map(|value| number_of(&value.bytes)).transpose()
+}
+
+/// Each key shows what was answered, or what was tried since and may have committed.
+fn verify(engine: &Engine, model: &Model) -> Result<(), String> {
+    for (key, known) in &*model.borrow() {
+        let found = read(engine, *key)?;
+        if found != known.answered && !known.tried.contains(&found) {
+            return Err(format!("key {key} has {found:?}; {known:?}"));
+        }
+    }
+    Ok(())
+}
+
+/// While the engine runs, a strong read shows exactly what was answered.
+fn verify_strictly(engine: &Engine, model: &Model) -> Result<(), String> {
+    for (key, known) in &*model.borrow() {
+        let found = read(engine, *key)?;
+        if found != known.answered {
+            return Err(format!("key {key} reads {found:?} while it runs; {known:?}"));
+        }
+    }
+    Ok(())
+}
+
+/// Whoever saves what a failed database has may be the first who scans it.
+async fn scan_agrees_with_gets(engine: &Engine) -> Result<(), String> {
+    let client = engine.client();
+    let snapshot = client.snapshot_async().await.map_err(|e| format!("a snapshot: {e}"))?;
+    let scan = client.scan_async(&snapshot, ScanRange::all(KS)).await.map_err(|e| format!("a scan: {e}"))?;
+    let scanned: BTreeMap<_, _> =
+        scan.map(|row| row.map(|row| (row.key, row.value.bytes))).collect::<Result<_, _>>().map_err(text)?;
+    for key in (0..KEYS).map(name) {
+        if scanned.get(&key) != client.get(KS, &key).map_err(text)?.map(|value| value.bytes).as_ref() {
+            return Err(format!("a scan and a get differ in {}", key.escape_ascii()));
+        }
+    }
+    Ok(())
+}
+
+/// Open without faults, compare, close, check every byte.
+async fn verify_reopened(host: &Arc<dyn Host>, model: &Model) -> Result<(), String> {
+    let engine = open(host).await.map_err(|e| format!("reopening: {e}"))?;
+    let outcome = verify(&engine, model);
+    let closed = engine.close_async().await.map_err(text);
+    outcome.and(closed)?;
+    crate::support::check_closed(host).await
+}
+
+fn machine(seed: u64, disk: Disk) -> Sim {
+    Sim::with(seed, SimConfig { step_budget: 1_000_000, ..SimConfig::of_seed(seed) }, disk)
+}
+
+/// Run the scenario of each seed; what it returns is counted.
+fn for_seeds(usual: std::ops::Range<u64>, run: fn(u64) -> Result<u64, String>) -> u64 {
+    let counts = for_each_seed(usual, run);
+    counts.values().sum()
+}
+
+async fn fill(engine: &Engine, model: &Model) -> Result<(), String> {
+    for key in 0..KEYS {
+        write(engine, model, key, Some(key + 1), 200).await.map_err(text)?;
+    }
+    engine.checkpoint_async().await.map_err(text)?;
+    for key in 0..KEYS / 2 {
+        write(engine, model, key, Some(key + 100), 200).await.map_err(text)?;
+    }
+    Ok(())
+}

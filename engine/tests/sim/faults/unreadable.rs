@@ -1,0 +1,112 @@
+//! A file cannot be read, or has a flipped bit.
+
+use super::*;
+
+/// What cannot be read keeps the database closed, with the file's name, and nothing is lost by that.
+fn an_unreadable_file(seed: u64) -> Result<u64, String> {
+    let sim = machine(seed, Disk::new());
+    let model = Model::default();
+    let files = ["*.table", "*.seg", "superblock", "*/manifest", "*/stage"][(seed % 5) as usize];
+    sim.block_on({
+        let (host, model) = (sim.host(), Rc::clone(&model));
+        async move {
+            let engine = open(&host).await.map_err(text)?;
+            let filled = fill(&engine, &model).await;
+            // Killed, so that the log is needed too.
+            std::mem::forget(engine);
+            filled
+        }
+    })
+    .map_err(text)??;
+    sim.crash(CrashKind::Process);
+    sim.set_faults(Faults::new([FaultRule::new(files, Fault::ReadError, When::From(0))]));
+    let opened = sim.block_on(async { open(&sim.host()).await.map(std::mem::forget) }).map_err(text)?;
+    let part = files.trim_start_matches('*');
+    match opened {
+        Err(error @ Error::Io { .. }) if error.to_string().contains(part) => {}
+        other => return Err(format!("{files} cannot be read, and the opening said {other:?}")),
+    }
+    sim.set_faults(Faults::default());
+    sim.block_on(verify_reopened(&sim.host(), &model)).map_err(text)??;
+    sim.power_off();
+    Ok(1)
+}
+
+#[test]
+fn a_file_that_cannot_be_read_keeps_the_database_closed_by_its_name() {
+    for_seeds(0..10, an_unreadable_file);
+}
+
+/// Two shards with tables, closed in order.
+fn closed_database() -> (Disk, BTreeMap<Vec<u8>, u64>) {
+    let sim = machine(3, Disk::new());
+    let model = Model::default();
+    sim.block_on({
+        let (host, model) = (sim.host(), Rc::clone(&model));
+        async move {
+            let engine = open(&host).await.unwrap();
+            fill(&engine, &model).await.unwrap();
+            engine.close_async().await.unwrap();
+        }
+    })
+    .unwrap();
+    let disk = sim.disk(|disk| disk.clone());
+    sim.power_off();
+    let right = model.borrow().iter().map(|(key, known)| (name(*key), known.answered.unwrap())).collect();
+    (disk, right)
+}
+
+/// Everything in it, by scan and by key.
+async fn read_all(host: Arc<dyn Host>, keys: Vec<Vec<u8>>) -> Result<BTreeMap<Vec<u8>, u64>, Error> {
+    let engine = open(&host).await?;
+    let reading = async {
+        let client = engine.client();
+        let snapshot = client.snapshot_async().await?;
+        let mut found = BTreeMap::new();
+        for entry in client.scan_async(&snapshot, ScanRange::all(KS)).await? {
+            let entry = entry?;
+            found.insert(entry.key, number_of(&entry.value.bytes).unwrap());
+        }
+        for key in keys {
+            let value = client.get(KS, &key)?.map(|value| number_of(&value.bytes).unwrap());
+            assert_eq!(value, found.get(&key).copied(), "a scan and a read by key differ");
+        }
+        Ok(found)
+    };
+    let read = reading.await;
+    let closed = engine.close_async().await;
+    read.and_then(|found| closed.map(|()| found))
+}
+
+#[test]
+fn a_flipped_bit_gives_the_right_answer_or_an_error_that_names_the_file() {
+    let (disk, right) = closed_database();
+    let files = disk.files();
+    let mut refused = 0;
+    for seed in seeds_asked(0..240) {
+        let mut rng = Rng::stream(seed, "rot");
+        let (path, _) = rng.pick(&files).clone();
+        let bytes = disk.read(&path).unwrap();
+        // Where something was written, or close to it: most of a root record's room is zeros.
+        let written: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
+        let near = if written.is_empty() { 0 } else { *rng.pick(&written) as u64 };
+        let byte = (near + rng.below(64)).min(bytes.len() as u64 - 1);
+        let mut rotten = disk.clone();
+        rotten.flip_bit(&path, byte, rng.below(8) as u8).unwrap();
+        let sim = machine(seed, rotten);
+        let read = sim.block_on(read_all(sim.host(), right.keys().cloned().collect())).unwrap();
+        match read {
+            Ok(found) => assert_eq!(found, right, "byte {byte} of {path}, seed {seed}"),
+            Err(error @ (Error::Corrupt { .. } | Error::Incompatible { .. })) => {
+                let said = error.to_string();
+                let of_the_log = path.contains("/wal/") && said.contains("/wal");
+                assert!(said.contains(&path) || of_the_log, "byte {byte} of {path}, seed {seed}: {said}");
+                refused += 1;
+            }
+            Err(error) => panic!("byte {byte} of {path}, seed {seed}: {error}"),
+        }
+        sim.power_off();
+    }
+    println!("{refused} refused");
+    assert!(refused > 0 || seeds_asked(0..240).count() < 100, "no flip was noticed");
+}
