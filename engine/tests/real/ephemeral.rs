@@ -145,6 +145,19 @@ fn a_batch_and_a_step_make_ephemeral_keys() {
 }
 
 #[test]
+fn the_first_ephemeral_key_stays_one_when_its_step_updates_it() {
+    let db = Db::new(2);
+    let a = db.session(DAY);
+    let step = move |tx: &mut corering_engine::Tx<'_>| {
+        tx.put_as(KS, b"k", b"x", Kind::BYTES, Expiry::NEVER, Some(a.id))?;
+        tx.update(KS, b"k", b"y", Kind::BYTES, Expiry::NEVER)
+    };
+    db.client().run(b"k", of(None), step).wait().unwrap();
+    assert!(is_owned_by(&db, b"k", a));
+    assert_eq!(db.get(b"k").unwrap(), b"y");
+}
+
+#[test]
 fn a_session_that_is_not_live_makes_nothing() {
     let db = Db::new(2);
     let client = db.client();
