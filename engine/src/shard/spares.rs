@@ -13,14 +13,17 @@ use super::background::{ATTEMPTS, RETRY, ShardTasks};
 use super::core::ShardCore;
 use super::keeper::room::as_tables;
 use crate::error::{Error, Result};
-use crate::ids::Lsn;
+use crate::ids::{CommitTs, Lsn};
 use crate::runtime::{BLOCK, off_core};
+use crate::table::worth::seen_in_memory;
 use crate::wal::{Segment, Spare};
 
 /// Files are given back after so long without much being written.
 const REST: Duration = Duration::from_secs(10);
 /// Files of more than so many of the smallest segments are large.
 const LARGE: u64 = 4;
+/// Memory is read faster than tables. It stays at a rest while its values are one part in so many of the log's files, or more.
+const PARTS_TO_STAY: u64 = 4;
 /// Puts are taken again when so many more of the smallest segments would fit than are needed: else they would soon be refused again.
 const ROOM_TO_GO_ON: u64 = 4;
 /// But no more is asked than one part in so many of the disk: a small one may not have it when all was deleted.
@@ -35,11 +38,14 @@ struct Course {
     written_at: Option<Lsn>,
     /// Where the log was at the last look whether anybody writes.
     seen_at: Lsn,
+    /// Large files were left at the last rest, since memory stayed. The log may have gone on in small ones.
+    has_left_files: bool,
 }
 
 /// The only one by whose order segment files are made, renamed or removed while the shard serves.
 pub async fn spare_keeper(tasks: Rc<ShardTasks>) {
-    let mut course = Course { failures: 0, most: u64::MAX, written_at: None, seen_at: Lsn::ZERO };
+    let mut course =
+        Course { failures: 0, most: u64::MAX, written_at: None, seen_at: Lsn::ZERO, has_left_files: false };
     loop {
         let (wanted, kept, is_full) = tasks.handle.with_core(|core| {
             let log = core.log();
@@ -120,7 +126,7 @@ impl Course {
 
     /// Until a segment may be missing. When nobody writes for some time, large files are given back.
     async fn wait(&mut self, tasks: &ShardTasks) {
-        if !tasks.has_large_files() {
+        if !self.has_left_files && !tasks.has_large_files() {
             return tasks.handle.spare.wait().await;
         }
         let woken = async {
@@ -138,10 +144,24 @@ impl Course {
         let before = std::mem::replace(&mut self.seen_at, at);
         if at.0 - before.0 < small {
             self.most = small;
-            if let Err(error) = tasks.give_back().await {
+            if let Err(error) = self.rest(tasks).await {
                 tracing::debug!(shard = tasks.handle.view.id.0, %error, "log files are kept for now");
             }
         }
+    }
+
+    /// Nobody writes: files go that are not needed, and those that only a memory of little worth needs.
+    async fn rest(&mut self, tasks: &ShardTasks) -> Result<()> {
+        while tasks.remove_oldest().await? {}
+        if !self.has_left_files && !tasks.has_large_files() {
+            return Ok(());
+        }
+        let stays = tasks.is_memory_worth_its_log().await;
+        if !stays {
+            tasks.write_memory().await?;
+        }
+        self.has_left_files = stays;
+        tasks.give_back().await
     }
 }
 
@@ -237,13 +257,14 @@ impl ShardTasks {
             || self.handle.with_core(|core| core.log().has_larger_than(LARGE * core.log().dir().bytes_min()))
     }
 
-    /// Nobody writes: the log goes on in small files, and the large ones go.
+    async fn is_memory_worth_its_log(&self) -> bool {
+        let ((state, _), now) = (self.handle.view.at(CommitTs::MAX), self.clock.now());
+        let seen = off_core(&*self.executor, move || seen_in_memory(&state, &now)).await;
+        seen * PARTS_TO_STAY >= self.handle.with_core(|core| core.log().used_file_bytes())
+    }
+
+    /// The log goes on in small files, and the large ones go that memory does not need.
     async fn give_back(&self) -> Result<()> {
-        while self.remove_oldest().await? {}
-        if !self.has_large_files() {
-            return Ok(());
-        }
-        self.write_memory().await?;
         let large = self.handle.with_core(|core| {
             let bytes = LARGE * core.log().dir().bytes_min();
             core.log_mut().take_large_spare(bytes)

@@ -1,4 +1,4 @@
-//! How much of a shard's tables anybody can still see, by samples.
+//! How much of a shard's tables, and of its memory, anybody can still see, by samples.
 
 use std::sync::Arc;
 
@@ -14,6 +14,8 @@ use crate::now::Now;
 
 /// Entries looked at in each run, evenly spread over its bytes.
 const SAMPLES: u64 = 48;
+/// Places looked at in a memtable's index, many of which are empty.
+const MEMORY_SAMPLES: usize = 512;
 
 /// What samples say of tables.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -38,6 +40,15 @@ pub fn worth_of(state: &Arc<ReadState>, snapshots: &[CommitTs], now: &Now) -> Re
     Ok(worth)
 }
 
+/// About so many bytes of keys and values can be seen in the memtable that is written. It may wait for the disk, too.
+pub fn seen_in_memory(state: &ReadState, now: &Now) -> u64 {
+    let places = state.active.place_count();
+    let step = places.div_ceil(MEMORY_SAMPLES).max(1);
+    let entries = (0..places).step_by(step).filter_map(|place| state.active.newest_at(place));
+    let seen = entries.filter(|entry| !is_entry_hidden(entry, state, &[], now));
+    seen.map(|entry| (entry.key.len() + entry.op.value_len()) as u64).sum::<u64>() * step as u64
+}
+
 /// The entry about there. What cannot be read is not hidden.
 fn is_hidden(run: &Run, mut at: u64, state: &ReadState, snapshots: &[CommitTs], now: &Now) -> Result<bool> {
     for table in run.tables() {
@@ -58,21 +69,16 @@ fn is_hidden_in(table: &Table, at: u64, state: &ReadState, snapshots: &[CommitTs
     let number = (at as u128 * table.block_count() as u128 / u128::from(table.meta().bytes)) as usize;
     let Ok(block) = table.block_in_passing(table.place(number)?, number, Passer::Background) else { return Ok(false) };
     let block = block.block();
-    let Some(entry) = block.entry(block.count() / 2) else { return Ok(false) };
+    Ok(block.entry(block.count() / 2).is_some_and(|entry| is_entry_hidden(&entry, state, snapshots, now)))
+}
+
+fn is_entry_hidden(entry: &EntryRef<'_>, state: &ReadState, snapshots: &[CommitTs], now: &Now) -> bool {
     let is_gone = match entry.op {
         Op::Delete => true,
         Op::Put { expiry, .. } => now.is_past(expiry, entry.ts),
     };
-    if is_gone {
-        return Ok(true);
-    }
-    for moment in snapshots.iter().chain([&CommitTs::MAX]) {
-        // A key that cannot be read is left as it is.
-        if is_seen(&entry, *moment, state, now).unwrap_or(true) {
-            return Ok(false);
-        }
-    }
-    Ok(true)
+    // A key that cannot be read is left as it is.
+    is_gone || !snapshots.iter().chain([&CommitTs::MAX]).any(|at| is_seen(entry, *at, state, now).unwrap_or(true))
 }
 
 fn is_seen(entry: &EntryRef<'_>, at: CommitTs, state: &ReadState, now: &Now) -> Result<bool> {

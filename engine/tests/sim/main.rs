@@ -25,6 +25,7 @@ mod planted;
 #[path = "../support/register.rs"]
 mod register;
 mod reshard;
+mod rest;
 mod scans;
 mod sole_leader;
 mod space;

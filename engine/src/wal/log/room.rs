@@ -117,6 +117,11 @@ impl Log {
         self.segments.bytes() + spare + self.kept_bytes
     }
 
+    /// Of the segments that hold something.
+    pub fn used_file_bytes(&self) -> u64 {
+        self.segments.bytes()
+    }
+
     /// Whether the active segment or the spare has more bytes than that.
     pub fn has_larger_than(&self, bytes: u64) -> bool {
         let spare = self.segments.spare.as_ref().map_or(0, |spare| spare.capacity);
