@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -20,6 +21,8 @@ def run(*words: object, given: str = "") -> None:
 
 def enter_own_network() -> None:
     """Starts this program again in an empty namespace, and makes the bridge there. All of it goes with the last process."""
+    if missing := [name for name in ("unshare", "nsenter", "ip", "nft") if not shutil.which(name)]:
+        sys.exit(f"not found: {', '.join(missing)}. Run: apt-get install util-linux iproute2 nftables")
     if os.environ.pop(MARK, None) != str(os.getpid()):
         os.execvpe("unshare", ["unshare", "--net", sys.executable, *sys.argv], {**os.environ, MARK: str(os.getpid())})
     run("ip", "-batch", "-", given=f"link add hub type bridge\naddress add {CLIENTS}/24 dev hub\nlink set hub up\n")
