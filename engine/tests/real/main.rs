@@ -11,6 +11,7 @@ mod course;
 mod deleted;
 mod disk;
 mod disk_commits;
+mod embedding;
 mod ephemeral;
 mod forked;
 mod formats;

@@ -4,6 +4,7 @@
 mod backup;
 mod collections;
 mod consensus;
+mod consensus_faults;
 mod copies;
 #[path = "../support/course.rs"]
 mod course;
@@ -24,6 +25,7 @@ mod order;
 mod planted;
 #[path = "../support/register.rs"]
 mod register;
+mod replica_faults;
 mod reshard;
 mod rest;
 mod scans;

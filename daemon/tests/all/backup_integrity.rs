@@ -1,0 +1,1 @@
+//! Backups, restores and the log archive report success only when all data is there.

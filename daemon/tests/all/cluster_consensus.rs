@@ -1,0 +1,1 @@
+//! Elections, leases and the Raft log of real nodes.

@@ -1,0 +1,1 @@
+//! Full disks, damaged tables and large values in a cluster.

@@ -1,0 +1,1 @@
+//! Memory and pauses stay bounded for large values and many expiring fields.

@@ -1,0 +1,1 @@
+//! Commands and options that Redis 8 and Valkey added.

@@ -1,0 +1,1 @@
+//! Permissions cannot be bypassed.

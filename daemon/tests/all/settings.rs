@@ -1,0 +1,1 @@
+//! Mistakes in settings are named, and secrets are not.

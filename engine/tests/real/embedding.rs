@@ -1,0 +1,1 @@
+//! Behaviour of the engine that programs which link it rely on.

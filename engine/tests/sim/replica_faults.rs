@@ -1,0 +1,1 @@
+//! Replicas with full disks and damaged tables, and changes of members after failovers.
