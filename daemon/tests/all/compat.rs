@@ -5,6 +5,10 @@
 //! - `~sorted`: arrays in any order (the order of keys is ours);
 //! - `~near N`: integers may differ by N (time passes between the two);
 //! - `~differs REASON |`: they differ, for this reason. Should they agree one day, the mark has to go.
+//!
+//! Our behaviour is that of Redis 7.4. `~since 7.2` (or 7.4) before a line and its other mark says from which version on Redis agrees.
+//! An older Redis is sent the line too, but the replies are not compared, and the line is listed as left out. On a line of its own,
+//! the mark leaves out everything up to the next blank line.
 
 use std::fmt::Write as _;
 
@@ -47,7 +51,6 @@ pub enum Compare {
 }
 
 struct Line {
-    number: usize,
     compare: Compare,
     args: Vec<Vec<u8>>,
 }
@@ -83,7 +86,7 @@ fn parse(number: usize, text: &str) -> Line {
             }
         }
     };
-    Line { number, compare, args: split(command) }
+    Line { compare, args: split(command) }
 }
 
 pub struct Pair {
@@ -239,17 +242,27 @@ fn scripts() {
         for (name, script) in SCRIPTS {
             let mut pair = Pair::new(&redis, &server, protocol);
             pair.flush();
+            let mut is_block_left_out = false;
             for (i, text) in script.lines().enumerate() {
                 let text = text.trim();
                 if text.is_empty() {
                     pair.flush();
+                    is_block_left_out = false;
                 }
-                if text.is_empty() || text.starts_with('#') {
+                if text.is_empty() || text.starts_with('#') || is_block_left_out {
+                    continue;
+                }
+                let place = format!("RESP{protocol} {name}:{}", i + 1);
+                let (text, is_compared) = redis.strip_since(text, &place);
+                if text.is_empty() {
+                    is_block_left_out = !is_compared;
                     continue;
                 }
                 let line = parse(i + 1, text);
                 let replies = pair.both(&line.args);
-                findings.check(&format!("RESP{protocol} {name}:{}", line.number), &line.compare, &line.args, &replies);
+                if is_compared {
+                    findings.check(&place, &line.compare, &line.args, &replies);
+                }
             }
         }
     }
@@ -583,9 +596,12 @@ fn a_password() {
         GET k";
     let mut pair = Pair::new(&redis, &server, 2);
     for (i, text) in script.lines().enumerate().filter(|(_, text)| !text.trim().is_empty()) {
-        let line = parse(i, text.trim());
+        let (text, is_compared) = redis.strip_since(text.trim(), text.trim());
+        let line = parse(i, text);
         let replies = pair.both(&line.args);
-        findings.check("password", &line.compare, &line.args, &replies);
+        if is_compared {
+            findings.check("password", &line.compare, &line.args, &replies);
+        }
     }
     // What strangers may send.
     for bytes in [

@@ -5,6 +5,9 @@
 //! - `a > COMMAND`: it sends that, and nothing is read from it before `a <`.
 //!
 //! `$a` is the number that the server gave to the client; `pause 100` lets time pass.
+//!
+//! Where Redis changed its behaviour, ours is that of 7.4. A line that begins with `~since 7.2` is sent to both servers, but compared
+//! only with Redis 7.2 or later. On a line of its own, the mark ends the dialogue with an older Redis.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -159,8 +162,15 @@ pub fn compare(redis: &Redis, server: &Server, protocols: &[u8], lines: &str) {
         let (mut ours, mut theirs) = (clients(server.port), clients(redis.port));
         let mut differences = Vec::new();
         for line in lines.lines().map(str::trim).filter(|line| !line.is_empty()) {
+            let (line, is_compared) = redis.strip_since(line, line);
+            if line.is_empty() {
+                if is_compared {
+                    continue;
+                }
+                break;
+            }
             let (ours, theirs) = (ours.say(line), theirs.say(line));
-            if ours != theirs {
+            if is_compared && ours != theirs {
                 differences.push(format!("{line}\n  ours:    {ours:?}\n  Redis's: {theirs:?}"));
             }
         }

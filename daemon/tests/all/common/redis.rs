@@ -10,6 +10,14 @@ pub struct Redis {
     child: Child,
     pub port: u16,
     dir: tempfile::TempDir,
+    /// Major and minor version of the program.
+    version: (u32, u32),
+}
+
+/// The first two numbers of a version such as `7.4.1`.
+fn parse_version(text: &str) -> (u32, u32) {
+    let mut numbers = text.split('.').map(|number| number.parse().unwrap_or_else(|_| panic!("bad version {text:?}")));
+    (numbers.next().unwrap(), numbers.next().unwrap_or(0))
 }
 
 impl Redis {
@@ -26,11 +34,43 @@ impl Redis {
                  or set CORERING_TEST_NO_REDIS=1 to do without the comparison"
             );
         }
+        Some(Redis::start_program(&program, flags))
+    }
+
+    /// The server that an environment variable names, if it is set: `CORERING_TEST_REDIS_8` or `CORERING_TEST_VALKEY`.
+    pub fn named_by(variable: &str, flags: &[&str]) -> Option<Redis> {
+        let program = std::env::var(variable).ok().filter(|program| !program.is_empty());
+        if program.is_none() {
+            println!("left out: the comparison with the server that {variable} would name");
+        }
+        program.map(|program| Redis::start_program(&program, flags))
+    }
+
+    /// Whether this server has at least `version`, such as "7.2". If not, `what` is listed as left out.
+    pub fn since(&self, version: &str, what: &str) -> bool {
+        let (major, minor) = self.version;
+        let is_recent = self.version >= parse_version(version);
+        if !is_recent {
+            println!("left out: {what} (needs Redis {version}, found {major}.{minor})");
+        }
+        is_recent
+    }
+
+    /// A script's line without a leading `~since VERSION`, and whether this server is recent enough for it.
+    pub fn strip_since<'a>(&self, line: &'a str, what: &str) -> (&'a str, bool) {
+        let Some(rest) = line.strip_prefix("~since ") else { return (line, true) };
+        let (version, rest) = rest.split_once(' ').unwrap_or((rest, ""));
+        (rest, self.since(version, what))
+    }
+
+    fn start_program(program: &str, flags: &[&str]) -> Redis {
         // Another test may take the free port first; its server would answer us.
-        (0..20).find_map(|_| Redis::try_start(&program, flags)).or_else(|| panic!("{program} does not start"))
+        (0..20).find_map(|_| Redis::try_start(program, flags)).unwrap_or_else(|| panic!("{program} does not start"))
     }
 
     fn try_start(program: &str, flags: &[&str]) -> Option<Redis> {
+        let banner = String::from_utf8(Command::new(program).arg("--version").output().unwrap().stdout).unwrap();
+        let version = parse_version(banner.split(' ').find_map(|word| word.strip_prefix("v=")).expect("a version"));
         let dir = tempfile::tempdir().unwrap();
         let port = free_port();
         let log = std::fs::File::create(dir.path().join("log")).unwrap();
@@ -45,7 +85,7 @@ impl Redis {
             .spawn()
             .unwrap();
         let began = Instant::now();
-        let mut redis = Redis { child, port, dir };
+        let mut redis = Redis { child, port, dir, version };
         while began.elapsed() < Duration::from_secs(20) {
             let said = std::fs::read_to_string(redis.dir.path().join("log")).unwrap_or_default();
             if said.contains("Ready to accept connections") {
