@@ -1,7 +1,7 @@
 #!/bin/sh
 # Proves `make install`: installs into a place of its own, builds a small program in C and one in C++ with pkg-config and
 # with CMake, shared and static, runs them and the daemon, and removes everything again.
-# Usage: CORERING_BUILT=… sh scripts/install-test.sh, with a build of any profile
+# Usage: CORERING_BUILT=… sh scripts/install-test.sh, with libraries of the release profile
 set -eu
 # Each installation below names its own places.
 unset PREFIX LIBDIR INCLUDEDIR DESTDIR
@@ -28,6 +28,17 @@ libdir=$prefix/lib/multiarch
 [ "$(readlink "$libdir/libcorering.so")" = "$(basename "$(ls "$libdir"/libcorering.so.?)")" ]
 for file in LICENSE-MIT LICENSE-APACHE THIRD-PARTY.txt; do
     [ -s "$prefix/share/doc/corering/$file" ] || { say "$file is not installed"; exit 1; }
+done
+
+# Line tables are beside the library, where addr2line, perf and gdb find them.
+address=$(readelf --dyn-syms --wide "$libdir/libcorering.so" | awk '$8 ~ /^corering_open(@|$)/ { print $2 }')
+addr2line -i -e "$(realpath "$libdir/libcorering.so")" "$address" | grep -q 'ffi/src/db.rs:[1-9]' || { say "no line for corering_open"; exit 1; }
+
+# An installation that fails leaves nothing behind: while files are made, and while they are copied.
+mkdir "$work/failed" && touch "$work/failed/share"
+for tool in false ar; do
+    if AR=$tool PREFIX=$work/failed sh "$root/scripts/install.sh" install > /dev/null 2>&1; then say "a failure was not reported"; exit 1; fi
+    [ "$(ls -A "$work/failed")" = share ] || { say "a failed installation left: $(ls -A "$work/failed")"; exit 1; }
 done
 
 # The unit names the places of this installation, and the daemon starts with the settings that came with it.

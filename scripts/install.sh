@@ -3,15 +3,17 @@
 # static), the headers, a pkg-config file, a CMake package, licences and documents.
 # Usage: [PREFIX=…] [LIBDIR=…] [INCLUDEDIR=…] [SYSCONFDIR=…] [DESTDIR=…] sh scripts/install.sh install|uninstall
 #
-# It compiles nothing, so that root needs no Rust. CORERING_BUILT names the directory of the build, if it is not target/release.
+# A failed installation leaves nothing behind. It compiles nothing, so that root needs no Rust.
+# CORERING_BUILT names the directory of the build, if it is not target/release.
 set -eu
 
 root=$(cd "$(dirname "$0")/.." && pwd)
-prefix=${PREFIX:-/usr/local}
-libdir=${LIBDIR:-$prefix/lib}
-includedir=${INCLUDEDIR:-$prefix/include}
+absolute() { realpath --canonicalize-missing --no-symlinks "$1"; }
+prefix=$(absolute "${PREFIX:-/usr/local}")
+libdir=$(absolute "${LIBDIR:-$prefix/lib}")
+includedir=$(absolute "${INCLUDEDIR:-$prefix/include}")
 case $prefix in /usr | /usr/local) sysconfdir=/etc ;; *) sysconfdir=$prefix/etc ;; esac
-sysconfdir=${SYSCONFDIR:-$sysconfdir}
+sysconfdir=$(absolute "${SYSCONFDIR:-$sysconfdir}")
 destdir=${DESTDIR:-}
 bindir=$prefix/bin
 docdir=$prefix/share/doc/corering
@@ -35,9 +37,13 @@ place() {
     sed -e "s|/usr/bin/corering|$bindir/corering|g" -e "s|/usr/share/doc/corering|$docdir|g" -e "s|/etc/corering|$sysconfdir/corering|g" "$1"
 }
 
-# Debug information is most of a file's size; names stay, for profilers and backtraces.
-strip_debug() {
-    ! command -v strip > /dev/null || strip --strip-debug "$1"
+# Debug information is most of a file's size. It moves to .debug/ beside the file, where perf and gdb look for line tables.
+split_debug() {
+    debug=$(dirname "$1")/.debug/$(basename "$1").debug
+    mkdir -p "$(dirname "$debug")"
+    "${OBJCOPY:-objcopy}" --only-keep-debug --compress-debug-sections "$1" "$debug"
+    chmod 644 "$debug"
+    "${OBJCOPY:-objcopy}" --strip-debug --add-gnu-debuglink="$debug" "$1"
 }
 
 # Has the machine look at what is new: the library, and where it is installed for all, the service's user and unit.
@@ -48,6 +54,58 @@ tell_system() {
     [ ! -d /run/systemd/system ] || systemctl daemon-reload || true
 }
 
+# Makes all files of the installation below $stage.
+make_files() {
+    mkdir -p "$stage$bindir" "$stage$libdir/pkgconfig" "$stage$libdir/cmake/corering" "$stage$includedir/corering" \
+        "$stage$docdir/docs/internals" "$stage$unitdir" "$stage$usersdir" "$stage$sysconfdir/corering"
+    install -m 755 "$built/corering" "$stage$bindir/corering"
+    install -m 755 "$built/libcorering.so" "$stage$libdir/libcorering.so.$version"
+    ln -sf "libcorering.so.$version" "$stage$libdir/libcorering.so.$abi_major"
+    ln -sf "libcorering.so.$abi_major" "$stage$libdir/libcorering.so"
+    sh "$root/scripts/static-lib.sh" "$built/libcorering.a" "$stage$libdir/libcorering.a"
+    split_debug "$stage$bindir/corering"
+    split_debug "$stage$libdir/libcorering.so.$version"
+    install -m 644 "$root/include/corering.h" "$root/include/corering.hpp" "$stage$includedir/"
+    install -m 644 "$root"/include/corering/*.hpp "$stage$includedir/corering/"
+    fill "$root/ffi/packaging/corering.pc.in" > "$stage$libdir/pkgconfig/corering.pc"
+    for file in corering-config.cmake corering-config-version.cmake; do
+        fill "$root/ffi/packaging/$file.in" > "$stage$libdir/cmake/corering/$file"
+    done
+    install -m 644 "$root/LICENSE-APACHE" "$root/LICENSE-MIT" "$root/packaging/THIRD-PARTY.txt" "$root/README.md" "$stage$docdir/"
+    install -m 644 "$root"/docs/*.md "$stage$docdir/docs/"
+    install -m 644 "$root"/docs/internals/*.md "$stage$docdir/docs/internals/"
+    install -m 644 "$root/packaging/systemd/corering.sysusers.conf" "$stage$usersdir/corering.conf"
+    place "$root/packaging/systemd/corering.service" > "$stage$unitdir/corering.service"
+    settings=$sysconfdir/corering/corering.toml
+    # What somebody has changed is theirs; the new one lies beside it.
+    [ ! -e "$destdir$settings" ] || cmp -s "$destdir$settings" "$root/packaging/systemd/corering.toml" || settings=$settings.new
+    install -m 644 "$root/packaging/systemd/corering.toml" "$stage$settings"
+}
+
+# Copies the staged files beside their places, and renames them once all are there. Until then `undo` removes what was made.
+publish() {
+    (cd "$stage" && find . -mindepth 1 -type d) | cut -c 2- > "$work/directories"
+    (cd "$stage" && find . ! -type d) | cut -c 2- > "$work/files"
+    [ -z "$destdir" ] || mkdir -p "$destdir"
+    while IFS= read -r path; do
+        [ -d "$destdir$path" ] || { mkdir "$destdir$path"; echo "$path" >> "$work/made"; }
+    done < "$work/directories"
+    while IFS= read -r path; do
+        cp --no-dereference --preserve=mode --remove-destination "$stage$path" "$destdir$path.installing"
+    done < "$work/files"
+    while IFS= read -r path; do
+        mv -fT "$destdir$path.installing" "$destdir$path"
+    done < "$work/files"
+    : > "$work/files"
+    : > "$work/made"
+}
+
+undo() {
+    while IFS= read -r path; do rm -f "$destdir$path.installing" 2> /dev/null || true; done < "$work/files"
+    tac "$work/made" | while IFS= read -r path; do rmdir "$destdir$path" 2> /dev/null || true; done
+    rm -rf "$work"
+}
+
 install_all() {
     built=${CORERING_BUILT:-${CARGO_TARGET_DIR:-$root/target}/release}
     for file in corering libcorering.so libcorering.a; do
@@ -56,30 +114,14 @@ install_all() {
             exit 1
         fi
     done
-    mkdir -p "$destdir$bindir" "$destdir$libdir/pkgconfig" "$destdir$libdir/cmake/corering" "$destdir$includedir/corering" \
-        "$destdir$docdir/docs/internals" "$destdir$unitdir" "$destdir$usersdir" "$destdir$sysconfdir/corering"
-    install -m 755 "$built/corering" "$destdir$bindir/corering"
-    install -m 755 "$built/libcorering.so" "$destdir$libdir/libcorering.so.$version"
-    ln -sf "libcorering.so.$version" "$destdir$libdir/libcorering.so.$abi_major"
-    ln -sf "libcorering.so.$abi_major" "$destdir$libdir/libcorering.so"
-    sh "$root/scripts/static-lib.sh" "$built/libcorering.a" "$destdir$libdir/libcorering.a"
-    strip_debug "$destdir$bindir/corering"
-    strip_debug "$destdir$libdir/libcorering.so.$version"
-    install -m 644 "$root/include/corering.h" "$root/include/corering.hpp" "$destdir$includedir/"
-    install -m 644 "$root"/include/corering/*.hpp "$destdir$includedir/corering/"
-    fill "$root/ffi/packaging/corering.pc.in" > "$destdir$libdir/pkgconfig/corering.pc"
-    for file in corering-config.cmake corering-config-version.cmake; do
-        fill "$root/ffi/packaging/$file.in" > "$destdir$libdir/cmake/corering/$file"
-    done
-    install -m 644 "$root/LICENSE-APACHE" "$root/LICENSE-MIT" "$root/packaging/THIRD-PARTY.txt" "$root/README.md" "$destdir$docdir/"
-    install -m 644 "$root"/docs/*.md "$destdir$docdir/docs/"
-    install -m 644 "$root"/docs/internals/*.md "$destdir$docdir/docs/internals/"
-    install -m 644 "$root/packaging/systemd/corering.sysusers.conf" "$destdir$usersdir/corering.conf"
-    place "$root/packaging/systemd/corering.service" > "$destdir$unitdir/corering.service"
-    settings=$destdir$sysconfdir/corering/corering.toml
-    # What somebody has changed is theirs; the new one lies beside it.
-    [ ! -e "$settings" ] || cmp -s "$settings" "$root/packaging/systemd/corering.toml" || settings=$settings.new
-    install -m 644 "$root/packaging/systemd/corering.toml" "$settings"
+    work=$(mktemp -d)
+    stage=$work/stage
+    touch "$work/files" "$work/made"
+    trap undo EXIT
+    trap 'exit 130' INT TERM
+    umask 022
+    make_files
+    publish
     if [ -z "$destdir" ] && [ "$(id -u)" = 0 ]; then
         tell_system
     fi
@@ -92,6 +134,7 @@ install_all() {
 
 uninstall_all() {
     rm -f "$destdir$bindir/corering" "$destdir$unitdir/corering.service" "$destdir$usersdir/corering.conf" \
+        "$destdir$bindir/.debug/corering.debug" "$destdir$libdir/.debug/libcorering.so.$version.debug" \
         "$destdir$libdir/libcorering.so" "$destdir$libdir/libcorering.so.$abi_major" \
         "$destdir$libdir/libcorering.so.$version" "$destdir$libdir/libcorering.a" \
         "$destdir$libdir/pkgconfig/corering.pc" "$destdir$includedir/corering.h" "$destdir$includedir/corering.hpp"
@@ -109,7 +152,7 @@ uninstall_all() {
     rm -f "$settings.new"
     ! cmp -s "$settings" "$root/packaging/systemd/corering.toml" || rm -f "$settings"
     # What others put there stays, and so do then the directories.
-    rmdir "$destdir$libdir/cmake/corering" "$destdir$includedir/corering" \
+    rmdir "$destdir$bindir/.debug" "$destdir$libdir/.debug" "$destdir$libdir/cmake/corering" "$destdir$includedir/corering" \
         "$destdir$docdir/docs/internals" "$destdir$docdir/docs" "$destdir$docdir" "$destdir$sysconfdir/corering" 2> /dev/null || true
 }
 

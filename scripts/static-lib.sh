@@ -9,12 +9,14 @@ set -eu
 [ $# = 2 ] || { echo "usage: static-lib.sh IN OUT" >&2; exit 2; }
 in=$1
 out=$2
-: "${LD:=ld}" "${NM:=nm}" "${OBJCOPY:=objcopy}" "${AR:=ar}"
+: "${LD:=ld}" "${READELF:=readelf}" "${OBJCOPY:=objcopy}" "${AR:=ar}"
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
-"$NM" --defined-only --extern-only --format=posix "$in" 2> /dev/null | sed -n 's/^\(corering_[a-z0-9_]*\) T .*/\1/p' | sort -u > "$work/names"
+# Not nm: it loads LLVM's linker plugin where clang is installed, and an older plugin cannot read the bitcode that rustc embeds.
+"$READELF" --syms --wide "$in" > "$work/symbols"
+awk '$4 == "FUNC" && $5 == "GLOBAL" && $7 != "UND" && $8 ~ /^corering_[a-z0-9_]*$/ { print $8 }' "$work/symbols" | sort -u > "$work/names"
 [ -s "$work/names" ] || { echo "static-lib: $in defines no corering_* function" >&2; exit 1; }
 
 # Groups of sections are dissolved: the linker takes one group of each name, perhaps that of another Rust library, whose symbols
