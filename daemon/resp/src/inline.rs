@@ -4,6 +4,13 @@
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Unbalanced;
 
+/// The arguments of a line; `None` if its quotes do not pair up.
+pub fn split_inline(line: &[u8]) -> Option<Vec<Vec<u8>>> {
+    let (mut text, mut ranges) = (Vec::new(), Vec::new());
+    split(line, &mut text, |start, end| ranges.push(start..end)).ok()?;
+    Some(ranges.into_iter().map(|range| text[range].to_vec()).collect())
+}
+
 /// Append the arguments' bytes to `text` and report where each begins and ends there.
 pub(super) fn split(line: &[u8], text: &mut Vec<u8>, mut arg: impl FnMut(usize, usize)) -> Result<(), Unbalanced> {
     let mut rest = line;

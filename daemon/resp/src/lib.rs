@@ -18,6 +18,7 @@ pub mod reply;
 mod request;
 
 pub use self::c_float::{parse_bound, parse_float};
+pub use self::inline::split_inline;
 pub use self::number::{parse_i64, parse_u64};
 pub use self::reader::{ReplyReader, Value};
 pub use self::reply::{Form, Protocol, Reply, double_text};

@@ -43,7 +43,7 @@ const WHOLE_MAX: f64 = (1u64 << 62) as f64;
 
 /// The shortest decimal that reads back as the same number; a whole number with all its digits.
 pub fn double_text(value: f64) -> String {
-    if value.fract() == 0.0 && value.abs() < WHOLE_MAX {
+    if value.fract() == 0.0 && value.abs() <= WHOLE_MAX {
         // Also -0, of which Redis keeps the sign here.
         return if value == 0.0 && value.is_sign_negative() { "-0".to_owned() } else { (value as i64).to_string() };
     }
@@ -51,12 +51,23 @@ pub fn double_text(value: f64) -> String {
         "nan".to_owned()
     } else if value.is_infinite() {
         if value > 0.0 { "inf" } else { "-inf" }.to_owned()
-    } else if value != 0.0 && !(1e-5..1e17).contains(&value.abs()) {
-        let text = format!("{value:e}");
-        if text.contains("e-") { text } else { text.replace('e', "e+") }
     } else {
-        format!("{value}")
+        let scientific = format!("{value:e}");
+        match is_written_plainly(&scientific) {
+            true => format!("{value}"),
+            false if scientific.contains("e-") => scientific,
+            false => scientific.replace('e', "e+"),
+        }
     }
+}
+
+/// Whether Redis writes this number without an exponent: with at most seven zeros at its end, or six digits after the point, or near one.
+fn is_written_plainly(scientific: &str) -> bool {
+    let (mantissa, exponent) = scientific.split_once('e').unwrap_or((scientific, "0"));
+    let exponent: i32 = exponent.parse().unwrap_or(0);
+    let digits = mantissa.bytes().filter(u8::is_ascii_digit).count() as i32;
+    let last_digit_exponent = exponent + 1 - digits;
+    (-6..=7).contains(&last_digit_exponent) || (last_digit_exponent < 0 && exponent.abs() < 4)
 }
 
 /// Writes elements at the end of a buffer.

@@ -35,6 +35,8 @@ impl ClientFlags {
     pub const BROADCASTS: ClientFlags = ClientFlags(128);
     /// It is shown all commands.
     pub const MONITOR: ClientFlags = ClientFlags(256);
+    /// Its SCRIPT DEBUG was refused, and so will its next script be.
+    pub const WANTS_DEBUGGER: ClientFlags = ClientFlags(1 << 16);
 }
 
 /// Names that clients give themselves.
@@ -116,7 +118,7 @@ impl ClientInfo {
         }
     }
 
-    fn has(&self, flag: ClientFlags) -> bool {
+    pub fn has(&self, flag: ClientFlags) -> bool {
         self.flags.load(Ordering::Relaxed) & flag.0 != 0
     }
 

@@ -3,6 +3,8 @@
 //! Guards: a library is durable before it is answered, and all of a RESTORE is or none.
 //! Crash leaves: the libraries before a change, or after it.
 
+use std::sync::Arc;
+
 use corering_engine::runtime::LocalFuture;
 use corering_engine::{Client, Error, Expiry, Keyspace, ScanRange, WriteBatch};
 use futures_lite::future;
@@ -16,8 +18,8 @@ use crate::glob;
 use crate::rdb;
 use crate::rdb::Refusal;
 use crate::resp::{Protocol, Reply, Request, Value};
-use crate::script::functions::{All, Change, Function, Functions, Library, Policy, body, name_of};
-use crate::script::{Answer, Ask, Failure, Given, Next, Of, Script, Sha};
+use crate::script::functions::{All, Change, Function, Functions, Library, Policy, name_of};
+use crate::script::{Answer, Ask, Failure, Given, Next, Of, Script, Sha, shebang};
 use crate::step::errors::{CommandError, Outcome};
 
 const WRITE: Flags = Flags::WRITE.or(Flags::NOSCRIPT);
@@ -29,7 +31,7 @@ pub const COMMANDS: &[Command] = &[
         .usage("<function> <numkeys> [<key> ...] [<arg> ...]")
         .complexity("Depends on the function that is executed.")
         .summary("Runs a function of a library, in one step.")
-        .differs("The library begins anew for each call: its variables keep nothing between calls."),
+        .differs("The variables of a library keep nothing between calls."),
     row("fcall_ro", -3, "7.0.0", EVAL_RO, Handler::Later(fcall_ro))
         .keys(KEYS_RO)
         .usage("<function> <numkeys> [<key> ...] [<arg> ...]")
@@ -164,7 +166,7 @@ async fn run_library(session: &Session, source: &[u8]) -> Result<Library, Comman
     name_of(source).map_err(refused)?;
     let given = Given {
         sha: Sha::of(source),
-        source: body(source).to_vec(),
+        source: shebang::body(source).into(),
         keys: Vec::new(),
         args: Vec::new(),
         protocol: Protocol::Resp2,
@@ -361,7 +363,7 @@ pub(super) fn ready(session: &Session, request: Request<'_>, reads_only: bool) -
     }
     Ok(Ready {
         sha: library.sha.clone(),
-        source: body(&library.source).to_vec(),
+        source: Arc::clone(&library.body),
         key_count,
         reads_only: function.reads_only(),
         of: Of::Function(function.name),

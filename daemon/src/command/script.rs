@@ -3,6 +3,8 @@
 //! Guards: a script is one atomic step on whatever keys it uses, durable at the level of other writes before it is answered. If keys that
 //! it looked at change while it runs, it runs again; only the last run counts. However long it takes, others of its thread have their turns.
 
+use std::sync::Arc;
+
 use corering_engine::runtime::LocalFuture;
 
 use super::admit::{Way, admit};
@@ -12,10 +14,11 @@ use super::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
 use super::table::Entry;
 use super::turns::Turns;
 use super::{functions, run, table};
+use crate::client::registry::ClientFlags;
 use crate::client::session::Session;
 use crate::resp::{KeptRequest, Request, Value};
 use crate::script;
-use crate::script::{Answer, Ask, Failure, Given, Next, Of, Script, Setup, Sha};
+use crate::script::{Answer, Ask, Failure, Given, Next, Of, Script, Setup, Sha, shebang};
 use crate::step::attempt::{Attempt, Tried};
 use crate::step::errors::{CommandError, Outcome};
 use crate::step::hub::Audience;
@@ -82,12 +85,23 @@ fn evalsha_ro<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture
     Box::pin(run_known(session, request, true))
 }
 
+/// `redis-cli --ldb` ignores the refusal of SCRIPT DEBUG and sends its script, whose writes the user expects to be rolled back.
+fn refuse_if_debugging(session: &Session) -> Outcome {
+    if !session.info().has(ClientFlags::WANTS_DEBUGGER) {
+        return Ok(());
+    }
+    session.info().set(ClientFlags::WANTS_DEBUGGER, false);
+    Err(CommandError::fixed("ERR the script was not run: this connection asked for the debugger, and there is none"))
+}
+
 async fn run_source(session: &mut Session, request: Request<'_>, reads_only: bool) -> Outcome {
+    refuse_if_debugging(session)?;
     let ready = Ready::of_source(session, request, reads_only)?;
     execute(session, request, &ready).await
 }
 
 async fn run_known(session: &mut Session, request: Request<'_>, reads_only: bool) -> Outcome {
+    refuse_if_debugging(session)?;
     let ready = Ready::of_known(session, request, reads_only)?;
     execute(session, request, &ready).await
 }
@@ -96,7 +110,7 @@ async fn run_known(session: &mut Session, request: Request<'_>, reads_only: bool
 pub(super) struct Ready {
     pub of: Of,
     pub sha: Sha,
-    pub source: Vec<u8>,
+    pub source: Arc<[u8]>,
     pub key_count: usize,
     pub reads_only: bool,
 }
@@ -105,7 +119,7 @@ impl Ready {
     fn of_source(session: &Session, request: Request<'_>, reads_only: bool) -> Result<Ready, CommandError> {
         let sha = Sha::of(request.arg(1));
         check_keys(request)?;
-        compile(session, &sha, &body(request.arg(1))?.0)?;
+        compile(session, &sha, body(request.arg(1))?.0)?;
         let source = session.scripts().remember(&sha, request.arg(1));
         Ready::new(request, sha, &source, reads_only)
     }
@@ -119,7 +133,7 @@ impl Ready {
     fn new(request: Request<'_>, sha: Sha, source: &[u8], reads_only: bool) -> Result<Ready, CommandError> {
         let key_count = check_keys(request)?;
         let (source, says_reads_only) = body(source)?;
-        Ok(Ready { of: Of::Script, sha, source, key_count, reads_only: reads_only || says_reads_only })
+        Ok(Ready { of: Of::Script, sha, source: source.into(), key_count, reads_only: reads_only || says_reads_only })
     }
 
     /// Run it as a part of an attempt, of which nobody sees anything yet; gives its reply. As in Redis, what it did before it failed stays; of
@@ -135,7 +149,7 @@ impl Ready {
         let given = Given {
             of: self.of.clone(),
             sha: self.sha.clone(),
-            source: self.source.clone(),
+            source: Arc::clone(&self.source),
             keys: words.by_ref().take(self.key_count).collect(),
             args: words.collect(),
             protocol: session.protocol(),
@@ -232,9 +246,9 @@ pub async fn try_within(
     let ready = if entry.command.name.starts_with("fcall") {
         functions::ready(session, request, reads_only)
     } else if entry.command.name.starts_with("evalsha") {
-        Ready::of_known(session, request, reads_only)
+        refuse_if_debugging(session).and_then(|()| Ready::of_known(session, request, reads_only))
     } else {
-        Ready::of_source(session, request, reads_only)
+        refuse_if_debugging(session).and_then(|()| Ready::of_source(session, request, reads_only))
     };
     match ready {
         Ok(ready) => ready.run(session, request, attempt, turns).await,
@@ -255,14 +269,13 @@ fn check_keys(request: Request<'_>) -> Result<usize, CommandError> {
 }
 
 /// The script without its first line, if that says what it is (`#!lua flags=no-writes`); and whether it only reads.
-pub(super) fn body(source: &[u8]) -> Result<(Vec<u8>, bool), CommandError> {
-    let Some(rest) = source.strip_prefix(b"#!") else { return Ok((source.to_vec(), false)) };
-    let Some(end) = memchr::memchr(b'\n', rest) else {
+pub(super) fn body(source: &[u8]) -> Result<(&[u8], bool), CommandError> {
+    let Some(rest) = source.strip_prefix(b"#!") else { return Ok((source, false)) };
+    if !rest.contains(&b'\n') {
         return Err(CommandError::fixed("ERR Invalid script shebang"));
-    };
-    let (line, code) = rest.split_at(end);
-    let line = String::from_utf8_lossy(line);
-    let mut words = line.split_whitespace();
+    }
+    let words = shebang::words(rest).ok_or(CommandError::fixed("ERR Invalid engine in script shebang"))?;
+    let mut words = words.iter().map(|word| String::from_utf8_lossy(word));
     let engine = words.next().unwrap_or_default();
     if engine != "lua" {
         return Err(CommandError::text(format!("ERR Unexpected engine in script shebang: #!{engine}")));
@@ -280,8 +293,7 @@ pub(super) fn body(source: &[u8]) -> Result<(Vec<u8>, bool), CommandError> {
             }
         }
     }
-    // The end of the line stays, so that lines keep their numbers.
-    Ok((code.to_vec(), reads_only))
+    Ok((shebang::body(source), reads_only))
 }
 
 pub(super) async fn execute(session: &mut Session, request: Request<'_>, ready: &Ready) -> Outcome {

@@ -90,8 +90,7 @@ impl Returned<'_> {
         }
         let plain = self.reply.protocol() == Protocol::Resp2;
         if let Some(Plain::Number(number)) = field(pairs, "double") {
-            let text = numbers::general(*number, 17);
-            return if plain { self.reply.bulk(text.as_bytes()) } else { self.line(b',', text.as_bytes()) };
+            return self.reply.double(*number);
         }
         if let Some(Plain::Table(map)) = field(pairs, "map") {
             self.reply.map(map.len());

@@ -4,13 +4,13 @@
 //! [`Change`] meanwhile, so that what is in memory is what was written last.
 //! Does not: write them down. That is for whoever has a database.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::RwLock;
 
-use super::Sha;
+use super::{Sha, shebang};
 use crate::resp::{Reply, ReplyReader, Value};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -30,6 +30,8 @@ impl Function {
 pub struct Library {
     pub name: Vec<u8>,
     pub source: Vec<u8>,
+    /// What is compiled: the source without its first line.
+    pub body: Arc<[u8]>,
     pub sha: Sha,
     /// As the library said them.
     pub functions: Vec<Function>,
@@ -38,8 +40,8 @@ pub struct Library {
 /// What the first line says: `#!lua name=NAME`.
 pub fn name_of(source: &[u8]) -> Result<Vec<u8>, String> {
     let line = source.strip_prefix(b"#!").ok_or("Missing library metadata")?;
-    let end = memchr::memchr(b'\n', line).ok_or("Invalid library metadata")?;
-    let mut words = line[..end].split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
+    let words = shebang::words(line).ok_or("Invalid library metadata")?;
+    let mut words = words.iter().map(Vec::as_slice);
     let engine = words.next().unwrap_or_default();
     let mut name = None;
     for word in words {
@@ -64,11 +66,6 @@ pub fn name_of(source: &[u8]) -> Result<Vec<u8>, String> {
 const BAD_NAME: &str =
     "Library names can only contain letters, numbers, or underscores(_) and must be at least one character long";
 
-/// The text without its first line, whose end stays, so that lines keep their numbers.
-pub fn body(source: &[u8]) -> &[u8] {
-    memchr::memchr(b'\n', source).map_or(&[], |end| &source[end..])
-}
-
 impl Library {
     /// `told`: what the library said of its functions when it ran, as a reply.
     pub fn new(source: &[u8], told: &[u8]) -> Option<Library> {
@@ -85,7 +82,8 @@ impl Library {
             })
         });
         let functions = functions.collect::<Option<_>>()?;
-        Some(Library { name: name_of(source).ok()?, source: source.to_vec(), sha: Sha::of(source), functions })
+        let body = shebang::body(source).into();
+        Some(Library { name: name_of(source).ok()?, source: source.to_vec(), body, sha: Sha::of(source), functions })
     }
 }
 
@@ -109,9 +107,20 @@ impl Library {
 /// All libraries, by their names.
 pub type All = BTreeMap<Vec<u8>, Arc<Library>>;
 
+/// A library, and the index of one of its functions.
+type Location = (Arc<Library>, usize);
+
+#[derive(Default)]
+struct Loaded {
+    all: Arc<All>,
+    by_name: HashMap<Vec<u8>, Location>,
+    /// The first of the functions whose names differ only in case.
+    by_lowercase_name: HashMap<Vec<u8>, Location>,
+}
+
 #[derive(Default)]
 pub struct Functions {
-    all: RwLock<Arc<All>>,
+    loaded: RwLock<Loaded>,
     is_changing: AtomicBool,
 }
 
@@ -137,7 +146,7 @@ pub enum Policy {
 
 impl Functions {
     pub fn all(&self) -> Arc<All> {
-        Arc::clone(&self.all.read())
+        Arc::clone(&self.loaded.read().all)
     }
 
     /// None: somebody else is at it.
@@ -147,12 +156,10 @@ impl Functions {
 
     /// The function called `name`, in any case, and its library.
     pub fn find(&self, name: &[u8]) -> Option<(Arc<Library>, Function)> {
-        let all = self.all();
-        let found = |is: &dyn Fn(&[u8]) -> bool| {
-            let functions = all.values().flat_map(|library| library.functions.iter().map(move |own| (library, own)));
-            functions.filter(|(_, own)| is(&own.name)).map(|(library, own)| (Arc::clone(library), own.clone())).next()
-        };
-        found(&|own| own == name).or_else(|| found(&|own| own.eq_ignore_ascii_case(name)))
+        let loaded = self.loaded.read();
+        let (library, index) =
+            loaded.by_name.get(name).or_else(|| loaded.by_lowercase_name.get(&name.to_ascii_lowercase()))?;
+        Some((Arc::clone(library), library.functions[*index].clone()))
     }
 
     /// With these libraries beside those that are there, or in their place.
@@ -180,7 +187,14 @@ impl Functions {
 impl Change<'_> {
     /// From now on these are the libraries.
     pub fn set(&self, all: All) {
-        *self.0.all.write() = Arc::new(all);
+        let (mut by_name, mut by_lowercase_name) = (HashMap::new(), HashMap::new());
+        for library in all.values() {
+            for (index, Function { name, .. }) in library.functions.iter().enumerate() {
+                by_name.insert(name.clone(), (Arc::clone(library), index));
+                by_lowercase_name.entry(name.to_ascii_lowercase()).or_insert_with(|| (Arc::clone(library), index));
+            }
+        }
+        *self.0.loaded.write() = Loaded { all: Arc::new(all), by_name, by_lowercase_name };
     }
 }
 
@@ -201,6 +215,9 @@ mod tests {
         for (source, name) in [
             ("#!lua name=a_1\nx", Ok("a_1")),
             ("#!LUA NAME=b\n", Ok("b")),
+            ("#!lua name=\"q\"\n", Ok("q")),
+            ("#!lua 'name=q'\r\n", Ok("q")),
+            ("#!lua name=\"q\n", Err("Invalid library metadata")),
             ("x", Err("Missing library metadata")),
             ("#!lua name=a", Err("Invalid library metadata")),
             ("#!lua\n", Err("Library name was not given")),
@@ -211,7 +228,7 @@ mod tests {
         ] {
             assert_eq!(name_of(source.as_bytes()), name.map(|name| name.into()).map_err(str::to_owned), "{source}");
         }
-        assert_eq!(body(b"#!lua name=a\nx"), b"\nx");
+        assert_eq!(shebang::body(b"#!lua name=a\nx"), b"\nx");
     }
 
     #[test]

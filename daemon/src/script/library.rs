@@ -7,9 +7,11 @@ use mlua::{Function, Lua, MultiValue, Table, Value as LuaValue};
 
 use super::arguments::{Arguments, bad_argument};
 use super::json::{InvalidNumbers, Options};
-use super::plain::{Plain, Unread};
+use super::plain::{Depth, Plain, Unread};
 use super::{DEPTH_MAX, bits, json, msgpack, native, plain, structs};
 
+/// For arguments that are no tables.
+pub const FLAT: Depth = Depth::Refuse(0);
 const INT_MAX: i64 = i32::MAX as i64;
 /// Numbers that [`Chance`] draws are below this.
 const DRAWN_BELOW: u64 = i32::MAX as u64;
@@ -18,13 +20,13 @@ const DRAWN_BELOW: u64 = i32::MAX as u64;
 pub fn function(
     lua: &Lua,
     name: &'static str,
-    depth: impl Fn() -> usize + 'static,
+    depth: impl Fn() -> Depth + 'static,
     f: impl Fn(&Arguments) -> Result<Vec<Plain>, String> + 'static,
 ) -> mlua::Result<Function> {
     let run = move |lua: &Lua, (list, count): (LuaValue, usize)| -> mlua::Result<MultiValue> {
         let answer = match items(lua, list, count, depth()) {
             Ok(items) => f(&Arguments { name, items }),
-            Err(Unread::TooDeep) => Err(format!("Cannot serialise, excessive nesting ({})", depth() + 1)),
+            Err(Unread::TooDeep) => Err(format!("Cannot serialise, excessive nesting ({})", depth().levels() + 1)),
             Err(Unread::Lua(error)) => return Err(error),
         };
         let mut results = match answer {
@@ -38,9 +40,9 @@ pub fn function(
 }
 
 /// The arguments in a list that may have gaps.
-pub fn items(lua: &Lua, list: LuaValue, count: usize, depth: usize) -> Result<Vec<Plain>, Unread> {
+pub fn items(lua: &Lua, list: LuaValue, count: usize, depth: Depth) -> Result<Vec<Plain>, Unread> {
     let mut items = vec![Plain::Nil; count];
-    if let Plain::Table(pairs) = plain::read(lua, list, depth + 1)? {
+    if let Plain::Table(pairs) = plain::read(lua, list, depth.with_levels(depth.levels() + 1))? {
         for (key, value) in pairs {
             if let Plain::Number(at) = key
                 && let Some(place) = items.get_mut(at as usize - 1)
@@ -55,16 +57,16 @@ pub fn items(lua: &Lua, list: LuaValue, count: usize, depth: usize) -> Result<Ve
 pub fn bit(lua: &Lua) -> mlua::Result<Table> {
     let library = lua.create_table()?;
     for name in bits::NAMES {
-        library.raw_set(*name, function(lua, name, || 0, bits::run)?)?;
+        library.raw_set(*name, function(lua, name, || FLAT, bits::run)?)?;
     }
     Ok(library)
 }
 
 pub fn structures(lua: &Lua) -> mlua::Result<Table> {
     let library = lua.create_table()?;
-    library.raw_set("pack", function(lua, "pack", || 0, structs::pack)?)?;
-    library.raw_set("unpack", function(lua, "unpack", || 0, structs::unpack)?)?;
-    library.raw_set("size", function(lua, "size", || 0, structs::size)?)?;
+    library.raw_set("pack", function(lua, "pack", || FLAT, structs::pack)?)?;
+    library.raw_set("unpack", function(lua, "unpack", || FLAT, structs::unpack)?)?;
+    library.raw_set("size", function(lua, "size", || FLAT, structs::size)?)?;
     Ok(library)
 }
 
@@ -84,12 +86,12 @@ pub fn message_pack(lua: &Lua) -> mlua::Result<Table> {
         args.items.iter().for_each(|item| msgpack::pack(&mut out, item, 0));
         Ok(vec![Plain::Text(out)])
     };
-    library.raw_set("pack", function(lua, "pack", || DEPTH_MAX, pack)?)?;
-    library.raw_set("unpack", function(lua, "unpack", || 0, |args| unpack(args, 0, 0))?)?;
+    library.raw_set("pack", function(lua, "pack", || Depth::Cut(msgpack::NESTING_MAX), pack)?)?;
+    library.raw_set("unpack", function(lua, "unpack", || FLAT, |args| unpack(args, 0, 0))?)?;
     library
-        .raw_set("unpack_one", function(lua, "unpack_one", || 0, |args| unpack(args, 1, args.integer_or(1, 0)?))?)?;
+        .raw_set("unpack_one", function(lua, "unpack_one", || FLAT, |args| unpack(args, 1, args.integer_or(1, 0)?))?)?;
     let limited = |args: &Arguments| unpack(args, args.integer(1)?, args.integer_or(2, 0)?);
-    library.raw_set("unpack_limit", function(lua, "unpack_limit", || 0, limited)?)?;
+    library.raw_set("unpack_limit", function(lua, "unpack_limit", || FLAT, limited)?)?;
     Ok(library)
 }
 
@@ -126,7 +128,7 @@ pub fn json(lua: &Lua, options: Rc<RefCell<Options>>) -> mlua::Result<Table> {
     library.raw_set("_VERSION", "2.1.0")?;
     library.raw_set("null", LuaValue::NULL)?;
     let own = Rc::clone(&options);
-    let depth = move || (own.borrow().encode_depth as usize).min(DEPTH_MAX);
+    let depth = move || Depth::Refuse((own.borrow().encode_depth as usize).min(DEPTH_MAX));
     let own = Rc::clone(&options);
     let encode = function(lua, "encode", depth, move |args| match &args.items[..] {
         [value] => Ok(vec![Plain::Text(json::encode(value, &own.borrow())?)]),
@@ -137,7 +139,7 @@ pub fn json(lua: &Lua, options: Rc<RefCell<Options>>) -> mlua::Result<Table> {
     let decode = function(
         lua,
         "decode",
-        || 1,
+        || Depth::Refuse(1),
         move |args| match args.items.len() {
             1 => Ok(vec![json::decode(&args.text(0)?, &own.borrow())?]),
             _ => args.bad(0, "expected 1 argument"),
@@ -146,7 +148,7 @@ pub fn json(lua: &Lua, options: Rc<RefCell<Options>>) -> mlua::Result<Table> {
     library.raw_set("decode", decode)?;
     for (name, choose) in CHOICES {
         let own = Rc::clone(&options);
-        let choose = function(lua, name, || 1, move |args| choose(args, &mut own.borrow_mut()))?;
+        let choose = function(lua, name, || Depth::Refuse(1), move |args| choose(args, &mut own.borrow_mut()))?;
         library.raw_set(*name, choose)?;
     }
     let new = lua.create_function(|lua, ()| json(lua, Rc::default()))?;

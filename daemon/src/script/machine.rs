@@ -6,14 +6,15 @@
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::rc::Rc;
+use std::time::Instant;
 
 use mlua::chunk::ChunkMode;
 use mlua::{Function, HookTriggers, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value as LuaValue, VmState};
 
 use super::cache::Sha;
 use super::json::Options;
-use super::library::Chance;
-use super::plain::{Plain, Unread};
+use super::library::{Chance, FLAT};
+use super::plain::{Depth, Plain, Unread};
 use super::talk::{Side, Talk};
 use super::{DEPTH_MAX, Failure, Given, Of, Setup, TEXT_LEN_MAX, convert, library, native, plain, strings};
 use crate::resp::{Protocol, Reply, Value};
@@ -87,12 +88,12 @@ impl Machine {
         native.raw_set("cmsgpack", library::message_pack(&lua)?)?;
         native.raw_set("cjson", library::json(&lua, Rc::clone(&json))?)?;
         let own = Rc::clone(&chance);
-        native.raw_set("random", library::function(&lua, "random", || 0, move |args| own.random(args))?)?;
+        native.raw_set("random", library::function(&lua, "random", || FLAT, move |args| own.random(args))?)?;
         let own = Rc::clone(&chance);
         let seed = library::function(
             &lua,
             "randomseed",
-            || 0,
+            || FLAT,
             move |args| {
                 own.begin(args.integer(0)? as i32);
                 Ok(Vec::new())
@@ -100,6 +101,11 @@ impl Machine {
         )?;
         native.raw_set("randomseed", seed)?;
         native.raw_set("sha1hex", lua.create_function(|_, text: LuaString| Ok(Sha::of(&text.as_bytes()).hex()))?)?;
+        let made = Instant::now();
+        native.raw_set("clock", lua.create_function(move |_, ()| Ok(made.elapsed().as_secs_f64()))?)?;
+        let (get_upvalue, set_upvalue) = native::upvalues(&lua)?;
+        native.raw_set("get_upvalue", get_upvalue)?;
+        native.raw_set("set_upvalue", set_upvalue)?;
         native.raw_set("log", lua.create_function(log)?)?;
         let own = Rc::clone(&resp3);
         native.raw_set(
@@ -112,7 +118,10 @@ impl Machine {
         let place = Rc::new(RefCell::new(None::<Table>));
         native.raw_set("loadstring", loader(&lua, Rc::clone(&place))?)?;
         let prelude = lua.load(include_str!("prelude.lua")).set_name("=prelude");
-        let (env, library_globals, of_library): (Table, Table, Function) = prelude.into_function()?.call(native)?;
+        let (env, shared): (Table, Table) = prelude.into_function()?.call(&native)?;
+        let libraries = lua.load(include_str!("libraries.lua")).set_name("=prelude");
+        let (library_globals, of_library): (Table, Function) =
+            libraries.into_function()?.call((native, &env, shared))?;
         let globals: Table = env.raw_get("_G")?;
         place.replace(Some(globals.clone()));
         let handler = handler(&lua, Rc::clone(&raised))?;
@@ -228,7 +237,7 @@ impl Machine {
             let no_memory = || mlua::Error::MemoryError(String::from_utf8_lossy(NO_MEMORY).into_owned());
             return if self.raised.borrow().is_some() { Ok(Plain::Nil) } else { Err(no_memory()) };
         }
-        match plain::read(&self.lua, value, DEPTH_MAX) {
+        match plain::read(&self.lua, value, Depth::Refuse(DEPTH_MAX)) {
             Ok(value) => Ok(value),
             Err(Unread::TooDeep) => Err(mlua::Error::RuntimeError("reached lua stack limit".to_owned())),
             Err(Unread::Lua(error)) => Err(error),
@@ -252,7 +261,7 @@ fn command(lua: &Lua, talk: &Rc<Talk>, resp3: &Rc<Cell<bool>>, raises: bool) -> 
     let (talk, resp3) = (Rc::clone(talk), Rc::clone(resp3));
     let call = lua.create_function(move |lua, (list, count): (LuaValue, usize)| {
         let protocol = if resp3.get() { Protocol::Resp3 } else { Protocol::Resp2 };
-        let words = match library::items(lua, list, count, 0) {
+        let words = match library::items(lua, list, count, FLAT) {
             Ok(items) => convert::words(items),
             Err(Unread::TooDeep) => Err(convert::BAD_WORD),
             Err(Unread::Lua(error)) => return Err(error),
@@ -273,7 +282,7 @@ fn check_command(lua: &Lua, talk: &Rc<Talk>) -> mlua::Result<Function> {
     let talk = Rc::clone(talk);
     let check = lua.create_function(move |lua, (list, count): (LuaValue, usize)| {
         let problem = |text: &str| plain::write(lua, &convert::problem(text.as_bytes().to_vec()));
-        let words = library::items(lua, list, count, 0).ok().and_then(|items| convert::words(items).ok());
+        let words = library::items(lua, list, count, FLAT).ok().and_then(|items| convert::words(items).ok());
         let Some(words) = words else {
             return Ok((
                 problem("ERR Please specify at least one argument for this redis.acl_check_cmd() call")?,
@@ -347,7 +356,7 @@ fn handler(lua: &Lua, raised: Raised) -> mlua::Result<Function> {
     lua.create_function(move |lua, value: LuaValue| {
         let text = match &value {
             LuaValue::Error(error) => told(error),
-            value => match plain::read(lua, value.clone(), 2) {
+            value => match plain::read(lua, value.clone(), Depth::Refuse(2)) {
                 Ok(Plain::Table(pairs)) => match convert::field(&pairs, "err") {
                     Some(Plain::Text(text)) => text.clone(),
                     Some(Plain::Number(number)) => super::numbers::lua_text(*number).into_bytes(),

@@ -20,12 +20,14 @@ mod pattern;
 #[allow(unsafe_code)]
 mod plain;
 mod running;
+pub mod shebang;
 mod strings;
 mod structs;
 #[allow(unsafe_code)]
 mod talk;
 
 use std::cell::RefCell;
+use std::sync::Arc;
 
 use corosensei::stack::DefaultStack;
 use corosensei::{Coroutine, CoroutineResult};
@@ -71,7 +73,7 @@ pub enum Of {
     Script,
     /// A library of functions. Its reply tells which they are: for each its name, its description and its flags.
     Library,
-    /// A library, of which one function is run. The library begins anew each time: nothing that it keeps outlives the call.
+    /// A library, of which one function is run. Each call finds the library's variables as they were after loading.
     Function(Vec<u8>),
 }
 
@@ -79,7 +81,7 @@ pub enum Of {
 pub struct Given {
     pub of: Of,
     pub sha: Sha,
-    pub source: Vec<u8>,
+    pub source: Arc<[u8]>,
     pub keys: Vec<Vec<u8>>,
     pub args: Vec<Vec<u8>>,
     /// How its reply is written.

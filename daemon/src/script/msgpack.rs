@@ -3,7 +3,7 @@
 use super::plain::Plain;
 
 /// Tables within tables; deeper ones are written as nil.
-const NESTING_MAX: usize = 16;
+pub const NESTING_MAX: usize = 16;
 /// Tables within tables that are read.
 const READ_DEPTH_MAX: usize = super::DEPTH_MAX;
 

@@ -40,6 +40,33 @@ pub fn protected(lua: &Lua) -> mlua::Result<(Function, Function)> {
     unsafe { Ok((lua.create_c_function(call_protected)?, lua.create_c_function(call_handled)?)) }
 }
 
+/// `get(f, n)`: whether the function has an nth upvalue, and its value. `set(f, n, value)` changes it. Scripts must never reach these.
+pub fn upvalues(lua: &Lua) -> mlua::Result<(Function, Function)> {
+    // SAFETY: neither has upvalues of its own.
+    unsafe { Ok((lua.create_c_function(get_upvalue)?, lua.create_c_function(set_upvalue)?)) }
+}
+
+unsafe extern "C-unwind" fn get_upvalue(state: *mut lua_State) -> c_int {
+    // SAFETY: the function is checked; Lua pushes the value only if there is such an upvalue.
+    unsafe {
+        ffi::luaL_checktype(state, 1, ffi::LUA_TFUNCTION);
+        let index = ffi::luaL_checkinteger(state, 2) as c_int;
+        ffi::lua_pushboolean(state, 1);
+        if ffi::lua_getupvalue(state, 1, index).is_null() { 0 } else { 2 }
+    }
+}
+
+unsafe extern "C-unwind" fn set_upvalue(state: *mut lua_State) -> c_int {
+    // SAFETY: the function is checked, and the value is on top of the stack.
+    unsafe {
+        ffi::luaL_checktype(state, 1, ffi::LUA_TFUNCTION);
+        let index = ffi::luaL_checkinteger(state, 2) as c_int;
+        ffi::lua_settop(state, 3);
+        ffi::lua_setupvalue(state, 1, index);
+        0
+    }
+}
+
 unsafe extern "C-unwind" fn call_protected(state: *mut lua_State) -> c_int {
     // SAFETY: the function is there once it was checked; a call takes it and its arguments, and leaves its results.
     unsafe {

@@ -1,5 +1,7 @@
 //! Numbers as C's `printf` writes them.
 
+use crate::resp::double_text;
+
 /// As by `%.*g`.
 pub fn general(value: f64, precision: usize) -> String {
     let sign = if value.is_sign_negative() { "-" } else { "" };
@@ -33,12 +35,13 @@ pub fn general(value: f64, precision: usize) -> String {
     format!("{sign}{}", trimmed(body))
 }
 
-/// A number as a command's word, and in a reply.
+/// A number as a command's argument: the shortest text that reads back the same, and zero without a sign.
 pub fn word(value: f64) -> String {
-    if value.fract() == 0.0 && value.abs() < 1e17 && !(value == 0.0 && value.is_sign_negative()) {
-        return itoa::Buffer::new().format(value as i64).to_owned();
+    match value {
+        0.0 => "0".to_owned(),
+        _ if value.is_nan() => general(value, 1),
+        _ => double_text(value),
     }
-    general(value, 17)
 }
 
 /// As Lua converts it itself, in `..` and `tostring`.
@@ -57,6 +60,11 @@ mod tests {
     use super::*;
 
     #[test]
+    fn arguments_are_short_and_exact() {
+        assert_eq!([-0.0, 0.1, -7.0, 1e15, 1e20].map(word), ["0", "0.1", "-7", "1000000000000000", "1e+20"]);
+    }
+
+    #[test]
     fn as_printf_does() {
         for (value, seventeen, fourteen) in [
             (0.0, "0", "0"),
@@ -72,7 +80,7 @@ mod tests {
             (f64::INFINITY, "inf", "inf"),
             (-f64::NAN, "-nan", "-nan"),
         ] {
-            assert_eq!((word(value).as_str(), lua_text(value).as_str()), (seventeen, fourteen), "{value}");
+            assert_eq!((general(value, 17).as_str(), lua_text(value).as_str()), (seventeen, fourteen), "{value}");
         }
         assert_eq!((to_i64(f64::NAN), to_i64(2f64.powi(63)), to_i64(-3.9)), (i64::MIN, i64::MIN, -3));
     }

@@ -54,18 +54,51 @@ enum Token {
     Close,
 }
 
-/// Read a value with all that is in it, down to `depth` tables within each other.
-pub fn read(lua: &Lua, value: LuaValue, depth: usize) -> Result<Plain, Unread> {
+/// How many tables within each other are read, and what becomes of deeper ones.
+#[derive(Clone, Copy, Debug)]
+pub enum Depth {
+    Refuse(usize),
+    /// They are read as [`Plain::Other`].
+    Cut(usize),
+}
+
+impl Depth {
+    pub fn levels(self) -> usize {
+        let (Depth::Refuse(levels) | Depth::Cut(levels)) = self;
+        levels
+    }
+
+    pub fn with_levels(self, levels: usize) -> Depth {
+        match self {
+            Depth::Refuse(_) => Depth::Refuse(levels),
+            Depth::Cut(_) => Depth::Cut(levels),
+        }
+    }
+}
+
+/// A table is read once for each reference to it, so a few tables that refer to each other can have more values than any memory holds.
+/// This many are read beyond what the machine's memory could hold without such references.
+const REPEATED_VALUES_MAX: usize = 1 << 23;
+/// The least that an element takes in Lua, for its key and its value each.
+const VALUE_BYTES_MIN: usize = 8;
+
+/// Read a value with all that is in it.
+pub fn read(lua: &Lua, value: LuaValue, depth: Depth) -> Result<Plain, Unread> {
+    let tokens_max = REPEATED_VALUES_MAX + lua.used_memory() / VALUE_BYTES_MIN;
     let mut tokens = Vec::new();
     let mut fits = true;
     // SAFETY: Lua may leave the closure by an error; all that it owns is outside of it.
     let done: mlua::Result<()> = unsafe {
         lua.exec_raw(value, |state| {
-            fits = read_top(state, depth, &mut tokens);
+            fits = read_top(state, depth, &mut tokens, tokens_max);
             ffi::lua_settop(state, 0);
         })
     };
     done.map_err(Unread::Lua)?;
+    if tokens.len() > tokens_max {
+        let why = "tables that are referred to many times expand to too many values";
+        return Err(Unread::Lua(mlua::Error::RuntimeError(why.to_owned())));
+    }
     if !fits {
         return Err(Unread::TooDeep);
     }
@@ -73,8 +106,8 @@ pub fn read(lua: &Lua, value: LuaValue, depth: usize) -> Result<Plain, Unread> {
     Ok(tokens.next().map_or(Plain::Nil, |first| assemble(first, &mut tokens)))
 }
 
-/// The value on top of the stack, which stays there. False: it is too deep.
-unsafe fn read_top(state: *mut lua_State, depth: usize, tokens: &mut Vec<Token>) -> bool {
+/// The value on top of the stack, which stays there. False: it is too deep, or too large.
+unsafe fn read_top(state: *mut lua_State, depth: Depth, tokens: &mut Vec<Token>, tokens_max: usize) -> bool {
     // SAFETY: room was made for what a table puts on the stack; a string is not changed while it lies there, and its bytes are copied
     // before Lua is called again.
     unsafe {
@@ -88,17 +121,18 @@ unsafe fn read_top(state: *mut lua_State, depth: usize, tokens: &mut Vec<Token>)
                 Plain::Text(slice::from_raw_parts(bytes.cast::<u8>(), len).to_vec())
             }
             ffi::LUA_TLIGHTUSERDATA if ffi::lua_touserdata(state, -1).is_null() => Plain::Null,
-            ffi::LUA_TTABLE => {
-                if depth == 0 || ffi::lua_checkstack(state, 8) == 0 {
+            ffi::LUA_TTABLE if !matches!(depth, Depth::Cut(0)) => {
+                if depth.levels() == 0 || tokens.len() > tokens_max || ffi::lua_checkstack(state, 8) == 0 {
                     return false;
                 }
+                let inner = depth.with_levels(depth.levels() - 1);
                 tokens.push(Token::Open);
                 ffi::lua_pushnil(state);
                 while ffi::lua_next(state, -2) != 0 {
                     ffi::lua_pushvalue(state, -2);
-                    let read = read_top(state, depth - 1, tokens);
+                    let read = read_top(state, inner, tokens, tokens_max);
                     ffi::lua_settop(state, -2);
-                    if !read || !read_top(state, depth - 1, tokens) {
+                    if !read || !read_top(state, inner, tokens, tokens_max) {
                         return false;
                     }
                     ffi::lua_settop(state, -2);

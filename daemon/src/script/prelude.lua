@@ -92,7 +92,7 @@ end)
 -- All effects are those of one commit, whatever is asked for here.
 function redis.replicate_commands() return true end
 redis.set_repl = failing(function(...)
-    if select("#", ...) ~= 1 then return problem("redis.set_repl() requires two arguments.") end
+    if select("#", ...) ~= 1 then return problem("redis.set_repl() requires one argument.") end
     local flags = tonumber((...)) or 0
     if flags < redis.REPL_NONE or flags > redis.REPL_ALL then
         return problem("Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE.")
@@ -156,11 +156,14 @@ math.random, math.randomseed = native.random, native.randomseed
 local env = {
     redis = seal(redis), string = seal(string), table = seal(table), math = seal(math),
     coroutine = seal(coroutine), bit = seal(native.bit), struct = seal(native.struct),
-    cjson = seal(native.cjson), cmsgpack = seal(native.cmsgpack),
+    cjson = seal(native.cjson), cmsgpack = seal(native.cmsgpack), os = seal({ clock = native.clock }),
     _VERSION = _VERSION, error = error, xpcall = xpcall, select = select, type = type, tostring = tostring,
     tonumber = tonumber, pairs = native.pairs, ipairs = ipairs, next = next, assert = assert, rawequal = rawequal,
     loadstring = native.loadstring, gcinfo = gcinfo,
 }
+
+-- Valkey's name for it.
+env.server = env.redis
 
 function env.pcall(...) return caught(pcall(...)) end
 
@@ -231,101 +234,4 @@ setmetatable(env, {
     end,
 })
 
--- ---- libraries of functions
-
--- Those that the library being loaded has named, in their order; nil while none is.
-local named
-local FLAGS = {
-    ["no-writes"] = true, ["allow-oom"] = true, ["allow-stale"] = true, ["no-cluster"] = true,
-    ["allow-cross-slot-keys"] = true,
-}
-
-local function nonexistent(_, name)
-    error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
-end
-
-local function is_text(value) return type(value) == "string" or type(value) == "number" end
-
--- What is wrong with the arguments of redis.register_function, or the function that they name.
-local function read_function(...)
-    local count, first, second = select("#", ...), ...
-    if count < 1 or count > 2 then return "wrong number of arguments to redis.register_function" end
-    if count == 2 then
-        if not is_text(first) then return "first argument to redis.register_function must be a string" end
-        if type(second) ~= "function" then return "second argument to redis.register_function must be a function" end
-        return nil, { name = tostring(first), callback = second, flags = {} }
-    end
-    if type(first) ~= "table" then
-        return "calling redis.register_function with a single argument is only applicable to Lua table (representing named arguments)."
-    end
-    local own = { flags = {} }
-    for key, value in next, first do
-        if key == "function_name" or key == "description" then
-            if not is_text(value) then return key .. " argument given to redis.register_function must be a string" end
-            own[key == "description" and key or "name"] = tostring(value)
-        elseif key == "callback" then
-            if type(value) ~= "function" then
-                return "callback argument given to redis.register_function must be a function"
-            end
-            own.callback = value
-        elseif key == "flags" then
-            if type(value) ~= "table" then
-                return "flags argument to redis.register_function must be a table representing function flags"
-            end
-            for _, flag in ipairs(value) do
-                if not FLAGS[flag] then return "unknown flag given" end
-                own.flags[#own.flags + 1] = flag
-            end
-        else
-            return "unknown argument given to redis.register_function"
-        end
-    end
-    if not own.name then return "redis.register_function must get a function name argument" end
-    if not own.callback then return "redis.register_function must get a callback argument" end
-    return nil, own
-end
-
--- All that a library sees while it is loaded.
-local loading = { redis = seal(setmetatable({
-    LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3, log = redis.log,
-    REDIS_VERSION = native.version, REDIS_VERSION_NUM = native.version_number,
-    register_function = failing(function(...)
-        local why, own = read_function(...)
-        if why then return problem(why) end
-        if not find(own.name, "^[%w_]+$") then
-            return problem("Library names can only contain letters, numbers, or underscores(_) and must be at least one character long")
-        end
-        if named[own.name] then return problem("Function already exists in the library") end
-        named[own.name] = own
-        named[#named + 1] = own
-    end),
-}, { __index = nonexistent })) }
-
--- Globals of libraries: what KEYS and ARGV are for scripts, their functions are given.
-local of_library = setmetatable({}, {
-    __index = function(_, name)
-        local value
-        if named then value = loading[name] elseif name ~= "KEYS" and name ~= "ARGV" then value = rawget(env, name) end
-        if value == nil then
-            error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
-        end
-        return value
-    end,
-    __newindex = refuse, __metatable = nothing,
-})
-
--- What loads a library and tells its functions, or calls the one with this name.
-local function of_source(load, name, keys, args)
-    return function()
-        named = {}
-        load()
-        local all = named
-        named = nil
-        if name then return all[name].callback(keys, args) end
-        local told = {}
-        for at, own in ipairs(all) do told[at] = { own.name, own.description or false, own.flags } end
-        return told
-    end
-end
-
-return env, of_library, of_source
+return env, { seal = seal, problem = problem, refuse = refuse, nothing = nothing, log = redis.log }

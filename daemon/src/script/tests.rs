@@ -9,7 +9,7 @@ fn script(source: &str) -> Script {
     let given = Given {
         of: Of::Script,
         sha: Sha::of(source.as_bytes()),
-        source: source.as_bytes().to_vec(),
+        source: source.as_bytes().into(),
         keys: vec![b"k1".to_vec(), b"k2".to_vec()],
         args: vec![b"a1".to_vec(), vec![0xff, 0]],
         protocol: Protocol::Resp2,
@@ -203,4 +203,76 @@ fn others_run_while_one_waits() {
     assert_eq!(eval("return redis.call('echo', 'second')"), Ok(bulk("second")));
     let Next::Ended(ended) = first.go_on(Answer::Reply(bulk("first "))) else { panic!("it has ended") };
     assert_eq!(ended, Ok(b"$8\r\nfirst k1\r\n".to_vec()));
+}
+
+/// Calls a function of a library on this thread's machine. Also gives the turns that the call took, which grow with its instructions.
+fn fcall(library: &str, name: &str) -> (Result<String, Failure>, u32) {
+    let given = Given {
+        of: Of::Function(name.into()),
+        sha: Sha::of(library.as_bytes()),
+        source: library.as_bytes().into(),
+        keys: Vec::new(),
+        args: Vec::new(),
+        protocol: Protocol::Resp2,
+    };
+    let mut script = Script::new(given, &SETUP).unwrap();
+    let mut turns = 0;
+    loop {
+        match script.go_on(Answer::GoOn) {
+            Next::Ended(ended) => return (ended.map(|reply| String::from_utf8(reply).unwrap()), turns),
+            Next::Asks(_) => turns += 1,
+        }
+    }
+}
+
+#[test]
+fn a_call_does_not_load_its_library_again() {
+    let library = "for n = 1, 20000 do redis.register_function('f' .. n, function() return n end) end";
+    let (first, loading) = fcall(library, "f1");
+    assert_eq!(first.unwrap(), ":1\r\n");
+    assert!(loading > 10, "{loading}");
+    let (second, calling) = fcall(library, "f777");
+    assert_eq!(second.unwrap(), ":777\r\n");
+    assert!(calling <= 1, "{calling} turns; loading took {loading}");
+}
+
+#[test]
+fn each_call_finds_the_variables_of_its_library_as_they_were_loaded() {
+    let library = "
+        local count, unset, nested, words = 0, nil, { list = { 1, 2 }, gone = 3 }, ('a b c'):gmatch('%a')
+        nested.own = nested
+        local function bump() count = count + 1 return count end
+        local function change()
+            local was = { bump(), unset or 0, #nested.list, nested.gone or 0, nested.new or 0 }
+            table.insert(nested.list, 9)
+            unset, nested.gone, nested.new = 5, nil, 7
+            return table.concat(was, ',')
+        end
+        redis.register_function('change', change)
+        redis.register_function('bump', bump)
+        redis.register_function('fail', function() change() error('x') end)
+        redis.register_function('replace', function() bump, nested = nil, nil return 1 end)
+        redis.register_function('protect', function() setmetatable(nested, { __index = { new = 4 }, __metatable = 1 }) return 1 end)
+        redis.register_function('word', function() return words() end)";
+    let answers = [
+        ("change", Some("$9\r\n1,0,2,3,0\r\n")),
+        ("bump", Some(":1\r\n")),
+        ("fail", None),
+        ("replace", Some(":1\r\n")),
+        ("protect", Some(":1\r\n")),
+        ("word", Some("$1\r\na\r\n")),
+    ];
+    for first in answers {
+        for second in answers {
+            for (name, answer) in [first, second] {
+                assert_eq!(fcall(library, name).0.ok().as_deref(), answer, "{name} in {} then {}", first.0, second.0);
+            }
+        }
+    }
+}
+
+#[test]
+fn tables_that_refer_to_each_other_many_times_are_refused() {
+    let refusal = eval("local t = {} for n = 1, 60 do t = { t, t } end return t").unwrap_err();
+    assert!(refusal.contains("too many values"), "{refusal}");
 }

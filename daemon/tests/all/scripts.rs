@@ -351,3 +351,41 @@ fn a_script_may_write_a_key_as_often_as_it_wants_but_no_more_than_the_limit() {
     assert!(refused.contains(&(128 << 20).to_string()), "{refused}");
     assert_eq!(client.words("EXISTS key1 key100 key200"), Value::Integer(0));
 }
+
+#[test]
+fn a_script_that_was_meant_for_the_debugger_is_not_run() {
+    const DELETE: &str = "return redis.call('del', 'precious')";
+    let server = Server::start(&[]);
+    let mut client = server.client();
+    client.call(&["SET", "precious", "1"]);
+    let sha = client.call(&["SCRIPT", "LOAD", DELETE]);
+    let sha = std::str::from_utf8(sha.as_bytes().unwrap()).unwrap();
+    for (mode, command) in [("YES", ["EVAL", DELETE, "0"]), ("SYNC", ["EVALSHA", sha, "0"])] {
+        error(&client.call(&["SCRIPT", "DEBUG", mode]));
+        assert!(error(&client.call(&command)).contains("was not run"));
+        error(&client.call(&["SCRIPT", "DEBUG", mode]));
+        client.call(&["MULTI"]);
+        client.call(&command);
+        assert!(error(&client.call(&["EXEC"]).as_array().unwrap()[0]).contains("was not run"));
+    }
+    // Only the next script is refused, and `NO` takes the request back.
+    assert_eq!(client.call(&["EVAL", "return 7", "0"]), Value::Integer(7));
+    error(&client.call(&["SCRIPT", "DEBUG", "YES"]));
+    client.call(&["SCRIPT", "DEBUG", "NO"]);
+    assert_eq!(client.call(&["EVAL", DELETE, "0"]), Value::Integer(1));
+}
+
+#[test]
+fn scripts_and_libraries_for_valkey_run() {
+    let server = Server::start(&[]);
+    let mut client = server.client();
+    let library = "#!lua name=v\nserver.register_function('f', function(keys) return server.call('incr', keys[1]) end)";
+    assert_eq!(client.call(&["FUNCTION", "LOAD", library]), Value::Bulk(b"v".to_vec()));
+    assert_eq!(client.call(&["FCALL", "f", "1", "n"]), Value::Integer(1));
+    let script = "return server.call('incr', 'n')";
+    let sha = client.call(&["SCRIPT", "LOAD", script]);
+    let sha = std::str::from_utf8(sha.as_bytes().unwrap()).unwrap();
+    assert_eq!(client.call(&["EVALSHA", sha, "0"]), Value::Integer(2));
+    assert_eq!(client.call(&["SCRIPT", "SHOW", sha]), Value::Bulk(script.into()));
+    assert_eq!(error(&client.call(&["SCRIPT", "SHOW", "0"])), "NOSCRIPT No matching script.");
+}

@@ -1,5 +1,6 @@
 //! SCRIPT and its subcommands: the scripts that are known by their names, and those that run.
 
+use crate::client::registry::ClientFlags;
 use crate::client::session::Session;
 use crate::command::help::reply_help;
 use crate::command::script::{body, compile, row};
@@ -18,7 +19,9 @@ pub const COMMANDS: &[Command] = &[Command::new("script", -2, Group::Scripting, 
 const SUBCOMMANDS: &[Command] = &[
     row("debug", 3, "3.2.0", Flags::NOSCRIPT, Handler::Now(debug))
         .usage("(YES|SYNC|NO)")
-        .differs("There is no debugger: `NO` is accepted, the others are refused.")
+        .differs(
+            "There is no debugger: `NO` is accepted. The others are refused, and so is the connection's next script.",
+        )
         .summary("Says that there is no debugger of scripts."),
     row("load", 3, "2.6.0", Flags::NOSCRIPT.or(Flags::STALE), Handler::Now(load))
         .usage("<script>")
@@ -39,6 +42,10 @@ const SUBCOMMANDS: &[Command] = &[
         .tips(&["request_policy:all_shards", "response_policy:one_succeeded"])
         .summary("Ends the script that has run for longest, if it has written nothing.")
         .differs("Of several scripts the one that has run for longest of those that wrote nothing."),
+    row("show", 3, "8.0.0", Flags::NOSCRIPT, Handler::Now(show))
+        .usage("<sha1>")
+        .differs("From Valkey.")
+        .summary("Returns the source of a cached script."),
     row("help", 2, "5.0.0", Flags::LOADING.or(Flags::STALE), Handler::Now(help)).summary("Prints this help."),
 ];
 
@@ -46,12 +53,16 @@ const SUBCOMMANDS: &[Command] = &[
 fn debug(session: &mut Session, request: Request<'_>) -> Outcome {
     match request.arg(2).to_ascii_lowercase().as_slice() {
         b"no" => {
+            session.info().set(ClientFlags::WANTS_DEBUGGER, false);
             session.reply().ok();
             Ok(())
         }
-        b"yes" | b"sync" => Err(CommandError::fixed(
-            "ERR there is no debugger of scripts here; use redis.log(), or run the script on a redis-server with redis-cli --ldb",
-        )),
+        b"yes" | b"sync" => {
+            session.info().set(ClientFlags::WANTS_DEBUGGER, true);
+            Err(CommandError::fixed(
+                "ERR there is no debugger of scripts here; use redis.log(), or run the script on a redis-server with redis-cli --ldb",
+            ))
+        }
         _ => Err(CommandError::fixed("ERR Use SCRIPT DEBUG YES/SYNC/NO")),
     }
 }
@@ -59,7 +70,7 @@ fn debug(session: &mut Session, request: Request<'_>) -> Outcome {
 fn load(session: &mut Session, request: Request<'_>) -> Outcome {
     let source = request.arg(2);
     let sha = Sha::of(source);
-    compile(session, &sha, &body(source)?.0)?;
+    compile(session, &sha, body(source)?.0)?;
     if !session.scripts().load(&sha, source) {
         return Err(CommandError::fixed(
             "ERR the scripts that are loaded take all the room there is for them; SCRIPT FLUSH",
@@ -75,6 +86,13 @@ fn exists(session: &mut Session, request: Request<'_>) -> Outcome {
     let mut reply = session.reply();
     reply.array(found.len());
     found.into_iter().for_each(|found| reply.integer(i64::from(found)));
+    Ok(())
+}
+
+fn show(session: &mut Session, request: Request<'_>) -> Outcome {
+    let source = Sha::parse(request.arg(2)).and_then(|sha| session.scripts().get(&sha));
+    let source = source.ok_or(CommandError::fixed("NOSCRIPT No matching script."))?;
+    session.reply().bulk(&source);
     Ok(())
 }
 

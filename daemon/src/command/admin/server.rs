@@ -51,12 +51,12 @@ pub const COMMANDS: &[Command] = &[
         .summary("Stops the server, with a checkpoint unless NOSAVE is given.")
         .differs("`NOW` and `FORCE` change nothing; a stop cannot be aborted."),
     Command::new("wait", 3, Group::Generic, "3.0.0", Handler::Later(wait))
-        .flags(Flags::NOSCRIPT)
+        .flags(Flags::BLOCKING)
         .categories(Categories::CONNECTION)
         .tips(&["request_policy:all_shards", "response_policy:agg_min"])
         .summary("Returns the number of replicas that have all writes: none, for there are none."),
     Command::new("waitaof", 4, Group::Generic, "7.2.0", Handler::Later(wait_aof))
-        .flags(Flags::NOSCRIPT)
+        .flags(Flags::BLOCKING)
         .categories(Categories::CONNECTION)
         .usage("<numlocal> <numreplicas> <timeout>")
         .tips(&["request_policy:all_shards", "response_policy:agg_min"])
@@ -167,10 +167,12 @@ fn wait_aof<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'
             Some(ms) => Some(Duration::from_millis(ms as u64)),
         };
         let synced = session.client().sync();
-        let in_time = future::or(async { Some(synced.await) }, async {
-            session.sleeper(time).await;
-            None
-        });
+        // A script does not wait, and its own writes are not on disk before it ends.
+        let in_time =
+            future::or(async { if session.desk.asker.is_script { None } else { Some(synced.await) } }, async {
+                session.sleeper(time).await;
+                None
+            });
         let is_local = match in_time.await {
             None => false,
             Some(synced) => synced.map(|()| true)?,
