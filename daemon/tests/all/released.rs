@@ -1,7 +1,7 @@
 //! Databases of every release open in this build with all that they hold, with as many shards as they had and with others.
 //!
 //! `tests/released/COMMIT/` has an archive of each, made by the release itself, and what its server answered to some questions.
-//! `closed` was shut down, `killed` was not.
+//! `closed` was shut down, `killed` was not. `backup` has an image and its log archive.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -9,7 +9,7 @@ use std::process::Command;
 use corering_daemon::resp::Value;
 use serde_json::Value as Json;
 
-use crate::common::{Client, Server};
+use crate::common::{Client, Server, corering};
 
 /// The files of a release that end so.
 fn files(commit: &str, ending: &str) -> Vec<PathBuf> {
@@ -49,6 +49,14 @@ fn assert_answers(client: &mut Client, questions: &Json, context: &str) {
     }
 }
 
+/// The database that `image/` and `log/` in `backup` give.
+fn restored(backup: &Path) -> PathBuf {
+    let (image, log, new) = (backup.join("image"), backup.join("log"), backup.with_file_name("restored"));
+    let output = corering(&["restore", image.to_str().unwrap(), new.to_str().unwrap(), "--log", log.to_str().unwrap()]);
+    assert!(output.status.success(), "{output:?}");
+    new
+}
+
 fn opens_whole(commit: &str) {
     let archives = files(commit, ".tar.xz");
     assert!(!archives.is_empty());
@@ -63,6 +71,7 @@ fn opens_whole(commit: &str) {
             std::fs::create_dir(&dir).unwrap();
             let unpacked = Command::new("tar").arg("-xJf").arg(&archive).arg("-C").arg(&dir).status().unwrap();
             assert!(unpacked.success(), "tar and xz unpack {}", archive.display());
+            let dir = if name == "backup" { restored(&dir) } else { dir };
             let flags: Vec<&str> = shards.into_iter().flat_map(|shards| ["--shards", shards]).collect();
             for start in ["first", "second"] {
                 let mut server = Server::start_in(&dir, &flags);
@@ -80,4 +89,9 @@ fn opens_whole(commit: &str) {
 #[test]
 fn databases_of_9634840_open_whole() {
     opens_whole("9634840");
+}
+
+#[test]
+fn databases_and_the_backup_of_2d3b80d_open_whole() {
+    opens_whole("2d3b80d");
 }
