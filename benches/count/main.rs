@@ -1,7 +1,7 @@
 //! `count`: how many instructions each step of a put and a get takes, by valgrind's callgrind, which counts the same on every day.
 //!
 //! Guards: a step that takes over 5 % more than `benches/instructions.toml` says fails the check. The numbers belong to the compiler
-//! that is named there: with another one they are shown and not judged.
+//! that is named there: with another one they are shown and not judged, which fails CI.
 //!
 //! Usage: count [--update]
 
@@ -112,7 +112,7 @@ fn check() -> Result<bool, String> {
     }
     if !judged {
         println!(
-            "not judged: the expected counts are those of {}, this is {rustc}; update them with it",
+            "SKIPPED count: the expected counts are those of {}, this is {rustc}; run count --update",
             expected.rustc
         );
         return Ok(true);

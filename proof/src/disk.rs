@@ -33,9 +33,14 @@ pub struct SmallDisk {
     home: tempfile::TempDir,
 }
 
-/// Past the test harness, which hides what passing tests print.
+/// Past the test harness, which hides what passing tests print: `make test` lists the lines of the file `CORERING_TEST_SKIPS`.
 pub fn say_skipped(test: &str, why: &str) {
-    let _ = writeln!(std::io::stderr(), "SKIPPED {test}: {why}");
+    let line = format!("SKIPPED {test}: {}\n", why.replace('\n', " "));
+    let _ = std::io::stderr().write_all(line.as_bytes());
+    if let Some(path) = std::env::var_os("CORERING_TEST_SKIPS") {
+        let file = std::fs::File::options().create(true).append(true).open(path);
+        file.and_then(|mut file| file.write_all(line.as_bytes())).expect("the list of skipped tests can be written");
+    }
 }
 
 fn run(program: &str, args: &[&std::ffi::OsStr]) -> Result<(), String> {

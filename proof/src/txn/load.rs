@@ -230,6 +230,7 @@ pub struct Judged {
 }
 
 impl Judged {
+    /// Panics if the second checker has left more than two histories and a tenth of all undecided: it would check nothing then.
     pub fn add(&mut self, other: &Judged) {
         let Judged { courses, transactions, committed, aborted, unknown, undecided } = other;
         self.courses += courses;
@@ -238,6 +239,7 @@ impl Judged {
         self.aborted += aborted;
         self.unknown += unknown;
         self.undecided += undecided;
+        assert!(self.undecided <= 2 + self.courses / 10, "{self}");
     }
 }
 

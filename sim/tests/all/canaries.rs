@@ -24,7 +24,12 @@ fn find(canary: Canary) -> Option<(u64, String)> {
             ran
         };
         let (_, failures) = run_seeds(SEEDS, threads, 1, run, |_, _| ());
-        failures.into_iter().next().map(|failure| (failure.seed, failure.message))
+        let failure = failures.into_iter().next()?;
+        // The failure is the canary's only if the same run passes without it.
+        if let Err(message) = scenario::run_seed(&[scenario], failure.seed) {
+            panic!("seed {} fails without the canary: {message}", failure.seed);
+        }
+        Some((failure.seed, failure.message))
     })
 }
 

@@ -235,7 +235,7 @@ impl TinyDisk {
         match done {
             Ok(output) if output.status.success() => Some(TinyDisk { dir }),
             other => {
-                println!("skipped: cannot mount a tmpfs ({other:?})");
+                corering_proof::disk::say_skipped("tiny-disk", &format!("cannot mount a tmpfs ({other:?})"));
                 None
             }
         }
