@@ -1,6 +1,6 @@
 # Thin: each line is a command one could type. `make help` tells what there is.
 
-.PHONY: build help run test bench bench-micro lint references sim sim-copies install uninstall
+.PHONY: build help run check t quick test soak bench bench-micro lint references sim sim-copies install uninstall
 
 # The daemon and the libraries, for `make install`.
 build:
@@ -12,9 +12,13 @@ help:
 #: make             build the daemon and the libraries, optimised as released; some ten minutes the first time
 #: make install     install what was built: PREFIX (/usr/local), LIBDIR, INCLUDEDIR, SYSCONFDIR, DESTDIR
 #: make uninstall   remove that again, but for the configuration
-#: make run         build the daemon quickly and serve ./corering-data on 127.0.0.1:6380
+#: make run         serve ./corering-data on 127.0.0.1:6380: the release build if there is one, else one without LTO
+#: make check       format and lints of what is not committed, or of what differs from BASE=main~3
+#: make t           the tests of one crate: P=engine, with a filter F=torn, of one program T=lib|sim|real|all
+#: make quick       the tests of engine, daemon and C library without the slow ones; before each commit
 #: make test        build and run all tests; installs by apt-get what they need, or says what is missing
-#: make lint        formatting and clippy
+#: make soak        the README from a fresh clone, then new seeds, fuzzing and failovers for MINUTES=60
+#: make lint        format and lints of everything
 #: make references  write what is made from the code anew: include/corering.h, docs/commands.md, docs/settings.md
 #: make sim         the engine in the simulation, on all cores: SEEDS=0..20000
 #: make sim-copies  three machines in the simulation: SEEDS=0..100000, COURSE=joining::empty for another test of it
@@ -23,10 +27,23 @@ help:
 #: make fuzz        every decoder guided by coverage: SECONDS=60 each
 
 run:
-	cargo run --profile quick -p corering -- serve
+	bash scripts/run.sh
+
+check:
+	bash scripts/dev.sh check
+
+t:
+	bash scripts/dev.sh t '$(P)' '$(F)' '$(T)'
+
+quick:
+	bash scripts/dev.sh quick
 
 test:
 	bash scripts/test.sh
+
+MINUTES ?= 60
+soak:
+	bash scripts/soak.sh $(MINUTES)
 
 SIZE ?= quick
 bench:
@@ -47,6 +64,6 @@ lint:
 	bash scripts/lint.sh
 
 references:
-	CORERING_BLESS=1 cargo test --workspace --features corering-sim/canaries --test all the_committed
+	CORERING_BLESS=1 bash scripts/cargo.sh test "corering corering-ffi" --test all the_committed
 
 -include mk/install.mk mk/fuzz.mk

@@ -1,13 +1,21 @@
 #!/usr/bin/env bash
-# Formatting, lints and types of all sources. Usage: bash scripts/lint.sh [rust] [scripts]; both if none is named.
+# Formatting, lints and types of all sources. Usage: bash scripts/lint.sh [format] [clippy] [features] [scripts]; all if none is named.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 python=${PYTHON:-python3}
 tools=${CARGO_TARGET_DIR:-$PWD/target}/lint-tools
 
-lint_rust() {
-    cargo fmt --all --check
-    cargo clippy --workspace --features corering-sim/canaries --all-targets -- -D warnings
+lint_format() { cargo fmt --all --check; }
+lint_clippy() { bash scripts/cargo.sh clippy all --all-targets -- -D warnings; }
+lint_rust() { lint_format && lint_clippy; }
+
+# The package corering-features must bring every library of the workspace, with the same features.
+lint_features() {
+    libraries() { cargo tree "$@" --edges normal,build,dev --prefix none --format '{p} {f}' | sed 's/ (\*)$//' | grep -v -e '^corering' -e '^$' | sort -u; }
+    diff <(libraries --workspace) <(libraries -p corering-features) || {
+        echo "lint: add the libraries or features marked < to features/Cargo.toml, and remove those marked >" >&2
+        return 1
+    }
 }
 
 # Shell, Python. Types of the Python package are checked where it is installed (scripts/python-test.sh).
@@ -25,10 +33,10 @@ lint_scripts() {
     done
 }
 
-[ $# != 0 ] || set -- rust scripts
+[ $# != 0 ] || set -- format clippy features scripts
 for what in "$@"; do
     case $what in
-        rust | scripts) "lint_$what" ;;
-        *) echo "usage: lint.sh [rust] [scripts]" >&2; exit 2 ;;
+        rust | format | clippy | features | scripts) "lint_$what" ;;
+        *) echo "usage: lint.sh [format] [clippy] [features] [scripts]" >&2; exit 2 ;;
     esac
 done

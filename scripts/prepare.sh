@@ -37,6 +37,7 @@ needs() {
 has_program cc           |gcc            |C programs of the tests
 has_program c++          |g++            |C++ programs of the tests
 has_sanitizers           |gcc            |the C programs under AddressSanitizer
+has_program readelf      |binutils       |the installation of the static library
 has_program make         |make           |this
 has_program cmake        |cmake          |the test of the installed CMake package
 has_program pkg-config   |pkg-config     |the test of the installed pkg-config file
@@ -140,6 +141,16 @@ if [ ${#packages[@]} -gt 0 ]; then
     } >&2
     exit 1
 fi
+
+# Newer servers to compare with than Debian's, from conda-forge. scripts/test-env.sh names them to the tests.
+for peer in redis-7.4 redis-8.8 valkey-9.1; do
+    place=${CARGO_TARGET_DIR:-$PWD/target}/peers-conda/$peer program=${peer%-*}-server
+    if [ ! -x "$place/bin/$program" ] && has_program micromamba; then
+        say "installing $peer"
+        micromamba create --yes --quiet --prefix "$place" --override-channels --channel conda-forge "$program=${peer#*-}" > /dev/null || true
+    fi
+    [ -x "$place/bin/$program" ] || echo "SKIPPED $peer: it needs micromamba and conda-forge" | tee -a "${CORERING_TEST_SKIPS:-/dev/null}"
+done
 
 # What no package mends is said before a hundred tests fail of it.
 if [ "$(cat /proc/sys/kernel/io_uring_disabled 2> /dev/null || echo 0)" = 2 ]; then

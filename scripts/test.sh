@@ -2,7 +2,8 @@
 # Runs everything that is tested, step by step, and stops at the first that fails. The last line counts the steps:
 # "N passed, N failed". Usage: bash scripts/test.sh [the name of a step ...]
 #
-# CORERING_JOBS: how many programs cargo compiles at once.
+# CORERING_JOBS: how many programs cargo compiles at once. With CI=true a skipped check fails the run, unless
+# scripts/allowed-skips.txt names it.
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
 root=$PWD
@@ -13,50 +14,50 @@ STEP_SECONDS_MAX=2400
 target=${CARGO_TARGET_DIR:-$root/target}
 logs=$target/test-logs
 mkdir -p "$logs"
-jobs=()
-[ -z "${CORERING_JOBS:-}" ] || jobs=("-j$CORERING_JOBS")
+[ -z "${CORERING_JOBS:-}" ] || export CARGO_BUILD_JOBS=$CORERING_JOBS
+# For maturin, as scripts/cargo.sh has it.
+[ "${CI:-}" != true ] || export CARGO_INCREMENTAL=0
 # Several engines at once lock memory for their rings.
 ulimit -S -l "$(ulimit -H -l)" 2> /dev/null || true
-# Settings of the daemon that happen to be in the environment must not reach the servers under test.
-for name in $(compgen -e CORERING_); do
-    case $name in CORERING_TEST_* | CORERING_BENCH_DIR) ;; *) unset "$name" ;; esac
-done
-# A whole run builds everything once: what cargo would keep for the next change costs more to write than it gives.
-export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
+# Each check that cannot run here adds a line "SKIPPED name: reason".
+export CORERING_TEST_SKIPS=$logs/skipped
+: > "$CORERING_TEST_SKIPS"
 
 step_prepare() { bash scripts/prepare.sh; }
 step_format() { cargo fmt --all --check; }
-# Always of the whole workspace, and with the mistakes that tests can plant in the engine: for another choice of packages or
-# features cargo would build the libraries, the engine and the daemon again. Whatever clippy finds fails the build.
-of_all() {
-    RUSTC_WORKSPACE_WRAPPER=$root/scripts/linting-rustc.sh cargo "$1" "${jobs[@]}" --workspace --features corering-sim/canaries "${@:2}"
-}
-step_rust() { of_all test --no-fail-fast; }
+step_scripts() { bash scripts/lint.sh scripts features && "${PYTHON:-python3}" scripts/notices.py --check; }
+step_advisories() { bash scripts/advisories.sh; }
 # The daemon and the library as the tests have them. Once in a run: even with nothing to do, cargo would wait for the work ahead.
 built=''
-build_debug() { [ -n "$built" ] || of_all build --all-targets; }
+build_debug() { [ -n "$built" ] || bash scripts/cargo.sh build all --all-targets; }
 step_build() { build_debug; }
-# Instructions of the steps of a put and a get, which no busy machine changes.
-build_count() { cargo build "${jobs[@]}" --profile count -p corering-benches --bin count; }
-step_count() { build_count && "$target/count/count"; }
-step_scripts() { bash scripts/lint.sh scripts && "${PYTHON:-python3}" scripts/notices.py --check; }
-# The wheel with the engine's checks on, and not optimised: that would take longer than all its tests.
-export MATURIN_PEP517_ARGS="--profile plain"
+step_clippy() { bash scripts/lint.sh clippy; }
+# C and C++ are compiled and run by the tests of the crate corering-ffi.
+step_rust() { bash scripts/cargo.sh test all --tests && bash scripts/cargo.sh test all --doc; }
+# The wheel links the engine of the development build, with its assertions.
+export MATURIN_PEP517_ARGS="--profile dev --features extension,development"
 step_python() { build_debug && CORERING_TEST_SERVER=$target/debug/corering sh scripts/python-test.sh; }
 step_node() { build_debug && CORERING_TEST_SERVER=$target/debug/corering bash scripts/node-test.sh; }
-# What programs written for a release rely on; the package for Python is the one that the step `python` installed.
-build_doc() { cargo doc "${jobs[@]}" -p corering-engine --no-deps; }
-step_surface() {
-    build_debug && build_doc &&
-        "${PYTHON:-python3}" scripts/surface compare --built "$target/debug" --rustdoc "$target/doc/corering_engine" \
-            --python "$target/python-test/clean/bin/python"
-}
-step_install() { build_debug && CORERING_BUILT=$target/debug sh scripts/install-test.sh; }
 step_readme() {
     build_debug && "${PYTHON:-python3}" scripts/readme-test.py && "${PYTHON:-python3}" scripts/manual-test.py
 }
-# C and C++ are compiled and run by the tests of the crate corering-ffi, in the step `rust`.
-all_steps=(prepare format scripts build rust python node install readme count surface)
+# The tests of each release, and the names that its programs rely on. Both use the Python package that the step `python` installed.
+step_released() { build_debug && "${PYTHON:-python3}" scripts/released-test.py "$target/debug" "$target/python-test/clean/bin/python"; }
+step_surface() {
+    build_debug && bash scripts/cargo.sh doc corering-engine --no-deps &&
+        "${PYTHON:-python3}" scripts/surface compare --built "$target/debug" --rustdoc "$target/doc/corering_engine" \
+            --python "$target/python-test/clean/bin/python"
+}
+# The C library as it is shipped, and the program that counts instructions. The daemon's release build is left to `make soak`.
+build_release() { cargo build --release -p corering-ffi -p corering-benches --lib --bin count; }
+step_install() {
+    local mixed=$target/install-test
+    build_debug && build_release && mkdir -p "$mixed" &&
+        ln -sf "$target/debug/corering" "$target"/release/libcorering.{so,a} "$mixed" && CORERING_BUILT=$mixed sh scripts/install-test.sh
+}
+# Instructions of the steps of a put and a get, which no busy machine changes.
+step_count() { build_release && "$target/release/count" | awk '{ print } /^SKIPPED/ { print >> ENVIRON["CORERING_TEST_SKIPS"] }'; }
+all_steps=(prepare format scripts advisories build clippy rust python node readme released surface install count)
 
 steps=("$@")
 summary=()
@@ -69,7 +70,7 @@ for step in "${steps[@]}"; do
 done
 
 for step in "${all_steps[@]}"; do export -f "step_${step?}"; done
-export -f of_all build_debug build_count build_doc
+export -f build_debug build_release
 export root target built
 
 # Each in a process group of its own, so that what it started ends with it.
@@ -79,9 +80,9 @@ trap 'exit 130' INT TERM
 
 # Begins these commands in the background, at this niceness.
 begin() {
-    # Arrays are not exported; and a job in the background would hand down that it ignores the keyboard's signals.
+    # A job in the background would hand down that it ignores the keyboard's signals.
     timeout --kill-after=10 "$STEP_SECONDS_MAX" nice -n "$1" env --default-signal=INT,QUIT \
-        bash -c "set -uo pipefail; jobs=(${jobs[*]}); $2" < /dev/null &
+        bash -c "set -uo pipefail; . scripts/test-env.sh; $2" < /dev/null &
 }
 
 run() {
@@ -98,16 +99,16 @@ run() {
 work_ahead_of() {
     case $1 in
         prepare) begin 19 build_debug ;;
-        rust) begin 19 "build_doc; build_count" ;;
+        rust) begin 19 build_release ;;
         *) return ;;
     esac >> "$logs/ahead.log" 2>&1
     ahead=$!
 }
 
-# How many tests the step's log tells of, by cargo, by pytest and by node.
+# How many tests the step's log tells of, by cargo, nextest, pytest and node.
 tests_in() {
     awk '/^# pass [0-9]+$/ { n += $3 }
-         /^test result: / { for (i = 2; i <= NF; i++) if ($i ~ /^passed/) n += $(i - 1) }
+         /^test result: |^ *Summary \[/ { for (i = 2; i <= NF; i++) if ($i ~ /^passed/) n += $(i - 1) }
          /^=* ?[0-9].* passed.* in [0-9.]+s/ { for (i = 2; i <= NF; i++) if ($i ~ /^passed/) n += $(i - 1) }
          END { print n + 0 }' "$1"
 }
@@ -126,7 +127,7 @@ for step in "${steps[@]}"; do
     sleep 0.1
     count=$(tests_in "$logs/$step.log")
     tests=$((tests + count))
-    line=$(printf '%-8s %5d s' "$step" "$seconds")
+    line=$(printf '%-10s %5d s' "$step" "$seconds")
     [ "$count" = 0 ] || line+="   $count tests"
     if [ "$status" = 0 ]; then
         passed=$((passed + 1))
@@ -144,7 +145,16 @@ done
 
 echo "== summary"
 printf '%s\n' "${summary[@]}"
-echo "all      $(printf '%5d' $((SECONDS - began))) s   $tests tests"
+sort -u "$CORERING_TEST_SKIPS"
+if [ "$failed" = 0 ] && [ "${CI:-}" = true ]; then
+    refused=$(awk 'NR == FNR { allowed[$1 ":"]; next } !($2 in allowed)' scripts/allowed-skips.txt "$CORERING_TEST_SKIPS")
+    if [ -n "$refused" ]; then
+        echo "test: CI may skip only what scripts/allowed-skips.txt names; it skipped: $refused"
+        echo "$passed passed, 1 failed"
+        exit 1
+    fi
+fi
+echo "all        $(printf '%5d' $((SECONDS - began))) s   $tests tests"
 if [ "$failed" = 1 ]; then
     left=$((${#steps[@]} - passed - 1))
     [ "$left" = 0 ] || echo "$left steps were not run"

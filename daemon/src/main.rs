@@ -59,6 +59,11 @@ fn serve(matches: &clap::ArgMatches) -> Result<(), Failure> {
     for warning in warnings {
         tracing::warn!("{warning}");
     }
+    if cfg!(debug_assertions) {
+        tracing::info!(
+            "this build is unoptimised and many times slower than a release; use `make run` or `make` for benchmarks"
+        );
+    }
     let served = server::serve(settings, levels, file.as_deref());
     if let Err(failure) = served {
         // The log has its own form; a line of another one would break it for whoever reads it.

@@ -111,6 +111,7 @@ fn server(session: &Session) -> String {
         "redis_mode": "standalone",
         "corering_name": settings.server_name,
         "corering_version": settings.server_version,
+        "corering_build": if cfg!(debug_assertions) { "unoptimised" } else { "optimised" },
         "os": Process::os(),
         "arch_bits": usize::BITS,
         "multiplexing_api": session.engine_stats().io,

@@ -1,0 +1,78 @@
+#!/usr/bin/env bash
+# What takes too long for `make test`. Usage: bash scripts/soak.sh MINUTES [readme] [seeds]; both if none is named.
+#
+# readme  runs the README's commands word for word in a fresh clone of HEAD, however long that takes.
+# seeds   repeats rounds of new seeds, fuzzing, kills, real disks and failovers; no round begins after MINUTES.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+minutes=${1:?usage: soak.sh MINUTES [readme] [seeds]}
+shift
+
+say() { echo "soak: $*"; }
+
+# `make run` serves until it is stopped, so it runs in the background until it has answered.
+serve_and_stop() {
+    CORERING_PORT=0 CORERING_PORT_FILE=$work/port setsid bash -c "$1" &
+    server=$!
+    until [ -s "$work/port" ]; do
+        kill -0 "$server"
+        sleep 1
+    done
+    [ "$(redis-cli -p "$(cat "$work/port")" set greeting hello)" = OK ]
+    kill -TERM -- "-$server"
+    wait "$server" || true
+    server=''
+}
+
+soak_readme() (
+    work=$(mktemp -d) server=''
+    trap '[ -z "$server" ] || kill -TERM -- "-$server"; rm -rf "$work"' EXIT
+    bash scripts/prepare.sh
+    git clone --quiet . "$work/corering"
+    cd "$work/corering"
+    # The places are given by the environment, so that the commands stay as they are printed.
+    unset CARGO_TARGET_DIR MAKEFLAGS
+    "${PYTHON:-python3}" -m venv "$work/venv"
+    export PREFIX=$work/prefix PKG_CONFIG_PATH=$work/prefix/lib/pkgconfig LD_LIBRARY_PATH=$work/prefix/lib PATH=$work/venv/bin:$PATH
+    block() { awk -v fence="\`\`\`$1" '$0 == fence { inside = 1; next } inside && /^```/ { exit } inside' README.md; }
+    inline() { grep -o "\`$1 [^\`]*\`" README.md | head -n 1 | tr -d '`'; }
+    while IFS= read -r command; do
+        began=$SECONDS
+        case $command in
+            "make run"*) serve_and_stop "$command" < /dev/null ;;
+            *) bash -c "$command" < /dev/null ;;
+        esac
+        say "$((SECONDS - began)) s: $command"
+    done < <(block sh)
+    "$PREFIX/bin/corering" --version
+    block c > program.c
+    bash -c "$(inline cc)"
+    [ "$(./a.out)" = "visit 1" ]
+    bash -c "$(inline 'pip install')"
+    [ "$(python -c "$(block python)")" = 12 ]
+    say "the README's commands work"
+)
+
+soak_seeds() {
+    local until=$((SECONDS + minutes * 60)) first
+    export NEXTEST_PROFILE=soak
+    while :; do
+        first=$((RANDOM * 32768 + RANDOM))
+        say "seeds from $first"
+        make sim SEEDS="$first..$((first + 5000))"
+        SIM_SEEDS="$first..$((first + 50))" bash scripts/cargo.sh test corering-engine --test sim
+        make fuzz SECONDS=10
+        CORERING_TEST_TAKE_OVERS=100 CORERING_TEST_CRASH_ROUNDS=30 CORERING_TEST_HISTORY_ROUNDS=30 \
+            bash scripts/cargo.sh test "corering corering-engine" --test all --test real -- cluster crash:: history:: disk
+        [ "$SECONDS" -lt "$until" ] || break
+    done
+}
+
+[ $# != 0 ] || set -- readme seeds
+for part in "$@"; do
+    case $part in
+        readme | seeds) "soak_$part" ;;
+        *) echo "usage: soak.sh MINUTES [readme] [seeds]" >&2; exit 2 ;;
+    esac
+done
+say passed
