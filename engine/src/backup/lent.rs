@@ -53,6 +53,12 @@ impl Lent {
         Ok(Lent { image, source, _tables: tables })
     }
 
+    /// Reads a table from its file and checks every block.
+    pub async fn verify(&self, carrier: &Carrier, table: &crate::format::image::ImageTable<'_>) -> Result<()> {
+        let path = ShardPaths::of(table.shard).table(table.meta.id);
+        carrier.check(&super::restore::open_named(&self.source, table, &path)?).await
+    }
+
     /// Send a table, and behind it its checksum.
     pub async fn send(&self, carrier: &Carrier, shard: ShardId, id: u64, chunks: &mut dyn Chunks) -> Result<()> {
         let table = self.image.tables().find(|table| (table.shard, table.meta.id) == (shard, id));

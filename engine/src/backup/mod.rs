@@ -19,7 +19,7 @@ use std::rc::Rc;
 
 pub(crate) use keeping::{KEPT_BEHIND, Keeping, keep};
 pub(crate) use lent::Lent;
-pub(crate) use received::Received;
+pub(crate) use received::{Received, Suspended};
 pub use restore::{RestoreOptions, RestoreReport, restore, restore_on};
 pub(crate) use restore::{check_opening, end as forget_mark};
 

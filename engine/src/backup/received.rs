@@ -37,7 +37,26 @@ pub struct Received {
     lock: Lock,
 }
 
+/// A [`Received`] between two connections. It may move to another thread.
+pub struct Suspended {
+    db_id: u64,
+    home: Option<Home>,
+    there: BTreeMap<(ShardId, u64), u64>,
+    lock: Lock,
+}
+
 impl Received {
+    pub fn suspend(self) -> Suspended {
+        Suspended { db_id: self.db_id, home: self.home, there: self.there, lock: self.lock }
+    }
+
+    /// Continues in the same directory. The next plan keeps the tables that it names.
+    pub fn resume(host: &Arc<dyn Host>, executor: &Rc<dyn Executor>, suspended: Suspended) -> Received {
+        let Suspended { db_id, home, there, lock } = suspended;
+        let carrier = Carrier::new(Rc::clone(executor), &host.clock());
+        Received { host: Arc::clone(host), carrier, db_id, home, there, lock }
+    }
+
     /// Take an empty directory, one that was being filled, or that of a copy, which is given up.
     pub async fn begin(host: &Arc<dyn Host>, executor: &Rc<dyn Executor>) -> Result<Received> {
         let carrier = Carrier::new(Rc::clone(executor), &host.clock());

@@ -21,7 +21,7 @@ impl Log {
     /// Whether segments have room for everything that waits and `len` more bytes, at their worst padding. The end of the last
     /// segment there is is left to those that make room: others wait until it is known whether there will be one.
     pub(super) fn check_room(&mut self, len: usize, room: Room) -> Result<(), Refused> {
-        if self.disk_full.is_some() && room == Room::Ordinary {
+        if self.disk_full.is_some() && room == Room::Ordinary && !self.draw_quota(len) {
             return Err(Refused::NoSegment);
         }
         let slot_bytes = self.slot_bytes();
@@ -93,8 +93,9 @@ impl Log {
         self.disk_full = why;
     }
 
+    /// Never true at a replica, where the write quota decides.
     pub fn refuses_puts(&self) -> bool {
-        self.disk_full.is_some()
+        self.disk_full.is_some() && self.entries.is_none()
     }
 
     /// So much of the log may be in memory alone before another segment is needed.
