@@ -160,7 +160,7 @@ impl ShardStats {
                 runs: tables.runs().len() as u64,
                 damaged_blocks: tables.damaged_blocks(),
                 expired_keys: core.expired_keys,
-                refuses_writes: core.log().no_spare().is_some(),
+                refuses_writes: core.log().refuses_writes(),
                 locks: core.locks().names() as u64,
                 lock_waiters: core.locks().waiting() as u64,
                 lock_holds: core.locks().held() as u64,
