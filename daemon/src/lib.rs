@@ -27,6 +27,7 @@ pub mod config;
 pub mod counter;
 pub mod exit;
 pub mod glob;
+mod last_entry;
 pub mod live;
 pub mod locks_cli;
 pub mod logging;

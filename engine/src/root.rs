@@ -18,6 +18,12 @@ use crate::wall::WallClock;
 
 /// Commits reserved ahead: at two million a second, enough for half an hour without a checkpoint.
 const RESERVE: u64 = 1 << 32;
+/// A leader reserves so many numbers ahead for each of its shards: several times the commits that fit into a shard's log buffer, where they
+/// wait until they are committed. A failover skips the reservation, so it is kept to one second of [`COMMITS_OF_A_MS`]. The numbers of a group
+/// then stay near the clock, which is all that a restore knows of the failovers since its backup.
+const RESERVE_OF_SHARD: u64 = 1 << 20;
+/// A replica records so many numbers more than were reserved, so that it seldom saves the record.
+const REPLICA_SLACK: u64 = 1 << 20;
 /// A life begins at the milliseconds of the wall clock times this, see [`Root::begin_life`]: a million numbers a second.
 const COMMITS_OF_A_MS: u64 = 1 << 10;
 /// A clock beyond the year 2109 is wrong; and clients whose numbers are doubles know those up to 2^53.
@@ -32,6 +38,11 @@ const AHEAD_OF_ORIGINAL: u64 = 1 << 40;
 pub fn behind_all_given_out(original: &Superblock, last: CommitTs, now_ms: u64) -> CommitTs {
     let known = original.reserved_commits.max(last).max(by_clock(now_ms));
     CommitTs(known.0 + AHEAD_OF_ORIGINAL)
+}
+
+/// How many numbers a leader with so many shards reserves with each cut.
+pub fn leader_reserve(shards: usize) -> u64 {
+    shards as u64 * RESERVE_OF_SHARD
 }
 
 fn by_clock(now_ms: u64) -> CommitTs {
@@ -97,7 +108,7 @@ impl Root {
             record.life = record.life.next();
             record.journal_salt = journal_salt;
             (record.place, record.is_noted) = (self.place, true);
-            record.reserved_commits = CommitTs(start.0 + RESERVE);
+            record.reserved_commits = CommitTs(start.0 + reserve_of(record));
             // Once in this boot: who opens a session after that knows what it has.
             if lost_ms(record, self.boot) > 0 && record.sessions_lost_boot != self.boot {
                 (record.sessions_lost, record.sessions_lost_boot) = (start, self.boot);
@@ -109,18 +120,23 @@ impl Root {
     /// Keep the reservation ahead of the last commit given out. Called at every checkpoint, between two of which there are far
     /// fewer commits than half of what is reserved.
     pub fn reserve_ahead_of(&self, last: CommitTs) -> Result<()> {
-        if last.0 + RESERVE / 2 < self.record().reserved_commits.0 {
+        let record = self.record();
+        if record.is_copy_of_group {
+            // The log entries with these reservations are about to be dropped.
+            return self.note_reserved(CommitTs(last.0 + leader_reserve(record.shards.into())));
+        }
+        if last.0 + RESERVE / 2 < record.reserved_commits.0 {
             return Ok(());
         }
         self.change(|record| record.reserved_commits = CommitTs(last.0 + RESERVE)).map(drop)
     }
 
-    /// Another copy of the group may have given out numbers up to this one. Far more are noted than were, so that this is done seldom.
+    /// Another copy of the group may have given out numbers up to this one.
     pub fn note_reserved(&self, reserved: CommitTs) -> Result<()> {
         if reserved <= self.record().reserved_commits {
             return Ok(());
         }
-        self.change(|record| record.reserved_commits = CommitTs(reserved.0.saturating_add(RESERVE))).map(drop)
+        self.change(|record| record.reserved_commits = CommitTs(reserved.0.saturating_add(REPLICA_SLACK))).map(drop)
     }
 
     /// Have on disk how late it is and when the clock was set back. Gives the former.
@@ -174,6 +190,11 @@ impl Root {
         })
         .map(drop)
     }
+}
+
+/// The numbers that a new life reserves.
+fn reserve_of(record: &Superblock) -> u64 {
+    if record.is_copy_of_group { leader_reserve(record.shards.into()) + REPLICA_SLACK } else { RESERVE }
 }
 
 /// The longest lease of a lock that the end of another boot may have taken; zero if there was none.

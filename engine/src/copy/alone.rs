@@ -1,7 +1,7 @@
 //! Makes an ordinary database of a copy whose group is gone, or is to go on without it.
 //!
 //! Guards: it has every entry that the copy's log has, agreed or not: the leader may have answered it. The copy can never take part in its group
-//! again.
+//! again. Commit numbers and fencing tokens continue above all that the group may have given out without this copy, as after a restore.
 //! Crash leaves: a copy, which can be taken once more.
 
 use std::path::Path;
@@ -17,10 +17,12 @@ use crate::consensus::{CopyId, Event, Group, Hold, Index, Members, Place, Refuse
 use crate::error::{Error, Result};
 use crate::event::Event as Flag;
 use crate::format::superblock::Superblock;
+use crate::ids::CommitTs;
 use crate::layout::{ENTRIES_DIR, MEMBER_FILE, SUPERBLOCK_FILE};
 use crate::mirror::MirrorFile;
 use crate::options::Options;
-use crate::runtime::{Executor, Host, LocalFuture};
+use crate::root::behind_all_given_out;
+use crate::runtime::{Executor, Fs, Host, LocalFuture};
 
 /// A group of one copy. It tells what the log has, then leads, and agrees with itself. Nothing is written: tables have all of it before the log goes.
 struct Heir {
@@ -146,6 +148,8 @@ pub async fn alone(host: &Arc<dyn Host>, options: Options, executor: Rc<dyn Exec
         let Found { store, log, .. } = Store::open(&fs, options.segment_bytes)?;
         let group = Heir::new(store.record().id, &log);
         drop((store, log));
+        // The directory may have been moved or copied since its node stopped.
+        change_root(&fs, |record| record.place = 0)?;
         let mut copy = Copy::open(Arc::clone(host), options, group).await?;
         let term = copy.follow().await?;
         let Taken::Leads(engine, _) = copy.lead(term, executor).await? else {
@@ -156,12 +160,13 @@ pub async fn alone(host: &Arc<dyn Host>, options: Options, executor: Rc<dyn Exec
         fs.remove_file(member).map_err(|error| Error::io("remove", shown(member), error))?;
         fs.sync_dir(Path::new("")).map_err(|error| Error::io("sync directory", fs.root(), error))?;
     }
-    let root = Path::new(SUPERBLOCK_FILE);
-    let (mut mirror, record) = MirrorFile::load(&fs, root)?;
-    let record = record.ok_or_else(|| Error::invalid(format!("{} holds no database", fs.root().display())))?;
-    let superblock =
-        Superblock::decode(&record).map_err(|e| Error::Incompatible { path: shown(root), what: e.to_string() })?;
-    mirror.save(&Superblock { is_copy_of_group: false, ..superblock }.encode())?;
+    change_root(&fs, |record| {
+        if std::mem::take(&mut record.is_copy_of_group) {
+            record.reserved_commits = behind_all_given_out(record, CommitTs::ZERO, host.clock().wall_ms());
+            // A watcher of the group may have seen commits that this database lacks.
+            record.history_after = record.reserved_commits;
+        }
+    })?;
     let entries = Path::new(ENTRIES_DIR);
     for name in fs.list(entries).unwrap_or_default() {
         let old = entries.join(name);
@@ -170,4 +175,14 @@ pub async fn alone(host: &Arc<dyn Host>, options: Options, executor: Rc<dyn Exec
     // What is left of it is in nobody's way.
     let _ = fs.remove_dir(entries);
     Ok(())
+}
+
+fn change_root(fs: &Arc<dyn Fs>, change: impl FnOnce(&mut Superblock)) -> Result<()> {
+    let root = Path::new(SUPERBLOCK_FILE);
+    let (mut mirror, record) = MirrorFile::load(fs, root)?;
+    let record = record.ok_or_else(|| Error::invalid(format!("{} holds no database", fs.root().display())))?;
+    let incompatible = |what: String| Error::Incompatible { path: fs.root().join(root), what };
+    let mut superblock = Superblock::decode(&record).map_err(|error| incompatible(error.to_string()))?;
+    change(&mut superblock);
+    mirror.save(&superblock.encode())
 }

@@ -2,7 +2,8 @@
 //!
 //! Guards: the leader's log has everything behind that place when the new copy begins to follow, or another round is made. A copy counts as one
 //! once all of it is durable.
-//! Each table is checked by its checksum as it comes, and then block by block as the disk gives it back.
+//! Each table is checked by its checksum as it comes, and then block by block as the disk gives it back. If that fails, the leader checks its own
+//! file, so that both ends can name the node with the damage.
 //!
 //! ```text
 //! new copy                              leader
@@ -21,12 +22,12 @@
 //!
 //! | a crash or a broken connection | leaves | what comes next |
 //! |---|---|---|
-//! | before or among the tables | the mark `restoring`, shards, some tables | nothing opens it; it is cleared and filled from the beginning |
+//! | before or among the tables | the mark `restoring`, shards, some tables | nothing opens it. The same process keeps its complete tables ([`Transfer`]); a new one starts over |
 //! | once the root record is saved | the same, and a root record | the same |
 //! | once `member` is saved | a whole copy that still has the mark | the same |
 //! | once the mark is removed | a copy ([`has_copy`]) | it is opened, and follows |
 //! | at the new copy, behind "that was all" | a member without a vote, maybe late | the next attempt replaces it, and is not replaced by it |
-//! | at the leader, at any time | a connection that ends | the new copy asks the next leader, from the beginning |
+//! | at the leader, at any time | a connection that ends | the new copy asks the next leader, and keeps the tables that this one has too |
 
 use std::path::Path;
 use std::rc::Rc;
@@ -34,16 +35,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::members::joined;
+use super::transfer::Transfer;
 use crate::backup::{Carrier, Lent, Received, forget_mark};
 use crate::canary::{Canary, planted};
 use crate::client::Client;
 use crate::consensus::{CopyId, Founding, Group, Hold, Member, Members, Place, Refused};
 use crate::error::{Error, Result};
-use crate::format::fill::{Answer, Plan, Request};
-use crate::layout::{MEMBER_FILE, RESTORING_FILE};
+use crate::format::fill::{Answer, Plan, Request, Verified, Verify};
+use crate::format::image::Image;
+use crate::layout::{MEMBER_FILE, RESTORING_FILE, ShardPaths};
 use crate::mirror::MirrorFile;
 use crate::runtime::chunks::{CHUNK_LEN_MAX, Chunks};
-use crate::runtime::{Executor, Host};
+use crate::runtime::{Executor, Fs, Host};
 
 /// A leader that writes faster than the new copy can is given up after so many rounds.
 const ROUNDS_MAX: usize = 16;
@@ -88,38 +91,105 @@ pub async fn fill(
     me: Member,
     chunks: &mut dyn Chunks,
 ) -> Result<Filled> {
-    let root = host.fs().root();
-    let failed = |error| Error::io("fill", &root, error);
-    let damaged = |damage: crate::format::damage::Damage| damage.in_file(&root, 0);
-    let mut received = Received::begin(host, executor).await?;
-    let id = me.id;
-    chunks.send(Request::Fill(me).encode()).await.map_err(failed)?;
+    receive_snapshot(host, executor, me, chunks, &Transfer::default()).await
+}
+
+/// As [`fill`], and reports its progress to `transfer`. After an error, another call with the same `transfer` keeps the tables that are complete.
+pub async fn receive_snapshot(
+    host: &Arc<dyn Host>,
+    executor: &Rc<dyn Executor>,
+    me: Member,
+    chunks: &mut dyn Chunks,
+    transfer: &Transfer,
+) -> Result<Filled> {
+    let suspended = transfer.suspended.lock().take();
+    let mut received = match suspended {
+        Some(suspended) => Received::resume(host, executor, suspended),
+        None => Received::begin(host, executor).await?,
+    };
+    let (fs, id) = (host.fs(), me.id);
+    let mut receiver = Receiver { fs: &fs, chunks, transfer };
+    let mut next = receiver.ask(Request::Fill(me)).await;
     let mut plan = None;
-    loop {
-        let answer = Answer::decode(&chunks.receive().await.map_err(failed)?).map_err(damaged)?;
-        let len = match (answer, plan) {
-            (Answer::Plan { len }, _) => len,
-            (Answer::Whole, Some(Plan { place, members, image })) => {
+    let failure = loop {
+        match next {
+            Ok(Some(new)) => {
+                // After a failure here the directory is not as `received` knows it, so the next attempt starts over.
+                received.plan(&new.image).await?;
+                next = receiver.fetch_tables(&mut received, &new.image).await;
+                plan = Some(new);
+            }
+            Ok(None) => {
+                let Some(Plan { place, members, image }) = plan else {
+                    break Error::invalid("the leader sends no plan");
+                };
                 let lock = received.finish(&image).await?;
                 return Ok(Filled { host: Arc::clone(host), id, place, members, _lock: lock });
             }
-            (Answer::Whole, None) => return Err(Error::invalid("the leader sends no plan")),
-        };
+            Err(error) => break error,
+        }
+    };
+    *transfer.suspended.lock() = Some(received.suspend());
+    Err(failure)
+}
+
+/// The new replica's end of the connection.
+struct Receiver<'a> {
+    fs: &'a Arc<dyn Fs>,
+    chunks: &'a mut dyn Chunks,
+    transfer: &'a Transfer,
+}
+
+impl Receiver<'_> {
+    /// Gives the leader's next plan. `None`: the replica is complete.
+    async fn ask(&mut self, request: Request) -> Result<Option<Plan>> {
+        let root = self.fs.root();
+        let failed = |error| Error::io("fill", &root, error);
+        let damaged = |damage: crate::format::damage::Damage| damage.in_file(&root, 0);
+        self.chunks.send(request.encode()).await.map_err(failed)?;
+        let answer = Answer::decode(&self.chunks.receive().await.map_err(failed)?).map_err(damaged)?;
+        let Answer::Plan { len } = answer else { return Ok(None) };
         let mut bytes = Vec::new();
         while (bytes.len() as u64) < len {
-            bytes.extend(chunks.receive().await.map_err(failed)?);
+            bytes.extend(self.chunks.receive().await.map_err(failed)?);
         }
-        let next = Plan::decode(&bytes).map_err(damaged)?;
-        received.plan(&next.image).await?;
-        for table in next.image.tables() {
-            if !received.has(&table) {
-                let request = Request::Table { shard: table.shard, id: table.meta.id };
-                chunks.send(request.encode()).await.map_err(failed)?;
-                received.receive(table, chunks).await?;
+        Plan::decode(&bytes).map(Some).map_err(damaged)
+    }
+
+    /// Fetches the missing tables of a plan, then [asks](Receiver::ask) for the next one.
+    async fn fetch_tables(&mut self, received: &mut Received, image: &Image) -> Result<Option<Plan>> {
+        for table in image.tables() {
+            if received.has(&table) {
+                continue;
+            }
+            let (shard, id) = (table.shard, table.meta.id);
+            self.transfer.reach(image, Some((shard, id)));
+            let sent = self.chunks.send(Request::Table { shard, id }.encode()).await;
+            sent.map_err(|error| Error::io("fill", self.fs.root(), error))?;
+            let outcome = received.receive(table, &mut self.transfer.count(self.chunks, table.meta.bytes)).await;
+            if let Err(error) = outcome {
+                // It may not exist. If it stays, the next attempt fails to create it and removes it again.
+                let _ = self.fs.remove_file(&ShardPaths::of(shard).table(id));
+                return Err(self.locate_damage(error, Verify { shard, id }).await);
             }
         }
-        chunks.send(Request::Whole.encode()).await.map_err(failed)?;
-        plan = Some(next);
+        self.transfer.reach(image, None);
+        self.ask(Request::Whole).await
+    }
+
+    /// If a table arrived damaged, asks the leader to check its own file, and names the node that has the damage.
+    async fn locate_damage(&mut self, error: Error, table: Verify) -> Error {
+        let Error::Corrupt { path, offset, what } = error else { return error };
+        let sent = self.chunks.send(table.encode()).await;
+        let answer = if sent.is_ok() { self.chunks.receive().await.ok() } else { None };
+        match answer.and_then(|bytes| Verified::decode(&bytes)) {
+            Some(Verified::Damaged { at }) => {
+                let file = ShardPaths::of(table.shard).table(table.id);
+                Error::corrupt(format!("{} on node {at} (the leader)", file.display()), offset, what)
+            }
+            Some(Verified::Sound) => Error::corrupt(path, offset, format!("{what}; the leader's file is sound")),
+            None => Error::corrupt(path, offset, format!("{what}; the leader's file may have the same damage")),
+        }
     }
 }
 
@@ -131,8 +201,20 @@ pub async fn give(
     executor: &Rc<dyn Executor>,
     chunks: &mut dyn Chunks,
 ) -> Result<CopyId> {
+    send_snapshot(client, group, executor, chunks, &Transfer::default()).await
+}
+
+/// As [`give`], and reports its progress to `transfer`.
+pub async fn send_snapshot(
+    client: &Client,
+    group: &Arc<dyn Group>,
+    executor: &Rc<dyn Executor>,
+    chunks: &mut dyn Chunks,
+    transfer: &Transfer,
+) -> Result<CopyId> {
     let mut carrier = Carrier::new(Rc::clone(executor), client.clock());
-    let Request::Fill(member) = request(chunks).await? else { return Err(out_of_turn()) };
+    let first = chunks.receive().await.map_err(failed)?;
+    let Request::Fill(member) = decode_request(&first)? else { return Err(out_of_turn()) };
     let (id, before) = (member.id, group.status().members);
     for _ in 0..ROUNDS_MAX {
         // In this order: tables may have more than they need to, and not less.
@@ -149,13 +231,8 @@ pub async fn give(
             return Err(Error::Closed);
         }
         offer(&hold, &lent, chunks).await?;
-        loop {
-            match request(chunks).await? {
-                Request::Table { shard, id } => lent.send(&carrier, shard, id, chunks).await?,
-                Request::Whole => break,
-                Request::Fill(_) => return Err(out_of_turn()),
-            }
-        }
+        let sent = send_tables(&**group, &lent, &carrier, chunks, transfer).await;
+        sent.inspect_err(|error| client.entries().iter().for_each(|entries| entries.note_damage(error)))?;
         drop(lent);
         if group.oldest() > hold.place.index {
             carrier.hurry();
@@ -176,9 +253,46 @@ fn out_of_turn() -> Error {
     Error::invalid("a new copy asks for something out of turn")
 }
 
-async fn request(chunks: &mut dyn Chunks) -> Result<Request> {
-    let bytes = chunks.receive().await.map_err(failed)?;
-    Request::decode(&bytes).map_err(|damage| damage.in_file(Path::new("a new copy"), 0))
+fn decode_request(bytes: &[u8]) -> Result<Request> {
+    Request::decode(bytes).map_err(|damage| damage.in_file(Path::new("a new copy"), 0))
+}
+
+/// Answers requests until the receiver has all tables of the plan.
+async fn send_tables(
+    group: &dyn Group,
+    lent: &Lent,
+    carrier: &Carrier,
+    chunks: &mut dyn Chunks,
+    transfer: &Transfer,
+) -> Result<()> {
+    let find = |shard, id| lent.image.tables().find(|table| (table.shard, table.meta.id) == (shard, id));
+    loop {
+        let bytes = chunks.receive().await.map_err(failed)?;
+        if let Some(Verify { shard, id }) = Verify::decode(&bytes) {
+            let verified = lent.verify(carrier, &find(shard, id).ok_or_else(out_of_turn)?).await;
+            let status = group.status();
+            let own = status.members.iter().find(|member| member.id == status.id).ok_or(Error::Closed)?;
+            let answer = if verified.is_ok() { Verified::Sound } else { Verified::Damaged { at: own.node } };
+            // The damage matters more than a connection that has ended.
+            let _ = chunks.send(answer.encode()).await;
+            verified?;
+            return Err(Error::invalid(format!(
+                "table {id} of shard {shard} is sound here, and damaged at the new node"
+            )));
+        }
+        match decode_request(&bytes)? {
+            Request::Table { shard, id } => {
+                let len = find(shard, id).map_or(0, |table| table.meta.bytes);
+                transfer.reach(&lent.image, Some((shard, id)));
+                lent.send(carrier, shard, id, &mut transfer.count(chunks, len)).await?;
+            }
+            Request::Whole => {
+                transfer.reach(&lent.image, None);
+                return Ok(());
+            }
+            Request::Fill(_) => return Err(out_of_turn()),
+        }
+    }
 }
 
 async fn offer(hold: &Hold, lent: &Lent, chunks: &mut dyn Chunks) -> Result<()> {

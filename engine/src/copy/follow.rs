@@ -3,13 +3,17 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use super::Voting;
+use futures_lite::future::or;
+
 use super::lead::{self, Lead};
+use super::monitor::SLOW_TICKS;
 use super::unsaved::Unsaved;
+use super::{Monitor, Voting};
 use crate::consensus::{Event, Group, Index, Term};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::format::cut::Joiner;
+use crate::ids::CommitTs;
 use crate::open::following::Following;
 use crate::options::Options;
 use crate::runtime::{Executor, Host};
@@ -25,6 +29,8 @@ pub struct Copy {
     unsaved: Unsaved,
     is_left_behind: bool,
     voting: Voting,
+    monitor: Option<Arc<Monitor>>,
+    ticks: u64,
 }
 
 /// What became of a copy that was to lead.
@@ -50,6 +56,8 @@ impl Copy {
             applied,
             is_left_behind: false,
             voting: Voting::default(),
+            monitor: None,
+            ticks: 0,
         })
     }
 
@@ -59,10 +67,26 @@ impl Copy {
         Copy { voting, ..self }
     }
 
+    /// Has the replica report its health and act on the reports of others. Without a monitor, a full disk stops it and damage is not repaired.
+    #[must_use]
+    pub fn monitored(self, monitor: Arc<Monitor>) -> Copy {
+        Copy { monitor: Some(monitor), ..self }
+    }
+
     /// Take what the group agrees on until this copy is to lead. Also fails if the copy [is left behind](Copy::is_left_behind).
     pub async fn follow(&mut self) -> Result<Term> {
         loop {
-            match self.group.next(self.applied).await {
+            let tick = async {
+                let Some(monitor) = &self.monitor else { return std::future::pending().await };
+                monitor.tick.wait().await;
+                None
+            };
+            // The tick comes first, since events never pause under load.
+            let Some(event) = or(tick, async { Some(self.group.next(self.applied).await) }).await else {
+                self.maintain().await?;
+                continue;
+            };
+            match event {
                 Event::Entry { place, bytes } => self.take(place.index, &bytes).await?,
                 Event::Leads { term } => return Ok(term),
                 Event::Members { place, .. } => self.applied = place.index,
@@ -83,7 +107,29 @@ impl Copy {
         }
     }
 
-    /// This copy cannot go on: its leader does not have any more what comes next here. [`fill`](super::fill) makes a new one in its place, once this one
+    /// Keeps disk space free, and looks for damage.
+    async fn maintain(&mut self) -> Result<()> {
+        let Some(monitor) = self.monitor.clone() else { return Ok(()) };
+        if monitor.may_refill() {
+            self.is_left_behind = true;
+            return Err(Error::invalid("this replica has a damaged table: it has to be refilled"));
+        }
+        let is_slow_tick = self.ticks.is_multiple_of(SLOW_TICKS);
+        self.ticks += 1;
+        let space = monitor.space(self.unsaved.bytes());
+        self.following.room().set_log_need(space.closed_to_compaction());
+        let overdue = self.unsaved.fit(space, is_slow_tick);
+        if is_slow_tick || overdue.is_some() {
+            self.apply_and_flush(overdue).await?;
+        }
+        if is_slow_tick && let Some(damage) = self.following.maintain(space.is_low()).await? {
+            monitor.note_damage(&damage);
+        }
+        monitor.note_applied(self.applied, self.unsaved.bytes());
+        Ok(())
+    }
+
+    /// This copy cannot go on: its leader does not have any more what comes next here, or its tables are damaged. [`fill`](super::fill) makes a new one in its place, once this one
     /// was [left](Copy::leave) and its node has ended.
     pub fn is_left_behind(&self) -> bool {
         self.is_left_behind
@@ -99,7 +145,12 @@ impl Copy {
     }
 
     async fn apply(&mut self) -> Result<()> {
-        let in_tables = self.following.apply(self.unsaved.overdue()).await?;
+        let overdue = self.unsaved.overdue();
+        self.apply_and_flush(overdue).await
+    }
+
+    async fn apply_and_flush(&mut self, overdue: Option<CommitTs>) -> Result<()> {
+        let in_tables = self.following.apply(overdue).await?;
         if let Some(last) = self.unsaved.saved(in_tables) {
             self.group.let_go(last);
         }
@@ -113,8 +164,9 @@ impl Copy {
             return Ok(Taken::Follows(Box::new(self)));
         }
         self.apply().await?;
-        let Copy { host, group, following, applied, unsaved, voting, .. } = self;
-        let (lead, entries) = Lead::begin(group, term, applied, unsaved, voting, executor);
+        let Copy { host, group, following, applied, unsaved, voting, monitor, .. } = self;
+        let monitor = monitor.map(|monitor| (monitor, Arc::clone(following.room())));
+        let (lead, entries) = Lead::begin(group, term, applied, unsaved, voting, monitor, executor);
         let serving = following.serve(start, entries).await?;
         Ok(Taken::Leads(Engine::of(host, serving, None)?, lead))
     }

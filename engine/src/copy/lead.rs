@@ -9,18 +9,21 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::supervise::Supervisor;
 use super::unsaved::Unsaved;
-use super::{Copy, Voting, members};
+use super::{Copy, Monitor, Voting, members};
 use crate::canary::{Canary, planted};
 use crate::consensus::{ENTRY_LEN_MAX, Event, Group, Index, Refused, Term};
 use crate::error::{Error, Result};
 use crate::ids::{CommitTs, Lsn};
 use crate::pending::{Completer, Pending, pending};
 use crate::runtime::{Executor, LocalFuture, TaskClass};
-use crate::shard::entries::{Cut, Entries, OfGroup, ReadAgain, reserve as reserving};
+use crate::shard::entries::{Cut, Entries, OfGroup, ReadAgain, reserve_for};
+use crate::shard::keeper::room::DiskRoom;
 
 /// Longer cuts go in several entries, so that none holds up what else the nodes have to tell each other.
-const ENTRY_LEN: usize = if ENTRY_LEN_MAX < 4 << 20 { ENTRY_LEN_MAX } else { 4 << 20 };
+const ENTRY_LEN: usize = 1 << 20;
+const _: () = assert!(ENTRY_LEN <= ENTRY_LEN_MAX);
 /// After so many cuts is looked which of them tables have.
 const LOOK_EVERY: usize = 64;
 /// How often is looked who votes.
@@ -46,6 +49,7 @@ impl Lead {
         applied: Index,
         unsaved: Unsaved,
         voting: Voting,
+        monitor: Option<(Arc<Monitor>, Arc<DiskRoom>)>,
         executor: Rc<dyn Executor>,
     ) -> (Lead, Arc<Entries>) {
         let entries = Arc::new(Entries::new(Box::new(OwnTerm { group: Arc::clone(&group), term })));
@@ -56,12 +60,18 @@ impl Lead {
             entries: Arc::clone(&entries),
             executor: Rc::clone(&executor),
             applied: Cell::new(applied),
+            proposed: Cell::new((applied, 0)),
             sent: RefCell::default(),
             unsaved: RefCell::new(unsaved),
         });
         executor.spawn(TaskClass::Foreground, Box::pin(propose(Rc::clone(&leading))));
         executor.spawn(TaskClass::Foreground, Box::pin(confirm(Rc::clone(&leading))));
-        executor.spawn(TaskClass::Foreground, Box::pin(keep_members(Rc::clone(&leading), voting)));
+        let monitor = monitor.map(|(monitor, room)| {
+            let supervisor = Supervisor::new(Rc::clone(&leading), Arc::clone(&monitor), room);
+            executor.spawn(TaskClass::Foreground, Box::pin(supervisor.run()));
+            monitor
+        });
+        executor.spawn(TaskClass::Foreground, Box::pin(keep_members(Rc::clone(&leading), voting, monitor)));
         executor.spawn(TaskClass::Foreground, Box::pin(listen(leading, told)));
         (Lead { ended }, entries)
     }
@@ -89,16 +99,18 @@ impl OfGroup for OwnTerm {
 }
 
 /// What the tasks of a lead share.
-struct Leading {
-    group: Arc<dyn Group>,
-    term: Term,
-    entries: Arc<Entries>,
-    executor: Rc<dyn Executor>,
+pub(super) struct Leading {
+    pub group: Arc<dyn Group>,
+    pub term: Term,
+    pub entries: Arc<Entries>,
+    pub executor: Rc<dyn Executor>,
     /// The last entry of the group's log that this copy was told of.
-    applied: Cell<Index>,
+    pub applied: Cell<Index>,
+    /// The last entry that was proposed, and the write quota that was spent up to it.
+    pub proposed: Cell<(Index, u64)>,
     /// Cuts that this copy's log may lack, oldest first.
     sent: RefCell<VecDeque<Sent>>,
-    unsaved: RefCell<Unsaved>,
+    pub unsaved: RefCell<Unsaved>,
 }
 
 struct Sent {
@@ -113,6 +125,10 @@ struct Sent {
 async fn give(group: &dyn Group, term: Term, executor: &dyn Executor, entries: Vec<Arc<[u8]>>) -> Option<Index> {
     let mut last = None;
     for entry in entries {
+        if last.is_some() {
+            // One entry for each write of the log: a long write would look like a slow disk, and cost the leadership.
+            group.turn(term).await.ok()?;
+        }
         last = loop {
             match group.propose(term, Arc::clone(&entry)) {
                 Ok(place) => break Some(place.index),
@@ -127,7 +143,7 @@ async fn give(group: &dyn Group, term: Term, executor: &dyn Executor, entries: V
 
 /// Have the group agree that numbers behind `start` are this copy's to give out. False if it leads no more.
 pub(super) async fn reserve(copy: &mut Copy, term: Term, start: CommitTs, executor: &dyn Executor) -> Result<bool> {
-    let cut = reserving(start, copy.following.now(), ENTRY_LEN);
+    let cut = reserve_for(copy.following.shards(), start, copy.following.now(), ENTRY_LEN);
     let Some(last) = give(&*copy.group, term, executor, cut).await else { return Ok(false) };
     loop {
         match copy.group.next(copy.applied).await {
@@ -151,16 +167,21 @@ pub(super) async fn reserve(copy: &mut Copy, term: Term, start: CommitTs, execut
 
 /// Cuts the next entry as soon as the one before is written here, with whatever has come: a lone writer waits for nobody, and many share one.
 async fn propose(leading: Rc<Leading>) {
-    let Leading { group, term, entries, executor, sent, .. } = &*leading;
+    let Leading { group, term, entries, executor, sent, proposed, .. } = &*leading;
     loop {
         entries.wanted.wait().await;
         loop {
             if group.turn(*term).await.is_err() {
                 return;
             }
-            let Some(Cut { entries, through, ends }) = entries.cut(&**executor, ENTRY_LEN).await else { break };
+            let spent = entries.quota.drawn();
+            let Some(Cut { entries, through, ends }) = entries.cut(&**executor, ENTRY_LEN).await else {
+                proposed.set((proposed.get().0, spent));
+                break;
+            };
             let len = entries.iter().map(|entry| entry.len()).sum();
             let Some(last) = give(&**group, *term, &**executor, entries).await else { return };
+            proposed.set((last, spent));
             sent.borrow_mut().push_back(Sent { last, through, len, ends, is_agreed: false });
         }
     }
@@ -185,7 +206,7 @@ async fn confirm(leading: Rc<Leading>) {
 }
 
 /// Has copies vote that have everything, as far as there is need of votes.
-async fn keep_members(leading: Rc<Leading>, voting: Voting) {
+async fn keep_members(leading: Rc<Leading>, voting: Voting, monitor: Option<Arc<Monitor>>) {
     let Leading { group, term, executor, .. } = &*leading;
     let mut agreed = Index(u64::MAX);
     loop {
@@ -193,7 +214,10 @@ async fn keep_members(leading: Rc<Leading>, voting: Voting) {
         if status.term != *term || status.leader != Some(status.id) {
             return;
         }
-        let near = |id| status.behind.iter().any(|(copy, matched)| *copy == id && *matched >= agreed);
+        let damaged = monitor.as_ref().map(|monitor| monitor.damaged(&status)).unwrap_or_default();
+        let near = |id| {
+            !damaged.contains(&id) && status.behind.iter().any(|(copy, matched)| *copy == id && *matched >= agreed)
+        };
         if let Some(members) = members::next(&status, voting, near) {
             // Refused while another change is under way: then it is looked again.
             let _ = group.change(&status, members);
@@ -251,13 +275,20 @@ impl Leading {
         if let Some(ends) = newest {
             self.entries.kept(&ends);
         }
-        if (unsaved.len() >= LOOK_EVERY || unsaved.is_large())
-            && let Some(last) = unsaved.saved(self.entries.in_tables())
-        {
-            self.group.let_go(last);
+        let is_due = unsaved.len() >= LOOK_EVERY || unsaved.is_large();
+        drop(unsaved);
+        if is_due {
+            self.compact_log();
         }
-        if let Some(through) = unsaved.overdue() {
+        if let Some(through) = self.unsaved.borrow_mut().overdue() {
             self.entries.save(through);
+        }
+    }
+
+    /// Releases the entries that the tables of all shards have.
+    pub fn compact_log(&self) {
+        if let Some(last) = self.unsaved.borrow_mut().saved(self.entries.in_tables()) {
+            self.group.let_go(last);
         }
     }
 }

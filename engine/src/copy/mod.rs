@@ -10,17 +10,27 @@
 mod alone;
 mod fill;
 mod follow;
+mod last_entry;
 mod lead;
 mod members;
+mod monitor;
+mod repair;
+mod space;
+mod supervise;
+mod transfer;
 mod unsaved;
 
 use std::sync::Arc;
 
 pub use alone::alone;
-pub use fill::{Filled, fill, give, has_copy};
+pub use fill::{Filled, fill, give, has_copy, receive_snapshot, send_snapshot};
 pub use follow::{Copy, Taken};
+pub use last_entry::{LastEntry, last_entry};
 pub use lead::Lead;
 pub use members::Voting;
+pub use monitor::Monitor;
+pub use space::fit_to_disk;
+pub use transfer::{Progress, Transfer};
 
 use crate::engine::Engine;
 use crate::error::Result;

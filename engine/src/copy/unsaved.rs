@@ -4,6 +4,7 @@
 
 use std::collections::VecDeque;
 
+use super::space::Space;
 use crate::consensus::Index;
 use crate::ids::CommitTs;
 use crate::options::Options;
@@ -20,6 +21,8 @@ pub struct Unsaved {
     cuts: VecDeque<Cut>,
     bytes: u64,
     bytes_max: u64,
+    /// The same by the free space of the disk.
+    disk_max: u64,
     /// Shards were told to write what they have up to here.
     ordered: CommitTs,
 }
@@ -29,11 +32,25 @@ impl Unsaved {
     /// they are told to.
     pub fn new(options: &Options, shards: usize) -> Unsaved {
         let bytes_max = options.memtable_bytes.saturating_mul(shards as u64).max(2 * options.segment_bytes);
-        Unsaved { cuts: VecDeque::new(), bytes: 0, bytes_max, ordered: CommitTs::ZERO }
+        Unsaved { cuts: VecDeque::new(), bytes: 0, bytes_max, disk_max: u64::MAX, ordered: CommitTs::ZERO }
     }
 
     pub fn len(&self) -> usize {
         self.cuts.len()
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Adapts the limit to the disk, and gives what is [overdue](Unsaved::overdue) then. With `may_flush_all` that is everything if space is low.
+    pub fn fit(&mut self, space: Space, may_flush_all: bool) -> Option<CommitTs> {
+        self.disk_max = space.unflushed_max();
+        if may_flush_all && space.is_low() {
+            self.ordered = self.cuts.back()?.through;
+            return Some(self.ordered);
+        }
+        self.overdue()
     }
 
     /// A cut of `len` bytes ends with the entry `last`. On disk it may have blocks of its own.
@@ -44,7 +61,7 @@ impl Unsaved {
     }
 
     pub fn is_large(&self) -> bool {
-        self.bytes > self.bytes_max
+        self.bytes > self.bytes_max.min(self.disk_max)
     }
 
     /// Tables have every commit up to this one: up to which entry the group's log is not needed here any more.

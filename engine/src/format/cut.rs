@@ -112,15 +112,14 @@ impl CutWriter {
             begin_piece(&mut self.bytes, FIRST | LAST);
             return vec![self.bytes.into()];
         }
-        let mut pieces: Vec<Vec<u8>> = self.bytes[PIECE_HEADER_LEN..]
-            .chunks(len_max - PIECE_HEADER_LEN)
-            .map(|chunk| [&[0; PIECE_HEADER_LEN], chunk].concat())
-            .collect();
-        let last = pieces.len() - 1;
-        for (at, piece) in pieces.iter_mut().enumerate() {
-            begin_piece(piece, if at == 0 { FIRST } else { 0 } | if at == last { LAST } else { 0 });
-        }
-        pieces.into_iter().map(Arc::from).collect()
+        let chunks = self.bytes[PIECE_HEADER_LEN..].chunks(len_max - PIECE_HEADER_LEN);
+        let last = chunks.len() - 1;
+        let piece = |(at, chunk): (usize, &[u8])| {
+            let mut piece = [&[0; PIECE_HEADER_LEN], chunk].concat();
+            begin_piece(&mut piece, if at == 0 { FIRST } else { 0 } | if at == last { LAST } else { 0 });
+            Arc::from(piece)
+        };
+        chunks.enumerate().map(piece).collect()
     }
 }
 
@@ -131,9 +130,14 @@ fn begin_piece(piece: &mut [u8], place: u8) {
 
 /// Where the cut ends of which this entry is the first piece.
 pub fn begins_cut(entry: &[u8]) -> Option<CommitTs> {
+    head_of(entry).map(|head| head.through)
+}
+
+/// The head of the cut of which this entry is the first piece.
+pub fn head_of(entry: &[u8]) -> Option<CutHead> {
     let (header, cut) = entry.split_at_checked(PIECE_HEADER_LEN)?;
     let cut = CutRef::decode(cut).ok().filter(|_| header[PIECE][0] & FIRST != 0)?;
-    Some(cut.head.through)
+    Some(cut.head)
 }
 
 /// Puts the pieces of cuts together, in the order of the log.

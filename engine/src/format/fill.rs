@@ -8,6 +8,7 @@
 //!  kind 1: fill me. Behind it who asks, as the only one of some members (`entry.rs`)
 //!       2: send the table of that shard with that number
 //!       3: all tables of the plan are here
+//!       4: that table arrived as it was sent, and is damaged. A leader that does not know this kind ends the connection
 //!
 //!  an answer of the leader:
 //!  0         1      2   8
@@ -15,6 +16,8 @@
 //!
 //!  kind 1: a plan, of `len` bytes in the chunks behind this one
 //!       3: the copy is whole
+//!       4: the leader's own file of that table is damaged; `len` is the leader's node
+//!       5: the leader's own file is sound
 //!
 //!  a plan:
 //!  0      8       16
@@ -31,6 +34,7 @@ use crate::consensus::raft::Config;
 use crate::consensus::{Index, Member, Members, Place, Term};
 use crate::error::Result;
 use crate::ids::ShardId;
+use crate::runtime::peers::NodeId;
 
 const VERSION: u8 = 1;
 const HEADER_LEN: usize = 16;
@@ -46,6 +50,20 @@ pub enum Request {
 pub enum Answer {
     Plan { len: u64 },
     Whole,
+}
+
+/// The receiver's request to check a table at the leader. It ends the transfer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Verify {
+    pub shard: ShardId,
+    pub id: u64,
+}
+
+/// The answer to [`Verify`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Verified {
+    Damaged { at: NodeId },
+    Sound,
 }
 
 /// What a new copy is made of.
@@ -131,6 +149,36 @@ impl Answer {
     }
 }
 
+impl Verify {
+    pub fn encode(self) -> Vec<u8> {
+        header(4, self.shard.0, self.id)
+    }
+
+    /// `None`: the bytes are something else.
+    pub fn decode(bytes: &[u8]) -> Option<Verify> {
+        let (kind, shard, id) = read_header(&mut Reader::new(bytes)).ok()?;
+        (kind == 4 && bytes.len() == HEADER_LEN).then_some(Verify { shard: ShardId(shard), id })
+    }
+}
+
+impl Verified {
+    pub fn encode(self) -> Vec<u8> {
+        match self {
+            Verified::Damaged { at } => header(4, 0, at.0.into()),
+            Verified::Sound => header(5, 0, 0),
+        }
+    }
+
+    /// `None`: the bytes are something else.
+    pub fn decode(bytes: &[u8]) -> Option<Verified> {
+        match read_header(&mut Reader::new(bytes)).ok().filter(|_| bytes.len() == HEADER_LEN)? {
+            (4, _, node) => Some(Verified::Damaged { at: NodeId(node.try_into().ok()?) }),
+            (5, ..) => Some(Verified::Sound),
+            _ => None,
+        }
+    }
+}
+
 impl Plan {
     pub fn encode(&self) -> Result<Vec<u8>> {
         let mut out = Vec::new();
@@ -156,7 +204,6 @@ mod tests {
     use super::*;
     use crate::consensus::CopyId;
     use crate::format::image::tests::sample;
-    use crate::runtime::peers::NodeId;
 
     fn member() -> Member {
         Member { id: CopyId(7), node: NodeId(3), votes: false, about: b"b:1".as_slice().into() }
@@ -176,6 +223,18 @@ mod tests {
             let bytes = answer.encode();
             assert_eq!(Answer::decode(&bytes), Ok(answer));
             assert!((0..bytes.len()).all(|len| Answer::decode(&bytes[..len]).is_err()));
+        }
+    }
+
+    #[test]
+    fn golden_bytes_of_a_verification() {
+        let (verify, damaged) = (Verify { shard: ShardId(5), id: 6 }, Verified::Damaged { at: NodeId(2) });
+        assert_eq!(verify.encode(), [1, 4, 5, 0, 0, 0, 0, 0, 6, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(damaged.encode(), [1, 4, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(Verify::decode(&verify.encode()), Some(verify));
+        assert_eq!(Verify::decode(&Request::Whole.encode()), None);
+        for answer in [damaged, Verified::Sound] {
+            assert_eq!(Verified::decode(&answer.encode()), Some(answer));
         }
     }
 

@@ -19,6 +19,7 @@ pub mod fate;
 pub mod fill;
 pub mod footer;
 pub mod frame;
+pub mod health;
 pub mod hold;
 pub mod image;
 pub mod journal;

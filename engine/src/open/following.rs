@@ -25,6 +25,7 @@ use crate::options::Options;
 use crate::report::Found;
 use crate::runtime::{Clock, Fs, Host};
 use crate::shard::entries::Entries;
+use crate::shard::keeper::room::DiskRoom;
 use crate::wall::NOTE_MS;
 
 /// Shards are given so many cuts at once, or so many bytes of them. To wake them costs more than a short cut does, and nobody reads here.
@@ -138,6 +139,10 @@ impl Following {
         self.of.started.len()
     }
 
+    pub fn room(&self) -> &Arc<DiskRoom> {
+        &self.of.home.room
+    }
+
     /// The next cut that the group agreed on, which is durable in this copy's log. Gives its end.
     pub fn take(&mut self, cut: Vec<u8>) -> Result<CommitTs> {
         let damaged = |damage: crate::format::damage::Damage| damage.in_file(&self.of.home.fs.root(), 0);
@@ -181,6 +186,12 @@ impl Following {
         let cuts: Arc<[Vec<u8>]> = std::mem::take(&mut self.waiting).into();
         let in_tables = ask_all(&self.of.started, |_, reply| Order::Take(Arc::clone(&cuts), overdue, reply)).await?;
         Ok(in_tables.into_iter().min().unwrap_or_default())
+    }
+
+    /// With `reclaim`, shards compact tables of which much was deleted. Gives the first damage that is known in any table.
+    pub async fn maintain(&mut self, reclaim: bool) -> Result<Option<Error>> {
+        let damage = ask_all(&self.of.started, |_, reply| Order::Maintain { reclaim, reply }).await?;
+        Ok(damage.into_iter().flatten().next())
     }
 
     /// This copy leads: a life begins. Commits and tokens come behind the number that is given, once the group has agreed on that.

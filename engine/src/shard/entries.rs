@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use super::following::{damage_in, is_table_damage};
 use super::handle::ShardHandle;
 use super::request::Request;
 use crate::canary::{Canary, planted};
@@ -19,12 +20,12 @@ use crate::event::Event;
 use crate::format::cut::{CutHead, CutWriter};
 use crate::ids::{CommitTs, Lsn};
 use crate::now::Now;
+use crate::options::SHARDS_MAX;
 use crate::pending::{Completer, pending};
+use crate::root::leader_reserve;
 use crate::runtime::{Clock, Executor, LocalFuture};
 use crate::txn::timestamps::Timestamps;
-
-/// Far more numbers than can be given out before the next cut is agreed: what is not agreed is in memory, which ends.
-const RESERVE: u64 = 1 << 32;
+use crate::wal::quota::Quota;
 
 /// See the module.
 pub struct Entries {
@@ -36,6 +37,9 @@ pub struct Entries {
     pub asked: Event,
     /// `None`: this copy leads no more.
     unconfirmed: Mutex<Option<Vec<Completer<()>>>>,
+    pub quota: Arc<Quota>,
+    /// Damage in a table that was found by other means than a read of the shard.
+    damage: OnceLock<Error>,
 }
 
 /// What an engine that leads knows of its group. Entries are named by their indexes.
@@ -67,12 +71,17 @@ pub struct Cut {
 }
 
 /// A cut without commits: numbers behind `start` may be given out once it is agreed.
-pub fn reserve(start: CommitTs, now: Now, entry_len_max: usize) -> Vec<Arc<[u8]>> {
-    CutWriter::default().finish(head(start, now), entry_len_max)
+pub fn reserve_for(shards: usize, start: CommitTs, now: Now, entry_len_max: usize) -> Vec<Arc<[u8]>> {
+    CutWriter::default().finish(head(shards, start, now), entry_len_max)
 }
 
-fn head(through: CommitTs, now: Now) -> CutHead {
-    CutHead { through, reserved: CommitTs(through.0.saturating_add(RESERVE)), now: now.as_of(through) }
+/// As [`reserve_for`], for any number of shards.
+pub fn reserve(start: CommitTs, now: Now, entry_len_max: usize) -> Vec<Arc<[u8]>> {
+    reserve_for(SHARDS_MAX.into(), start, now, entry_len_max)
+}
+
+fn head(shards: usize, through: CommitTs, now: Now) -> CutHead {
+    CutHead { through, reserved: CommitTs(through.0.saturating_add(leader_reserve(shards))), now: now.as_of(through) }
 }
 
 impl Entries {
@@ -83,6 +92,8 @@ impl Entries {
             group,
             asked: Event::default(),
             unconfirmed: Mutex::new(Some(Vec::new())),
+            quota: Arc::default(),
+            damage: OnceLock::new(),
         }
     }
 
@@ -110,6 +121,9 @@ impl Entries {
 
     /// From now on the commits of these shards, which are all there are, leave here.
     pub fn serve(&self, shards: &[Arc<ShardHandle>], timestamps: &Arc<Timestamps>, clock: Arc<dyn Clock>) {
+        for shard in shards {
+            shard.with_core(|core| core.log_mut().limit_puts(Arc::clone(&self.quota)));
+        }
         let shards = shards.iter().map(Arc::downgrade).collect();
         let _ = self.served.set(Served { shards, timestamps: Arc::clone(timestamps), clock });
         self.wanted.set();
@@ -137,7 +151,7 @@ impl Entries {
         if cut.is_empty() {
             return None;
         }
-        let entries = cut.finish(head(through, served.clock.now()), entry_len_max);
+        let entries = cut.finish(head(served.shards.len(), through, served.clock.now()), entry_len_max);
         if planted(Canary::AnswerBeforeAgreement) {
             self.agreed(&ends);
         }
@@ -166,6 +180,20 @@ impl Entries {
             let (reply, _) = pending(None);
             shard.with_core(|core| core.execute(Request::Checkpoint { reply }));
         }
+    }
+
+    /// Remembers the error if it is about a damaged table of this replica.
+    pub fn note_damage(&self, error: &Error) {
+        if is_table_damage(error) {
+            let _ = self.damage.set(error.clone());
+        }
+    }
+
+    /// The first damage that is known in the tables of this replica.
+    pub fn damage(&self) -> Option<Error> {
+        let of_shard =
+            |(_, shard): (usize, Arc<ShardHandle>)| damage_in(&shard.with_core(|core| Arc::clone(core.tables())));
+        self.damage.get().cloned().or_else(|| self.shards().find_map(of_shard))
     }
 
     /// This copy leads no more. Whoever waits is told that nobody knows yet whether it happened.

@@ -8,15 +8,40 @@ use std::time::Duration;
 
 use super::memtables::in_tables;
 use super::recover::Offline;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::format::cut::CutRef;
 use crate::format::placement::placed_by;
 use crate::ids::CommitTs;
+use crate::runtime::off_core;
+use crate::table::Order;
 use crate::table::compaction::Limits;
+use crate::table::read_state::ReadState;
+use crate::table::table_set::TableSet;
+use crate::table::worth::worth_of;
 use crate::txn::snapshots::Snapshots;
 
+/// On a full disk, tables are compacted when more than one part in so many of them is garbage.
+const GARBAGE_PARTS: u64 = 16;
+const FLUSH_RETRY_NS: u64 = 1_000_000_000;
+
+/// The first table in which a damaged block was found.
+pub fn damage_in(tables: &TableSet) -> Option<Error> {
+    let table = tables.tables().find(|table| table.damaged_blocks() > 0)?;
+    Some(Error::corrupt(table.path(), 0, "a block of this table cannot be read"))
+}
+
+/// Whether the error says that a table is damaged or missing, which a snapshot from another replica repairs.
+pub fn is_table_damage(error: &Error) -> bool {
+    let path = match error {
+        Error::Corrupt { path, .. } => path,
+        Error::Io { path, source, .. } if source.kind() == std::io::ErrorKind::NotFound => path,
+        _ => return false,
+    };
+    path.extension().is_some_and(|extension| extension == "table")
+}
+
 impl Offline {
-    /// The next cuts. Says up to which commit everything is in tables then: at least up to `overdue`.
+    /// The next cuts. Says up to which commit everything is in tables then: at least up to `overdue`, unless the disk is full.
     pub async fn take(&mut self, cuts: &[Vec<u8>], overdue: Option<CommitTs>) -> Result<CommitTs> {
         for cut in cuts {
             let cut = CutRef::decode(cut).map_err(|damage| self.damaged(damage))?;
@@ -31,15 +56,75 @@ impl Offline {
         Ok(in_tables(self.replay.memtables()))
     }
 
-    /// Write all that is in memory, and keep the tables few.
+    /// With `reclaim`, compacts all tables if enough of them was deleted. Gives the first damage that is known.
+    pub(crate) async fn maintain(&mut self, reclaim: bool) -> Result<Option<Error>> {
+        if reclaim && self.has_garbage().await {
+            // A compaction drops the pages of collections that the tables do not name, so nothing may be left in memory.
+            if self.replay.memtables().any(|memtable| !memtable.is_empty()) {
+                self.write_tables().await?;
+            }
+            if self.replay.full.is_empty() {
+                self.compact(Limits::WHOLE).await?;
+            }
+        }
+        Ok(damage_in(&self.keeper.tables()))
+    }
+
+    async fn has_garbage(&self) -> bool {
+        let (active, sealed) =
+            (Arc::clone(self.replay.memory.table()), self.replay.full.iter().rev().cloned().collect());
+        let state = Arc::new(ReadState { active, sealed, tables: self.keeper.tables() });
+        let now = self.clock.now();
+        let worth = off_core(&*self.executor, move || worth_of(&state, &[], &now)).await;
+        worth.is_ok_and(|worth| worth.hidden > worth.bytes / GARBAGE_PARTS)
+    }
+
+    /// Write all that is in memory, and keep the tables few. On a full disk the memtables stay, and a later call tries again.
     async fn write_tables(&mut self) -> Result<()> {
-        self.settle().await?;
+        if self.flush_retry_ns.is_some_and(|at| self.clock.monotonic_ns() < at) {
+            return Ok(());
+        }
+        if !self.replay.memory.table().is_empty() {
+            let next = self.replay.memory.next(Order::Deferred);
+            self.replay.full.push(std::mem::replace(&mut self.replay.memory, next).seal());
+        }
+        let newest_first: Vec<_> = self.replay.full.iter().rev().cloned().collect();
+        match self.keeper.settle_memory(&self.executor, &newest_first, self.recovered.end, self.clock.now()).await {
+            Err(error) if may_pass(&error) => {
+                if self.flush_retry_ns.replace(self.clock.monotonic_ns() + FLUSH_RETRY_NS).is_none() {
+                    tracing::warn!(shard = self.shard.0, %error, "a flush failed; will try again until it succeeds");
+                }
+                return Ok(());
+            }
+            flushed => flushed?,
+        }
+        drop(newest_first);
+        self.replay.full.clear();
+        self.flush_retry_ns = None;
         // Tables have it now.
         self.replay.set_aside = Default::default();
+        self.compact(Limits::default()).await
+    }
+
+    /// Compacts once by `limits`, and then until the tables are few.
+    async fn compact(&mut self, mut limits: Limits) -> Result<()> {
         let (clock, ring) = (Arc::clone(&self.clock), Arc::clone(&self.ring));
         self.keeper.serve(None, Arc::new(Snapshots::new(Arc::default())), clock, ring, self.ring_version);
-        while self.keeper.merge_once(&self.executor, Limits::default(), &|_| Duration::ZERO).await?.is_some() {}
-        self.keeper.remove_unread(&self.executor).await;
-        Ok(())
+        loop {
+            let merged = self.keeper.merge_once(&self.executor, std::mem::take(&mut limits), &|_| Duration::ZERO).await;
+            let has_merged = merged.map(|tables| tables.is_some());
+            // The next compaction may need the space.
+            self.keeper.remove_unread(&self.executor).await;
+            match has_merged {
+                Ok(true) => {}
+                Err(error) if !may_pass(&error) => return Err(error),
+                Ok(false) | Err(_) => return Ok(()),
+            }
+        }
     }
+}
+
+/// A full disk is waited for. A failed sync is final, whatever its cause.
+fn may_pass(error: &Error) -> bool {
+    error.is_no_space() && !matches!(error, Error::Io { op: "sync", .. })
 }

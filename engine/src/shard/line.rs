@@ -137,7 +137,13 @@ impl ShardCore {
         }
         let stands = |waiter: &Waiter| matches!(&waiter.answer, Answer::Gate { gate, .. } if Arc::ptr_eq(gate, failed));
         if self.waiters.iter().any(stands) {
-            self.poison(Stage::Sync, "another shard of the same commit stopped".to_owned());
+            let cause = "another shard of the same commit stopped".to_owned();
+            if self.log.leaves_in_entries() {
+                // The usual reason is the end of the leadership. A shard that failed has logged its own error.
+                self.stop_for_good(Stage::Sync, cause);
+            } else {
+                self.poison(Stage::Sync, cause);
+            }
         }
     }
 

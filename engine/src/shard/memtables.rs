@@ -119,7 +119,7 @@ impl ShardCore {
 
     /// A failure of the background as the answer to a write: nothing was done.
     pub(super) fn shown_to_writers(&self, why: &Error) -> Error {
-        if why.is_no_space() {
+        if why.is_no_space() && !matches!(why, Error::NoSpace { .. }) {
             Error::NoSpace { path: self.log.dir().shown(&self.log.dir().path) }
         } else {
             why.clone()

@@ -8,7 +8,7 @@ mod dependent;
 pub(crate) mod edits;
 pub mod entries;
 pub mod ephemeral;
-mod following;
+pub(crate) mod following;
 mod gate;
 mod gather;
 mod growth;

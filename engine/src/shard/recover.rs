@@ -48,6 +48,8 @@ pub struct Offline {
     /// What the log held. Its memory takes what comes next.
     pub replay: Replay,
     pub report: ShardReport,
+    /// At a follower whose last flush found the disk full: when to try again, by the monotonic clock.
+    pub(super) flush_retry_ns: Option<u64>,
 }
 
 impl Offline {
@@ -218,5 +220,6 @@ pub async fn recover_shard(
         recovered,
         replay,
         report,
+        flush_retry_ns: None,
     })
 }

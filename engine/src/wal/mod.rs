@@ -6,6 +6,7 @@ pub mod journal;
 pub mod journal_file;
 pub mod log;
 pub mod marks;
+pub mod quota;
 pub mod recovery;
 pub mod reread;
 pub mod segments;

@@ -533,7 +533,7 @@ fn one_wrong_clock_has_no_effect() {
 }
 
 fn outlives(run: fn(u64) -> Result<Totals, String>) -> BTreeMap<u64, Totals> {
-    let totals = for_each_seed(0..8, run);
+    let totals = for_each_seed(0..16, run);
     let sum = |of: fn(&Totals) -> u64| totals.values().map(of).sum::<u64>();
     let (take_overs, answered, lost) = (sum(|t| t.take_overs), sum(|t| t.answered), sum(|t| t.lost));
     println!("{} seeds: {take_overs} take-overs, {answered} answers, {lost} frames lost", totals.len());

@@ -29,6 +29,8 @@ pub struct DiskRoom {
 struct Needs {
     /// What each shard's memory takes as tables.
     memory: BTreeMap<ShardId, u64>,
+    /// What a replica's log and its next flush need.
+    log: u64,
     /// Shards that refuse puts.
     full: BTreeSet<ShardId>,
     /// The shard that merges part by part.
@@ -48,11 +50,17 @@ impl DiskRoom {
         self.shared.lock().memory.insert(shard, bytes);
     }
 
+    /// A replica keeps so many bytes free for its log and its next flush.
+    pub fn set_log_need(&self, bytes: u64) {
+        self.shared.lock().log = bytes;
+    }
+
     /// What a shard may use beyond what merges and the other shards need. `None`: nobody knows how much there is.
     pub fn left(&self, fs: &dyn Fs, shard: ShardId) -> Option<u64> {
         let DiskSpace { free, whole } = fs.space()?;
-        let others: u64 = self.shared.lock().memory.iter().filter(|(of, _)| **of != shard).map(|(_, need)| need).sum();
-        Some(free.saturating_sub(others + kept(whole)))
+        let needs = self.shared.lock();
+        let others: u64 = needs.memory.iter().filter(|(of, _)| **of != shard).map(|(_, need)| need).sum();
+        Some(free.saturating_sub(others + kept(whole)).saturating_sub(needs.log))
     }
 
     /// The shard begins to refuse puts, or ends. True if it is the first of all, or the last.
@@ -88,7 +96,7 @@ impl DiskRoom {
 
 /// What merges may use when all else is full: some tables, since each run that is merged keeps one
 /// of which a part is written already.
-fn kept(whole: u64) -> u64 {
+pub(crate) fn kept(whole: u64) -> u64 {
     (whole / KEPT).min(KEPT_MAX).max(TABLES_MIN / KEPT * table_bytes_of(whole))
 }
 

@@ -11,6 +11,8 @@
 //! | `journaled`, so [`Log::secured`] | durable there | agreed |
 //! | [`Watermarks::durable`](crate::wal::Watermarks::durable) | durable in the log | agreed, and durable here |
 
+use std::sync::Arc;
+
 use super::{Log, SLOT_BATCH_AT, Sealed};
 use crate::format::batch::BATCH_HEADER_LEN;
 use crate::format::cut::CutWriter;
@@ -18,6 +20,7 @@ use crate::format::frame::{decode_again, frame_len};
 use crate::format::record::RecordRef;
 use crate::ids::{CommitTs, Lsn};
 use crate::runtime::buffer::Backing;
+use crate::wal::quota::Quota;
 
 /// What the log of a copy knows besides.
 pub(super) struct Entries {
@@ -25,16 +28,50 @@ pub(super) struct Entries {
     files_end: Lsn,
     /// Everything before this is durable in this copy's log of entries.
     kept: Lsn,
+    quota: Option<Arc<Quota>>,
+    /// Quota was drawn for the log up to here. A write is checked more than once, and draws once.
+    paid_to: Lsn,
 }
 
 impl Log {
     /// From now on what is appended leaves in entries. To be called before the first append.
     pub fn leave_in_entries(&mut self) {
         let end = self.marks.appended();
-        self.entries = Some(Entries { files_end: end, kept: end });
+        self.entries = Some(Entries { files_end: end, kept: end, quota: None, paid_to: end });
         // The files are never free to be written, and whatever waits may go into the next entry.
         self.in_flight = true;
         self.journal_part_max = usize::MAX;
+    }
+
+    /// From now on puts draw on this quota.
+    pub fn limit_puts(&mut self, quota: Arc<Quota>) {
+        if let Some(entries) = &mut self.entries {
+            // Only a log with this error set asks `draw_quota`, so a database without replicas pays nothing for it.
+            self.disk_full = Some(quota.refusal());
+            entries.quota = Some(quota);
+        }
+    }
+
+    /// Whether the quota covers a put of `len` bytes. False if there is no quota.
+    #[inline(never)]
+    pub(super) fn draw_quota(&mut self, len: usize) -> bool {
+        let Some(Entries { quota: Some(quota), paid_to, .. }) = &mut self.entries else { return false };
+        let appended = self.marks.appended();
+        let end = appended.advance(len as u64);
+        if end > *paid_to {
+            if !quota.draw(end.bytes_since(appended.max(*paid_to))) {
+                self.disk_full = Some(quota.refusal());
+                return false;
+            }
+            *paid_to = end;
+        }
+        true
+    }
+
+    /// Whether puts are refused for lack of disk space.
+    pub fn refuses_writes(&self) -> bool {
+        let quota = self.entries.as_ref().and_then(|entries| entries.quota.as_ref());
+        quota.map_or_else(|| self.no_spare().is_some(), |quota| quota.refuses_all())
     }
 
     pub fn leaves_in_entries(&self) -> bool {
@@ -72,6 +109,10 @@ impl Log {
             copied = end;
         }
         self.journaling = copied;
+        if let Some(entries) = &mut self.entries {
+            // The leader takes all quota drawn before a cut as spent, so a write that still waits draws again.
+            entries.paid_to = Lsn::ZERO;
+        }
         copied
     }
 

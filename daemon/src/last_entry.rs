@@ -1,0 +1,33 @@
+//! The last log entry of a stopped node, as `corering stat` and `corering cluster alone` print it.
+
+use std::fmt;
+use std::path::Path;
+
+use corering_engine::Error;
+use corering_engine::copy::{self, last_entry};
+use corering_engine::runtime::Host as _;
+use corering_engine::runtime::host::Machine;
+use serde_json::{Value, json};
+
+use crate::moment::print_moment;
+
+pub struct LastEntry(copy::LastEntry);
+
+impl LastEntry {
+    /// `None`: the directory is no node's.
+    pub fn of(dir: &Path) -> Result<Option<LastEntry>, Error> {
+        Ok(last_entry(&Machine::new(dir, false)?.fs())?.map(LastEntry))
+    }
+
+    pub fn to_json(&self) -> Value {
+        let copy::LastEntry { place, unix_ms } = self.0;
+        json!({ "term": place.term.0, "index": place.index.0, "unix_ms": unix_ms })
+    }
+}
+
+impl fmt::Display for LastEntry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let copy::LastEntry { place, unix_ms } = self.0;
+        write!(f, "last log entry: term {}, index {}; last write at {}", place.term, place.index, print_moment(unix_ms))
+    }
+}
