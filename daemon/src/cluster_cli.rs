@@ -59,7 +59,11 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
         Some(("remove", matches)) => order("REMOVE", matches),
         Some(("alone", matches)) => {
             let dir = matches.get_one::<PathBuf>("dir").cloned().unwrap_or_default();
+            let last = crate::last_entry::LastEntry::of(&dir);
             join::leave(&dir)?;
+            if let Ok(Some(last)) = last {
+                exit::print(format_args!("{last}\n"))?;
+            }
             exit::print(format_args!("{} is an ordinary database: `corering serve` serves it\n", dir.display()))
         }
         _ => {

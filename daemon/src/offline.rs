@@ -69,10 +69,13 @@ pub fn run_stat(matches: &ArgMatches) -> Result<(), Failure> {
         return live::run(matches);
     }
     let stat = check::stat(&dir(matches)).map_err(while_open)?;
+    let last = crate::last_entry::LastEntry::of(&dir(matches))?;
     if matches.get_flag("json") {
-        exit::print(format_args!("{}\n", stat_json(&stat)))
+        let mut json = stat_json(&stat);
+        json["last_entry"] = last.map_or(Value::Null, |last| last.to_json());
+        exit::print(format_args!("{json}\n"))
     } else {
-        exit::print(format_args!("{stat}\n"))
+        exit::print(format_args!("{stat}\n{}", last.map_or_else(String::new, |last| format!("{last}\n"))))
     }
 }
 

@@ -13,9 +13,10 @@ use std::sync::{Arc, OnceLock, Weak, mpsc};
 use std::time::Duration;
 
 use corering_engine::consensus::{Group, Member, Node as GroupNode, NodeOptions, OFF_MS_MAX, Term};
-use corering_engine::copy::{Copy, Taken, Voting, found, give};
+use corering_engine::copy::{Copy, Monitor, Taken, Voting, fit_to_disk, found, give};
 use corering_engine::format::peer::may_overtake;
 use corering_engine::layout::NODE_FILE;
+use corering_engine::pending::pending;
 use corering_engine::runtime::host::Machine;
 use corering_engine::runtime::links::{Dial, Links, Outlet};
 use corering_engine::runtime::net::connect;
@@ -155,6 +156,8 @@ struct Bells {
 /// What the thread of the group works with.
 struct Life {
     host: Arc<dyn Host>,
+    machine: Arc<Machine>,
+    node_options: NodeOptions,
     options: Options,
     voting: Voting,
     control: Control,
@@ -188,7 +191,16 @@ impl Node {
         let voting = Voting { votes: copies.into(), may_vote };
         let node_options =
             NodeOptions { failover, leases, history_bytes: options.history_bytes, ..NodeOptions::default() };
-        let life = Life { host, options, voting, control, bells: Arc::clone(&bells) };
+        let node_options = fit_to_disk(node_options, &*host.fs());
+        let life = Life {
+            host,
+            machine: Arc::clone(&machine),
+            node_options,
+            options,
+            voting,
+            control,
+            bells: Arc::clone(&bells),
+        };
         let chaos = Arc::new(Chaos::new(allows_chaos));
         let (to_read, of_group) = (Arc::clone(&links), Arc::clone(&chaos));
         let thread = machine.start_thread("corering-group", move |executor| {
@@ -363,23 +375,53 @@ async fn watch_clock(group: Arc<GroupNode>, executor: Rc<dyn Executor>) {
 
 impl Life {
     async fn live(self, executor: Rc<dyn Executor>, group: Arc<GroupNode>, peers: Arc<dyn Peers>) {
-        let of_frames = Arc::clone(&group);
+        let monitor = Monitor::new(&self.host, Arc::clone(&group) as _, Arc::clone(&peers), self.node_options);
+        let (of_frames, of_reports) = (Arc::clone(&group), Arc::clone(&monitor));
         let receive = async move {
             loop {
-                if let Err(why) = of_frames.arrived(&peers.receive().await) {
+                let arrived = peers.receive().await;
+                if !of_reports.arrived(&arrived)
+                    && let Err(why) = of_frames.arrived(&arrived)
+                {
                     tracing::debug!("a frame is not for this node: {why}");
                 }
             }
         };
         executor.spawn(TaskClass::Foreground, Box::pin(receive));
         executor.spawn(TaskClass::Foreground, Box::pin(watch_clock(Arc::clone(&group), Rc::clone(&executor))));
-        if let Err(error) = self.follow_and_lead(&executor, group).await {
-            self.control.send(Event::NodeFailed(error));
+        // The replica waits for shard locks and for its disk, and copies large values. Heartbeats must not, so it has its own thread.
+        let (machine, control, (end, ended)) = (Arc::clone(&self.machine), self.control.clone(), pending(None));
+        let thread = machine.start_thread("corering-replica", move |executor| {
+            Box::pin(async move { end.complete(self.replicate(&executor, group, &monitor).await) })
+        });
+        let replicated = async { thread?.started().map(|()| ended)?.await };
+        if let Err(error) = replicated.await {
+            control.send(Event::NodeFailed(error));
         }
     }
 
-    async fn follow_and_lead(&self, executor: &Rc<dyn Executor>, group: Arc<dyn Group>) -> Result<(), Error> {
-        let mut copy = self.open(&group).await?;
+    async fn replicate(
+        &self,
+        executor: &Rc<dyn Executor>,
+        group: Arc<dyn Group>,
+        monitor: &Arc<Monitor>,
+    ) -> Result<(), Error> {
+        monitor.start(executor);
+        let Err(error) = self.follow_and_lead(executor, group, monitor).await else { return Ok(()) };
+        if !monitor.await_refill(&error, &**executor).await {
+            return Err(error);
+        }
+        self.control.send(Event::LeftBehind);
+        Ok(())
+    }
+
+    async fn follow_and_lead(
+        &self,
+        executor: &Rc<dyn Executor>,
+        group: Arc<dyn Group>,
+        monitor: &Arc<Monitor>,
+    ) -> Result<(), Error> {
+        let mut copy = self.open(&group).await?.monitored(Arc::clone(monitor));
         loop {
             let leads = async { Some(copy.follow().await) };
             let leaves = async {
@@ -402,7 +444,7 @@ impl Life {
                     lead.ended().await?;
                     self.control.send(Event::LeadsNoMore);
                     self.bells.closed.heard().await;
-                    self.open(&group).await?
+                    self.open(&group).await?.monitored(Arc::clone(monitor))
                 }
             };
         }
