@@ -1,1 +1,265 @@
-//! Full disks, damaged tables and large values in a cluster.
+//! A cluster of processes and its storage: full disks, damaged tables, large values, long commands, and `cluster alone`.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant, SystemTime};
+
+use corering_daemon::resp::Value;
+use corering_proof::disk::{Shape, SmallDisk};
+
+use crate::common::cluster::{Cluster, NODES};
+use crate::common::{Client, Server, SetAtEnd, corering, until};
+
+/// Does not compress.
+fn value(n: usize, len: usize) -> Vec<u8> {
+    let mut state = n as u64 + 1;
+    let mut word = || {
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (state ^ (state >> 32)).to_le_bytes()
+    };
+    let mut bytes = Vec::with_capacity(len);
+    while bytes.len() < len {
+        bytes.extend_from_slice(&word());
+    }
+    bytes
+}
+
+/// The reply of whichever node leads. A failover on a busy machine only makes it try again.
+fn call<A: AsRef<[u8]>>(cluster: &Cluster, args: &[A]) -> Value {
+    let mut reply = None;
+    until("a leader answers", || {
+        let answer = Client::try_connect(cluster.port(cluster.leader())).and_then(|mut client| client.try_call(args));
+        let is_final = |answer: &Value| match answer {
+            Value::Error(text) => text.starts_with(b"MISCONF") || String::from_utf8_lossy(text).contains("damaged"),
+            _ => true,
+        };
+        reply = answer.ok().filter(is_final);
+        reply.is_some()
+    });
+    reply.unwrap()
+}
+
+fn set(cluster: &Cluster, n: usize, len: usize) -> Value {
+    call(cluster, &[b"SET".to_vec(), format!("key:{n}").into_bytes(), value(n, len)])
+}
+
+fn has(cluster: &Cluster, n: usize, len: usize) -> bool {
+    call(cluster, &["GET", &format!("key:{n}")]) == Value::Bulk(value(n, len))
+}
+
+fn term(cluster: &Cluster) -> String {
+    let info = String::from_utf8_lossy(call(cluster, &["CLUSTER", "INFO"]).as_bytes().unwrap()).into_owned();
+    info.lines().find(|line| line.starts_with("cluster_current_epoch")).unwrap().to_owned()
+}
+
+fn lead(cluster: &Cluster, at: usize) {
+    until("the node leads", || {
+        let _ = cluster.run(&["cluster", "lead", &at.to_string()]);
+        cluster.leader() == at
+    });
+}
+
+fn log(cluster: &Cluster, at: usize) -> String {
+    cluster.nodes[at].as_ref().unwrap().log_text()
+}
+
+fn run_on(words: &[&str], dir: &Path) -> String {
+    let ran = corering(&[words, &[dir.to_str().unwrap()]].concat());
+    assert!(ran.status.success(), "{ran:?}");
+    String::from_utf8(ran.stdout).unwrap()
+}
+
+#[test]
+fn full_disks_refuse_writes_and_nodes_restart_on_them() {
+    const LEN: usize = 200_000;
+    let shape = Shape { tmpfs_mib: 80, ext4_mib: 64, mkfs: &[] };
+    let disks = (0..NODES).map(|_| SmallDisk::make("full_disks_refuse_writes_and_nodes_restart_on_them", &shape));
+    let Some(disks) = disks.collect::<Option<Vec<_>>>() else { return };
+    let mut cluster = Cluster::founded_after(&[], |cluster| {
+        cluster.stop(0);
+        std::fs::remove_dir_all(cluster.dir(0)).unwrap();
+        for (at, disk) in disks.iter().enumerate() {
+            std::fs::create_dir(disk.path().join("data")).unwrap();
+            std::os::unix::fs::symlink(disk.path().join("data"), cluster.dir(at)).unwrap();
+        }
+        cluster.start(0, &[]);
+    });
+    let mut stored = 0;
+    // A refusal may pass, while a flush frees the log.
+    for _ in 0..4 {
+        let refusal = loop {
+            match set(&cluster, stored, LEN) {
+                Value::Error(text) => break String::from_utf8_lossy(&text).into_owned(),
+                _ => stored += 1,
+            }
+        };
+        assert!(refusal.starts_with("MISCONF no space left for the disk of node"), "{refusal}");
+        std::thread::sleep(Duration::from_millis(500));
+    }
+    assert!(stored * LEN > 10 << 20, "only {stored} values fit\n{}", cluster.logs());
+    assert!(cluster.nodes.iter_mut().flatten().all(Server::is_running), "{}", cluster.logs());
+
+    cluster.nodes.iter_mut().filter_map(Option::take).for_each(|mut node| node.kill());
+    (0..NODES).for_each(|at| cluster.start(at, &[]));
+    assert!((0..stored).step_by(7).all(|n| has(&cluster, n, LEN)));
+    until("node 2 has everything", || cluster.behind(2) == Some(0));
+    cluster.stop(2);
+    run_on(&["cluster", "alone"], &cluster.dir(2));
+    let alone = Server::start_logging(&cluster.dir(2), disks[2].beside(), &[]).unwrap();
+    assert_eq!(alone.client().integer("DBSIZE"), stored as i64);
+
+    assert!(!call(&cluster, &["DEL", "key:0"]).is_error());
+    assert!(!call(&cluster, &["FLUSHALL"]).is_error());
+    for n in 0..stored / 2 {
+        until("writes resume", || !set(&cluster, n, LEN).is_error());
+    }
+    assert!(cluster.nodes.iter_mut().flatten().all(Server::is_running), "{}", cluster.logs());
+}
+
+fn files_in(dir: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    entries.flat_map(|path| if path.is_dir() { files_in(&path) } else { vec![path] }).collect()
+}
+
+#[test]
+fn a_node_with_a_damaged_table_is_refilled_from_a_sound_one() {
+    const KEYS: usize = 20;
+    const LEN: usize = 100_000;
+    // The other nodes get these keys as tables.
+    let mut cluster = Cluster::founded_after(&[], |cluster| {
+        let mut client = Client::connect(cluster.port(0));
+        (0..KEYS).for_each(|n| drop(client.call(&[b"SET".to_vec(), format!("key:{n}").into_bytes(), value(n, LEN)])));
+    });
+    cluster.stop(1);
+    let table = files_in(&cluster.dir(1)).into_iter().find(|path| path.extension().is_some_and(|end| end == "table"));
+    let (table, at) = (table.unwrap(), LEN / 2);
+    let mut bytes = std::fs::read(&table).unwrap();
+    bytes[at] ^= 4;
+    std::fs::write(&table, bytes).unwrap();
+    cluster.start(1, &[]);
+    until("node 1 reads the damage", || {
+        lead(&cluster, 1);
+        !(0..KEYS).all(|n| has(&cluster, n, LEN))
+    });
+    until("node 1 is refilled", || log(&cluster, 1).matches("joined the cluster").count() == 2);
+    cluster.await_votes(NODES);
+    lead(&cluster, 1);
+    assert!((0..KEYS).all(|n| has(&cluster, n, LEN)), "{}", cluster.logs());
+}
+
+/// Whether `work` ends in the term in which it began, in one of three attempts. A busy machine may cause an election by itself.
+fn keeps_the_leadership(cluster: &Cluster, mut work: impl FnMut(Client) -> bool) -> bool {
+    (0..3).any(|_| {
+        let before = term(cluster);
+        work(Client::connect(cluster.port(cluster.leader()))) && term(cluster) == before
+    })
+}
+
+#[test]
+fn a_large_value_is_replicated_without_an_election() {
+    let cluster = Cluster::new(&["--memory", "2gb"]);
+    let large = value(0, 1 << 20).repeat(100);
+    let write =
+        |mut client: Client| client.try_call(&[b"SET", b"large".as_slice(), &large]).is_ok_and(|ok| !ok.is_error());
+    assert!(keeps_the_leadership(&cluster, write), "{}", cluster.logs());
+    lead(&cluster, (cluster.leader() + 1) % NODES);
+    assert!(call(&cluster, &["GET", "large"]) == Value::Bulk(large));
+}
+
+#[test]
+fn a_long_transaction_beside_other_writers_causes_no_election() {
+    let cluster = Cluster::new(&[]);
+    set(&cluster, 0, 4 << 20);
+    let mut commands = 16;
+    let long_exec = |mut client: Client| {
+        let (is_over, port) = (AtomicBool::new(false), cluster.port(cluster.leader()));
+        std::thread::scope(|scope| {
+            let _end = SetAtEnd(&is_over);
+            for n in 0..8 {
+                let (mut writer, key, is_over) = (Client::connect(port), format!("other:{n}"), &is_over);
+                scope.spawn(
+                    move || while !is_over.load(Ordering::Relaxed) && writer.try_call(&["INCR", &key]).is_ok() {},
+                );
+            }
+            // It grows until it holds its shard for three times `failover`.
+            loop {
+                let mut queue =
+                    [&["MULTI"][..]].into_iter().chain(std::iter::repeat_n(&["BITCOUNT", "key:0"][..], commands));
+                let is_queued = queue.all(|command| client.try_call(command).is_ok());
+                let began = Instant::now();
+                if !is_queued || !client.try_call(&["EXEC"]).is_ok_and(|reply| !reply.is_error()) {
+                    return false;
+                }
+                if began.elapsed() > Duration::from_millis(2100) {
+                    return true;
+                }
+                commands *= 2;
+            }
+        })
+    };
+    assert!(keeps_the_leadership(&cluster, long_exec), "{}", cluster.logs());
+}
+
+fn token(mut client: Client) -> Option<i64> {
+    client.try_call(&["SESSION.OPEN"]).ok()?;
+    client.try_call(&["LOCK.ACQUIRE", "door"]).ok()?.as_array()?[0].as_integer()
+}
+
+#[test]
+fn a_stale_node_made_alone_shows_its_last_entry_and_repeats_no_token() {
+    let now_ms = || SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_millis() as u64;
+    let mut cluster = Cluster::new(&[]);
+    cluster.stop(2);
+    let stopped_ms = now_ms();
+    [1, 0, 1].into_iter().for_each(|at| lead(&cluster, at));
+    let mut before = None;
+    until("the lock is granted", || {
+        before = token(Client::connect(cluster.port(cluster.leader())));
+        before.is_some()
+    });
+    cluster.nodes.iter_mut().filter_map(Option::take).for_each(|mut node| node.kill());
+
+    let [latest, stale] = [1, 2].map(|at| {
+        let stat: serde_json::Value = serde_json::from_str(&run_on(&["stat", "--json"], &cluster.dir(at))).unwrap();
+        ["term", "index", "unix_ms"].map(|name| stat["last_entry"][name].as_u64().unwrap())
+    });
+    assert!(stale[0] < latest[0] && stale[1] < latest[1], "{stale:?}, {latest:?}");
+    assert!(stale[2] <= stopped_ms && (stopped_ms..=now_ms()).contains(&latest[2]), "{stale:?}, {latest:?}");
+    let line = format!("last log entry: term {}, index {}; last write at 2", stale[0], stale[1]);
+    assert!(run_on(&["stat"], &cluster.dir(2)).contains(&line));
+    assert!(run_on(&["cluster", "alone"], &cluster.dir(2)).contains(&line));
+
+    let alone = Server::start_in(&cluster.dir(2), &[]);
+    let after = token(alone.client()).unwrap();
+    // The clock alone would carry it past the token before; the margin is for a cluster that was ahead of its clock.
+    assert!(after > before.unwrap() + (1 << 39), "{after} after {before:?}");
+}
+
+#[test]
+fn a_lost_leadership_under_writes_logs_no_error() {
+    let cluster = Cluster::new(&[]);
+    let is_over = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let _end = SetAtEnd(&is_over);
+        for _ in 0..4 {
+            scope.spawn(|| {
+                while !is_over.load(Ordering::Relaxed) {
+                    let Ok(mut client) = Client::try_connect(cluster.port(0)) else { continue };
+                    let keys = ["MSET", "a", "1", "b", "1", "c", "1", "d", "1", "e", "1", "f", "1"];
+                    while !is_over.load(Ordering::Relaxed) && client.try_call(&keys).is_ok_and(|ok| !ok.is_error()) {}
+                }
+            });
+        }
+        lead(&cluster, 0);
+        call(&cluster, &["DEL", "a"]);
+        until("clients write", || call(&cluster, &["EXISTS", "a"]) == Value::Integer(1));
+        let followers = |signal| cluster.nodes[1..].iter().flatten().for_each(|node| node.signal(signal));
+        followers("STOP");
+        until("node 0 steps down", || {
+            Client::try_connect(cluster.port(0))
+                .is_ok_and(|mut client| client.try_call(&["GET", "a"]).is_ok_and(|reply| reply.is_error()))
+        });
+        followers("CONT");
+    });
+    assert!(!log(&cluster, 0).contains("the shard stops"), "{}", log(&cluster, 0));
+}

@@ -115,14 +115,17 @@ impl Copy {
             return Err(Error::invalid("this replica has a damaged table: it has to be refilled"));
         }
         let is_slow_tick = self.ticks.is_multiple_of(SLOW_TICKS);
-        self.ticks += 1;
         let space = monitor.space(self.unsaved.bytes());
+        // The search for garbage reads samples of the tables.
+        let garbage_parts =
+            space.garbage_parts().filter(|_| space.is_low() || self.ticks.is_multiple_of(10 * SLOW_TICKS));
+        self.ticks += 1;
         self.following.room().set_log_need(space.closed_to_compaction());
         let overdue = self.unsaved.fit(space, is_slow_tick);
         if is_slow_tick || overdue.is_some() {
             self.apply_and_flush(overdue).await?;
         }
-        if is_slow_tick && let Some(damage) = self.following.maintain(space.is_low()).await? {
+        if is_slow_tick && let Some(damage) = self.following.maintain(garbage_parts).await? {
             monitor.note_damage(&damage);
         }
         monitor.note_applied(self.applied, self.unsaved.bytes());

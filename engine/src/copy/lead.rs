@@ -63,15 +63,15 @@ impl Lead {
             proposed: Cell::new((applied, 0)),
             sent: RefCell::default(),
             unsaved: RefCell::new(unsaved),
+            monitor: monitor.as_ref().map(|(monitor, _)| Arc::clone(monitor)),
         });
         executor.spawn(TaskClass::Foreground, Box::pin(propose(Rc::clone(&leading))));
         executor.spawn(TaskClass::Foreground, Box::pin(confirm(Rc::clone(&leading))));
-        let monitor = monitor.map(|(monitor, room)| {
-            let supervisor = Supervisor::new(Rc::clone(&leading), Arc::clone(&monitor), room);
+        if let Some((monitor, room)) = monitor {
+            let supervisor = Supervisor::new(Rc::clone(&leading), monitor, room);
             executor.spawn(TaskClass::Foreground, Box::pin(supervisor.run()));
-            monitor
-        });
-        executor.spawn(TaskClass::Foreground, Box::pin(keep_members(Rc::clone(&leading), voting, monitor)));
+        }
+        executor.spawn(TaskClass::Foreground, Box::pin(keep_members(Rc::clone(&leading), voting)));
         executor.spawn(TaskClass::Foreground, Box::pin(listen(leading, told)));
         (Lead { ended }, entries)
     }
@@ -111,6 +111,7 @@ pub(super) struct Leading {
     /// Cuts that this copy's log may lack, oldest first.
     sent: RefCell<VecDeque<Sent>>,
     pub unsaved: RefCell<Unsaved>,
+    monitor: Option<Arc<Monitor>>,
 }
 
 struct Sent {
@@ -206,8 +207,8 @@ async fn confirm(leading: Rc<Leading>) {
 }
 
 /// Has copies vote that have everything, as far as there is need of votes.
-async fn keep_members(leading: Rc<Leading>, voting: Voting, monitor: Option<Arc<Monitor>>) {
-    let Leading { group, term, executor, .. } = &*leading;
+async fn keep_members(leading: Rc<Leading>, voting: Voting) {
+    let Leading { group, term, executor, monitor, .. } = &*leading;
     let mut agreed = Index(u64::MAX);
     loop {
         let status = group.status();
@@ -240,6 +241,8 @@ async fn listen(leading: Rc<Leading>, told: Completer<()>) {
         }
     };
     let why = ended.as_ref().err().map_or_else(|| "another copy leads".to_owned(), Error::to_string);
+    // The tables forget their damage when they are opened again.
+    leading.report_damage();
     leading.entries.give_up(&why);
     told.complete(ended);
 }
@@ -282,6 +285,15 @@ impl Leading {
         }
         if let Some(through) = self.unsaved.borrow_mut().overdue() {
             self.entries.save(through);
+        }
+    }
+
+    /// Tells the monitor if a table was found damaged.
+    pub fn report_damage(&self) {
+        if let Some(monitor) = &self.monitor
+            && let Some(error) = self.entries.damage()
+        {
+            monitor.note_damage(&error);
         }
     }
 

@@ -39,6 +39,7 @@ pub struct Space {
     /// Free bytes beyond those, and beyond the reserve of compactions.
     spare: u64,
     segment_bytes: u64,
+    is_half_full: bool,
 }
 
 impl Space {
@@ -47,7 +48,8 @@ impl Space {
         // One segment is allocated ahead, a restart begins another, and a third fills with deletes before they are flushed.
         let needed = 3 * log.segment_bytes + log.kept_bytes + as_tables(unflushed);
         let spare = disk.map_or(u64::MAX, |disk| disk.free.saturating_sub(needed + kept(disk.whole)));
-        Space { needed, spare, segment_bytes: log.segment_bytes }
+        let is_half_full = disk.is_some_and(|disk| disk.free < disk.whole / 2);
+        Space { needed, spare, segment_bytes: log.segment_bytes, is_half_full }
     }
 
     /// See [`HealthReport::headroom`].
@@ -63,6 +65,12 @@ impl Space {
     /// Whether to flush and compact for space. This starts before writes are refused, and ends after they resume.
     pub fn is_low(self) -> bool {
         self.headroom() < 2 * self.resume()
+    }
+
+    /// A follower compacts all its tables when more than one part in so many of them is garbage. It applies nothing meanwhile, so it does not
+    /// while the disk has plenty of space.
+    pub fn garbage_parts(self) -> Option<u64> {
+        if self.is_low() { Some(16) } else { self.is_half_full.then_some(2) }
     }
 
     /// With more unflushed log than this, memtables are flushed. So the log shrinks as the disk fills.

@@ -53,8 +53,8 @@ impl Supervisor {
             let is_slow_tick = tick.is_multiple_of(SLOW_TICKS);
             self.free_own_disk(is_slow_tick);
             self.limit_writes(&status);
-            if let Some(error) = is_slow_tick.then(|| self.leading.entries.damage()).flatten() {
-                self.monitor.note_damage(&error);
+            if is_slow_tick {
+                self.leading.report_damage();
             }
             self.repair(&status);
             self.recent = status.agreed;

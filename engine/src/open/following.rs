@@ -188,9 +188,9 @@ impl Following {
         Ok(in_tables.into_iter().min().unwrap_or_default())
     }
 
-    /// With `reclaim`, shards compact tables of which much was deleted. Gives the first damage that is known in any table.
-    pub async fn maintain(&mut self, reclaim: bool) -> Result<Option<Error>> {
-        let damage = ask_all(&self.of.started, |_, reply| Order::Maintain { reclaim, reply }).await?;
+    /// Shards compact their tables if more than one part in `garbage_parts` is garbage. Gives the first damage that is known in any table.
+    pub async fn maintain(&mut self, garbage_parts: Option<u64>) -> Result<Option<Error>> {
+        let damage = ask_all(&self.of.started, |_, reply| Order::Maintain { garbage_parts, reply }).await?;
         Ok(damage.into_iter().flatten().next())
     }
 

@@ -36,7 +36,7 @@ pub enum Order {
     /// Take cuts that the group agreed on, and have the commit that is given in tables. Tells up to which commit everything is there.
     Take(Arc<[Vec<u8>]>, Option<CommitTs>, Completer<CommitTs>),
     /// At a follower: free disk space if asked to, and report a damaged table.
-    Maintain { reclaim: bool, reply: Completer<Option<Error>> },
+    Maintain { garbage_parts: Option<u64>, reply: Completer<Option<Error>> },
     /// Tell the sessions that are this shard's by the ring given.
     Sessions(Arc<Ring>, Completer<Vec<(SessionId, CommitTs, StoredSession)>>),
     /// Tells the edits of collections that it has found, too.
@@ -205,7 +205,7 @@ async fn live(
             Order::MoveOut(order, reply) => reply.complete(offline.move_out(&order).await),
             Order::TakeIn(tables, newest, reply) => reply.complete(offline.take_in(tables, newest).await),
             Order::Take(cuts, overdue, reply) => reply.complete(offline.take(&cuts, overdue).await),
-            Order::Maintain { reclaim, reply } => reply.complete(offline.maintain(reclaim).await),
+            Order::Maintain { garbage_parts, reply } => reply.complete(offline.maintain(garbage_parts).await),
             Order::Sessions(ring, reply) => reply.complete(offline.sessions(&ring)),
             Order::Leave => return Ok(()),
             Order::Serve(order, reply) => {

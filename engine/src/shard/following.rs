@@ -20,8 +20,6 @@ use crate::table::table_set::TableSet;
 use crate::table::worth::worth_of;
 use crate::txn::snapshots::Snapshots;
 
-/// On a full disk, tables are compacted when more than one part in so many of them is garbage.
-const GARBAGE_PARTS: u64 = 16;
 const FLUSH_RETRY_NS: u64 = 1_000_000_000;
 
 /// The first table in which a damaged block was found.
@@ -56,9 +54,11 @@ impl Offline {
         Ok(in_tables(self.replay.memtables()))
     }
 
-    /// With `reclaim`, compacts all tables if enough of them was deleted. Gives the first damage that is known.
-    pub(crate) async fn maintain(&mut self, reclaim: bool) -> Result<Option<Error>> {
-        if reclaim && self.has_garbage().await {
+    /// Compacts all tables if more than one part in `garbage_parts` is garbage. Gives the first damage that is known.
+    pub(crate) async fn maintain(&mut self, garbage_parts: Option<u64>) -> Result<Option<Error>> {
+        if let Some(parts) = garbage_parts
+            && self.has_garbage(parts).await
+        {
             // A compaction drops the pages of collections that the tables do not name, so nothing may be left in memory.
             if self.replay.memtables().any(|memtable| !memtable.is_empty()) {
                 self.write_tables().await?;
@@ -70,13 +70,13 @@ impl Offline {
         Ok(damage_in(&self.keeper.tables()))
     }
 
-    async fn has_garbage(&self) -> bool {
+    async fn has_garbage(&self, parts: u64) -> bool {
         let (active, sealed) =
             (Arc::clone(self.replay.memory.table()), self.replay.full.iter().rev().cloned().collect());
         let state = Arc::new(ReadState { active, sealed, tables: self.keeper.tables() });
         let now = self.clock.now();
         let worth = off_core(&*self.executor, move || worth_of(&state, &[], &now)).await;
-        worth.is_ok_and(|worth| worth.hidden > worth.bytes / GARBAGE_PARTS)
+        worth.is_ok_and(|worth| worth.hidden > worth.bytes / parts)
     }
 
     /// Write all that is in memory, and keep the tables few. On a full disk the memtables stay, and a later call tries again.

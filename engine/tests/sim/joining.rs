@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corering_engine::consensus::{CopyId, Founding, Group, Member, Members, Node, NodeOptions, Place, Status};
-use corering_engine::copy::{Copy, Taken, fill, found, give, has_copy};
+use corering_engine::copy::{Copy, Monitor, Taken, Transfer, fit_to_disk, found, give, has_copy, receive_snapshot};
 use corering_engine::layout::is_old_segment;
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::runtime::sim::{CrashKind, Link, Phase, Rng, Sim, Stop, World};
@@ -24,15 +24,15 @@ use crate::support::group::Alone;
 use crate::support::line::{Line, connect};
 use crate::support::users::{Known, check, serve};
 
-const MS: Duration = Duration::from_millis(1);
-const NODES: usize = 3;
+pub const MS: Duration = Duration::from_millis(1);
+pub const NODES: usize = 3;
 const CLUSTER: u64 = 7;
 
-fn text(e: impl std::fmt::Display) -> String {
+pub fn text(e: impl std::fmt::Display) -> String {
     e.to_string()
 }
 
-fn node(at: usize) -> NodeId {
+pub fn node(at: usize) -> NodeId {
     NodeId(at as u16)
 }
 
@@ -40,34 +40,36 @@ fn node(at: usize) -> NodeId {
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Totals {
     /// Copies that were filled, and attempts that broke off.
-    filled: u64,
+    pub filled: u64,
     broken_off: u64,
-    left_behind: u64,
+    pub left_behind: u64,
     /// Of the members, as far as leaders were seen with them.
     changes: u64,
-    take_overs: u64,
+    pub take_overs: u64,
     answered: u64,
 }
 
-struct Shared {
-    world: World,
+pub struct Shared {
+    pub world: World,
     seed: u64,
     /// The part in the group that each machine's present life has.
-    nodes: RefCell<[Option<Arc<Node>>; NODES]>,
+    pub nodes: RefCell<[Option<Arc<Node>>; NODES]>,
     /// Who wants to be filled by a machine.
     calls: [RefCell<VecDeque<Line>>; NODES],
     /// The machine has lost what it had.
-    is_wiped: [Cell<bool>; NODES],
+    pub is_wiped: [Cell<bool>; NODES],
     is_founded: Cell<bool>,
     ids: Cell<u64>,
-    known: Rc<Known>,
+    pub known: Rc<Known>,
     /// Of the engine that began to serve last.
-    client: RefCell<Option<Client>>,
-    totals: Cell<Totals>,
+    pub client: RefCell<Option<Client>>,
+    pub totals: Cell<Totals>,
     /// As a leader was last seen with them.
     members: RefCell<Members>,
     /// Why a filling broke off last: as the new copy tells it, and as the leader does.
-    broke_off: [RefCell<String>; 2],
+    pub broke_off: [RefCell<String>; 2],
+    /// Of the machine that began to be filled last.
+    pub transfer: RefCell<Rc<Transfer>>,
     wrong: RefCell<Option<String>>,
 }
 
@@ -79,7 +81,7 @@ impl Shared {
     }
 
     /// Of the newest leader.
-    fn leader(&self) -> Option<(usize, Status)> {
+    pub fn leader(&self) -> Option<(usize, Status)> {
         let nodes = self.nodes.borrow();
         let all = nodes.iter().enumerate().filter_map(|(at, node)| Some((at, node.as_ref()?.status())));
         all.filter(|(_, status)| status.leader == Some(status.id)).max_by_key(|(_, status)| status.term)
@@ -90,12 +92,12 @@ impl Shared {
         Member { id: CopyId(self.ids.get()), node: node(at), votes: false, about: [].into() }
     }
 
-    fn do_all_vote(&self) -> bool {
+    pub fn do_all_vote(&self) -> bool {
         self.leader().is_some_and(|(_, status)| status.members.iter().filter(|member| member.votes).count() == NODES)
     }
 
     /// All three vote, and have everything.
-    fn is_whole(&self) -> bool {
+    pub fn is_whole(&self) -> bool {
         let Some((_, status)) = self.leader() else { return false };
         let votes = |id| status.members.iter().any(|member| member.id == id && member.votes);
         let has_all = |node: &Option<Arc<Node>>| {
@@ -133,12 +135,17 @@ impl Process {
         }
         shared.is_founded.set(true);
         loop {
-            let node = self.open_node()?;
-            self.take_part(&node).await?;
+            let (node, monitor) = self.open_node()?;
+            monitor.start(&self.executor);
+            if let Err(error) = self.take_part(&node, &monitor).await
+                && !monitor.await_refill(&error, &*self.executor).await
+            {
+                return Err(text(error));
+            }
             shared.count(|totals| totals.left_behind += 1);
             shared.nodes.borrow_mut()[self.at] = None;
             node.end().await;
-            drop(node);
+            drop((node, monitor));
             self.get_filled().await?;
         }
     }
@@ -153,12 +160,15 @@ impl Process {
 
     /// Ask whoever leads until it works.
     async fn get_filled(&self) -> Result<(), String> {
-        let shared = &self.shared;
+        let (shared, transfer) = (&self.shared, Rc::<Transfer>::default());
+        shared.transfer.replace(Rc::clone(&transfer));
         loop {
             if let Some((leader, _)) = shared.leader().filter(|(leader, _)| *leader != self.at) {
                 let [mut mine, other] = connect(&shared.world, [node(self.at), node(leader)]);
                 shared.calls[leader].borrow_mut().push_back(other);
-                match fill(&self.host, &self.executor, shared.new_member(self.at), &mut mine).await {
+                match receive_snapshot(&self.host, &self.executor, shared.new_member(self.at), &mut mine, &transfer)
+                    .await
+                {
                     Ok(filled) => {
                         shared.count(|totals| totals.filled += 1);
                         return filled.join(CLUSTER).map_err(text);
@@ -173,7 +183,7 @@ impl Process {
         }
     }
 
-    fn open_node(&self) -> Result<Arc<Node>, String> {
+    fn open_node(&self) -> Result<(Arc<Node>, Arc<Monitor>), String> {
         let (peers, executor) = (self.shared.world.peers(node(self.at)), self.sim.executor("group"));
         let kept_bytes = if self.shared.seed.is_multiple_of(2) { 256 << 10 } else { 64 << 20 };
         let filed_bytes = [0, 1 << 20, 4 << 30][(self.shared.seed / 2 % 3) as usize];
@@ -184,58 +194,65 @@ impl Process {
             filed_bytes,
             ..NodeOptions::default()
         };
+        let options = fit_to_disk(options, &*self.host.fs());
         let opened = Arc::new(Node::open(&self.host, Arc::clone(&peers), &executor, options).map_err(text)?);
-        let receiver = Arc::downgrade(&opened);
+        let monitor = Monitor::new(&self.host, Arc::clone(&opened) as _, Arc::clone(&peers), options);
+        let (receiver, reports) = (Arc::downgrade(&opened), Arc::downgrade(&monitor));
         drop(self.sim.spawn("receiver", async move {
             loop {
                 let arrived = peers.receive().await;
                 let Some(node) = receiver.upgrade() else { return };
-                // Some are for the copy that was here before.
-                let _ = node.arrived(&arrived);
+                if !reports.upgrade().is_some_and(|monitor| monitor.arrived(&arrived)) {
+                    // Some are for the copy that was here before.
+                    let _ = node.arrived(&arrived);
+                }
             }
         }));
         self.shared.nodes.borrow_mut()[self.at] = Some(Arc::clone(&opened));
-        Ok(opened)
+        Ok((opened, monitor))
     }
 
     /// Follow and lead, until this copy is left behind.
-    async fn take_part(&self, node: &Arc<Node>) -> Result<(), String> {
+    async fn take_part(&self, node: &Arc<Node>, monitor: &Arc<Monitor>) -> Result<(), Error> {
         let group: Arc<dyn Group> = Arc::clone(node) as Arc<dyn Group>;
-        let open = || Copy::open(Arc::clone(&self.host), options(self.shared.seed), Arc::clone(&group));
-        let mut copy = open().await.map_err(text)?;
+        let open = async || {
+            let copy = Copy::open(Arc::clone(&self.host), options(self.shared.seed), Arc::clone(&group)).await?;
+            Ok::<_, Error>(copy.monitored(Arc::clone(monitor)))
+        };
+        let mut copy = open().await?;
         loop {
             let term = match copy.follow().await {
                 Ok(term) => term,
-                Err(_) if copy.is_left_behind() => {
+                Err(error) => {
+                    let is_left_behind = copy.is_left_behind();
                     copy.leave().await;
-                    return Ok(());
+                    return if is_left_behind { Ok(()) } else { Err(error) };
                 }
-                Err(error) => return Err(text(error)),
             };
-            copy = match copy.lead(term, Rc::clone(&self.executor)).await.map_err(text)? {
+            copy = match copy.lead(term, Rc::clone(&self.executor)).await? {
                 Taken::Follows(copy) => *copy,
                 Taken::Leads(engine, lead) => {
                     let known = &self.shared.known;
                     let client = engine.client();
                     if client.let_in().await.is_ok() {
                         let checked = check(&client, known, || group.may_answer(term));
-                        checked.map_err(|e| format!("machine {} leads: {e}", self.at))?;
+                        checked.map_err(|e| Error::invalid(format!("machine {} leads: {e}", self.at)))?;
                     }
                     self.shared.count(|totals| totals.take_overs += 1);
                     self.shared.client.replace(Some(client));
                     serve(&self.sim, &engine, known);
                     let desk = self.give_to_all(&engine, &group);
-                    futures_lite::future::or(async { lead.ended().await.map_err(text) }, desk).await?;
+                    futures_lite::future::or(lead.ended(), desk).await?;
                     // It says how its shards ended: they were stopped.
                     let _ = engine.close_async().await;
-                    open().await.map_err(text)?
+                    open().await?
                 }
             };
         }
     }
 
     /// Fill whoever asks.
-    async fn give_to_all(&self, engine: &Engine, group: &Arc<dyn Group>) -> Result<(), String> {
+    async fn give_to_all(&self, engine: &Engine, group: &Arc<dyn Group>) -> Result<(), Error> {
         loop {
             let call = self.shared.calls[self.at].borrow_mut().pop_front();
             if let Some(mut line) = call {
@@ -252,12 +269,12 @@ impl Process {
     }
 }
 
-struct Group3 {
-    shared: Rc<Shared>,
+pub struct Group3 {
+    pub shared: Rc<Shared>,
 }
 
 impl Group3 {
-    fn begin(&self, at: usize) {
+    pub fn begin(&self, at: usize) {
         let sim = self.shared.world.machine(node(at));
         let (host, executor) = (sim.host(), sim.executor("copy"));
         let process = Process { shared: Rc::clone(&self.shared), at, sim: sim.clone(), host, executor };
@@ -269,14 +286,14 @@ impl Group3 {
         }));
     }
 
-    fn crash(&self, at: usize, kind: CrashKind) {
+    pub fn crash(&self, at: usize, kind: CrashKind) {
         self.shared.nodes.borrow_mut()[at] = None;
         self.shared.calls[at].borrow_mut().clear();
         self.shared.world.crash(node(at), kind);
     }
 
     /// Run so long. Whoever dies meanwhile begins again.
-    fn run_for(&self, time: Duration) -> Result<(), String> {
+    pub fn run_for(&self, time: Duration) -> Result<(), String> {
         let world = &self.shared.world;
         let until = world.now_ns() + time.as_nanos() as u64;
         while world.now_ns() < until {
@@ -333,7 +350,7 @@ impl Group3 {
     }
 
     /// Let time pass until it is so.
-    fn wait_until(&self, what: &str, is_so: impl Fn(&Shared) -> bool) -> Result<(), String> {
+    pub fn wait_until(&self, what: &str, is_so: impl Fn(&Shared) -> bool) -> Result<(), String> {
         for _ in 0..400 {
             if is_so(&self.shared) {
                 return Ok(());
@@ -353,7 +370,7 @@ impl Group3 {
         let sim = shared.world.machine(node(at));
         let (host, executor) = (sim.host(), sim.executor("copy"));
         let process = Process { shared: Rc::clone(&shared), at, sim: sim.clone(), host, executor };
-        let alone = Alone::new(process.open_node()? as Arc<dyn Group>);
+        let alone = Alone::new(process.open_node()?.0 as Arc<dyn Group>);
         let group = Arc::clone(&alone);
         let found = sim.spawn("reader", async move {
             let mut copy = Copy::open(process.host, options(shared.seed), group).await.map_err(text)?;
@@ -380,7 +397,7 @@ pub fn run_put_back(seed: u64) -> Result<Totals, String> {
     run_with(seed, put_back)
 }
 
-fn run_with(seed: u64, scenario: fn(&Group3, &mut Rng) -> Result<(), String>) -> Result<Totals, String> {
+pub fn run_with(seed: u64, scenario: fn(&Group3, &mut Rng) -> Result<(), String>) -> Result<Totals, String> {
     let world = World::with(seed, Link { lost: 10_000, twice: 10_000, ..Link::of_seed(seed) });
     for _ in 0..NODES {
         world.add_machine();
@@ -398,6 +415,7 @@ fn run_with(seed: u64, scenario: fn(&Group3, &mut Rng) -> Result<(), String>) ->
         totals: Cell::default(),
         members: RefCell::default(),
         broke_off: Default::default(),
+        transfer: RefCell::default(),
         wrong: RefCell::default(),
     };
     let group = Group3 { shared: Rc::new(shared) };
@@ -484,13 +502,13 @@ fn a_shard_that_gets_no_more_writes_does_not_hold_the_log() {
         world.block_on(world.machine(node(leader)).spawn("writer", write)).map_err(text)?.map_err(text)?;
         group.run_for(100 * MS)?;
         let logs: Vec<_> = group.shared.nodes.borrow().iter().flatten().map(|node| node.status().log).collect();
-        if logs.iter().all(|(first, last)| last.0 - first.0 < 200) { Ok(()) } else { Err(format!("logs: {logs:?}")) }
+        if logs.iter().all(|(first, last)| last.0 < first.0 + 200) { Ok(()) } else { Err(format!("logs: {logs:?}")) }
     };
     // Three shards.
     run_with(2, short).unwrap();
 }
 
-fn come_together(group: &Group3) -> Result<(), String> {
+pub fn come_together(group: &Group3) -> Result<(), String> {
     group.shared.known.over.set(true);
     group.wait_until("users do not end", |shared| shared.known.is_still())?;
     // Until their weak writes are cut, and what they wrote has expired.
@@ -502,7 +520,7 @@ fn come_together(group: &Group3) -> Result<(), String> {
 
 #[test]
 fn empty_machines_join_a_database_that_serves_and_lack_nothing() {
-    let totals = for_each_seed(11..16, run);
+    let totals = for_each_seed(0..11, run);
     let sum = |of: fn(&Totals) -> u64| totals.values().map(of).sum::<u64>();
     println!(
         "{} seeds: {} copies filled, {} attempts broken off, {} left behind, {} changes of members, {} take-overs, {} answers",

@@ -1,1 +1,338 @@
-//! Replicas with full disks and damaged tables, and changes of members after failovers.
+//! Faults of replicas' storage in the simulated group of `joining.rs`: full disks, damaged tables, broken snapshot transfers, and changes of
+//! members after failovers. Any error that ends a process fails the test.
+
+use std::ops::Range;
+use std::path::Path;
+
+use corering_engine::consensus::Group as _;
+use corering_engine::format::superblock::Superblock;
+use corering_engine::mirror::MirrorFile;
+use corering_engine::root::{SUPERBLOCK_FILE, behind_all_given_out};
+use corering_engine::runtime::sim::{CrashKind, Rng};
+use corering_engine::{Client, CommitTs, Error, Keyspace, WriteOptions};
+
+use crate::joining::{Group3, MS, NODES, Shared, come_together, node, run_with, text};
+use crate::support::for_each_seed;
+
+const KS: Keyspace = Keyspace::DEFAULT;
+const VALUE_BYTES: usize = 20_000;
+const DISK_BYTES: u64 = 8 << 20;
+
+fn key(n: u64) -> Vec<u8> {
+    format!("stored:{n:05}").into_bytes()
+}
+
+/// Does not compress.
+fn value(n: u64) -> Vec<u8> {
+    let mut rng = Rng::stream(n, "value");
+    (0..VALUE_BYTES / 4).flat_map(|_| (rng.below(1 << 32) as u32).to_le_bytes()).collect()
+}
+
+/// Starts these machines without the usual clients.
+fn start_quiet(group: &Group3, machines: Range<usize>) {
+    group.shared.known.over.set(true);
+    machines.for_each(|at| group.begin(at));
+}
+
+fn serves(shared: &Shared) -> bool {
+    shared.leader().is_some() && shared.client.borrow().as_ref().is_some_and(Client::lets_in)
+}
+
+/// Runs a task with the leader's client.
+fn at_leader<T: 'static>(group: &Group3, task: impl AsyncFnOnce(Client) -> T + 'static) -> Result<T, String> {
+    group.wait_until("nobody serves", serves)?;
+    let (shared, (leader, _)) = (&group.shared, group.shared.leader().expect("it was seen"));
+    let client = shared.client.borrow().clone().expect("it was seen");
+    shared.world.block_on(shared.world.machine(node(leader)).spawn("client", task(client))).map_err(text)
+}
+
+/// Gives the first key that was refused for lack of space, with the error.
+fn put(group: &Group3, keys: Range<u64>) -> Result<Option<(u64, String)>, String> {
+    at_leader(group, async |client| {
+        for n in keys {
+            match client.put(KS, &key(n), &value(n), WriteOptions::default()).await {
+                Ok(_) => {}
+                Err(error @ Error::NoSpace { .. }) => return Ok(Some((n, text(error)))),
+                Err(error) => return Err(format!("put {n}: {error}")),
+            }
+        }
+        Ok(None)
+    })?
+}
+
+/// Gives how many of the keys answer that they are damaged. All others must have their values.
+fn read(group: &Group3, keys: Range<u64>) -> Result<usize, String> {
+    at_leader(group, async |client| {
+        let is_damaged = |n| match client.get(KS, &key(n)) {
+            Ok(Some(found)) if *found.bytes == *value(n) => Ok(0),
+            Err(Error::Corrupt { .. }) => Ok(1),
+            other => Err(format!("key {n}: {:?}", other.map(|found| found.map(|found| found.bytes.len())))),
+        };
+        keys.map(is_damaged).sum()
+    })?
+}
+
+fn restart(group: &Group3, at: usize) {
+    group.crash(at, CrashKind::Machine);
+    group.begin(at);
+}
+
+/// Orders a leadership transfer, and waits until the next leader serves.
+fn hand_over(group: &Group3, to: usize) -> Result<(), String> {
+    let (leader, status) = group.shared.leader().ok_or("nobody leads")?;
+    let [Some(from), Some(heir)] = [leader, to].map(|at| group.shared.nodes.borrow()[at].clone()) else {
+        return Ok(());
+    };
+    let before = group.shared.totals.get().take_overs;
+    if leader == to || from.hand_over(status.term, Some(heir.status().id)).is_err() {
+        return Ok(());
+    }
+    drop((from, heir));
+    group.wait_until("nobody takes over", |shared| shared.totals.get().take_overs > before && serves(shared))
+}
+
+/// Gives how many values were stored when puts have been refused for four seconds, and the error.
+fn put_until_full(group: &Group3, most: u64) -> Result<(u64, String), String> {
+    let (mut stored, mut refused_s) = (0, 0);
+    loop {
+        let (refused, refusal) = put(group, stored..most)?.ok_or("no put was refused")?;
+        refused_s = if refused == stored { refused_s + 1 } else { 0 };
+        stored = refused;
+        if refused_s == 4 {
+            return Ok((stored, refusal));
+        }
+        group.run_for(1000 * MS)?;
+    }
+}
+
+/// Writes until puts stay refused, restarts every machine, deletes everything, and writes again.
+fn fill_and_empty(group: &Group3, small: &[usize]) -> Result<(), String> {
+    small.iter().for_each(|at| group.shared.world.machine(node(*at)).set_capacity(Some(DISK_BYTES)));
+    start_quiet(group, 0..NODES);
+    group.wait_until("not all vote", Shared::is_whole)?;
+    let most = DISK_BYTES / VALUE_BYTES as u64;
+    let (stored, refusal) = put_until_full(group, most)?;
+    if stored < most / 3 || !small.iter().any(|at| refusal.contains(&format!("node {at}"))) {
+        return Err(format!("after {stored} of {most} values: {refusal}"));
+    }
+    for _ in 0..3 {
+        (0..NODES).for_each(|at| restart(group, at));
+        group.shared.client.take();
+        group.wait_until("full replicas do not come back", |shared| shared.is_whole() && serves(shared))?;
+    }
+    if read(group, 0..stored)? > 0 {
+        return Err("values are damaged".to_owned());
+    }
+    let delete = async move |client: Client| {
+        for n in 0..stored {
+            client.delete(KS, &key(n), WriteOptions::default()).await?;
+        }
+        Ok::<_, Error>(())
+    };
+    at_leader(group, delete)?.map_err(|error| format!("a delete on a full disk: {error}"))?;
+    let (again, refusal) = put_until_full(group, most)?;
+    if again < stored * 3 / 4 {
+        return Err(format!("{stored} values were deleted, and only {again} fit again: {refusal}"));
+    }
+    come_together(group)
+}
+
+#[test]
+fn when_all_disks_fill_puts_are_refused_and_deletes_make_room() {
+    for_each_seed(0..3, |seed| run_with(seed, |group, _| fill_and_empty(group, &[0, 1, 2])));
+}
+
+#[test]
+fn the_leader_heeds_the_full_disk_of_a_follower() {
+    for_each_seed(0..3, |seed| run_with(seed, |group, rng| fill_and_empty(group, &[1 + rng.index(2)])));
+}
+
+#[test]
+fn replicas_outlast_disks_that_something_else_fills() {
+    let scenario = |group: &Group3, _: &mut Rng| {
+        let machines = || (0..NODES).map(|at| group.shared.world.machine(node(at)));
+        start_quiet(group, 0..NODES);
+        group.wait_until("not all vote", Shared::is_whole)?;
+        put(group, 0..20)?;
+        let last = async |client: Client| client.put(KS, b"unflushed", b"", WriteOptions::default()).await.map(drop);
+        at_leader(group, last)?.map_err(text)?;
+        group.run_for(100 * MS)?;
+        machines().for_each(|machine| machine.set_capacity(Some(machine.disk(|disk| disk.bytes_used()))));
+        group.run_for(3000 * MS)?;
+        put(group, 20..21)?.ok_or("a put was accepted without any free space")?;
+        machines().for_each(|machine| machine.set_capacity(None));
+        group.run_for(1500 * MS)?;
+        if put(group, 20..30)?.is_some() || read(group, 0..30)? > 0 {
+            return Err("the group has not recovered".to_owned());
+        }
+        come_together(group)
+    };
+    for_each_seed(0..3, |seed| run_with(seed, scenario));
+}
+
+#[derive(Clone, Copy)]
+enum Part {
+    Block,
+    Footer,
+}
+
+/// Restarts a machine with a flipped bit in its largest table.
+fn damage(group: &Group3, at: usize, part: Part) {
+    group.crash(at, CrashKind::Machine);
+    group.shared.world.machine(node(at)).disk(|disk| {
+        let tables = disk.files().into_iter().filter(|(path, _)| path.ends_with(".table"));
+        let (path, len) = tables.max_by_key(|(_, len)| *len).expect("values were flushed");
+        let byte = match part {
+            Part::Block => VALUE_BYTES as u64 / 2,
+            Part::Footer => len - 5,
+        };
+        disk.flip_bit(path, byte, 2).unwrap();
+    });
+    group.begin(at);
+}
+
+fn repairs(group: &Group3, damaged: &[usize], part: Part) -> Result<(), String> {
+    const KEYS: Range<u64> = 0..40;
+    start_quiet(group, 0..NODES);
+    group.wait_until("not all vote", Shared::is_whole)?;
+    put(group, KEYS)?;
+    group.run_for(1500 * MS)?;
+    let before = group.shared.totals.get().left_behind;
+    damaged.iter().for_each(|at| damage(group, *at, part));
+    if let Part::Block = part {
+        // Only a read finds it.
+        for at in damaged {
+            group.wait_until("the group does not settle", |shared| shared.is_whole() && serves(shared))?;
+            hand_over(group, *at)?;
+            if read(group, KEYS)? == 0 {
+                return Err(format!("machine {at} reads no damage"));
+            }
+        }
+    }
+    let is_repaired =
+        |shared: &Shared| shared.totals.get().left_behind == before + damaged.len() as u64 && shared.is_whole();
+    group.wait_until("the damage is not repaired", is_repaired)?;
+    for at in damaged {
+        hand_over(group, *at)?;
+        if read(group, KEYS)? > 0 {
+            return Err(format!("machine {at} is still damaged"));
+        }
+    }
+    come_together(group)
+}
+
+#[test]
+fn a_leader_that_reads_a_damaged_block_hands_over_and_is_refilled() {
+    for_each_seed(0..3, |seed| run_with(seed, |group, _| repairs(group, &[1], Part::Block)));
+}
+
+#[test]
+fn two_damaged_replicas_are_refilled_one_after_the_other() {
+    for_each_seed(0..3, |seed| run_with(seed, |group, _| repairs(group, &[1, 2], Part::Block)));
+    for_each_seed(0..3, |seed| run_with(seed, |group, _| repairs(group, &[1, 2], Part::Footer)));
+}
+
+#[test]
+fn a_failed_snapshot_transfer_names_the_leader_that_has_the_damage() {
+    let scenario = |group: &Group3, _: &mut Rng| {
+        start_quiet(group, 0..1);
+        put(group, 0..20)?;
+        group.run_for(500 * MS)?;
+        damage(group, 0, Part::Block);
+        group.begin(1);
+        group.wait_until("the damage is not named", |shared| {
+            let [receiver, leader] = shared.broke_off.each_ref().map(|why| why.borrow().clone());
+            receiver.contains(".table on node 0 (the leader) is damaged") && leader.contains(".table is damaged")
+        })
+    };
+    for_each_seed(0..3, |seed| run_with(seed, scenario));
+}
+
+#[test]
+fn a_snapshot_transfer_keeps_its_complete_tables_over_a_broken_connection() {
+    let scenario = |group: &Group3, _: &mut Rng| {
+        let (shared, step) = (&group.shared, MS / 20);
+        let progress = || shared.transfer.borrow().progress();
+        start_quiet(group, 0..1);
+        put(group, 0..60)?;
+        group.run_for(500 * MS)?;
+        let files = shared.world.machine(node(0)).disk(|disk| disk.files());
+        let tables = files.iter().filter(|(path, _)| path.ends_with(".table")).map(|(_, len)| *len);
+        let (largest, total) = (tables.clone().max().expect("values were flushed"), tables.sum::<u64>());
+        group.begin(1);
+        while progress().bytes_done <= largest {
+            group.run_for(step)?;
+        }
+        shared.world.cut(node(0), node(1));
+        group.run_for(20 * MS)?;
+        if shared.totals.get().filled > 0 || progress().bytes_total != total {
+            return Err(format!("{:?} of {total} bytes when the connection broke", progress()));
+        }
+        let complete = progress().bytes_done - largest;
+        shared.world.heal();
+        while shared.totals.get().filled == 0 {
+            group.run_for(step)?;
+            if progress().bytes_done < complete {
+                return Err(format!("{:?}, after {complete} bytes were complete", progress()));
+            }
+        }
+        assert_eq!(progress().bytes_done, total);
+        group.begin(2);
+        come_together(group)
+    };
+    // With three shards there are three tables at least.
+    run_with(2, scenario).unwrap();
+}
+
+#[test]
+fn machines_are_replaced_after_failovers_while_clients_write() {
+    let scenario = |group: &Group3, rng: &mut Rng| {
+        (0..NODES).for_each(|at| group.begin(at));
+        group.wait_until("not all vote", Shared::do_all_vote)?;
+        for _ in 0..3 {
+            let (old, before) = group.shared.leader().expect("it was seen");
+            group.crash(old, CrashKind::Machine);
+            group.wait_until("no failover", |shared| shared.leader().is_some_and(|(_, now)| now.term > before.term))?;
+            group.run_for(MS * rng.between(0, 50) as u32)?;
+            group.shared.is_wiped[old].set(true);
+            group.begin(old);
+            let gone = before.id;
+            group.wait_until("the new machine gets no vote", |shared| {
+                let Some((_, now)) = shared.leader() else { return false };
+                shared.do_all_vote() && now.members.iter().all(|member| member.id != gone)
+            })?;
+            group.run_for(50 * MS)?;
+            group.wait_until("nobody leads", Shared::do_all_vote)?;
+        }
+        come_together(group)
+    };
+    let totals = for_each_seed(0..3, |seed| run_with(seed, scenario));
+    assert!(totals.values().all(|totals| totals.filled >= 5 && totals.take_overs >= 4), "{totals:?}");
+}
+
+#[test]
+fn a_restore_starts_above_all_versions_after_hundreds_of_failovers() {
+    let scenario = |group: &Group3, _: &mut Rng| {
+        start_quiet(group, 0..NODES);
+        group.wait_until("not all vote", |shared| shared.is_whole() && serves(shared))?;
+        let host = group.shared.world.machine(node(0)).host();
+        let root = MirrorFile::peek(&host.fs(), Path::new(SUPERBLOCK_FILE)).map_err(text)?.expect("it was created");
+        let backed_up = Superblock::decode(&root).map_err(text)?;
+        while group.shared.totals.get().take_overs < 300 {
+            group.wait_until("nobody serves", serves)?;
+            hand_over(group, (group.shared.leader().expect("it was seen").0 + 1) % NODES)?;
+            group.run_for(MS)?;
+        }
+        let version = at_leader(group, async |client| client.put(KS, b"k", b"", WriteOptions::default()).await)?;
+        let (version, restored) =
+            (version.map_err(text)?, behind_all_given_out(&backed_up, CommitTs::ZERO, host.clock().wall_ms()));
+        // These failovers use up less than a hundredth of the margin.
+        let used = version.0.saturating_sub(backed_up.reserved_commits.0);
+        if used < restored.0.saturating_sub(version.0) / 100 {
+            Ok(())
+        } else {
+            Err(format!("{version}, then {restored}"))
+        }
+    };
+    run_with(0, scenario).unwrap();
+}
