@@ -23,6 +23,7 @@ mod lease;
 mod node;
 mod pulse;
 pub mod raft;
+mod replay;
 mod shelf;
 mod spares;
 pub mod store;
@@ -135,7 +136,7 @@ pub enum Event {
     /// The members from now on, agreed.
     Members { place: Place, members: Members },
     /// This copy needs entries that the leader has [let go](Group::let_go). It has to be filled from tables. Told at the leader, and at that copy.
-    /// A copy that has lost entries which it acknowledged is told so, too.
+    /// A copy that has lost entries which it acknowledged, or may have, is told so once it hears a leader.
     NeedsFilling { copy: CopyId },
     /// This copy's disk failed, or what it holds is damaged. It takes part in nothing any more.
     Failed { error: Error },

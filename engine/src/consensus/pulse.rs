@@ -1,6 +1,7 @@
 //! Whether a copy's disk is quick enough to lead with.
 //!
 //! A leader whose disk stalls keeps its lead, since its beats need no disk, and holds up everybody. So it watches its own writes.
+//! It transfers leadership only to a replica whose disk is much faster: shared storage gets slow for all at once.
 
 use std::collections::VecDeque;
 
@@ -11,6 +12,17 @@ const STALL: u64 = 1_000 * MS;
 const LATE: u64 = 250 * MS;
 const LATE_MAX: usize = 3;
 const WHILE: u64 = 10_000 * MS;
+/// A turn of the writer that also saves a vote or starts a segment takes about as long as this many appends.
+const APPENDS_PER_TURN: u64 = 8;
+/// A disk must be this many times faster to be worth an election.
+const FASTER: u64 = 4;
+
+/// What a turn of the writer did.
+#[derive(Clone, Copy)]
+pub enum Wrote {
+    OneBatch,
+    Other,
+}
 
 /// The writes of the last while. Times are nanoseconds that do not count a machine's sleep.
 #[derive(Default)]
@@ -19,6 +31,7 @@ pub struct DiskPulse {
     since: Option<u64>,
     late: VecDeque<u64>,
     stalled_at: Option<u64>,
+    write_ns: u64,
 }
 
 impl DiskPulse {
@@ -26,14 +39,29 @@ impl DiskPulse {
         self.since = Some(now);
     }
 
-    pub fn end(&mut self, now: u64) {
+    pub fn end(&mut self, now: u64, wrote: Wrote) {
+        let estimate = self.write_ns(now);
         let took = self.since.take().map_or(0, |since| now.saturating_sub(since));
+        self.write_ns = match wrote {
+            Wrote::OneBatch => took,
+            Wrote::Other => estimate,
+        };
         if took >= LATE {
             self.late.push_back(now);
         }
         if took >= STALL {
             self.stalled_at = Some(now);
         }
+    }
+
+    /// How long one append takes now. Replicas compare this, so it does not depend on what else a turn did.
+    pub fn write_ns(&self, now: u64) -> u64 {
+        self.write_ns.max(self.since.map_or(0, |since| now.saturating_sub(since) / APPENDS_PER_TURN))
+    }
+
+    /// Whether a replica that reports this [`DiskPulse::write_ns`] would be a much faster leader.
+    pub fn is_much_slower_than(&self, now: u64, write_ns: u64) -> bool {
+        self.write_ns(now) >= (STALL / APPENDS_PER_TURN).max(write_ns.saturating_mul(FASTER))
     }
 
     pub fn is_slow(&mut self, now: u64) -> bool {
@@ -56,7 +84,7 @@ mod tests {
         let mut pulse = DiskPulse::default();
         let write = |pulse: &mut DiskPulse, at: u64, took: u64| {
             pulse.begin(at * MS);
-            pulse.end((at + took) * MS);
+            pulse.end((at + took) * MS, Wrote::OneBatch);
             pulse.is_slow((at + took) * MS)
         };
         assert_eq!([0, 1_000, 2_000].map(|at| write(&mut pulse, at, 250)), [false, false, true]);

@@ -10,10 +10,22 @@
 //! | the last batch of entries in part | ignores it: no node was told of it |
 //! | the last batch whole, and no node told | keeps it: it may be agreed on, or cut by a leader |
 //! | a segment without a header of its own number | removes it: it was never begun |
-//! | a batch damaged, and a later one whole | refuses: what was damaged had been durable |
+//! | a new segment that `member` does not record yet | keeps it: nothing in it was acknowledged |
 //! | files of the front removed in part | begins with the first that is there; they go one by one, oldest first |
 //! | segments that were kept for others (`*.old`) | removes them: a copy that needs them is filled from tables |
-//! | `member` copied to another place | refuses: two copies with one id would count as one. It joins anew, under a new id |
+//!
+//! Anything else is damage, and the opening fails with [`Error::Corrupt`] before it removes a file. To tell the two
+//! apart, `member` records the [`LogExtent`]: at each opening, before a new segment's first batch is acknowledged,
+//! before segments are removed, when the log is idle, and at the end.
+//!
+//! | damage | detected by |
+//! |---|---|
+//! | a batch, with a later one whole | the later one: only one write was under way at a time |
+//! | the last batches | `next_batch`, unless they were written after the extent was saved |
+//! | the first or last segment missing, truncated or with a bad header | the extent |
+//! | a segment in between | the batch number in the next header |
+//! | a bad header, and no extent (release 2d3b80d) | a whole batch of that segment after it |
+//! | `member` older than the log | an entry of a later term than the ballot's |
 //!
 //! Nothing is cut in a file. A batch says which entry it comes behind, and replaces all that the log had from there on. Batches are numbered
 //! over all segments, so a stale one is noticed.
@@ -29,19 +41,19 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::raft::{Ballot, Config, Log, Work};
+use super::raft::{Ballot, Config, Entry, Log, Payload, Work};
+use super::replay::{Listing, Replay, check_segments, list};
 use super::shelf::Shelf;
 use super::spares::Spares;
 use super::{CopyId, Index, Members, Place};
+use crate::canary::{Canary, planted};
 use crate::error::{Error, Result};
 use crate::format::entry_log::{Batch, EntrySegment};
-use crate::format::member::MemberRecord;
+use crate::format::member::{LogExtent, MemberRecord};
 use crate::ids::{Lsn, ShardId};
-use crate::layout::{
-    ENTRIES_DIR, MEMBER_FILE, is_old_segment, is_unfinished_segment, old_segment_name, parse_segment_name,
-};
+use crate::layout::{ENTRIES_DIR, MEMBER_FILE, old_segment_name};
 use crate::mirror::MirrorFile;
-use crate::runtime::{AlignedBuf, BLOCK, Executor, File, Fs, IoOp, OpenMode, off_core};
+use crate::runtime::{BLOCK, Executor, File, Fs, IoBuf, IoOp, OpenMode, off_core};
 use crate::wal::segments::{Segment, SegmentDir};
 use crate::wal::stage::LogIdentity;
 
@@ -87,11 +99,15 @@ pub struct Keep {
 const ROOM_PARTS: u64 = 4;
 /// Longer writes gain less from zeros ahead than those cost.
 const SHORT_WRITE: u64 = 64 << 10;
+/// Longer batches are encoded off the thread that sends heartbeats.
+const LONG_BATCH: u64 = 1 << 20;
 
 pub struct Store {
     dir: SegmentDir,
     member: Arc<Mutex<MirrorFile>>,
     record: MemberRecord,
+    /// Whether `record` has changed since it was saved.
+    is_record_stale: bool,
     /// Oldest first; the last one is written to, if `is_begun`.
     held: VecDeque<Held>,
     /// Oldest first; they come before those.
@@ -159,28 +175,45 @@ impl Founding {
             place: member.place(),
             ballot: Ballot { term: self.filled.term, vote: None },
             config: (self.filled.index, Config::of(self.members.clone())),
+            silence_ns: 0,
+            extent: Some(LogExtent {
+                first_segment: 1,
+                last_segment: 1,
+                last_segment_bytes: BLOCK as u64,
+                next_batch: 1,
+                members: Config::of(self.members.clone()),
+            }),
         };
         member.save(&record.encode())
     }
 }
 
+fn decode_record(fs: &Arc<dyn Fs>, bytes: Option<Vec<u8>>) -> Result<MemberRecord> {
+    let bytes = bytes.ok_or_else(|| Error::invalid(format!("{} belongs to no group", fs.root().display())))?;
+    MemberRecord::decode(&bytes).map_err(|damage| damage.in_file(&fs.root().join(MEMBER_FILE), 0))
+}
+
+/// The last membership among these entries.
+fn last_members<'a>(entries: impl DoubleEndedIterator<Item = &'a Entry>) -> Option<&'a Config> {
+    entries.rev().find_map(|entry| if let Payload::Members(config) = &entry.payload { Some(config) } else { None })
+}
+
 impl Store {
+    /// The record in `member`, whatever the state of the log.
+    pub fn peek_record(fs: &Arc<dyn Fs>) -> Result<MemberRecord> {
+        decode_record(fs, MirrorFile::peek(fs, Path::new(MEMBER_FILE))?)
+    }
+
+    /// Also opens a directory that [was copied](Store::was_copied).
     pub fn open(fs: &Arc<dyn Fs>, segment_bytes: u64) -> Result<Found> {
-        let path = fs.root().join(MEMBER_FILE);
         let (mut member, bytes) = MirrorFile::load(fs, Path::new(MEMBER_FILE))?;
-        let bytes = bytes.ok_or_else(|| Error::invalid(format!("{} belongs to no group", fs.root().display())))?;
-        let mut record = MemberRecord::decode(&bytes).map_err(|damage| damage.in_file(&path, 0))?;
-        if record.place != 0 && member.place() != record.place {
-            let root = fs.root();
-            let what = "was copied or put back: it may lack what this copy of the group promised. It has to join anew";
-            return Err(Error::invalid(format!("{} {what}", root.display())));
-        }
-        record.life += 1;
-        member.save(&record.encode())?;
+        let mut record = decode_record(fs, bytes)?;
         let dir = segment_dir(fs, record.cluster, segment_bytes);
         let mut replay = Replay::default();
         let mut held = VecDeque::new();
-        let (segments, last_name) = list(&dir, &record)?;
+        let Listing { segments, unused, last_name } = list(&dir, &record)?;
+        let extent = record.extent.as_ref().filter(|_| !planted(Canary::TrustShortLog));
+        extent.map_or(Ok(()), |extent| check_segments(&dir, &segments, extent))?;
         for (at, (file, header)) in segments.iter().enumerate() {
             replay.read(file, header, segments.get(at + 1).map(|(_, next)| next.batch))?;
             let capacity = file.size().map_err(|e| Error::io("size of", file.path(), e))?;
@@ -191,18 +224,38 @@ impl Store {
                 capacity,
             });
         }
-        if let Some((file, _)) = segments.last() {
-            // What was read here may be in a cache only.
-            file.sync_data_blocking().map_err(|e| Error::io("sync", file.path(), e))?;
+        let (Some(log), Some(first), Some(last)) = (replay.log, held.front(), held.back()) else {
+            return Err(Error::corrupt(dir.shown(&dir.path), 0, "the log of entries has no first segment"));
+        };
+        if extent.is_some_and(|extent| replay.next_batch < extent.next_batch) {
+            let what = format!("batch {} was durable, and is damaged or missing", replay.next_batch);
+            return Err(Error::corrupt(last.file.path(), replay.end, what));
         }
-        let log = replay
-            .log
-            .ok_or_else(|| Error::corrupt(dir.shown(&dir.path), 0, "the log of entries has no first segment"))?;
+        if log.last().term > record.ballot.term {
+            let what = format!("it has term {}, but the log has term {}", record.ballot.term, log.last().term);
+            return Err(Error::corrupt(fs.root().join(MEMBER_FILE), 0, what));
+        }
+        for path in unused {
+            fs.remove_file(&path).map_err(|e| Error::io("remove", dir.shown(&path), e))?;
+        }
+        // What was read here may be in a cache only.
+        last.file.sync_data_blocking().map_err(|e| Error::io("sync", last.file.path(), e))?;
+        let later = (record.config.0.next().0..=log.last_index().0).filter_map(|index| log.entry(Index(index)));
+        record.extent = Some(LogExtent {
+            first_segment: first.sequence,
+            last_segment: last.sequence,
+            last_segment_bytes: last.capacity,
+            next_batch: replay.next_batch,
+            members: last_members(later).unwrap_or(&record.config.1).clone(),
+        });
+        record.life += 1;
+        member.save(&record.encode())?;
         let store = Store {
             spares: Spares::new(dir.clone(), last_name + 1),
             dir,
             member: Arc::new(Mutex::new(member)),
             record,
+            is_record_stale: false,
             held,
             old: VecDeque::new(),
             old_bytes: 0,
@@ -217,6 +270,46 @@ impl Store {
 
     pub fn record(&self) -> &MemberRecord {
         &self.record
+    }
+
+    /// Whether the directory was copied, moved to another file system or restored from files. It may then be out
+    /// of date, or have a twin with the same id.
+    pub fn was_copied(&self) -> bool {
+        self.record.place != 0 && self.member.lock().place() != self.record.place
+    }
+
+    /// Records durably that this replica may promise this silence. Returns the longest that it may have promised.
+    pub fn promise_silence(&mut self, silence_ns: u64) -> Result<u64> {
+        if silence_ns > self.record.silence_ns {
+            self.record.silence_ns = silence_ns;
+            self.member.lock().save(&self.record.encode())?;
+        }
+        Ok(self.record.silence_ns)
+    }
+
+    /// All longer promises have expired. The next save records that.
+    pub fn shorten_silence(&mut self, silence_ns: u64) {
+        self.record.silence_ns = silence_ns;
+    }
+
+    /// Whether the log has batches beyond the saved extent.
+    pub fn is_record_stale(&self) -> bool {
+        self.is_record_stale
+    }
+
+    fn extent(&mut self) -> &mut LogExtent {
+        self.is_record_stale = true;
+        self.record.extent.as_mut().expect("set by the opening")
+    }
+
+    fn has_room_for(&self, len: u64) -> bool {
+        self.is_begun && self.held.back().is_some_and(|last| self.offset + len <= last.capacity)
+    }
+
+    /// Whether the work takes exactly one durable write.
+    pub fn is_one_batch(&self, work: &Work) -> bool {
+        let is_data = work.ballot.is_none() && !work.entries.is_empty() && last_members(work.entries.iter()).is_none();
+        is_data && self.has_room_for(Batch::disk_len(&work.entries) as u64)
     }
 
     /// Has each entry once it is durable.
@@ -234,7 +327,8 @@ impl Store {
             return Ok(());
         }
         let len = Batch::disk_len(&work.entries) as u64;
-        if !self.is_begun || self.held.back().is_none_or(|last| self.offset + len > last.capacity) {
+        let is_new_segment = !self.has_room_for(len);
+        if is_new_segment {
             self.begin_segment(executor, work.before, len).await?;
         }
         let last = self.held.back().expect("a segment was begun");
@@ -246,10 +340,25 @@ impl Store {
             entries: work.entries.clone(),
         };
         let (file, offset, capacity) = (Arc::clone(&last.file), self.offset, last.capacity);
-        write_durable(executor, &file, offset, batch.encode()).await?;
+        let bytes = if len > LONG_BATCH {
+            let batch = batch.clone();
+            IoBuf::heap(off_core(&**executor, move || batch.encode().into_heap()).await, len as usize)
+        } else {
+            batch.encode()
+        };
+        write_durable(executor, &file, offset, bytes).await?;
         self.shelf.lock().note(&file, offset, len as usize, &batch);
         self.next_batch += 1;
         self.offset += len;
+        let (extent, members) = (self.extent(), last_members(work.entries.iter()));
+        (extent.last_segment, extent.last_segment_bytes, extent.next_batch) =
+            (batch.segment, capacity, batch.number + 1);
+        if let Some(members) = members {
+            extent.members = members.clone();
+        }
+        if is_new_segment || members.is_some() {
+            self.save(executor).await?;
+        }
         if self.offset > capacity / 2 {
             self.spares.make_ahead(executor, len <= SHORT_WRITE);
         }
@@ -261,7 +370,9 @@ impl Store {
         self.spares.settle().await;
     }
 
-    async fn save(&self, executor: &Rc<dyn Executor>) -> Result<()> {
+    /// Saves `member`, with the current extent of the log.
+    pub async fn save(&mut self, executor: &Rc<dyn Executor>) -> Result<()> {
+        self.is_record_stale = false;
         let (member, bytes) = (Arc::clone(&self.member), self.record.encode());
         off_core(&**executor, move || member.lock().save(&bytes)).await
     }
@@ -277,7 +388,7 @@ impl Store {
         Ok(())
     }
 
-    /// The log begins behind `before` now, where these members are in force. Files that it needs no more go, the oldest first.
+    /// The log begins behind `before` now, where these members are in force. The oldest file that it needs no more goes; see [`Store::retire_oldest`].
     pub async fn let_go(
         &mut self,
         executor: &Rc<dyn Executor>,
@@ -285,32 +396,41 @@ impl Store {
         config: &(Index, Config),
         keep: Keep,
     ) -> Result<()> {
-        let needed_from = self.held.iter().rposition(|held| held.before <= before).unwrap_or(0);
-        if needed_from == 0 {
+        let needed = self.held.iter().rfind(|held| held.before <= before).map_or(0, |held| held.sequence);
+        if needed <= self.first_needed() {
             return Ok(());
         }
-        if self.record.config != *config {
-            self.record.config = config.clone();
-            self.save(executor).await?;
+        self.record.config = config.clone();
+        self.extent().first_segment = needed;
+        self.save(executor).await?;
+        self.retire_oldest(executor, keep).await
+    }
+
+    fn first_needed(&self) -> u64 {
+        self.record.extent.as_ref().map_or(0, |extent| extent.first_segment)
+    }
+
+    /// Whether [`Store::retire_oldest`] has something to do.
+    pub fn has_unneeded(&self) -> bool {
+        self.held.front().is_some_and(|oldest| oldest.sequence < self.first_needed())
+    }
+
+    /// Recycles a segment that was let go, or keeps it for others. One at a time, so that entries are written in between.
+    pub async fn retire_oldest(&mut self, executor: &Rc<dyn Executor>, keep: Keep) -> Result<()> {
+        let Some(held) = self.has_unneeded().then(|| self.held.pop_front()).flatten() else { return Ok(()) };
+        let last = self.held.front().expect("the last one stays").before;
+        if keep.history_bytes > 0 || (last > keep.behind && keep.bytes_max > 0) {
+            return self.keep_old(executor, Old { sequence: held.sequence, last, bytes: held.capacity }).await;
         }
-        for _ in 0..needed_from {
-            let held = self.held.pop_front().expect("counted above");
-            let last = self.held.front().expect("the last one stays").before;
-            if keep.history_bytes > 0 || (last > keep.behind && keep.bytes_max > 0) {
-                self.keep_old(executor, Old { sequence: held.sequence, last, bytes: held.capacity }).await?;
-                continue;
-            }
-            self.shelf.lock().forget(held.sequence);
-            let segment = Segment {
-                file: held.file,
-                sequence: held.sequence,
-                base: Lsn::ZERO,
-                capacity: held.capacity.saturating_sub(BLOCK as u64),
-                written: 0,
-            };
-            self.spares.recycle(executor, segment).await?;
-        }
-        Ok(())
+        self.shelf.lock().forget(held.sequence);
+        let segment = Segment {
+            file: held.file,
+            sequence: held.sequence,
+            base: Lsn::ZERO,
+            capacity: held.capacity.saturating_sub(BLOCK as u64),
+            written: 0,
+        };
+        self.spares.recycle(executor, segment).await
     }
 
     async fn keep_old(&mut self, executor: &Rc<dyn Executor>, old: Old) -> Result<()> {
@@ -359,103 +479,7 @@ impl Store {
     }
 }
 
-async fn write_durable(
-    executor: &Rc<dyn Executor>,
-    file: &Arc<dyn File>,
-    offset: u64,
-    buf: crate::runtime::IoBuf,
-) -> Result<()> {
+async fn write_durable(executor: &Rc<dyn Executor>, file: &Arc<dyn File>, offset: u64, buf: IoBuf) -> Result<()> {
     let done = executor.io(file, IoOp::WriteDurable { offset, buf }).await;
     done.written().map(drop).map_err(|e| Error::io_at("write", file.path(), offset, e))
-}
-
-/// A file with its header.
-type Begun = (Arc<dyn File>, EntrySegment);
-
-/// Segments that were begun, oldest first, and the last number in use. What else lies there is removed: files that were being made, old ones and spares.
-fn list(dir: &SegmentDir, record: &MemberRecord) -> Result<(Vec<Begun>, u64)> {
-    let names = dir.fs.list(&dir.path).map_err(|e| Error::io("list", dir.shown(&dir.path), e))?;
-    let mut segments = Vec::new();
-    let mut last = 0;
-    for name in names {
-        let path = dir.path.join(&name);
-        let remove = || dir.fs.remove_file(&path).map_err(|e| Error::io("remove", dir.shown(&path), e));
-        let Some(sequence) = parse_segment_name(&name) else {
-            if is_unfinished_segment(&name) || is_old_segment(&name) {
-                remove()?;
-            }
-            continue;
-        };
-        last = sequence;
-        let file = dir.fs.open(&path, OpenMode::Direct).map_err(|e| Error::io("open", dir.shown(&path), e))?;
-        file.await_late_writes();
-        let mut block = AlignedBuf::zeroed(BLOCK);
-        file.read_blocking(0, &mut block).map_err(|e| Error::io("read", dir.shown(&path), e))?;
-        match EntrySegment::decode(&block).filter(|header| header.segment == sequence) {
-            Some(header) if header.cluster == record.cluster && header.copy == record.id => {
-                segments.push((file, header))
-            }
-            Some(_) => return Err(Error::corrupt(dir.shown(&path), 0, "a segment of another copy's log")),
-            None => remove()?,
-        }
-    }
-    Ok((segments, last))
-}
-
-/// The log as its segments tell it.
-#[derive(Default)]
-struct Replay {
-    log: Option<Log>,
-    agreed: Index,
-    next_batch: u64,
-    shelf: Shelf,
-}
-
-impl Replay {
-    /// Read a segment, of which the batches up to `end` count, or all that are whole.
-    fn read(&mut self, file: &Arc<dyn File>, header: &EntrySegment, end: Option<u64>) -> Result<()> {
-        let damaged = |at: usize, what: String| Error::corrupt(file.path(), at as u64, what);
-        if self.log.is_some() && header.batch != self.next_batch {
-            return Err(damaged(0, format!("begins with batch {}, and {} comes next", header.batch, self.next_batch)));
-        }
-        self.next_batch = header.batch;
-        self.log.get_or_insert_with(|| Log::behind(header.before));
-        let size = file.size().map_err(|e| Error::io("size of", file.path(), e))?;
-        let mut bytes = AlignedBuf::zeroed(usize::try_from(size).unwrap_or(usize::MAX));
-        file.read_blocking(0, &mut bytes).map_err(|e| Error::io("read", file.path(), e))?;
-        let mut at = BLOCK;
-        while end.is_none_or(|end| self.next_batch < end) {
-            let found = bytes.get(at..).and_then(|rest| Batch::decode(rest, header.segment));
-            let Some(found) = found else { break };
-            let (batch, len) = found.map_err(|damage| damage.in_file(file.path(), at as u64))?;
-            if batch.number != self.next_batch {
-                return Err(damaged(at, format!("is batch {}, and {} comes next", batch.number, self.next_batch)));
-            }
-            self.shelf.note(file, at as u64, len, &batch);
-            self.take(batch).map_err(|what| damaged(at, what.to_owned()))?;
-            at += len;
-        }
-        // Only one write was under way at a time: behind a torn one there is none.
-        let is_later = |at: usize| {
-            let found = Batch::decode(&bytes[at..], header.segment);
-            found.is_some_and(|found| found.is_ok_and(|(batch, _)| batch.number > self.next_batch))
-        };
-        let rest = end.is_none().then(|| (at + BLOCK..bytes.len()).step_by(BLOCK).find(|at| is_later(*at))).flatten();
-        let is_short = end.is_some_and(|end| self.next_batch < end) || rest.is_some();
-        if is_short { Err(damaged(at, format!("batch {} is damaged", self.next_batch))) } else { Ok(()) }
-    }
-
-    fn take(&mut self, batch: Batch) -> std::result::Result<(), &'static str> {
-        let log = self.log.as_mut().expect("begun with the first segment");
-        if batch.before.index < log.before().index {
-            // All that the first segment calls gone was replaced later.
-            *log = Log::behind(batch.before);
-        }
-        if !log.replace(batch.before, batch.entries) {
-            return Err("its entries come behind one that is not there");
-        }
-        self.agreed = self.agreed.max(batch.agreed);
-        self.next_batch += 1;
-        Ok(())
-    }
 }

@@ -70,7 +70,7 @@ impl EntrySegment {
         IoBuf::heap(out, BLOCK)
     }
 
-    /// `None`: no header, or a torn one. Nothing was ever written behind such a one.
+    /// `None`: no header, or a torn or damaged one.
     pub fn decode(block: &[u8]) -> Option<EntrySegment> {
         let is_whole = block.len() == BLOCK
             && block[MAGIC] == MAGIC_BYTES

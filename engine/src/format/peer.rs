@@ -6,6 +6,7 @@
 //! ```
 //!
 //! `crc` covers all that follows it. `a`, `b` and `c` are what the kind says; the table is [`Frame::encode`]. Zero where it has no more.
+//! In a heartbeat reply, release 2d3b80d sends zero for `b` and `c` and ignores both.
 
 use std::ops::Range;
 
@@ -42,6 +43,8 @@ pub struct Frame {
     pub to: CopyId,
     pub message: Message,
     pub clocks: Clocks,
+    /// Only in a heartbeat reply: how long a write to the sender's log takes. Zero: not reported.
+    pub write_ns: u64,
 }
 
 impl Frame {
@@ -53,7 +56,7 @@ impl Frame {
             Message::Vote { term } => (4, *term, 0, 0, 0, &[]),
             Message::Behind { term } => (5, *term, 0, 0, 0, &[]),
             Message::Beat { term, asked, agreed, needed } => (6, *term, *asked, agreed.0, needed.0, &[]),
-            Message::Follow { term, asked } => (7, *term, *asked, 0, 0, &[]),
+            Message::Follow { term, asked, silence } => (7, *term, *asked, *silence, self.write_ns, &[]),
             Message::Append { term, before, agreed, entries } => {
                 (8, *term, before.term.0, before.index.0, agreed.0, entries)
             }
@@ -103,7 +106,7 @@ impl Frame {
             4 => Message::Vote { term },
             5 => Message::Behind { term },
             6 => Message::Beat { term, asked: a, agreed: Index(b), needed: Index(c) },
-            7 => Message::Follow { term, asked: a },
+            7 => Message::Follow { term, asked: a, silence: b },
             8 => Message::Append { term, before: place, agreed: Index(c), entries },
             9 => Message::Have { term, through: Index(a) },
             10 => Message::Lack { term, refused: Index(c), hint: place },
@@ -111,7 +114,8 @@ impl Frame {
             12 => Message::Gone { term, before: place },
             _ => return Err(Damage::new(5, format!("a frame of kind {kind}"))),
         };
-        Ok(Frame { cluster, from, to, message, clocks })
+        let write_ns = if matches!(message, Message::Follow { .. }) { c } else { 0 };
+        Ok(Frame { cluster, from, to, message, clocks, write_ns })
     }
 }
 
@@ -125,8 +129,14 @@ mod tests {
         let entries = vec![Entry { term: Term(7), payload: Payload::Data(b"hi".as_slice().into()) }];
         let before = Place { term: Term(5), index: Index(6) };
         let message = Message::Append { term: Term(7), before, agreed: Index(4), entries };
-        let frame =
-            Frame { cluster: 1, from: CopyId(2), to: CopyId(3), message, clocks: Clocks { own_ms: 8, group_ms: 9 } };
+        let frame = Frame {
+            cluster: 1,
+            from: CopyId(2),
+            to: CopyId(3),
+            message,
+            clocks: Clocks { own_ms: 8, group_ms: 9 },
+            write_ns: 0,
+        };
         let bytes = frame.encode();
         assert_eq!(bytes[4..24], [1, 8, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0]);
         assert_eq!(bytes[24..48], [3, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0]);
@@ -152,7 +162,7 @@ mod tests {
             Message::Vote { term },
             Message::Behind { term },
             Message::Beat { term, asked: 4, agreed: Index(5), needed: Index(6) },
-            Message::Follow { term, asked: 4 },
+            Message::Follow { term, asked: 4, silence: 5 },
             Message::Append { term, before: place, agreed: Index(5), entries: Vec::new() },
             Message::Have { term, through: Index(5) },
             Message::Lack { term, refused: Index(5), hint: place },
@@ -164,6 +174,7 @@ mod tests {
                 cluster: 1,
                 from: CopyId(2),
                 to: CopyId(3),
+                write_ns: if matches!(message, Message::Follow { .. }) { 10 } else { 0 },
                 message,
                 clocks: Clocks { own_ms: 8, group_ms: 9 },
             };

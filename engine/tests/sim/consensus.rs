@@ -16,6 +16,7 @@ use corering_engine::runtime::sim::{
 };
 use corering_engine::runtime::{Executor, Host};
 
+use crate::consensus_faults::Setup;
 use crate::support::for_each_seed;
 
 pub const MS: Duration = Duration::from_millis(1);
@@ -33,15 +34,15 @@ pub fn members() -> Members {
 
 /// What is true of the group, whatever a copy says.
 #[derive(Default)]
-struct Truth {
+pub struct Truth {
     /// Who won the election of a term, and who served in it.
-    led: BTreeMap<Term, usize>,
+    pub led: BTreeMap<Term, usize>,
     leaders: BTreeMap<Term, usize>,
     proposed: BTreeMap<Place, u64>,
     /// By index, from whichever copy said so first.
     agreed: BTreeMap<Index, Place>,
     /// Clients know that these happened.
-    answered: BTreeMap<Index, Place>,
+    pub answered: BTreeMap<Index, Place>,
     fell: Vec<(Term, Index)>,
     next: u64,
     reads: u64,
@@ -65,18 +66,19 @@ impl Copy {
     }
 }
 
-struct Group3 {
-    world: World,
-    truth: RefCell<Truth>,
+pub struct Group3 {
+    pub world: World,
+    pub truth: RefCell<Truth>,
+    pub setups: [Rc<Setup>; COPIES],
     copies: [RefCell<Copy>; COPIES],
     rng: RefCell<Rng>,
     wrong: RefCell<Option<String>>,
     /// What a copy complained of. After its machine's death that is no wonder.
     complaints: [RefCell<Option<String>>; COPIES],
     /// Whether leaders give their lead away now and then.
-    hands_over: Cell<bool>,
+    pub hands_over: Cell<bool>,
     /// Nobody proposes anything.
-    is_quiet: Cell<bool>,
+    pub is_quiet: Cell<bool>,
     /// Whether the next machine that dies stays dead, and which one did.
     dead: Cell<Option<Option<usize>>>,
 }
@@ -92,7 +94,7 @@ impl Group3 {
         }
     }
 
-    fn others(&self, node: NodeId) -> [NodeId; 2] {
+    pub fn others(&self, node: NodeId) -> [NodeId; 2] {
         [1, 2].map(|by| NodeId((node.0 + by) % COPIES as u16))
     }
 
@@ -102,7 +104,7 @@ impl Group3 {
     }
 
     /// The newest leader. An older one may not know yet.
-    fn leader(&self) -> Option<NodeId> {
+    pub fn leader(&self) -> Option<NodeId> {
         let newest = (0..COPIES).max_by_key(|at| self.copies[*at].borrow().leads)?;
         self.copies[newest].borrow().leads.map(|_| NodeId(newest as u16))
     }
@@ -178,21 +180,24 @@ pub fn options() -> NodeOptions {
 /// One life of a copy.
 async fn live(group: Rc<Group3>, at: usize, sim: Sim, host: Arc<dyn Host>) {
     let peers = group.world.peers(NodeId(at as u16));
-    let executor = sim.executor("consensus");
+    let setup = Rc::clone(&group.setups[at]);
+    let executor = setup.slowed(sim.executor("consensus"));
     let founding = Founding { cluster: CLUSTER, id: id(at), members: members(), filled: Place::default() };
     // From the second life on it is refused, as it must be.
     let _ = founding.create(&host.fs());
-    let node = match Node::open(&host, Arc::clone(&peers), &executor, options()) {
+    let node = match Node::open(&host, Arc::clone(&peers), &executor, setup.options()) {
         Ok(node) => Rc::new(node),
         Err(error) => {
             *group.complaints[at].borrow_mut() = Some(format!("copy {at} does not open: {error}"));
             return;
         }
     };
-    let receiver = Rc::clone(&node);
+    *setup.node.borrow_mut() = Rc::downgrade(&node);
+    let (receiver, all) = (Rc::clone(&node), Rc::clone(&group));
     drop(sim.spawn("receiver", async move {
         loop {
             let arrived = peers.receive().await;
+            let arrived = all.setups[usize::from(arrived.from.0)].as_sent(arrived);
             receiver.arrived(&arrived).expect("a frame for this copy");
         }
     }));
@@ -235,6 +240,9 @@ async fn live(group: Rc<Group3>, at: usize, sim: Sim, host: Arc<dyn Host>) {
                 group.check(answered.is_none(), || format!("copy {at}: {answered:?} fell, and was answered"));
             }
             Event::Follows { .. } | Event::Members { .. } => {}
+            Event::NeedsFilling { copy } if copy == id(at) && setup.is_damaged.get() => {
+                setup.asks_for_snapshot.set(true)
+            }
             Event::NeedsFilling { copy } => group.wrong(format!("copy {at} calls copy {copy} too far behind")),
             Event::Failed { error } => {
                 *group.complaints[at].borrow_mut() = Some(format!("copy {at} failed: {error}"));
@@ -320,7 +328,7 @@ async fn read(group: Rc<Group3>, at: usize, node: Rc<Node>, executor: Rc<dyn Exe
     }
 }
 
-fn begin(group: &Rc<Group3>, at: usize) {
+pub fn begin(group: &Rc<Group3>, at: usize) {
     let sim = group.world.machine(NodeId(at as u16));
     let mut copy = group.copies[at].borrow_mut();
     let tables = copy.tables;
@@ -330,13 +338,13 @@ fn begin(group: &Rc<Group3>, at: usize) {
     drop(sim.spawn("copy", live(Rc::clone(group), at, sim.clone(), sim.host())));
 }
 
-fn crash(group: &Rc<Group3>, at: usize, kind: CrashKind) {
+pub fn crash(group: &Rc<Group3>, at: usize, kind: CrashKind) {
     group.world.crash(NodeId(at as u16), kind);
     begin(group, at);
 }
 
 /// Let time pass. Who dies at the point where it was to begins its next life.
-fn run_for(group: &Rc<Group3>, time: Duration) -> Result<(), String> {
+pub fn run_for(group: &Rc<Group3>, time: Duration) -> Result<(), String> {
     let until = group.world.now_ns() + time.as_nanos() as u64;
     while group.world.now_ns() < until {
         let left = Duration::from_nanos(until - group.world.now_ns());
@@ -485,7 +493,7 @@ fn machine(seed: u64) -> SimConfig {
     SimConfig { latency: Latency { tail_one_in: config.latency.tail_one_in.max(200), ..config.latency }, ..config }
 }
 
-fn begin_group(seed: u64, link: Link) -> Rc<Group3> {
+pub fn begin_group(seed: u64, link: Link) -> Rc<Group3> {
     let world = World::with(seed, link);
     for at in 0..COPIES as u64 {
         world.add_machine_with(machine(seed ^ at << 32), Disk::new());
@@ -493,6 +501,7 @@ fn begin_group(seed: u64, link: Link) -> Rc<Group3> {
     let group = Rc::new(Group3 {
         world,
         truth: RefCell::default(),
+        setups: Default::default(),
         copies: Default::default(),
         rng: RefCell::new(Rng::stream(seed, "clients")),
         wrong: RefCell::default(),

@@ -1,1 +1,155 @@
-//! Raft with slow disks on all nodes, damaged logs and timeouts that differ.
+//! Raft with slow disks on all nodes, damaged logs and timeouts that differ. The scenarios use the three replicas
+//! of `consensus.rs`, with all its checks.
+
+pub mod damage;
+pub mod demotion;
+pub mod slow_disks;
+pub mod timeouts;
+
+use std::cell::{Cell, RefCell};
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+use std::time::Duration;
+
+use corering_engine::consensus::raft::Message;
+use corering_engine::consensus::{Node, NodeOptions, Term};
+use corering_engine::format::peer::Frame;
+use corering_engine::runtime::peers::{Arrived, NodeId};
+use corering_engine::runtime::sim::{Link, Rng};
+use corering_engine::runtime::{Blocking, DurableWay, Executor, File, IoDone, IoOp, LocalFuture, TaskClass};
+
+use crate::consensus::{Group3, MS, begin_group, options, run_for};
+
+/// How one machine differs from the usual.
+#[derive(Default)]
+pub struct Setup {
+    /// From the next start on.
+    failover: Cell<Option<Duration>>,
+    /// Added to each write and sync.
+    disk_delay: Cell<Duration>,
+    /// Its heartbeat replies are those of release 2d3b80d.
+    is_released: Cell<bool>,
+    pub is_damaged: Cell<bool>,
+    pub asks_for_snapshot: Cell<bool>,
+    pub node: RefCell<Weak<Node>>,
+}
+
+impl Setup {
+    pub fn options(&self) -> NodeOptions {
+        NodeOptions { failover: self.failover.get().unwrap_or(options().failover), ..options() }
+    }
+
+    pub fn slowed(self: &Rc<Self>, executor: Rc<dyn Executor>) -> Rc<dyn Executor> {
+        Rc::new(Slowed { executor, setup: Rc::clone(self) })
+    }
+
+    /// A frame of this machine, as its release would have sent it.
+    pub fn as_sent(&self, arrived: Arrived) -> Arrived {
+        if !self.is_released.get() {
+            return arrived;
+        }
+        let mut frame = Frame::decode(&arrived.frame).expect("a whole frame");
+        if let Message::Follow { silence, .. } = &mut frame.message {
+            (*silence, frame.write_ns) = (0, 0);
+        }
+        Arrived { frame: frame.encode().into(), ..arrived }
+    }
+}
+
+struct Slowed {
+    executor: Rc<dyn Executor>,
+    setup: Rc<Setup>,
+}
+
+impl Slowed {
+    fn delayed<T: 'static>(
+        &self,
+        operations: u32,
+        start: impl FnOnce(&dyn Executor) -> LocalFuture<'static, T> + 'static,
+    ) -> LocalFuture<'static, T> {
+        let (executor, delay) = (Rc::clone(&self.executor), operations * self.setup.disk_delay.get());
+        if delay.is_zero() {
+            return start(&*executor);
+        }
+        Box::pin(async move {
+            executor.sleep(delay).await;
+            start(&*executor).await
+        })
+    }
+}
+
+impl Executor for Slowed {
+    fn io(&self, file: &Arc<dyn File>, op: IoOp) -> LocalFuture<'static, IoDone> {
+        let file = Arc::clone(file);
+        self.delayed(1, move |executor| executor.io(&file, op))
+    }
+
+    fn off_core(&self, work: Blocking) -> LocalFuture<'static, ()> {
+        // A vote takes two writes and two syncs.
+        self.delayed(4, move |executor| executor.off_core(work))
+    }
+
+    fn spawn(&self, class: TaskClass, task: LocalFuture<'static, ()>) {
+        self.executor.spawn(class, task);
+    }
+
+    fn sleep(&self, time: Duration) -> LocalFuture<'static, ()> {
+        self.executor.sleep(time)
+    }
+
+    fn yield_now(&self) -> LocalFuture<'static, ()> {
+        self.executor.yield_now()
+    }
+
+    fn finish_off_core(&self) -> LocalFuture<'static, ()> {
+        self.executor.finish_off_core()
+    }
+
+    fn durable_way(&self, len: usize, waiting: usize) -> DurableWay {
+        self.executor.durable_way(len, waiting)
+    }
+}
+
+/// Runs a scenario on a sound network, once a leader commits entries.
+fn with_group(seed: u64, scenario: impl FnOnce(&Rc<Group3>, &mut Rng) -> Result<(), String>) -> Result<(), String> {
+    let group = begin_group(seed, Link::CALM);
+    group.hands_over.set(false);
+    let ran = await_commit_after(&group, Term(0), 10_000 * MS)
+        .and_then(|_| scenario(&group, &mut Rng::stream(seed, "faults")));
+    group.world.power_off();
+    ran
+}
+
+fn setup(group: &Group3, node: NodeId) -> &Setup {
+    &group.setups[usize::from(node.0)]
+}
+
+/// The term of the last entry that was acknowledged to a client.
+fn committed_term(group: &Group3) -> Term {
+    group.truth.borrow().answered.values().next_back().map_or(Term(0), |place| place.term)
+}
+
+fn run_until(group: &Rc<Group3>, limit: Duration, what: &str, holds: impl Fn() -> bool) -> Result<(), String> {
+    let until = group.world.now_ns() + limit.as_nanos() as u64;
+    while !holds() {
+        if group.world.now_ns() > until {
+            return Err(format!("{what} within {limit:?}"));
+        }
+        run_for(group, 10 * MS)?;
+    }
+    Ok(())
+}
+
+/// Waits for a leader of a later term that commits an entry.
+fn await_commit_after(group: &Rc<Group3>, term: Term, limit: Duration) -> Result<NodeId, String> {
+    run_until(group, limit, "no new leader commits", || committed_term(group) > term && group.leader().is_some())?;
+    Ok(group.leader().expect("it was seen"))
+}
+
+/// Lets time pass, in which there must be no election.
+fn run_without_election(group: &Rc<Group3>, time: Duration) -> Result<(), String> {
+    let leadership = || (group.leader(), group.truth.borrow().led.len());
+    let before = leadership();
+    run_for(group, time)?;
+    if leadership() == before { Ok(()) } else { Err(format!("the leader changed: {before:?}, {:?}", leadership())) }
+}

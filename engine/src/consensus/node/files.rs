@@ -4,7 +4,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use super::Shared;
-use crate::consensus::raft::{Config, Entry, Work};
+use crate::consensus::pulse::Wrote;
+use crate::consensus::raft::{Config, Entry, Times, Work};
 use crate::consensus::store::{Keep, Store};
 use crate::consensus::{Index, NodeOptions, Place};
 use crate::error::Result;
@@ -12,6 +13,9 @@ use crate::runtime::{Clock, Executor};
 
 /// Entries of this weight are taken from memory at once.
 const READ_WEIGHT_MAX: u64 = 1 << 20;
+/// After this time without a write the extent of the log is saved, so that damage to the last batch is not taken for
+/// a torn write. A busy log is spared the two syncs.
+const IDLE_NS: u64 = 200_000_000;
 
 /// What the writer does in one turn.
 struct Turn {
@@ -19,17 +23,20 @@ struct Turn {
     /// The log in memory begins behind this entry now, where these members are in force.
     let_go: Option<(Index, (Index, Config))>,
     keep: Keep,
+    saves_extent: bool,
 }
 
 /// Writes all there is to write, again and again.
 pub(super) async fn write(shared: &Arc<Shared>, executor: Rc<dyn Executor>, store: &mut Store) {
     let NodeOptions { filed_bytes, history_bytes, .. } = shared.options;
     let mut before = Index::ZERO;
+    let silence_ns = Times::of_failover(shared.options.failover).silence;
+    let promises_end = shared.opened_at.saturating_add(store.record().silence_ns);
     loop {
         let turn = {
             let mut state = shared.state.lock();
             if state.is_over() {
-                return;
+                break;
             }
             let (through, held) = (state.let_go, state.held());
             state.raft.let_go(through, held);
@@ -38,26 +45,41 @@ pub(super) async fn write(shared: &Arc<Shared>, executor: Rc<dyn Executor>, stor
             let keep = Keep { behind: state.raft.needed().min(held), bytes_max: filed_bytes, history_bytes };
             let work = state.raft.take_work();
             before = begins;
-            (work.is_some() || let_go.is_some() || store.has_surplus(keep)).then(|| {
+            let saves_extent = work.is_none() && state.save_extent_at.is_some_and(|at| shared.clock.boot_ns() >= at);
+            let tidies = let_go.is_some() || store.has_unneeded() || store.has_surplus(keep);
+            (work.is_some() || saves_extent || tidies).then(|| {
                 state.disk.begin(shared.clock.monotonic_ns());
-                Turn { work, let_go, keep }
+                Turn { work, let_go, keep, saves_extent }
             })
         };
         let Some(turn) = turn else {
             shared.to_write.wait().await;
             continue;
         };
+        let is_one_batch = turn.work.as_ref().is_some_and(|work| store.is_one_batch(work));
+        let is_all = turn.let_go.is_none() && !store.has_unneeded() && !store.has_surplus(turn.keep);
+        let wrote = if is_one_batch && is_all { Wrote::OneBatch } else { Wrote::Other };
         if let Err(error) = perform(store, &executor, turn).await {
             pass_lead_on(shared).await;
             shared.fail(error);
             return;
         }
         shared.act(|state, now| {
-            state.disk.end(shared.clock.monotonic_ns());
+            state.disk.end(shared.clock.monotonic_ns(), wrote);
+            state.save_extent_at = store.is_record_stale().then_some(now + IDLE_NS);
+            if now >= promises_end {
+                store.shorten_silence(silence_ns);
+            }
             state.has_old_files = store.has_old();
             state.raft.set_filed(shared.shelf.lock().begins());
             state.raft.written(now);
+            shared.check_disk(state, now);
         });
+    }
+    if store.is_record_stale()
+        && let Err(error) = store.save(&executor).await
+    {
+        tracing::warn!(%error, "the extent of the Raft log was not saved");
     }
 }
 
@@ -71,10 +93,15 @@ async fn pass_lead_on(shared: &Arc<Shared>) {
     }
 }
 
-async fn perform(store: &mut Store, executor: &Rc<dyn Executor>, Turn { work, let_go, keep }: Turn) -> Result<()> {
+async fn perform(store: &mut Store, executor: &Rc<dyn Executor>, turn: Turn) -> Result<()> {
+    let Turn { work, let_go, keep, saves_extent } = turn;
+    if saves_extent {
+        store.save(executor).await?;
+    }
     if let Some(work) = work {
         store.write(executor, &work).await?;
     }
+    store.retire_oldest(executor, keep).await?;
     if let Some((before, config)) = let_go {
         store.let_go(executor, before, &config, keep).await?;
     }

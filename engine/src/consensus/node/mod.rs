@@ -4,6 +4,8 @@
 //! Leaves to its user: to bring the frames that arrive ([`Node::arrived`]); connections carry those of others, too.
 
 mod files;
+mod opening;
+mod peers;
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -14,16 +16,20 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use self::opening::Opened;
+use self::peers::Peer;
 use super::lease::Lease;
 use super::pulse::DiskPulse;
-use super::raft::{Entry, Lead, Message, Payload, Raft, Start, Times};
+use super::raft::{Entry, Lead, Log, Message, Payload, Raft, Start, Times};
 use super::shelf::Shelf;
 use super::store::{Found, Store};
 use super::teller::Teller;
 use super::time::{GroupTime, Opinions, UNHEARD_NS, Verdict};
 use super::{Agreed, CopyId, ENTRY_LEN_MAX, Event, Group, Hold, Index, Members, Place, Refused, Status, Term};
+use crate::canary::{Canary, planted};
 use crate::error::{Error, Result};
 use crate::event::Event as Flag;
+use crate::format::member::MemberRecord;
 use crate::format::peer::{Clocks, Frame};
 use crate::runtime::peers::{Arrived, NodeId, Peers};
 use crate::runtime::{Clock, Executor, Host, LocalFuture, TaskClass};
@@ -68,6 +74,9 @@ struct Shared {
     cluster: u64,
     id: CopyId,
     options: NodeOptions,
+    /// By the boot clock.
+    opened_at: u64,
+    quarantine: Option<Error>,
     lease: Lease,
     clock: Arc<GroupTime>,
     shelf: Arc<Mutex<Shelf>>,
@@ -83,8 +92,8 @@ struct Shared {
 struct State {
     raft: Raft,
     teller: Teller,
-    /// Where frames of copies come from; members that this log does not know yet are among them.
-    routes: BTreeMap<CopyId, NodeId>,
+    /// Members that this log does not know yet are among them.
+    peers: BTreeMap<CopyId, Peer>,
     outbox: Vec<(NodeId, Frame)>,
     is_sending: bool,
     /// Entries up to here are in tables.
@@ -93,6 +102,8 @@ struct State {
     holds: Vec<Weak<Index>>,
     /// Files are kept that may be needed no more.
     has_old_files: bool,
+    /// When to save the extent of the log, unless another write comes first.
+    save_extent_at: Option<u64>,
     opinions: Opinions,
     /// The last term in which this copy led and came to know the group's time.
     timed: Option<Term>,
@@ -139,29 +150,48 @@ impl Node {
         executor: &Rc<dyn Executor>,
         options: NodeOptions,
     ) -> Result<Node> {
-        let Found { mut store, log, agreed } = Store::open(&host.fs(), options.segment_bytes)?;
-        let (record, clock) = (store.record(), host.clock());
+        let (times, clock) = (Times::of_failover(options.failover), host.clock());
+        let (mut store, record, log, agreed, quarantine) = match opening::open(&host.fs(), options.segment_bytes)? {
+            Opened::Sound(found) => {
+                let Found { store, log, agreed } = *found;
+                let record = store.record().clone();
+                (Some(store), record, log, agreed, None)
+            }
+            Opened::Quarantined { record, members, cause } => {
+                let record = MemberRecord { config: (Index::ZERO, members), ..*record };
+                (None, record, Log::behind(Place::default()), Index::ZERO, Some(cause))
+            }
+        };
+        let promised = store.as_mut().map_or(Ok(0), |store| store.promise_silence(times.silence))?;
         let start = Start {
             id: record.id,
             ballot: record.ballot,
-            config: record.config.clone(),
+            config: record.config,
             log,
             agreed,
-            times: Times::of_failover(options.failover),
+            times,
             chance: host.random_u64(),
             kept_weight: options.kept_bytes,
         };
-        let (mut raft, shelf) = (Raft::new(start, clock.boot_ns()), store.shelf());
+        let opened_at = clock.boot_ns();
+        let (mut raft, shelf) = (Raft::new(start, opened_at), store.as_ref().map(Store::shelf).unwrap_or_default());
+        if !planted(Canary::ForgetLongerTimeout) {
+            raft.keep_silence(opened_at, promised);
+        }
+        if quarantine.is_some() {
+            raft.quarantine();
+        }
         raft.set_filed(shelf.lock().begins());
         let state = State {
             raft,
             teller: Teller::default(),
-            routes: BTreeMap::new(),
+            peers: BTreeMap::new(),
             outbox: Vec::new(),
             is_sending: false,
             let_go: Index::ZERO,
             holds: Vec::new(),
             has_old_files: false,
+            save_extent_at: None,
             opinions: Opinions::default(),
             timed: None,
             disk: DiskPulse::default(),
@@ -175,6 +205,8 @@ impl Node {
             cluster: record.cluster,
             id: record.id,
             options,
+            opened_at,
+            quarantine,
             lease: Lease::default(),
             clock: Arc::new(GroupTime::new(clock)),
             shelf,
@@ -187,8 +219,10 @@ impl Node {
         });
         let (writing, on) = (Arc::clone(&shared), Rc::clone(executor));
         let write = async move {
-            files::write(&writing, on, &mut store).await;
-            store.end().await;
+            if let Some(mut store) = store {
+                files::write(&writing, on, &mut store).await;
+                store.end().await;
+            }
             writing.state.lock().has_ended = true;
             writing.wake_all();
         };
@@ -205,10 +239,10 @@ impl Node {
             return Err(format!("a frame for copy {} of cluster {:016x}", frame.to, frame.cluster));
         }
         self.shared.act(|state, now| {
-            state.routes.insert(frame.from, arrived.from);
+            self.shared.note_frame(state, now, arrived.from, &frame);
             match frame.message {
                 Message::Beat { term, .. } if term >= state.raft.term() => self.shared.clock.hear(frame.clocks, now),
-                Message::Follow { term, asked } if state.raft.leads() == Some(term) => {
+                Message::Follow { term, asked, .. } if state.raft.leads() == Some(term) => {
                     state.opinions.hear(&self.shared.clock, frame.from, frame.clocks, asked, now);
                 }
                 _ => {}
@@ -216,6 +250,21 @@ impl Node {
             state.raft.step(now, frame.from, frame.message);
         });
         Ok(())
+    }
+
+    /// Why this replica takes no part in its group, if its log was unusable at the start. It reports
+    /// [`Event::NeedsFilling`] once it hears a leader.
+    pub fn quarantine_cause(&self) -> Option<Error> {
+        self.shared.quarantine.clone()
+    }
+
+    /// For each other member, the time since its last frame or else since the start. Followers hear each other only
+    /// while there is no leader.
+    pub fn last_heard(&self) -> Vec<(CopyId, Duration)> {
+        let (state, now) = (self.shared.state.lock(), self.shared.clock.boot_ns());
+        let heard_at = |id| state.peers.get(&id).map_or(self.shared.opened_at, |peer| peer.heard_at);
+        let others = state.raft.config().members.iter().filter(|member| member.id != self.shared.id);
+        others.map(|member| (member.id, Duration::from_nanos(now.saturating_sub(heard_at(member.id))))).collect()
     }
 
     /// How far this machine's clock is ahead of the group's.
@@ -298,10 +347,16 @@ impl Shared {
         }
         for (to, message) in state.raft.take_sends() {
             let known = state.raft.config().member(to).map(|member| member.node);
-            if let Some(node) = known.or_else(|| state.routes.get(&to).copied()).filter(|_| !state.is_over()) {
+            if let Some(node) =
+                known.or_else(|| state.peers.get(&to).map(|peer| peer.node)).filter(|_| !state.is_over())
+            {
                 let tells_time = matches!(message, Message::Beat { .. } | Message::Follow { .. });
                 let clocks = if tells_time { self.clock.to_tell() } else { Clocks::default() };
-                state.outbox.push((node, Frame { cluster: self.cluster, from: self.id, to, message, clocks }));
+                let is_reply = matches!(message, Message::Follow { .. });
+                let write_ns = if is_reply { state.disk.write_ns(self.clock.monotonic_ns()) } else { 0 };
+                state
+                    .outbox
+                    .push((node, Frame { cluster: self.cluster, from: self.id, to, message, clocks, write_ns }));
             }
         }
     }
@@ -358,11 +413,10 @@ async fn tick(shared: Arc<Shared>, executor: Rc<dyn Executor>) {
     loop {
         let due = shared.act(|state, now| {
             if now >= state.raft.due() {
-                let is_slow = state.disk.is_slow(shared.clock.monotonic_ns());
-                state.raft.set_slow(now, is_slow);
+                shared.check_disk(state, now);
                 shared.settle_time(state, now);
                 state.raft.tick(now);
-                if state.has_old_files {
+                if state.has_old_files || state.save_extent_at.is_some_and(|at| now >= at) {
                     shared.to_write.set();
                 }
             }

@@ -19,7 +19,7 @@ impl Raft {
             return false;
         }
         self.follow(Some(from));
-        self.waited = 0;
+        (self.waited, self.vote_grace) = (0, 0);
         self.silent_until = self.silent_until.max(now + self.times.silence);
         true
     }
@@ -27,12 +27,12 @@ impl Raft {
     /// A beat calls no more agreed than this copy has acknowledged. If it lacks that, its directory was put back, and its promises with it.
     pub(super) fn on_beat(&mut self, from: CopyId, asked: u64, agreed: Index, needed: Index) {
         if agreed > self.log.last_index() && !planted(Canary::KeepIdWhenPutBack) {
-            self.is_left_behind = true;
+            (self.is_quarantined, self.is_left_behind) = (true, true);
             return;
         }
         self.needed = needed;
         self.know_agreed(agreed);
-        self.sends.push((from, Message::Follow { term: self.ballot.term, asked }));
+        self.sends.push((from, Message::Follow { term: self.ballot.term, asked, silence: self.times.silence }));
     }
 
     fn know_agreed(&mut self, agreed: Index) {

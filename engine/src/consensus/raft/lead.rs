@@ -23,6 +23,8 @@ pub struct Lead {
     pub(super) asked: u64,
     /// The latest question that a majority answered.
     pub(super) followed: u64,
+    /// The replies of a quorum support a lease until this time.
+    pub(super) lease_until: u64,
     pub(super) beat_at: u64,
     /// To whom the lead is being given, and since when.
     pub(super) handing: Option<(CopyId, u64)>,
@@ -42,6 +44,10 @@ impl Lead {
 
     pub(super) fn due(&self) -> u64 {
         self.beat_at
+    }
+
+    pub fn is_handing_over(&self) -> bool {
+        self.handing.is_some()
     }
 
     pub fn followed(&self) -> u64 {
@@ -79,6 +85,7 @@ impl Raft {
             since: now,
             asked: now,
             followed: 0,
+            lease_until: 0,
             beat_at: now,
             handing: None,
             has_handed: false,
@@ -97,10 +104,9 @@ impl Raft {
 
     pub(super) fn tick_leader(&mut self, now: u64) {
         let silence = self.times.silence;
-        let followed_at = self.followed_at(now);
         let Role::Leader(lead) = &mut self.role else { return };
         // A new leader has had no time to ask.
-        if followed_at.max(lead.since) + silence < now {
+        if lead.followed.min(now).max(lead.since) + silence < now {
             self.follow(None);
             return;
         }

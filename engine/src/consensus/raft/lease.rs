@@ -1,7 +1,7 @@
 //! How long a leader may answer alone, and how it gives its lead away.
 //!
 //! Guards: a lease counts from a question that a majority answered. It ends before the lead is handed over, and does not come back in that term: the
-//! order to stand may arrive late.
+//! order to stand may arrive late. Each reply counts for less than the silence that its sender reports.
 
 use super::send::Progress;
 use super::{Message, Raft, Role};
@@ -16,7 +16,7 @@ impl Raft {
         let durable = self.durable;
         let Role::Leader(lead) = &mut self.role else { return 0 };
         lead.asked = now.max(lead.asked + 1);
-        lead.beat_at = now + beat;
+        lead.beat_at = now + lead.copies.values().map(|copy| copy.beat).fold(beat, u64::min);
         let (asked, needed) = (lead.asked, lead.needed_from().min(durable));
         let beats = lead
             .copies
@@ -29,44 +29,37 @@ impl Raft {
     pub(super) fn count_followers(&mut self) {
         let Role::Leader(lead) = &self.role else { return };
         // It follows itself at any time.
-        let answered = |id| if id == self.id { u64::MAX } else { lead.copies.get(&id).map_or(0, |copy| copy.answered) };
-        let followed = self.config().reached(answered);
+        let reached = |of: fn(&Progress) -> u64| {
+            self.config().reached(|id| if id == self.id { u64::MAX } else { lead.copies.get(&id).map_or(0, of) })
+        };
+        let reached = (reached(|copy| copy.answered), reached(|copy| copy.lease_until));
         if let Role::Leader(lead) = &mut self.role {
-            lead.followed = followed;
+            (lead.followed, lead.lease_until) = reached;
         }
     }
 
-    pub(super) fn on_follow(&mut self, now: u64, from: CopyId, term: Term, asked: u64) {
+    pub(super) fn on_follow(&mut self, now: u64, from: CopyId, term: Term, asked: u64, silence: u64) {
+        let times = self.times.for_follower(silence);
         if let Some(copy) = self.copy_in(from, term) {
+            let since = if planted(Canary::LeaseFromAnswer) { now } else { asked.min(now) };
+            (copy.lease_until, copy.beat) = (copy.lease_until.max(since + times.lease), times.beat);
             copy.answered = copy.answered.max(asked);
             let unheard = now.saturating_sub(std::mem::replace(&mut copy.heard_at, now));
             self.count_followers();
+            if let Role::Leader(lead) = &mut self.role {
+                lead.beat_at = lead.beat_at.min(lead.asked + times.beat);
+            }
             if unheard > self.times.resend {
                 self.welcome_back(now, from);
             }
         }
     }
 
-    /// When a majority followed for sure: when the latest question was asked that it answered.
-    pub(super) fn followed_at(&self, now: u64) -> u64 {
-        let Role::Leader(lead) = &self.role else { return 0 };
-        if planted(Canary::LeaseFromAnswer) {
-            let heard_at = |id| if id == self.id { now } else { lead.copies.get(&id).map_or(0, |copy| copy.heard_at) };
-            return self.config().reached(heard_at);
-        }
-        lead.followed.min(now)
-    }
-
     /// Until when no other copy can lead; zero if that is not known.
-    pub fn lease_until(&self, now: u64) -> u64 {
+    pub fn lease_until(&self, _now: u64) -> u64 {
         let Role::Leader(lead) = &self.role else { return 0 };
         let is_given_up = lead.has_handed && !planted(Canary::LeaseWhileHandingOver);
-        match lead.followed {
-            _ if lead.begun > self.agreed || is_given_up => 0,
-            // Who votes alone needs nobody's word, however late its ticks are.
-            u64::MAX => u64::MAX,
-            _ => self.followed_at(now) + self.times.lease,
-        }
+        if lead.begun > self.agreed || is_given_up { 0 } else { lead.lease_until }
     }
 
     /// Ask a majority whether it still follows; [`Raft::is_answered`] knows the answer.

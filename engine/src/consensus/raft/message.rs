@@ -17,8 +17,8 @@ pub enum Message {
     Behind { term: Term },
     /// "I lead. Do you follow?" `asked` numbers the question, by the leader's clock. Some copy may lack what comes behind `needed`.
     Beat { term: Term, asked: u64, agreed: Index, needed: Index },
-    /// "I follow", to that question.
-    Follow { term: Term, asked: u64 },
+    /// "I follow", to that question. The sender grants no vote for `silence` nanoseconds; zero: not reported.
+    Follow { term: Term, asked: u64, silence: u64 },
     /// Entries that come behind `before`, none to ask whether that is there.
     Append { term: Term, before: Place, agreed: Index, entries: Vec<Entry> },
     /// "My log is yours up to here, durably."

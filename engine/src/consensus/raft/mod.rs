@@ -27,6 +27,7 @@ pub use log::{Entry, Log, Payload};
 pub use message::Message;
 
 use super::{CopyId, Index, Place, Term};
+use crate::canary::{Canary, planted};
 
 const MS: u64 = 1_000_000;
 
@@ -50,6 +51,18 @@ impl Times {
     pub fn of_failover(failover: std::time::Duration) -> Times {
         let whole = u64::try_from(failover.as_nanos()).unwrap_or(u64::MAX).clamp(70 * MS, 3_600_000 * MS);
         Times { beat: whole / 14, lease: whole * 5 / 14, silence: whole / 2, patience_max: whole, resend: whole / 7 }
+    }
+
+    /// These times, shortened to what is right for a follower that reports this silence.
+    fn for_follower(self, silence: u64) -> Times {
+        let of_ns = |failover| Times::of_failover(std::time::Duration::from_nanos(failover));
+        let theirs = match silence {
+            // Release 2d3b80d reports none. Safety assumes the shortest timeout, liveness the default.
+            0 => Times { lease: of_ns(0).lease, ..of_ns(700 * MS) },
+            _ => of_ns(silence.saturating_mul(2)),
+        };
+        let lease = if planted(Canary::LeaseByOwnTimeout) { self.lease } else { self.lease.min(theirs.lease) };
+        Times { beat: self.beat.min(theirs.beat), lease, ..self }
     }
 }
 
@@ -84,6 +97,8 @@ enum Role {
     /// Asks who would vote for it in the next term.
     Canvasser {
         with: BTreeSet<CopyId>,
+        /// The votes of its candidacy in the current term, if that timed out. A late vote may still win it.
+        votes: Option<BTreeSet<CopyId>>,
     },
     Candidate {
         with: BTreeSet<CopyId>,
@@ -138,6 +153,10 @@ pub struct Raft {
     configs: Vec<(Index, Config)>,
     /// No vote, and no candidacy, before this time.
     silent_until: u64,
+    /// When this replica cast a vote that is not durable yet.
+    voted_at: Option<u64>,
+    /// Added to the election timeout, so that an election outlasts the writes of its votes.
+    vote_grace: u64,
     /// How long it has waited for a leader, in steps that no sleep makes longer, and how long it will.
     waited: u64,
     patience: u64,
@@ -149,6 +168,8 @@ pub struct Raft {
     after: Vec<(CopyId, Message)>,
     /// The leader has let go what comes next here, or does not send it again.
     is_left_behind: bool,
+    /// See [`Raft::quarantine`].
+    is_quarantined: bool,
     broken: Option<&'static str>,
 }
 
@@ -167,9 +188,6 @@ impl Raft {
             }
         }
         let is_alone = configs.last().is_some_and(|(_, config)| config.is_alone(id));
-        // The lease of a leader that this copy followed in an earlier life may still run.
-        let silence =
-            if is_alone || crate::canary::planted(crate::canary::Canary::VoteAtOnce) { 0 } else { times.silence };
         let last = log.last_index();
         let mut raft = Raft {
             id,
@@ -187,7 +205,9 @@ impl Raft {
             filed: Index(u64::MAX),
             reads: Vec::new(),
             configs,
-            silent_until: now + silence,
+            silent_until: now,
+            voted_at: None,
+            vote_grace: 0,
             waited: 0,
             patience: 0,
             ticked_at: now,
@@ -196,13 +216,28 @@ impl Raft {
             sends: Vec::new(),
             after: Vec::new(),
             is_left_behind: false,
+            is_quarantined: false,
             broken: None,
         };
+        raft.keep_silence(now, times.silence);
         raft.lose_patience_anew();
         if is_alone {
             raft.patience = 0;
         }
         raft
+    }
+
+    /// After a start, grant no vote for this long: the lease of a leader that this replica followed may still run.
+    pub fn keep_silence(&mut self, now: u64, silence: u64) {
+        if !self.config().is_alone(self.id) && !planted(Canary::VoteAtOnce) {
+            self.silent_until = self.silent_until.max(now.saturating_add(silence));
+        }
+    }
+
+    /// This replica may lack entries or votes that it acknowledged. From now on it sends nothing, and it is
+    /// [left behind](Raft::is_left_behind) once it hears a leader that can send it a snapshot.
+    pub fn quarantine(&mut self) {
+        self.is_quarantined = true;
     }
 
     /// As often as [`Raft::due`] says.
@@ -213,7 +248,8 @@ impl Raft {
         match &self.role {
             Role::Leader(_) => self.tick_leader(now),
             Role::Follower { .. } | Role::Canvasser { .. } | Role::Candidate { .. } => {
-                if self.waited >= self.patience && now >= self.silent_until {
+                let is_due = self.waited >= self.patience + self.vote_grace && now >= self.silent_until;
+                if is_due && self.voted_at.is_none() && !self.is_quarantined {
                     self.canvass(now);
                 }
             }
@@ -225,11 +261,16 @@ impl Raft {
         let usual = self.ticked_at + self.times.beat;
         match &self.role {
             Role::Leader(lead) => lead.due().min(usual),
-            _ => (self.ticked_at + self.patience.saturating_sub(self.waited).max(MS)).min(usual),
+            _ if self.is_quarantined => usual,
+            _ => (self.ticked_at + (self.patience + self.vote_grace).saturating_sub(self.waited).max(MS)).min(usual),
         }
     }
 
     pub fn step(&mut self, now: u64, from: CopyId, message: Message) {
+        if self.is_quarantined {
+            self.is_left_behind |= matches!(message, Message::Beat { term, .. } if term >= self.ballot.term);
+            return;
+        }
         match message {
             Message::Canvass { term, last } => self.on_canvass(now, from, term, last),
             Message::Stand { term, last, ordered } => self.on_stand(now, from, term, last, ordered),
@@ -252,7 +293,7 @@ impl Raft {
                     self.is_left_behind = before.index > self.agreed && !self.log.has(before);
                 }
             }
-            Message::Follow { term, asked } => self.on_follow(now, from, term, asked),
+            Message::Follow { term, asked, silence } => self.on_follow(now, from, term, asked, silence),
             Message::Have { term, through } => self.on_have(now, from, term, through),
             Message::Lack { term, refused, hint } => self.on_lack(now, from, term, refused, hint),
         }
@@ -292,11 +333,8 @@ impl Raft {
         let Some(writing) = self.writing.take() else { return };
         self.durable = self.durable.max(writing.through);
         self.sends.extend(writing.then);
-        if let Role::Candidate { with } = &mut self.role
-            && writing.ballot == self.ballot
-        {
-            with.insert(self.id);
-            self.count_votes(now);
+        if writing.ballot == self.ballot {
+            self.on_ballot_durable(now);
         }
         self.agree(now);
     }
@@ -336,12 +374,8 @@ impl Raft {
         self.filed.min(self.log.before().index)
     }
 
-    /// Whether this copy's disk is too slow to lead with. A leader hands over; others stand later than they would.
-    pub fn set_slow(&mut self, now: u64, is_slow: bool) {
-        if let (true, Some(term)) = (is_slow && !self.is_slow, self.leads()) {
-            // Without anybody who can take it the lead stays.
-            let _ = self.hand_over(now, term, None);
-        }
+    /// Whether this copy's disk is too slow to lead with. It then stands later than others.
+    pub fn set_slow(&mut self, _now: u64, is_slow: bool) {
         self.is_slow = is_slow;
     }
 
@@ -412,7 +446,7 @@ impl Raft {
         if self.is_slow {
             self.patience += self.times.patience_max;
         }
-        self.waited = 0;
+        (self.waited, self.vote_grace) = (0, 0);
     }
 
     /// There is a later term. Whoever leads it will say so.

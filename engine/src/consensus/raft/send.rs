@@ -29,6 +29,10 @@ pub struct Progress {
     /// The latest question that it answered, and when that was heard.
     pub answered: u64,
     pub heard_at: u64,
+    /// Its replies support a lease until this time.
+    pub lease_until: u64,
+    /// The heartbeat interval that its election timeout needs.
+    pub beat: u64,
     pub needs_filling: bool,
 }
 
@@ -49,7 +53,7 @@ impl Raft {
     pub(super) fn know_copies(&mut self, now: u64) {
         let next = self.log.last_index();
         let ids: Vec<CopyId> = self.config().all().map(|member| member.id).filter(|id| *id != self.id).collect();
-        let patience = self.times.resend;
+        let (patience, beat) = (self.times.resend, self.times.beat);
         let Role::Leader(lead) = &mut self.role else { return };
         if ids.len() != lead.copies.len() || ids.iter().any(|id| !lead.copies.contains_key(id)) {
             lead.copies.retain(|id, _| ids.contains(id));
@@ -63,6 +67,8 @@ impl Raft {
                     patience,
                     answered: 0,
                     heard_at: 0,
+                    lease_until: 0,
+                    beat,
                     needs_filling: false,
                 });
             }

@@ -21,21 +21,54 @@ impl Raft {
         config.all().map(|member| member.id).filter(|id| *id != self.id && config.votes(*id)).collect()
     }
 
+    /// A replica that loses its vote stands until that change is committed: it may be the only one with the
+    /// entry, and then nobody else can win (Ongaro's thesis, 4.2.2). Its own vote does not count.
+    fn may_stand(&self) -> bool {
+        let committed =
+            self.configs.partition_point(|(index, _)| *index <= self.agreed || planted(Canary::RetireBeforeCommit));
+        self.configs[committed.saturating_sub(1)..].iter().any(|(_, config)| config.votes(self.id))
+    }
+
+    /// The votes for this replica in the current term, while it may still win it.
+    fn votes(&mut self) -> Option<&mut BTreeSet<CopyId>> {
+        match &mut self.role {
+            Role::Candidate { with } => Some(with),
+            Role::Canvasser { votes, .. } => votes.as_mut().filter(|_| !planted(Canary::TimeOutDuringVote)),
+            Role::Follower { .. } | Role::Leader(_) => None,
+        }
+    }
+
+    /// Until the vote is durable this replica neither starts nor supports another election.
+    fn cast_vote(&mut self, now: u64, ballot: Ballot) {
+        self.lose_patience_anew();
+        if std::mem::replace(&mut self.ballot, ballot) != ballot && !planted(Canary::TimeOutDuringVote) {
+            self.voted_at = Some(now);
+        }
+    }
+
+    pub(super) fn on_ballot_durable(&mut self, now: u64) {
+        if let Some(voted_at) = self.voted_at.take() {
+            // The time of this write, and twice as much for the other voters.
+            self.vote_grace = 3 * now.saturating_sub(voted_at);
+        }
+        self.on_vote(now, self.id, self.ballot.term);
+    }
+
     /// Ask who would vote for this copy, before it disturbs anybody by a new term.
     pub(super) fn canvass(&mut self, now: u64) {
         self.lose_patience_anew();
-        if !self.config().votes(self.id) {
+        if !self.may_stand() {
             self.follow(None);
             return;
         }
-        self.role = Role::Canvasser { with: BTreeSet::from([self.id]) };
+        self.role = Role::Canvasser { with: BTreeSet::from([self.id]), votes: self.votes().cloned() };
         let message = Message::Canvass { term: Term(self.ballot.term.0 + 1), last: self.log.last() };
         self.sends.extend(self.other_voters().into_iter().map(|id| (id, message.clone())));
         self.count_canvass(now);
     }
 
     fn count_canvass(&mut self, now: u64) {
-        if let Role::Canvasser { with } = &self.role
+        if let Role::Canvasser { with, .. } = &self.role
             && self.config().is_majority(|id| with.contains(&id))
         {
             self.stand(now, false);
@@ -43,8 +76,7 @@ impl Raft {
     }
 
     fn stand(&mut self, now: u64, ordered: bool) {
-        self.lose_patience_anew();
-        self.ballot = Ballot { term: Term(self.ballot.term.0 + 1), vote: Some(self.id) };
+        self.cast_vote(now, Ballot { term: Term(self.ballot.term.0 + 1), vote: Some(self.id) });
         // Its own vote counts once that is durable.
         self.role = Role::Candidate { with: BTreeSet::new() };
         let message = Message::Stand { term: self.ballot.term, last: self.log.last(), ordered };
@@ -58,8 +90,8 @@ impl Raft {
         }
     }
 
-    pub(super) fn count_votes(&mut self, now: u64) {
-        if let Role::Candidate { with } = &self.role
+    fn count_votes(&mut self, now: u64) {
+        if let Some(with) = self.votes().cloned()
             && self.config().is_majority(|id| with.contains(&id))
         {
             self.begin_lead(now);
@@ -67,7 +99,7 @@ impl Raft {
     }
 
     pub(super) fn on_canvass(&mut self, now: u64, from: CopyId, term: Term, last: Place) {
-        if self.is_silent(now) {
+        if self.is_silent(now) || self.voted_at.is_some() {
             return;
         }
         if term <= self.ballot.term {
@@ -81,7 +113,7 @@ impl Raft {
     }
 
     pub(super) fn on_would(&mut self, now: u64, from: CopyId, term: Term) {
-        if let Role::Canvasser { with } = &mut self.role
+        if let Role::Canvasser { with, .. } = &mut self.role
             && term.0 == self.ballot.term.0 + 1
         {
             with.insert(from);
@@ -100,9 +132,8 @@ impl Raft {
         self.learn_term(term);
         let is_free = self.ballot.vote.is_none_or(|vote| vote == from);
         if is_free && last >= self.log.last() {
-            self.ballot.vote = Some(from);
             self.follow(None);
-            self.lose_patience_anew();
+            self.cast_vote(now, Ballot { term, vote: Some(from) });
             let sent = if planted(Canary::VoteBeforeDisk) { &mut self.sends } else { &mut self.after };
             sent.push((from, Message::Vote { term }));
         } else if matches!(self.role, Role::Candidate { .. })
@@ -115,8 +146,8 @@ impl Raft {
     }
 
     pub(super) fn on_vote(&mut self, now: u64, from: CopyId, term: Term) {
-        if let Role::Candidate { with } = &mut self.role
-            && term == self.ballot.term
+        if term == self.ballot.term
+            && let Some(with) = self.votes()
         {
             with.insert(from);
             self.count_votes(now);
@@ -124,7 +155,7 @@ impl Raft {
     }
 
     pub(super) fn on_take_over(&mut self, now: u64, from: CopyId, term: Term) {
-        if term == self.ballot.term && self.leader() == Some(from) && self.config().votes(self.id) && !self.is_slow {
+        if term == self.ballot.term && self.leader() == Some(from) && self.config().votes(self.id) {
             self.stand(now, true);
         }
     }

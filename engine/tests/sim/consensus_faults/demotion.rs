@@ -1,0 +1,85 @@
+//! The leader dies while it moves a vote, and only the demoted replica has the last entry of the change.
+//!
+//! This runs on the state machine alone, since the window is a single message.
+
+use corering_engine::consensus::raft::{Ballot, Config, Entry, Log, Message, Payload, Raft, Start, Times};
+use corering_engine::consensus::{CopyId, Index, Member, Members, Place};
+use corering_engine::runtime::peers::NodeId;
+
+use crate::consensus::options;
+use crate::support::for_each_seed;
+
+pub const SEEDS: u64 = 8;
+const STEP_NS: u64 = 10_000_000;
+const LEADER: u64 = 0;
+const DEMOTED: u64 = 2;
+const PROMOTED: u64 = 3;
+
+fn members(learner: u64) -> Members {
+    (0..4)
+        .map(|id| Member { id: CopyId(id), node: NodeId(id as u16), votes: id != learner, about: [].into() })
+        .collect()
+}
+
+/// Writes and delivers until nothing is left to do.
+fn exchange(replicas: &mut [Raft], now: u64, arrives: impl Fn(CopyId, CopyId, &Message) -> bool) {
+    loop {
+        let mut wire = Vec::new();
+        for replica in replicas.iter_mut() {
+            while replica.take_work().is_some() {
+                replica.written(now);
+            }
+            wire.extend(replica.take_sends().into_iter().map(|(to, message)| (replica.id(), to, message)));
+        }
+        if wire.is_empty() {
+            return;
+        }
+        for (from, to, message) in wire.into_iter().filter(|(from, to, message)| arrives(*from, *to, message)) {
+            replicas[to.0 as usize].step(now, from, message);
+        }
+    }
+}
+
+fn ends_the_change(message: &Message) -> bool {
+    let is_last = |entry: &Entry| matches!(&entry.payload, Payload::Members(config) if config.before.is_none());
+    matches!(message, Message::Append { entries, .. } if entries.iter().any(is_last))
+}
+
+pub fn run(seed: u64) -> Result<(), String> {
+    let start = |id| Start {
+        id: CopyId(id),
+        ballot: Ballot::default(),
+        config: (Index::ZERO, Config::of(members(PROMOTED))),
+        log: Log::behind(Place::default()),
+        agreed: Index::ZERO,
+        times: Times::of_failover(options().failover),
+        chance: seed << 8 | id,
+        kept_weight: 0,
+    };
+    let mut replicas: Vec<Raft> = (0..4).map(|id| Raft::new(start(id), 0)).collect();
+    let mut times = (1..).map(|step| step * STEP_NS);
+    for now in times.by_ref().take(100) {
+        replicas[LEADER as usize].tick(now);
+        exchange(&mut replicas, now, |_, _, _| true);
+    }
+    let (now, leader) = (times.next().expect("time goes on"), &mut replicas[LEADER as usize]);
+    let joint = leader.change(now, leader.term(), members(DEMOTED)).map_err(|refused| refused.to_string())?;
+    exchange(&mut replicas, now, |_, to, message| to.0 == DEMOTED || !ends_the_change(message));
+    let lengths: Vec<u64> = replicas.iter().map(|replica| replica.log().last_index().0 - joint.index.0).collect();
+    assert_eq!(lengths, [1, 0, 1, 0]);
+    for now in times.take(1_000) {
+        replicas[1..].iter_mut().for_each(|replica| replica.tick(now));
+        exchange(&mut replicas, now, |from, to, _| from.0 != LEADER && to.0 != LEADER);
+        if let Some(leader) = replicas[1..].iter().find(|replica| replica.leads().is_some()) {
+            assert!(leader.id().0 != DEMOTED && leader.agreed() > joint.index.next());
+            assert_eq!(*leader.config(), Config::of(members(DEMOTED)));
+            return Ok(());
+        }
+    }
+    Err("no leader is elected within 10 s".to_owned())
+}
+
+#[test]
+fn a_demoted_voter_completes_the_change_that_only_it_has() {
+    for_each_seed(0..SEEDS, run);
+}

@@ -1,0 +1,104 @@
+//! Replicas with different values of `failover`, as in a rolling restart. No read under a lease may be stale.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use corering_engine::consensus::Group;
+use corering_engine::runtime::peers::NodeId;
+use corering_engine::runtime::sim::{CrashKind, Rng};
+
+use super::{await_commit_after, committed_term, run_until, run_without_election, setup, with_group};
+use crate::consensus::{Group3, MS, crash, id, run_for};
+use crate::support::for_each_seed;
+
+pub const SEEDS: u64 = 4;
+
+fn restart(group: &Rc<Group3>, node: NodeId, failover: Duration) {
+    setup(group, node).failover.set(Some(failover));
+    crash(group, usize::from(node.0), CrashKind::Process);
+}
+
+/// Restarts a follower with a long timeout and makes it the leader.
+fn patient_leader(group: &Rc<Group3>, rng: &mut Rng) -> Result<NodeId, String> {
+    let [patient, _] = group.others(group.leader().ok_or("nobody leads")?);
+    restart(group, patient, MS * rng.between(4_000, 12_000) as u32);
+    run_until(group, 10_000 * MS, "leadership is not transferred", || {
+        let node = group.leader().and_then(|leader| setup(group, leader).node.borrow().upgrade());
+        if let Some(node) = node.filter(|_| group.leader() != Some(patient)) {
+            // Refused until the restarted replica has answered.
+            let _ = node.hand_over(node.status().term, Some(id(usize::from(patient.0))));
+        }
+        group.leader() == Some(patient)
+    })?;
+    Ok(patient)
+}
+
+/// The readers of a leader that is cut off go on while the others elect a new one and commit.
+fn depose(group: &Rc<Group3>, leader: NodeId) -> Result<(), String> {
+    group.world.isolate(leader);
+    let term = setup(group, leader).node.borrow().upgrade().expect("it runs").status().term;
+    await_commit_after(group, term, 15_000 * MS)?;
+    run_for(group, 200 * MS)
+}
+
+fn idle_then_cut_off(group: &Rc<Group3>, rng: &mut Rng) -> Result<(), String> {
+    let leader = patient_leader(group, rng)?;
+    // Only heartbeats keep the followers from standing.
+    group.is_quiet.set(true);
+    run_without_election(group, 3_000 * MS)?;
+    group.is_quiet.set(false);
+    let node = setup(group, leader).node.borrow().upgrade().expect("it runs");
+    run_until(group, 1_000 * MS, "the leader has no lease", || node.may_answer(node.status().term))?;
+    drop(node);
+    depose(group, leader)
+}
+
+pub fn run_with_patient_leader(seed: u64) -> Result<(), String> {
+    with_group(seed, idle_then_cut_off)
+}
+
+pub fn run_with_released_followers(seed: u64) -> Result<(), String> {
+    with_group(seed, |group, rng| {
+        group.setups.iter().for_each(|setup| setup.is_released.set(true));
+        idle_then_cut_off(group, rng)
+    })
+}
+
+/// The followers support a long lease, and restart with a short timeout before it ends.
+pub fn run_with_shortened_timeout(seed: u64) -> Result<(), String> {
+    with_group(seed, |group, rng| {
+        let leader = patient_leader(group, rng)?;
+        let followers = group.others(leader);
+        followers.into_iter().for_each(|node| restart(group, node, 4_000 * MS));
+        run_for(group, 1_000 * MS)?;
+        group.world.isolate(leader);
+        // The promise must outlast a second restart, too.
+        for _ in 0..2 {
+            followers.into_iter().for_each(|node| restart(group, node, 200 * MS));
+            run_for(group, 50 * MS)?;
+        }
+        depose(group, leader)?;
+        // Once it has expired and the log was idle, it delays no further start.
+        group.is_quiet.set(true);
+        run_for(group, 1_000 * MS)?;
+        group.is_quiet.set(false);
+        let term = committed_term(group);
+        followers.into_iter().for_each(|node| restart(group, node, 200 * MS));
+        await_commit_after(group, term, 1_900 * MS).map(drop)
+    })
+}
+
+#[test]
+fn a_leader_with_a_longer_timeout_stays_and_serves_no_stale_read() {
+    for_each_seed(0..SEEDS, run_with_patient_leader);
+}
+
+#[test]
+fn followers_that_do_not_report_their_timeout_cause_no_stale_read() {
+    for_each_seed(0..SEEDS, run_with_released_followers);
+}
+
+#[test]
+fn a_restart_with_a_shorter_timeout_waits_for_the_lease_that_it_supported() {
+    for_each_seed(0..SEEDS, run_with_shortened_timeout);
+}
