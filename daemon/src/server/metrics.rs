@@ -20,6 +20,7 @@ use crate::client::nodes::{Cluster as _, ClusterReport, Does};
 use crate::client::shared::Shared;
 use crate::cluster::chaos::{Chaos, Kind};
 use crate::cluster::node::Node;
+use crate::cluster::transfer::Transfer;
 use crate::exit;
 use crate::exit::Failure;
 use crate::process::Process;
@@ -87,6 +88,8 @@ struct Sources {
     server: Weak<Shared>,
     /// With its directory.
     node: Option<(Weak<Node>, PathBuf)>,
+    /// The snapshot that this node is receiving.
+    transfer: Weak<Transfer>,
 }
 
 /// Whose metrics are told.
@@ -96,6 +99,10 @@ pub struct Current(Arc<Mutex<Sources>>);
 impl Current {
     pub fn set(&self, shared: &Arc<Shared>) {
         self.0.lock().server = Arc::downgrade(shared);
+    }
+
+    pub fn set_transfer(&self, transfer: &Arc<Transfer>) {
+        self.0.lock().transfer = Arc::downgrade(transfer);
     }
 
     pub fn set_node(&self, node: Weak<Node>, dir: PathBuf) {
@@ -220,7 +227,9 @@ const GAUGE: &str = "gauge";
 
 fn text_of(sources: &Sources) -> Option<String> {
     let mut text = Text::default();
-    if let Some(shared) = sources.server.upgrade() {
+    let server = sources.server.upgrade();
+    let is_serving = server.is_some();
+    if let Some(shared) = server {
         of_server(&shared, &mut text);
         of_commands(&shared, &mut text);
         of_process(&shared.hub.settings().dir, &mut text);
@@ -229,7 +238,12 @@ fn text_of(sources: &Sources) -> Option<String> {
         of_process(&sources.node.as_ref()?.1, &mut text);
     }
     if let Some((node, _)) = &sources.node {
-        let node = node.upgrade()?;
+        let (node, transfer) = (node.upgrade(), sources.transfer.upgrade());
+        let follower = node.as_deref().filter(|_| !is_serving);
+        for (name, help, value) in super::node_metrics::gauges(follower, transfer.as_deref()) {
+            text.one(name, GAUGE, help, value);
+        }
+        let Some(node) = node else { return Some(text.0) };
         of_cluster(&node.report(), &mut text);
         let ahead = "How far this machine's clock is ahead of the time by which the cluster's keys expire.";
         text.one("corering_cluster_clock_ahead_seconds", GAUGE, ahead, node.group.clock_off_ms() as f64 / 1e3);
