@@ -308,7 +308,7 @@ impl Session {
     /// Ask for this database to become the first copy of a cluster.
     pub fn found_cluster(&self) -> oneshot::Receiver<Result<String, String>> {
         let (tell, told) = oneshot::channel();
-        self.server.shared.control.send(Event::Found(tell));
+        self.server.shared.control.send(Event::Found(tell, self.info().laddr.clone()));
         told
     }
 
