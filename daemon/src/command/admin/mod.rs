@@ -3,7 +3,7 @@
 pub mod acl;
 pub mod arguments;
 pub mod client;
-mod cluster;
+pub mod cluster;
 pub mod config;
 pub mod connection;
 pub mod debug;
