@@ -151,6 +151,8 @@ struct Bells {
     closed: Bell,
     /// The process ends.
     leaves: Bell,
+    /// The Raft log is to be closed.
+    exits: Bell,
 }
 
 /// What the thread of the group works with.
@@ -311,6 +313,12 @@ impl Node {
         self.bells.closed.ring();
     }
 
+    /// Closes the Raft log, so that the next start can tell damage to its last entries from a torn write.
+    pub fn close_log(&self) {
+        self.bells.exits.ring();
+        let _ = self.ended.lock().recv_timeout(LEAVE);
+    }
+
     /// The process ends. Returns when the copy, which does not lead, has ended.
     pub fn leave(&self) {
         self.bells.leaves.ring();
@@ -389,15 +397,29 @@ impl Life {
         };
         executor.spawn(TaskClass::Foreground, Box::pin(receive));
         executor.spawn(TaskClass::Foreground, Box::pin(watch_clock(Arc::clone(&group), Rc::clone(&executor))));
+        if group.quarantine_cause().is_some() {
+            // Its tables are not opened: they will be replaced, and may be as unusable as its log.
+            let hears_leader = async {
+                group.await_refill().await;
+                self.control.send(Event::LeftBehind);
+            };
+            return future::or(hears_leader, self.bells.leaves.heard()).await;
+        }
+        let (log, bells) = (Arc::clone(&group), Arc::clone(&self.bells));
         // The replica waits for shard locks and for its disk, and copies large values. Heartbeats must not, so it has its own thread.
         let (machine, control, (end, ended)) = (Arc::clone(&self.machine), self.control.clone(), pending(None));
         let thread = machine.start_thread("corering-replica", move |executor| {
             Box::pin(async move { end.complete(self.replicate(&executor, group, &monitor).await) })
         });
         let replicated = async { thread?.started().map(|()| ended)?.await };
-        if let Err(error) = replicated.await {
+        let exits = async {
+            bells.exits.heard().await;
+            Ok(())
+        };
+        if let Err(error) = future::or(replicated, exits).await {
             control.send(Event::NodeFailed(error));
         }
+        log.end().await;
     }
 
     async fn replicate(

@@ -99,6 +99,7 @@ pub fn live(program: &mut Program) -> Result<(), Failure> {
     let ended = living.follow();
     notify::stopping();
     living.relay.finish(living.node.failover);
+    living.node.close_log();
     ended
 }
 
