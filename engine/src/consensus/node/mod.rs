@@ -258,6 +258,11 @@ impl Node {
         self.shared.quarantine.clone()
     }
 
+    /// Ready when this replica has heard a leader and needs a snapshot from it.
+    pub fn await_refill(&self) -> LocalFuture<'static, ()> {
+        self.shared.when(|state| state.raft.is_left_behind().then_some(()))
+    }
+
     /// For each other member, the time since its last frame or else since the start. Followers hear each other only
     /// while there is no leader.
     pub fn last_heard(&self) -> Vec<(CopyId, Duration)> {
