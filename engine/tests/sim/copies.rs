@@ -365,6 +365,10 @@ pub fn run_elected(seed: u64) -> Result<Totals, String> {
     run_with(seed, Leaders::Elected, None, many_troubles)
 }
 
+pub fn run_with_many_failovers(seed: u64) -> Result<Totals, String> {
+    run_with(seed, Leaders::Elected, None, many_failovers)
+}
+
 fn run_briefly(seed: u64) -> Result<Totals, String> {
     run_with(seed, Leaders::Elected, None, one_loss)
 }
@@ -450,6 +454,21 @@ fn many_troubles(copies: &Copies, rng: &mut Rng, kind: CrashKind) -> Result<(), 
     copies.run_for(500 * MS, kind)
 }
 
+/// One leader after the other is cut off while its users write. It sleeps through the election, and serves on when it wakes.
+fn many_failovers(copies: &Copies, rng: &mut Rng, kind: CrashKind) -> Result<(), String> {
+    for _ in 0..12 {
+        copies.until_served(kind)?;
+        copies.run_for(MS * rng.between(2, 10) as u32, kind)?;
+        let Some((leader, _)) = copies.leader() else { continue };
+        copies.world.isolate(leader);
+        copies.run_for(MS * rng.between(0, 5) as u32, kind)?;
+        copies.world.pause(leader, 150 * MS);
+        copies.run_for(155 * MS, kind)?;
+        copies.world.heal();
+    }
+    copies.until_served(kind)
+}
+
 /// The leader is killed, stopped or cut off while its users write. Other troubles come before that, and during the election.
 fn one_loss(copies: &Copies, rng: &mut Rng, kind: CrashKind) -> Result<(), String> {
     copies.until_served(kind)?;
@@ -525,6 +544,12 @@ fn what_was_answered_outlives_the_loss_of_one_leader() {
 fn numbers_and_expiries_hold_whatever_the_clocks_say() {
     let totals = for_each_seed(0..8, run_with_wrong_clocks);
     assert!(totals.values().map(|totals| totals.take_overs).sum::<u64>() > totals.len() as u64);
+}
+
+#[test]
+fn what_was_answered_outlives_a_series_of_partitioned_leaders() {
+    let totals = for_each_seed(0..8, run_with_many_failovers);
+    assert!(totals.values().map(|totals| totals.take_overs).sum::<u64>() > 4 * totals.len() as u64);
 }
 
 #[test]
