@@ -271,5 +271,5 @@ pub fn run(seed: u64) -> Result<Summary, String> {
 
 #[test]
 fn the_log_survives_every_death() {
-    recovers_for_each_seed(20..28, run);
+    recovers_for_each_seed(0..8, run);
 }
