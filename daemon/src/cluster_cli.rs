@@ -7,11 +7,12 @@ use std::time::{Duration, Instant};
 use clap::{Arg, ArgMatches, Command, value_parser};
 use serde_json::json;
 
-use crate::cluster::join;
+use crate::client::nodes::ADMIN_CLIENT;
 use crate::cluster::orders::{self, Refusal};
+use crate::cluster::{join, transfer};
 use crate::exit;
 use crate::exit::Failure;
-use crate::locks_cli::{connect, with_address};
+use crate::locks_cli::{Connection, connect_as, with_address};
 use crate::resp::Value;
 
 /// How long an order is given again while the lead moves.
@@ -22,20 +23,24 @@ pub fn command() -> Command {
     let node =
         || Arg::new("node").value_name("NODE").required(true).help("Its number or address, as the table has them");
     with_address(Command::new("cluster"))
-        .about("Tell of the nodes of a running cluster; or found one, and change it")
+        // They hold before and after the subcommand.
+        .mut_args(|flag| flag.global(true))
+        .about("Show cluster status, create a cluster, or change its members")
         .subcommand(
-            with_address(Command::new("start"))
+            Command::new("start")
                 .about("Make the database of a running server the first copy of a cluster, and invite other nodes"),
         )
-        .subcommand(with_address(Command::new("invite")).about("Print how another node joins, within an hour"))
-        .subcommand(with_address(Command::new("lead")).about("Give the lead to a node").arg(node()))
+        .subcommand(Command::new("invite").about("Print how another node joins, within an hour"))
+        .subcommand(Command::new("lead").about("Give the lead to a node").arg(node()))
         .subcommand(
-            with_address(Command::new("drain"))
+            Command::new("drain")
                 .about("Prepare a node for being stopped; refused if writes would stop without it")
                 .arg(node()),
         )
-        .subcommand(with_address(Command::new("resume")).about("End the drain of a node without a restart").arg(node()))
-        .subcommand(with_address(Command::new("remove")).about("Forget a node").arg(node()))
+        .subcommand(Command::new("resume").about("End the drain of a node without a restart").arg(node()))
+        .subcommand(
+            Command::new("remove").about("Remove a node for good; refused if writes would stop without it").arg(node()),
+        )
         .subcommand(
             Command::new("alone")
                 .about("Make an ordinary database of a stopped node's directory, with everything that it has")
@@ -68,9 +73,19 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
         }
         _ => {
             let status = connect(matches)?.call(&["CLUSTER", "STATUS"])?;
-            exit::print(format_args!("{}", table(&status)))
+            exit::print(format_args!("{}", table(&status)))?;
+            let down = "CLUSTERDOWN this node reaches no leader; the table is its own view";
+            if is_from_leader(&status) || leader(&status).is_some_and(|leader| !is_unreachable(&status, leader)) {
+                Ok(())
+            } else {
+                Err(Failure::usage(down))
+            }
         }
     }
+}
+
+fn connect(matches: &ArgMatches) -> Result<Connection, Failure> {
+    connect_as(matches, Some(ADMIN_CLIENT))
 }
 
 /// An invitation by the node that leads, through the node that the flags name.
@@ -96,7 +111,8 @@ fn invite(how: &str, matches: &ArgMatches) -> Result<(), Failure> {
     let text = String::from_utf8_lossy(reply.as_bytes().unwrap_or_default()).into_owned();
     exit::print(format_args!(
         "On another machine, within an hour:\n\n  corering serve --bind ADDRESS --join {text}\n\n\
-         ADDRESS is one of that machine, by which the other nodes reach it.\n"
+         ADDRESS is one of that machine, by which the other nodes reach it.\n\
+         Add this node's password, users and TLS settings: a node that protects the data less is refused.\n"
     ))
 }
 
@@ -112,11 +128,38 @@ fn text(value: &Value) -> String {
     }
 }
 
+fn items<'a>(value: &'a Value, name: &str) -> &'a [Value] {
+    field(value, name).as_array().unwrap_or_default()
+}
+
+/// The leader's number.
+fn leader(status: &Value) -> Option<&Value> {
+    items(status, "nodes").iter().find(|node| text(field(node, "does")) == "leads").map(|node| field(node, "node"))
+}
+
+/// In older releases only the leader answers, and it does not say so.
+fn is_from_leader(status: &Value) -> bool {
+    leader(status).is_some_and(|leader| [leader, &Value::Null].contains(&field(status, "answered_by")))
+}
+
+fn is_unreachable(status: &Value, number: &Value) -> bool {
+    items(status, "unreachable").contains(number)
+}
+
 fn table(status: &Value) -> String {
-    let mut shown = format!("{:<5} {:<22} {:<8} {:<8} {:<8} behind\n", "node", "address", "version", "does", "copy");
-    for node in field(status, "nodes").as_array().unwrap_or_default() {
-        let behind = field(node, "behind").as_integer();
-        let (copy, behind) = match behind {
+    let row = |[number, address, version, does, copy, behind]: [&str; 6]| {
+        format!("{number:<5} {address:<22} {version:<8} {does:<8} {copy:<8} {behind}").trim_end().to_owned() + "\n"
+    };
+    let mut shown = row(["node", "address", "version", "does", "copy", "behind"]);
+    let transfers = items(status, "transfers");
+    for node in items(status, "nodes") {
+        let number = field(node, "node");
+        if transfers.iter().any(|transfer| field(transfer, "node") == number) {
+            continue;
+        }
+        let (copy, behind) = match field(node, "behind").as_integer() {
+            // Only the leader knows how far behind a node is.
+            _ if !is_from_leader(status) && !is_unreachable(status, number) => ("-", String::new()),
             None => ("silent", String::new()),
             Some(0) => ("whole", "-".to_owned()),
             Some(1) => ("near", "1 entry".to_owned()),
@@ -124,13 +167,21 @@ fn table(status: &Value) -> String {
         };
         let [number, address, version, does] =
             ["node", "address", "version", "does"].map(|name| text(field(node, name)));
-        let _ = writeln!(
-            shown,
-            "{}",
-            format!("{number:<5} {address:<22} {version:<8} {does:<8} {copy:<8} {behind}").trim_end()
-        );
+        shown += &row([&number, &address, &version, &does, copy, &behind]);
+    }
+    for transfer in transfers {
+        let bytes = |name: &str| field(transfer, name).as_integer().unwrap_or_default().unsigned_abs();
+        let progress = transfer::describe(transfer::Progress {
+            bytes_done: bytes("bytes_done"),
+            bytes_total: bytes("bytes_total"),
+        }) + " sent";
+        let [number, address] = ["node", "address"].map(|name| text(field(transfer, name)));
+        shown += &row([&number, &address, "-", "joins", "fills", &progress]);
     }
     let _ = writeln!(shown, "\n{}", text(field(status, "advice")));
+    for warning in items(status, "warnings") {
+        let _ = writeln!(shown, "{}", text(warning));
+    }
     shown
 }
 

@@ -1,5 +1,7 @@
 //! `corering locks`: who holds what in a running server, and who waits for it.
 
+mod tls;
+
 use std::fmt::Write as _;
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -37,29 +39,49 @@ fn flag(name: &'static str, value: &'static str, help: &'static str) -> Arg {
 pub fn with_address(command: Command) -> Command {
     command
         .after_help(format!("A password is read from the environment variable {PASSWORD_VARIABLE}, or from the URL."))
-        .arg(flag("url", "URL", "redis://[:PASSWORD@]HOST[:PORT]").conflicts_with_all(["port", "socket", "host"]))
+        .arg(
+            flag("url", "URL", "redis://[:PASSWORD@]HOST[:PORT], or rediss:// for TLS")
+                .conflicts_with_all(["port", "socket", "host"]),
+        )
         .arg(flag("host", "HOST", "Host of the server").default_value("127.0.0.1"))
         .arg(flag("port", "N", "Port of the server").value_parser(value_parser!(u16)).default_value("6380"))
         .arg(flag("socket", "PATH", "Unix socket of the server").conflicts_with("port"))
+        .arg(flag("user", "NAME", "User whose password is given [default: default]"))
+        .arg(Arg::new("tls").long("tls").action(ArgAction::SetTrue).help("Connect with TLS").conflicts_with("socket"))
+        .arg(flag(
+            "cacert",
+            "FILE",
+            "The server's certificate or its authority; implies --tls [default: the system's authorities]",
+        ))
+        .arg(flag("cert", "FILE", "Client certificate; implies --tls").requires("key"))
+        .arg(flag("key", "FILE", "Private key of the client certificate").requires("cert"))
 }
 
 /// A connection to the server that the flags name, greeted.
 pub fn connect(matches: &ArgMatches) -> Result<Connection, Failure> {
+    connect_as(matches, None)
+}
+
+/// As [`connect`]. The client's name is in the first bytes, so that a follower can recognise it.
+pub fn connect_as(matches: &ArgMatches, name: Option<&str>) -> Result<Connection, Failure> {
     let text = |name: &str| matches.get_one::<String>(name).cloned();
     let (address, password) = match (text("url"), text("socket")) {
         (Some(url), _) => parse_url(&url)?,
-        (None, Some(path)) => (path, None),
+        (None, Some(path)) => (if path.contains('/') { path } else { format!("./{path}") }, None),
         (None, None) => {
             let port = matches.get_one::<u16>("port").copied().unwrap_or_default();
-            (format!("{}:{port}", text("host").unwrap_or_default()), None)
+            (crate::cluster::about::address(&text("host").unwrap_or_default(), port), None)
         }
     };
     let password = password.or_else(|| std::env::var(PASSWORD_VARIABLE).ok());
-    let mut connection = Connection::open(&address)?;
-    if let Some(password) = password {
-        connection.call(&["AUTH", &password])?;
+    let mut connection = Connection::open(matches, &address, name)?;
+    let user = text("user").unwrap_or_else(|| "default".to_owned());
+    let mut hello = vec!["HELLO", "3"];
+    if password.is_some() || matches.contains_id("user") {
+        hello.extend(["AUTH", &user, password.as_deref().unwrap_or_default()]);
     }
-    connection.call(&["HELLO", "3"])?;
+    hello.extend(name.into_iter().flat_map(|name| ["SETNAME", name]));
+    connection.call(&hello)?;
     Ok(connection)
 }
 
@@ -76,8 +98,8 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
 
 /// Host and port, and the password.
 fn parse_url(url: &str) -> Result<(String, Option<String>), Failure> {
-    let bad = || Failure::usage(format!("--url {url}: it must look like redis://[:PASSWORD@]HOST[:PORT]"));
-    let rest = url.strip_prefix("redis://").ok_or_else(bad)?;
+    let bad = || Failure::usage("--url must look like redis://[:PASSWORD@]HOST[:PORT], or begin with rediss://");
+    let rest = url.strip_prefix("redis://").or_else(|| url.strip_prefix("rediss://")).ok_or_else(bad)?;
     let (password, rest) = match rest.rsplit_once('@') {
         Some((user, rest)) => (user.split_once(':').map(|(_, password)| password.to_owned()), rest),
         None => (None, rest),
@@ -101,7 +123,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    fn open(address: &str) -> Result<Connection, Failure> {
+    fn open(matches: &ArgMatches, address: &str, name: Option<&str>) -> Result<Connection, Failure> {
         let failed = |error| Failure::new(exit::USAGE, format!("cannot connect to {address}: {error}"));
         let socket: Box<dyn Socket> = if address.contains('/') {
             let stream = UnixStream::connect(address).map_err(failed)?;
@@ -110,7 +132,13 @@ impl Connection {
         } else {
             let stream = TcpStream::connect(address).map_err(failed)?;
             stream.set_read_timeout(Some(PATIENCE)).map_err(failed)?;
-            Box::new(stream)
+            let is_rediss = matches.get_one::<String>("url").is_some_and(|url| url.starts_with("rediss:"));
+            if is_rediss || matches.get_flag("tls") || matches.contains_id("cacert") || matches.contains_id("cert") {
+                let stream = tls::handshake(matches, address, name, stream);
+                Box::new(stream.map_err(|why| failed(std::io::Error::other(why)))?)
+            } else {
+                Box::new(stream)
+            }
         };
         Ok(Connection { socket, replies: ReplyReader::new() })
     }

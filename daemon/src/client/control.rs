@@ -12,7 +12,8 @@ pub enum Event {
     },
     EngineFailed(Error),
     /// Become the first node of a cluster. The answer is an invitation for others, or why not.
-    Found(oneshot::Sender<Result<String, String>>),
+    /// The text is the local address of the client's connection.
+    Found(oneshot::Sender<Result<String, String>>, String),
     /// Of a node: its copy leads, and this is to serve clients.
     Leads(Engine),
     /// The copy leads no more.

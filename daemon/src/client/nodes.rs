@@ -1,6 +1,9 @@
 //! What commands ask of the cluster, where the server is a node of one.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
+
+/// The client name of `corering cluster`. A follower answers such a connection itself, and does not relay it.
+pub const ADMIN_CLIENT: &str = "corering-cluster";
 
 /// What a node does in its cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -37,7 +40,16 @@ pub struct NodeReport {
     pub behind: Option<u64>,
 }
 
+/// A node that is receiving a snapshot from the leader. It may be no member yet.
 #[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TransferReport {
+    pub number: u16,
+    pub address: String,
+    pub bytes_done: u64,
+    pub bytes_total: u64,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ClusterReport {
     /// The node that says this.
     pub own_id: String,
@@ -48,6 +60,11 @@ pub struct ClusterReport {
     pub nodes: Vec<NodeReport>,
     /// What the loss of a node would mean now.
     pub advice: String,
+    pub transfers: Vec<TransferReport>,
+    /// The numbers of the nodes that this one cannot reach.
+    pub unreachable: Vec<u16>,
+    /// A sentence for each problem with another node.
+    pub warnings: Vec<String>,
 }
 
 /// Refusals are sentences for people.
@@ -59,6 +76,8 @@ pub trait Cluster: Send + Sync {
     fn lead(&self, node: &str) -> Result<(), String>;
     /// Forget that node.
     fn remove(&self, node: &str) -> Result<(), String>;
-    /// Whether a node of the cluster has this address.
+    /// If another node relays the client at this address, has that node stop and returns true. Blocks.
+    fn stop_relaying_node(&self, client: SocketAddr, save: bool) -> Result<bool, String>;
+    /// Whether a node of the cluster has this address, and denies clients of other hosts as this one does.
     fn has_address(&self, ip: IpAddr) -> bool;
 }

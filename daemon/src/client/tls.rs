@@ -8,10 +8,11 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::SingleCertAndKey;
 
-use super::certificates;
 use super::certificates::ClientJudge;
+pub use super::certificates::with_key as certified_key;
 use crate::config::{Settings, TlsMode};
 
+#[derive(Clone)]
 pub struct Tls {
     config: Arc<ServerConfig>,
     required: bool,
@@ -43,7 +44,7 @@ impl Tls {
             }
         };
         let chain = certificates("tls-cert-file", &cert_file)?;
-        let certified = certificates::with_key(chain, key, &provider).map_err(|error| {
+        let certified = certified_key(chain, key, &provider).map_err(|error| {
             format!("tls-cert-file {} and tls-key-file {}: {error}", cert_file.display(), key_file.display())
         })?;
         let config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(certified)));
@@ -59,7 +60,8 @@ impl Tls {
     }
 }
 
-fn certificates(name: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+/// The certificates in a PEM file. `name` is the setting or flag that names it.
+pub fn certificates(name: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let failed = |error: String| format!("{name} {}: {error}", path.display());
     let found = CertificateDer::pem_file_iter(path)
         .and_then(Iterator::collect::<Result<Vec<_>, _>>)

@@ -12,21 +12,25 @@ use corering_engine::layout::NODE_FILE;
 use serde_json::{Value, json};
 
 use super::about::About;
+use super::removals::Removals;
 use super::secure::Secure;
 use crate::exit::{self, Failure};
 
 pub type Secret = [u8; 32];
 
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Identity {
     /// The private key, as PKCS #8.
     pub key: Vec<u8>,
-    /// All nodes of the cluster have it. It makes invitations.
+    /// All nodes of the cluster have it. It makes invitations until the first removal.
     pub secret: Secret,
     /// Nodes that can fill this one's copy. There are some once it was invited.
     pub peers: Vec<About>,
     /// The copy that is there is of no use any more.
     pub is_left_behind: bool,
+    pub removals: Removals,
+    /// This node was told that it is no member any more.
+    pub is_removed: bool,
 }
 
 pub fn hex(bytes: &[u8]) -> String {
@@ -61,7 +65,14 @@ impl Identity {
                 .ok_or_else(|| Failure::new(exit::DAMAGED, format!("{} holds no key of a node", path.display()))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let key = new_key().map_err(failed)?;
-                let identity = Identity { key, secret: random(), peers: Vec::new(), is_left_behind: false };
+                let identity = Identity {
+                    key,
+                    secret: random(),
+                    peers: Vec::new(),
+                    is_left_behind: false,
+                    removals: Removals::default(),
+                    is_removed: false,
+                };
                 identity.save(dir)?;
                 Ok(identity)
             }
@@ -79,7 +90,15 @@ impl Identity {
         let field = |name: &str| unhex(value.get(name)?.as_str()?);
         let peers = value.get("peers")?.as_array()?.iter().map(About::from_json).collect::<Option<_>>()?;
         let is_left_behind = value.get("is_left_behind")?.as_bool()?;
-        Some(Identity { key: field("key")?, secret: field("secret")?.try_into().ok()?, peers, is_left_behind })
+        let (removals, is_removed) = (Removals::from_json(&value["removals"]), value["is_removed"] == true);
+        Some(Identity {
+            key: field("key")?,
+            secret: field("secret")?.try_into().ok()?,
+            peers,
+            is_left_behind,
+            removals,
+            is_removed,
+        })
     }
 
     pub fn save(&self, dir: &Path) -> Result<(), Failure> {
@@ -90,6 +109,8 @@ impl Identity {
             "secret": hex(&self.secret),
             "peers": peers,
             "is_left_behind": self.is_left_behind,
+            "removals": self.removals.to_json(),
+            "is_removed": self.is_removed,
         })
         .to_string();
         let write = || {

@@ -5,7 +5,7 @@
 //!  | fingerprint | until | seal |       the secret, written in hexadecimal digits
 //! ```
 //!
-//! The fingerprint says which node is meant, so that nobody else can answer. The seal is made with the secret of the cluster, so any node of it
+//! The fingerprint says which node is meant, so that nobody else can answer. The seal is made with the latest secret of the cluster (`removals.rs`), so any node of it
 //! can judge an invitation, and nobody has to remember one. `until` is in seconds since 1970.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -16,7 +16,7 @@ use super::identity::{Secret, hex, unhex};
 use super::secure::Fingerprint;
 
 /// How long an invitation is good for.
-const GOOD_FOR: Duration = Duration::from_secs(3600);
+pub(super) const GOOD_FOR: Duration = Duration::from_secs(3600);
 const KEY_LEN: usize = 16;
 const LEN: usize = 40;
 
@@ -30,7 +30,7 @@ pub struct Invitation {
     pub ticket: String,
 }
 
-fn now_s() -> u64 {
+pub(super) fn now_s() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs())
 }
 

@@ -3,6 +3,7 @@
 //! Crash leaves: an ordinary database; or a directory that knows its cluster, and is filled at the next start; or a node.
 
 use std::io;
+use std::net::{IpAddr, UdpSocket};
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::{Arc, mpsc};
@@ -10,25 +11,29 @@ use std::time::{Duration, Instant};
 
 use aws_lc_rs::digest::{SHA256, digest};
 use corering_engine::consensus::{CopyId, Founding, Group as _, Member, Place};
-use corering_engine::copy::{alone, fill, has_copy};
+use corering_engine::copy::{alone, has_copy, receive_snapshot};
 use corering_engine::layout::{
     LOCK_FILE, MEMBER_FILE, NODE_FILE, RESTORING_FILE, SUPERBLOCK_FILE, UNFINISHED_NODE_FILE,
 };
 use corering_engine::runtime::host::Machine;
-use corering_engine::runtime::net::connect;
+use corering_engine::runtime::net::{allow_stalls, connect};
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::runtime::{Executor, Host, LocalFuture};
 use corering_engine::{Error, Options};
 use serde_json::{Value, json};
 
 use super::about::{About, VERSION, address};
+use super::access::Protection;
+use super::book::CONNECT_TIMEOUT;
 use super::chunks::Over;
 use super::door::set_patience;
 use super::identity::{Identity, Secret, random, unhex};
 use super::invitation::{Invitation, invite, is_address, ticket};
 use super::node::{Node, lock};
+use super::removals::Removals;
 use super::secure::{Outgoing, Secure};
 use super::shared_secret::SharedSecret;
+use super::transfer::Transfer;
 use super::{members, words};
 use crate::exit::{self, Failure};
 
@@ -36,6 +41,9 @@ use crate::exit::{self, Failure};
 const TRIES: Duration = Duration::from_secs(20);
 const PATIENCE: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(200);
+
+pub const REMOVED: &str = "this node was removed from its cluster. To add it again, start it with an empty directory \
+    and a new invitation (`corering cluster invite`). To serve its old data separately, run `corering cluster alone`";
 
 /// Where others find this node, and as what.
 #[derive(Clone, Debug)]
@@ -49,8 +57,8 @@ pub struct Addresses {
 
 impl Addresses {
     fn host(&self) -> Result<&str, Failure> {
-        let missing =
-            "other nodes need an address of this one: give `announce`, or `bind` with an address of this machine";
+        let missing = "other nodes need an address of this one: run `corering cluster start --host ADDRESS` with an \
+            address of this machine that they can reach, or set `announce`";
         self.host.as_deref().ok_or_else(|| Failure::usage(missing))
     }
 
@@ -69,6 +77,21 @@ impl Addresses {
 /// Whether the directory is a node's, be its copy whole or not.
 pub fn is_node(dir: &Path) -> Result<bool, Failure> {
     Ok(dir.join(MEMBER_FILE).exists() || dir.join(NODE_FILE).exists() && !Identity::of(dir)?.peers.is_empty())
+}
+
+/// Refuses a directory that must not be started as a node. Changes nothing in it.
+pub fn check_directory(dir: &Path) -> Result<(), Failure> {
+    if is_node(dir)? {
+        return if Identity::of(dir)?.is_removed { Err(Failure::usage(REMOVED)) } else { Ok(()) };
+    }
+    if dir.join(SUPERBLOCK_FILE).exists() {
+        return Err(Failure::usage(format!(
+            "{} holds a database that belongs to no cluster, as after `corering cluster alone`. To serve it, remove the \
+             setting `join`. To join a cluster, give this node another, empty directory; this one may be the last copy",
+            dir.display()
+        )));
+    }
+    Ok(())
 }
 
 /// Whether there is no copy that can follow: it has to be filled by another node.
@@ -173,6 +196,8 @@ pub fn join(
     addresses: &Addresses,
     join: &str,
     shared: Option<&SharedSecret>,
+    protection: Protection,
+    transfer: &Arc<Transfer>,
     stops: impl Fn() -> bool,
 ) -> Result<bool, Failure> {
     let mut identity = Identity::of(dir)?;
@@ -189,7 +214,7 @@ pub fn join(
     let (mut until, mut at, mut told) = (Instant::now() + TRIES, 0, String::new());
     loop {
         let way = &ways[at % ways.len()];
-        let failed = match ask(way, addresses, &secure) {
+        let failed = match ask(way, addresses, &secure, &identity, protection) {
             Ok((stream, answer)) => match answer.get("ask").and_then(About::from_json) {
                 Some(leader) => {
                     let ticket = way.ticket.clone();
@@ -205,7 +230,9 @@ pub fn join(
                     })?;
                     identity.save(dir)?;
                     let began = Instant::now();
-                    let filled = mark(dir).and_then(|()| be_filled(dir, member, stream, cluster_id(&identity.secret)));
+                    let filled = mark(dir).and_then(|()| {
+                        be_filled(dir, member, stream, cluster_id(&identity.secret), Arc::clone(transfer))
+                    });
                     if began.elapsed() > TRIES {
                         // It was under way, and is worth another attempt.
                         until = Instant::now() + TRIES;
@@ -240,14 +267,26 @@ pub fn join(
     }
 }
 
-fn ask(way: &Way, addresses: &Addresses, secure: &Secure) -> io::Result<(Outgoing, Value)> {
+fn ask(
+    way: &Way,
+    addresses: &Addresses,
+    secure: &Secure,
+    identity: &Identity,
+    protection: Protection,
+) -> io::Result<(Outgoing, Value)> {
     let stream = connect(&way.address, Duration::from_secs(2))?;
     set_patience(&stream, Some(PATIENCE))?;
     let mut stream = secure.connect(stream, &way.key)?;
     let about = own(addresses, secure, &stream)?;
-    let wish = json!({ "want": "join", "ticket": way.ticket, "about": about.to_json() });
+    // A node that was admitted before knows whole keys, and proves that it has the cluster's secrets.
+    let key = way.key.as_slice().try_into().ok();
+    let proofs = key.map(|key| identity.removals.proofs(&identity.secret, [&secure.fingerprint, key]));
+    let wish = json!({
+        "want": "join", "ticket": way.ticket, "proofs": proofs, "about": about.to_json(), "protection": protection.to_json(),
+    });
     let answer = words::ask(&mut stream, &wish)?;
     set_patience(stream.get_ref(), None)?;
+    allow_stalls(stream.get_ref())?;
     Ok((stream, answer))
 }
 
@@ -271,6 +310,7 @@ fn learn(
     let node = NodeId(answer.get("node")?.as_u64()?.try_into().ok()?);
     identity.secret = unhex(answer.get("secret")?.as_str()?)?.try_into().ok()?;
     identity.peers = answer.get("peers")?.as_array()?.iter().map(About::from_json).collect::<Option<_>>()?;
+    identity.removals.merge(Removals::from_json(&answer["removals"]));
     identity.peers.retain(|peer| peer.key != secure.fingerprint);
     let id = new_id();
     Some(Member { id, node, votes: false, about: own(addresses, secure, stream).ok()?.to_bytes().into() })
@@ -279,19 +319,20 @@ fn learn(
 /// Tell the others at a start that this node has moved, has another role or version, or that its drain is over. Goes on beside the caller until the leader has heard.
 pub fn tell_place(node: &Arc<Node>, addresses: &Addresses) {
     let status = node.group.status();
-    let known = status.members.iter().find(|member| member.id == status.id).and_then(About::of);
-    let Some(known) = known else { return };
-    let about = match &addresses.host {
-        Some(host) => addresses.about(host, &node.book.secure),
-        None => {
-            About { is_drained: false, is_reader: addresses.is_reader, version: VERSION.to_owned(), ..known.clone() }
-        }
-    };
-    if about == known {
+    let Some(known) = members::own(&status).and_then(About::of) else { return };
+    let old_host = known.nodes.rsplit_once(':').map_or("", |(host, _)| host).trim_matches(['[', ']']);
+    let is_lost = old_host
+        .parse::<IpAddr>()
+        .is_ok_and(|ip| UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable));
+    // Without a host in the settings, the node keeps its address as long as the machine has it.
+    let host = addresses.host.clone().or_else(|| (!is_lost).then(|| old_host.to_owned()));
+    if host.as_ref().is_some_and(|host| addresses.about(host, &node.book.secure) == known) {
         return;
     }
-    let node = Arc::clone(node);
+    let (node, addresses) = (Arc::clone(node), addresses.clone());
     let tell = move || {
+        let about = addresses.about(&host.unwrap_or_else(|| await_own_host(&node)), &node.book.secure);
+        node.book.set_own(about.clone());
         while !has_heard(&node, &about) {
             std::thread::sleep(PAUSE);
         }
@@ -302,13 +343,26 @@ pub fn tell_place(node: &Arc<Node>, addresses: &Addresses) {
     }
 }
 
+/// The address by which this machine reaches another node, as soon as it reaches one.
+fn await_own_host(node: &Node) -> String {
+    loop {
+        let local = |(_, other): &(_, About)| {
+            node.book.open(&other.nodes, &other.key, CONNECT_TIMEOUT).ok()?.get_ref().local_addr().ok()
+        };
+        if let Some(address) = node.book.others().iter().find_map(local) {
+            return address.ip().to_canonical().to_string();
+        }
+        std::thread::sleep(PAUSE);
+    }
+}
+
 fn has_heard(node: &Node, about: &About) -> bool {
     let status = node.group.status();
     if status.leader == Some(status.id) {
         return members::move_to(&*node.group, about).is_ok();
     }
-    let mut others = status.members.iter().filter(|member| member.id != status.id).filter_map(About::of);
-    others.any(|other| node.book.ask(&other, &json!({ "want": "move", "about": about.to_json() })).is_ok())
+    let request = json!({ "want": "move", "about": about.to_json() });
+    node.book.others().iter().any(|(_, other)| node.book.ask(other, &request).is_ok())
 }
 
 /// Make an ordinary database of a node's directory. The node is stopped, and never comes back.
@@ -345,8 +399,10 @@ fn on_thread(
     done
 }
 
-fn be_filled(dir: &Path, member: Member, stream: Outgoing, cluster: u64) -> Result<(), Error> {
+fn be_filled(dir: &Path, member: Member, stream: Outgoing, cluster: u64, transfer: Arc<Transfer>) -> Result<(), Error> {
     on_thread(dir, "corering-fill", move |host, executor| {
-        Box::pin(async move { fill(&host, &executor, member, &mut Over(stream)).await?.join(cluster) })
+        Box::pin(async move {
+            receive_snapshot(&host, &executor, member, &mut Over(stream), &transfer).await?.join(cluster)
+        })
     })
 }

@@ -9,8 +9,9 @@ use corering_engine::consensus::{CopyId, Group, Index, Member, Members, Place, R
 
 use super::about::{About, is_drained};
 use super::node::Node;
+use super::secure::Fingerprint;
 use super::words::Refusal;
-use crate::client::nodes::{ClusterReport, Does, NodeReport};
+use crate::client::nodes::{ClusterReport, Does, NodeReport, TransferReport};
 
 /// A node that was not heard for so long is silent.
 const SILENT: Duration = Duration::from_secs(2);
@@ -33,6 +34,34 @@ pub fn silent(status: &Status, id: CopyId) -> Option<Duration> {
 /// The node that leads, as far as this one knows.
 pub fn leader(status: &Status) -> Option<&Member> {
     status.members.iter().find(|member| Some(member.id) == status.leader)
+}
+
+/// This node's entry. A node that has just joined has none yet.
+pub fn own(status: &Status) -> Option<&Member> {
+    status.members.iter().find(|member| member.id == status.id)
+}
+
+pub fn has_key(status: &Status, key: &Fingerprint) -> bool {
+    status.members.iter().filter_map(About::of).any(|about| about.key == *key)
+}
+
+/// The status once a quorum has confirmed this leader and its member list is committed.
+pub fn await_committed(group: &dyn Group) -> Result<Status, String> {
+    let (until, first) = (Instant::now() + PATIENCE, group.status());
+    // A change of voters takes two entries. The second is appended when the first is committed.
+    for _ in 0..2 {
+        let last = group.status().log.1;
+        futures_lite::future::block_on(group.ask(first.term)).map_err(|refused| refused.to_string())?;
+        while group.status().agreed < last {
+            if Instant::now() > until {
+                return Err("the member list is not committed yet".to_owned());
+            }
+            std::thread::sleep(LOOK);
+        }
+    }
+    let status = group.status();
+    let is_same = status.term == first.term && status.members == first.members;
+    if is_same { Ok(status) } else { Err("the leader or the members have just changed".to_owned()) }
 }
 
 /// The copies that answer this leader after the call and have everything from before it, this one included.
@@ -102,15 +131,6 @@ pub fn find<'a>(status: &'a Status, name: &str) -> Result<&'a Member, String> {
     }
 }
 
-pub fn remove(group: &dyn Group, name: &str) -> Result<(), String> {
-    let status = group.status();
-    let id = find(&status, name)?.id;
-    if id == status.id {
-        return Err("this node leads: give the lead to another one first".to_owned());
-    }
-    change(group, |status| Ok(status.members.iter().filter(|member| member.id != id).cloned().collect())).map(drop)
-}
-
 /// A node is as it says from now on: elsewhere, or not drained any more.
 pub fn move_to(group: &dyn Group, about: &About) -> Result<(), String> {
     let moved = |member: &Member| {
@@ -124,7 +144,7 @@ fn long_id(id: CopyId) -> String {
     format!("{:040x}", id.0)
 }
 
-pub fn report(status: &Status) -> ClusterReport {
+pub fn report(status: &Status, transfers: Vec<TransferReport>) -> ClusterReport {
     let last = status.log.1;
     let nodes = status.members.iter().map(|member| {
         let About { clients, nodes, version, .. } = About::of(member).unwrap_or_default();
@@ -156,18 +176,35 @@ pub fn report(status: &Status) -> ClusterReport {
         last: last.0,
         agreed: status.agreed.0,
         nodes,
-        advice: drained + &advice(status),
+        advice: drained + &advice(status, transfers.len()),
+        transfers,
+        unreachable: Vec::new(),
+        warnings: Vec::new(),
     }
 }
 
-fn is_silent(status: &Status, member: &Member) -> bool {
+pub fn is_silent(status: &Status, member: &Member) -> bool {
     silent(status, member.id).is_some_and(|time| time > SILENT)
 }
 
-fn advice(status: &Status) -> String {
+/// What an election needs.
+pub fn quorum(status: &Status) -> String {
+    let voters = status.members.iter().filter(|member| member.votes).count();
+    format!("{} of the {voters} voters must reach each other", voters / 2 + 1)
+}
+
+fn advice(status: &Status, transfers: usize) -> String {
+    match leader(status) {
+        None => return format!("no node leads: {}; this node's log ends at entry {}", quorum(status), status.log.1),
+        Some(leader) if leader.id != status.id => {
+            return format!("this is a follower's view: only node {} knows how far behind each node is", leader.node);
+        }
+        Some(_) => {}
+    }
     let voters = status.members.iter().filter(|member| member.votes).count();
     let silent = status.members.iter().filter(|member| member.votes && is_silent(status, member)).count();
     match (voters, status.members.len()) {
+        (1, _) if transfers > 0 => "one node votes; others vote once two of them have their snapshot".to_owned(),
         (1, 1) => "there is one node: invite two more, so that any of them may fail".to_owned(),
         (1, _) => "one node votes: if it is lost, writes stop; with a third node any of them may fail".to_owned(),
         (2, _) => "two nodes vote: the loss of either stops writes; with a third node any of them may fail".to_owned(),
@@ -179,10 +216,10 @@ fn advice(status: &Status) -> String {
     }
 }
 
-/// Whether a node has this address.
-pub fn has_address(status: &Status, ip: IpAddr) -> bool {
+/// Whether a node that is trusted has this address.
+pub fn has_address(status: &Status, ip: IpAddr, is_trusted: impl Fn(&About) -> bool) -> bool {
     let is_at = |member: &Member| {
-        let about = About::of(member)?;
+        let about = About::of(member).filter(&is_trusted)?;
         let (host, _) = about.clients.rsplit_once(':')?;
         Some(host.trim_matches(['[', ']']).parse::<IpAddr>().ok()? == ip.to_canonical())
     };
@@ -225,9 +262,9 @@ mod tests {
     #[test]
     fn the_advice_counts_who_is_silent() {
         let mut status = status(&[(1, true, 0), (2, true, 9), (3, true, 9)]);
-        assert_eq!(report(&status).advice, "1 of the 3 nodes that vote may fail");
+        assert_eq!(report(&status, Vec::new()).advice, "1 of the 3 nodes that vote may fail");
         status.silent = vec![(CopyId(3), 2 * SILENT)];
-        assert_eq!(report(&status).advice, "a node that votes is silent: the loss of another stops writes");
+        assert_eq!(report(&status, Vec::new()).advice, "a node that votes is silent: the loss of another stops writes");
     }
 
     #[test]
@@ -237,10 +274,10 @@ mod tests {
             assert_eq!(find(&status, name).unwrap().id, CopyId(2), "{name}");
         }
         assert!(find(&status, "10.0.0.4").is_err() && find(&status, "").is_err());
-        assert!(has_address(&status, "::ffff:10.0.0.3".parse().unwrap()));
-        assert!(!has_address(&status, "10.0.0.4".parse().unwrap()));
+        assert!(has_address(&status, "::ffff:10.0.0.3".parse().unwrap(), |_| true));
+        assert!(!has_address(&status, "10.0.0.4".parse().unwrap(), |_| true));
         status.silent = vec![(CopyId(3), SILENT * 2)];
-        let report = report(&status);
+        let report = report(&status, Vec::new());
         let told: Vec<_> = report.nodes.iter().map(|node| (node.does.as_str(), node.behind)).collect();
         assert_eq!(told, [("leads", Some(0)), ("votes", Some(4991)), ("follows", None)]);
     }

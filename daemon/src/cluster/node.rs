@@ -4,109 +4,59 @@
 //! it follows.
 //! Leaves to `server/`: the engine of a copy that leads, from [`Event::Leads`] until it says that it has [closed](Node::has_closed) it.
 
+use std::collections::HashSet;
 use std::fs::File;
-use std::io::{self, Write};
-use std::net::TcpStream;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::sync::{Arc, OnceLock, Weak, mpsc};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak, mpsc};
 use std::time::Duration;
 
-use corering_engine::consensus::{Group, Member, Node as GroupNode, NodeOptions, OFF_MS_MAX, Term};
-use corering_engine::copy::{Copy, Monitor, Taken, Voting, fit_to_disk, found, give};
+use corering_engine::consensus::{Group, Node as GroupNode, NodeOptions, OFF_MS_MAX, Term};
+use corering_engine::copy::{Copy, Monitor, Taken, Voting, fit_to_disk, found, send_snapshot};
 use corering_engine::format::peer::may_overtake;
 use corering_engine::layout::NODE_FILE;
 use corering_engine::pending::pending;
 use corering_engine::runtime::host::Machine;
-use corering_engine::runtime::links::{Dial, Links, Outlet};
-use corering_engine::runtime::net::connect;
+use corering_engine::runtime::links::{Dial, Links};
 use corering_engine::runtime::peers::{NodeId, Peers};
 use corering_engine::runtime::{Executor, Host, TaskClass};
 use corering_engine::{Client, Error, Options};
 use futures_lite::future;
 use parking_lot::Mutex;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::about::{About, may_vote};
+use super::access::{LiveAccess, Protection};
+use super::book::Book;
 use super::chaos::{Chaos, Cuttable, Slowable};
 use super::chunks::Over;
-use super::door::set_patience;
 use super::hand_over::{self, Release};
-use super::identity::{Identity, Secret};
+use super::identity::Identity;
 use super::invitation::invite;
-use super::secure::{Fingerprint, Incoming, Outgoing, Secure};
+use super::secure::Incoming;
 use super::shared_secret::SharedSecret;
-use super::{members, words};
+use super::transfer::{Progress, Transfer};
+use super::{members, monitor, shutdown};
 use crate::client::bell::Bell;
 use crate::client::control::{Control, Event};
-use crate::client::nodes::{Cluster, ClusterReport};
+use crate::client::nodes::{Cluster, ClusterReport, TransferReport};
 use crate::exit::{self, Failure};
 
-/// How long a node waits for another one to answer a connection.
-const PATIENCE: Duration = Duration::from_millis(500);
-/// How long it waits for the answer to a wish.
-const ANSWER: Duration = Duration::from_secs(10);
 /// How long a copy that follows may take to end.
 const LEAVE: Duration = Duration::from_secs(5);
 const CLOCK_LOOK: Duration = Duration::from_secs(1);
 
-/// The other nodes, as the group's members say.
-pub struct Book {
-    pub secure: Secure,
-    group: OnceLock<Arc<GroupNode>>,
-}
-
-impl Book {
-    fn members(&self) -> Vec<Member> {
-        self.group.get().map(|group| group.status().members).unwrap_or_default()
-    }
-
-    /// The member with this key.
-    pub fn with_key(&self, key: &Fingerprint) -> Option<NodeId> {
-        let members = self.members();
-        let mut known = members.iter().filter(|member| About::of(member).is_some_and(|about| about.key == *key));
-        known.next().map(|member| member.node)
-    }
-
-    /// Tell another node a wish, over a connection of its own.
-    pub(super) fn ask(&self, other: &About, wish: &Value) -> io::Result<Value> {
-        let stream = connect(&other.nodes, 2 * PATIENCE)?;
-        set_patience(&stream, Some(ANSWER))?;
-        words::ask(&mut self.secure.connect(stream, &other.key)?, wish)
-    }
-}
-
-impl Dial for Book {
-    fn dial(&self, to: NodeId) -> io::Result<Box<dyn Outlet>> {
-        let members = self.members();
-        let about = members.iter().find(|member| member.node == to).and_then(About::of);
-        let about = about.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "no member has this number"))?;
-        let stream = connect(&about.nodes, PATIENCE)?;
-        set_patience(&stream, Some(PATIENCE))?;
-        let mut stream = self.secure.connect(stream, &about.key)?;
-        words::ask(&mut stream, &json!({ "want": "frames" }))?;
-        set_patience(stream.get_ref(), None)?;
-        Ok(Box::new(Frames(stream)))
-    }
-}
-
-/// The stream of frames to one node.
-struct Frames(Outgoing);
-
-impl Write for Frames {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.write(bytes)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.0.flush()
-    }
-}
-
-impl Outlet for Frames {
-    fn socket(&self) -> &TcpStream {
-        self.0.get_ref()
-    }
+/// The leader to which clients are relayed.
+pub struct Upstream {
+    pub number: u16,
+    pub about: About,
+    /// It runs a release that takes no administrative commands at its cluster port.
+    pub is_legacy: bool,
+    /// What this node requires of clients and the leader does not. No client may be relayed then.
+    pub shortfall: Option<&'static str>,
 }
 
 /// What a node begins with.
@@ -118,6 +68,7 @@ pub struct Given {
     pub copies: u8,
     pub shared_secret: Option<SharedSecret>,
     pub allows_chaos: bool,
+    pub access: Arc<LiveAccess>,
     pub control: Control,
 }
 
@@ -125,12 +76,17 @@ pub struct Node {
     pub group: Arc<GroupNode>,
     pub book: Arc<Book>,
     pub links: Arc<Links>,
-    pub secret: Secret,
     pub shared_secret: Option<SharedSecret>,
     pub failover: Duration,
     pub chaos: Arc<Chaos>,
     /// Held while an operator's order is judged and carried out, so that no two rely on the same spare node.
     pub orders: Mutex<()>,
+    /// The local addresses of the relay's connections to the leader.
+    pub relayed: Mutex<HashSet<String>>,
+    pub(super) control: Control,
+    is_removed: AtomicBool,
+    /// Snapshots that this node is sending, with the number and the client address of each receiver.
+    transfers: Mutex<Vec<(NodeId, String, Weak<Transfer>)>>,
     this: Weak<Node>,
     machine: Arc<Machine>,
     bells: Arc<Bells>,
@@ -180,10 +136,11 @@ pub fn lock(dir: &Path) -> Result<File, Failure> {
 impl Node {
     /// Take part in the cluster of the directory. From now on the events of `control` tell what becomes of it.
     pub fn start(given: Given) -> Result<Arc<Node>, Failure> {
-        let Given { dir, options, failover, leases, copies, shared_secret, allows_chaos, control } = given;
+        let Given { dir, options, failover, leases, copies, shared_secret, allows_chaos, access, control } = given;
+        let own_control = control.clone();
         let identity = Identity::of(&dir)?;
         let lock = lock(&dir)?;
-        let book = Arc::new(Book { secure: identity.secure()?, group: OnceLock::new() });
+        let book = Arc::new(Book::new(&dir, identity, access)?);
         let links = Arc::new(Links::new(Arc::clone(&book) as Arc<dyn Dial>, may_overtake));
         let machine = Arc::new(Machine::new(&dir, false)?);
         let host: Arc<dyn Host> = Arc::clone(&machine) as Arc<dyn Host>;
@@ -229,11 +186,14 @@ impl Node {
             group,
             book,
             links,
-            secret: identity.secret,
             shared_secret,
             failover,
             chaos,
             orders: Mutex::default(),
+            relayed: Mutex::default(),
+            control: own_control,
+            is_removed: AtomicBool::new(false),
+            transfers: Mutex::default(),
             this: Weak::clone(this),
             machine,
             bells,
@@ -279,13 +239,27 @@ impl Node {
         *last
     }
 
+    /// Whether a request carries a valid invitation.
+    pub fn accepts_ticket(&self, request: &Value) -> bool {
+        self.book.removals().accepts_ticket(request["ticket"].as_str().unwrap_or_default(), &self.book.first_secret)
+    }
+
+    /// Lists a snapshot transfer to that node in the status, as long as the result lives.
+    pub fn begin_transfer(&self, to: NodeId, address: String) -> Arc<Transfer> {
+        let transfer = Arc::<Transfer>::default();
+        let mut transfers = self.transfers.lock();
+        transfers.retain(|(node, _, transfer)| *node != to && transfer.strong_count() > 0);
+        transfers.push((to, address, Arc::downgrade(&transfer)));
+        transfer
+    }
+
     /// Fill the copy of a node that joins, at the other end of the stream.
-    pub fn give(&self, client: Client, stream: Incoming) -> Result<(), Error> {
+    pub fn give(&self, client: Client, stream: Incoming, transfer: Arc<Transfer>) -> Result<(), Error> {
         let group = Arc::clone(&self.group) as Arc<dyn Group>;
         let (tell, told) = mpsc::sync_channel(1);
         let thread = self.machine.start_thread("corering-give", move |executor| {
             Box::pin(async move {
-                let given = give(&client, &group, &executor, &mut Over(stream)).await;
+                let given = send_snapshot(&client, &group, &executor, &mut Over(stream), &transfer).await;
                 let _ = tell.send(given);
             })
         })?;
@@ -299,11 +273,24 @@ impl Node {
     }
 
     /// Note where this node's copy can be filled anew.
-    pub fn note_left_behind(&self, dir: &Path) -> Result<(), Failure> {
-        let status = self.group.status();
-        let others = status.members.iter().filter(|member| member.id != status.id);
-        let peers = others.filter_map(About::of).collect();
-        Identity { peers, is_left_behind: true, ..Identity::of(dir)? }.save(dir)
+    pub fn note_left_behind(&self) -> Result<(), Failure> {
+        let peers = self.book.others().into_iter().map(|(_, about)| about).collect();
+        self.book.update_identity(|identity| (identity.peers, identity.is_left_behind) = (peers, true))
+    }
+
+    /// Another node has said that this one was removed.
+    pub(super) fn stop_as_removed(&self) {
+        if self.is_removed.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        if let Err(failure) = self.book.update_identity(|identity| identity.is_removed = true) {
+            tracing::warn!("cannot record that this node was removed: {failure}");
+        }
+        self.control.send(Event::Stop { save: true, why: "this node was removed from the cluster" });
+    }
+
+    pub fn is_removed(&self) -> bool {
+        self.is_removed.load(Ordering::Relaxed)
     }
 
     /// The engine of a lead that is over was closed.
@@ -318,26 +305,45 @@ impl Node {
         let _ = self.ended.lock().recv_timeout(LEAVE);
     }
 
-    /// Where clients are served now, and by which node.
-    pub fn leader(&self) -> Option<(u16, String)> {
+    /// Where clients are served now. `None` also while it is unknown whether the leader protects them as this node must.
+    pub fn leader(&self) -> Option<Upstream> {
         let status = self.group.status();
         let leader = members::leader(&status)?;
-        if leader.id == status.id && self.client.lock().is_none() {
-            return None;
+        let (number, about) = (leader.node.0, About::of(leader)?);
+        if leader.id == status.id {
+            return self.client().map(|_| Upstream { number, about, is_legacy: false, shortfall: None });
         }
-        Some((leader.node.0, About::of(leader)?.clients))
+        let (peer, required) = (self.book.peer(&about.key), self.book.access.get().protection());
+        let shortfall = match peer.protection.filter(|_| !peer.is_legacy || peer.probed_in == Some(status.term)) {
+            Some(protection) => protection.shortfall(required),
+            None if Protection::default().shortfall(required).is_some() => return None,
+            None => None,
+        };
+        Some(Upstream { number, about: self.book.locate(about), is_legacy: peer.is_legacy, shortfall })
     }
 }
 
 impl Cluster for Node {
     fn report(&self) -> ClusterReport {
-        members::report(&self.group.status())
+        let status = self.group.status();
+        let running = |(node, address, transfer): &(NodeId, String, Weak<Transfer>)| {
+            let Progress { bytes_done, bytes_total } = transfer.upgrade()?.progress();
+            Some(TransferReport { number: node.0, address: address.clone(), bytes_done, bytes_total })
+        };
+        let transfers = self.transfers.lock().iter().filter_map(running).collect();
+        let problems = monitor::problems(self, &status);
+        let unreachable = problems.keys().filter(|(_, kind)| *kind == monitor::Kind::Unreachable);
+        ClusterReport {
+            unreachable: unreachable.map(|(node, _)| node.0).collect(),
+            warnings: problems.into_values().collect(),
+            ..members::report(&status, transfers)
+        }
     }
 
     fn invite(&self) -> String {
-        let status = self.group.status();
-        let own = status.members.iter().find(|member| member.id == status.id).and_then(About::of);
-        invite(&own.map_or_else(String::new, |about| about.nodes), &self.book.secure.fingerprint, &self.secret)
+        let own = members::own(&self.group.status()).and_then(About::of);
+        let secret = *self.book.removals().latest_secret(&self.book.first_secret);
+        invite(&own.map_or_else(String::new, |about| about.nodes), &self.book.secure.fingerprint, &secret)
     }
 
     fn lead(&self, node: &str) -> Result<(), String> {
@@ -346,11 +352,17 @@ impl Cluster for Node {
 
     fn remove(&self, node: &str) -> Result<(), String> {
         let _alone = self.orders.lock();
-        members::remove(&*self.group, node)
+        super::remove::remove(self, node)
     }
 
-    fn has_address(&self, ip: std::net::IpAddr) -> bool {
-        members::has_address(&self.group.status(), ip)
+    fn stop_relaying_node(&self, client: SocketAddr, save: bool) -> Result<bool, String> {
+        shutdown::stop_relaying_node(self, client, save)
+    }
+
+    fn has_address(&self, ip: IpAddr) -> bool {
+        // A node that relays anybody would take protected mode away from this one.
+        let is_trusted = |about: &About| !self.book.peer(&about.key).protection.is_some_and(Protection::is_public);
+        members::has_address(&self.group.status(), ip, is_trusted)
     }
 }
 

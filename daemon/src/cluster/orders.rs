@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::door::set_patience;
 use super::identity::new_key;
-use super::invitation::{self, Invitation};
+use super::invitation::Invitation;
 use super::node::Node;
 use super::secure::{Incoming, Secure};
 pub use super::words::Refusal;
@@ -42,7 +42,7 @@ pub(super) fn obey(node: &Arc<Node>, wish: &Value, stream: &mut Incoming) -> io:
     let mut answer = |done: Result<String, Refusal>| {
         words::say(stream, &done.map_or_else(|refusal| refusal.to_json(), |done| json!({ "done": done })))
     };
-    if !invitation::is_good(wish["ticket"].as_str().unwrap_or_default(), &node.secret) {
+    if !node.accepts_ticket(wish) {
         return answer(Err(Refusal::Refused("an order needs an invitation of this cluster".to_owned())));
     }
     let order = &wish["order"];

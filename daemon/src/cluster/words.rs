@@ -7,6 +7,12 @@ use std::io::{self, Read, Write};
 use serde_json::{Value, json};
 
 const LEN_MAX: u32 = 64 << 10;
+/// The refusal by which a node of an older release is recognised. The text must not change.
+pub const UNKNOWN_REQUEST: &str = "this node does not know such a wish";
+
+pub fn is_unknown_request(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::PermissionDenied && error.to_string() == UNKNOWN_REQUEST
+}
 
 /// Why a wish is not granted, as a sentence for people.
 #[derive(Clone, PartialEq, Eq, Debug)]

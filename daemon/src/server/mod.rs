@@ -2,10 +2,15 @@
 //!
 //! The shards' threads serve the connections (`shard`, `connection`); the main thread waits for a reason to stop.
 
+mod admin;
+mod admin_session;
 pub mod backups;
 mod balance;
 mod connection;
+mod follower_backups;
+mod joining;
 mod metrics;
+mod node_metrics;
 mod nodes;
 mod notify;
 mod program;

@@ -2,20 +2,23 @@
 //!
 //! Guards: at any time somebody listens at the port for clients. Clients are answered by the engine of a copy that leads, and by no other.
 
+use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
-use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use corering_engine::Engine;
 use corering_engine::consensus::Group as _;
+use futures_channel::oneshot;
 
+use super::admin::{self, ALREADY_A_NODE, Admin};
+use super::follower_backups::FollowerBackups;
 use super::program::Program;
 use super::relay::Relay;
 use super::service::{End, SAMPLE, Service, close_after};
-use super::sockets::{Sockets, Whose, listeners};
+use super::sockets::{Sockets, Whose, check_free, listeners};
 use super::start::announce;
-use super::{notify, users};
+use super::{joining, notify};
 use crate::client::control::Event;
 use crate::client::nodes::Cluster;
 use crate::client::shared::Shared;
@@ -23,7 +26,7 @@ use crate::cluster::hand_over::{self, Release};
 use crate::cluster::join::{self, Addresses};
 use crate::cluster::node::{Given, Node};
 use crate::cluster::shared_secret::SharedSecret;
-use crate::cluster::{door, drain};
+use crate::cluster::{chaos, door, drain, monitor};
 use crate::config::Settings;
 use crate::exit::{self, Failure};
 
@@ -31,7 +34,7 @@ use crate::exit::{self, Failure};
 const TOLD: Duration = Duration::from_secs(2);
 
 /// Where other nodes find this one, as the settings say.
-pub fn addresses(settings: &Settings) -> Result<Addresses, Failure> {
+fn addresses(settings: &Settings) -> Result<Addresses, Failure> {
     const OFFSET: u16 = 10_000;
     let cluster_port = settings.cluster_port.or_else(|| settings.port.checked_add(OFFSET));
     let cluster_port = cluster_port
@@ -48,34 +51,50 @@ pub fn shared_secret(settings: &Settings) -> Result<Option<SharedSecret>, Failur
     settings.cluster_secret_file.as_deref().map(SharedSecret::read).transpose()
 }
 
+/// Answers `CLUSTER START`, which came in at the local address `called_at`. `Some`: this directory is to be the first node.
+pub fn answer_start(
+    program: &Program,
+    reply: oneshot::Sender<Result<String, String>>,
+    called_at: &str,
+) -> Option<Addresses> {
+    let (invitation, addresses) = match first_invitation(program, called_at) {
+        Ok((invitation, addresses)) => (Ok(invitation), Some(addresses)),
+        Err(failure) => (Err(failure.message), None),
+    };
+    // Who asked may have gone; it has been decided all the same.
+    let _ = reply.send(invitation);
+    addresses
+}
+
 /// The text by which others join a cluster of which this directory is to be the first node.
-pub fn first_invitation(settings: &Settings) -> Result<String, Failure> {
+fn first_invitation(program: &Program, called_at: &str) -> Result<(String, Addresses), Failure> {
+    let settings = &program.settings;
     if settings.keep_log.is_some() {
         return Err(Failure::usage("a node of a cluster keeps no log beside it (keep-log): the other nodes have one"));
     }
     if settings.is_reader {
         return Err(Failure::usage("the first node of a cluster votes: it cannot have the role `reader`"));
     }
-    let addresses = addresses(settings)?;
-    drop(listeners(settings, addresses.cluster_port)?);
-    join::first_invitation(&settings.dir, &addresses)
+    let mut addresses = addresses(settings)?;
+    // A server that listens on all addresses takes the one at which the operator reached it.
+    let called_at = called_at.parse::<SocketAddr>().ok().map(|address| address.ip().to_canonical());
+    addresses.host = addresses.host.or(called_at.filter(|ip| !ip.is_loopback()).map(|ip| ip.to_string()));
+    drop(listeners(&program.listen_settings(), addresses.cluster_port)?);
+    Ok((join::first_invitation(&settings.dir, &addresses)?, addresses))
 }
 
 /// Live as a node until something says stop.
 pub fn live(program: &mut Program) -> Result<(), Failure> {
     // Whoever took our address must be found out before anything else.
-    program.settings.port = Sockets::bind(&program.settings, 1, Whose::Alone)?.port;
+    program.settings.port = check_free(&program.listen_settings())?;
     let addresses = addresses(&program.settings)?;
-    let door = listeners(&program.settings, addresses.cluster_port)?;
+    let door = listeners(&program.listen_settings(), addresses.cluster_port)?;
     let metrics = program.metrics()?;
     let dir = program.settings.dir.clone();
+    join::check_directory(&dir)?;
     let shared_secret = shared_secret(&program.settings)?;
-    if join::must_join(&dir)? {
-        let stops = || program.events.try_iter().any(|event| matches!(event, Event::Stop { .. }));
-        let join = program.settings.join.as_deref().unwrap_or_default();
-        if !join::join(&dir, &addresses, join, shared_secret.as_ref(), stops)? {
-            return Ok(());
-        }
+    if join::must_join(&dir)? && !joining::receive_snapshot(program, &addresses, shared_secret.as_ref())? {
+        return Ok(());
     }
     let settings = &program.settings;
     let node = Node::start(Given {
@@ -86,25 +105,28 @@ pub fn live(program: &mut Program) -> Result<(), Failure> {
         copies: settings.copies,
         shared_secret,
         allows_chaos: settings.chaos,
+        access: Arc::clone(&program.access),
         control: program.control.clone(),
     })?;
     metrics.set_node(Arc::downgrade(&node), settings.dir.clone());
-    door::open(door, &node)?;
+    door::open(door, &node, admin::run_forwarded)?;
     join::tell_place(&node, &addresses);
-    let relay = Arc::new(Relay::start(&node, settings, users::at_start(settings).map_err(Failure::usage)?)?);
-    let mut living = Living { program, node, relay };
-    let shown = living.pass_on()?;
-    let settings = &living.program.settings;
-    announce(settings, settings.port, &shown, "a node of a cluster")?;
+    monitor::start(&node, settings.join.as_ref().and_then(|join| join.trim().split('/').next()).map(str::to_owned))?;
+    let (access, control) = (Arc::clone(&program.access), program.control.clone());
+    let relay = Arc::new(Relay::start(Admin { node: Some(Arc::clone(&node)), access, control })?);
+    let shown = pass_on(&relay, &program.listen_settings(), Whose::Alone)?;
+    let mut living = Living { program, node, relay, backups: None };
+    living.answer_backups();
+    announce(living.program, &shown, "a node of a cluster")?;
     let ended = living.follow();
     notify::stopping();
     living.relay.finish(living.node.failover);
-    ended
+    if living.node.is_removed() { Err(Failure::usage(join::REMOVED)) } else { ended }
 }
 
 /// Run this program once more in place of this process. Returns if it cannot.
 fn begin_anew() -> Failure {
-    let error = Command::new("/proc/self/exe").args(std::env::args_os().skip(1)).exec();
+    let error = chaos::process::this_program().args(std::env::args_os().skip(1)).exec();
     Failure::new(exit::UNSUPPORTED, format!("this node has to be started again: {error}"))
 }
 
@@ -112,11 +134,13 @@ struct Living<'a> {
     program: &'a mut Program,
     node: Arc<Node>,
     relay: Arc<Relay>,
+    /// While this node follows.
+    backups: Option<FollowerBackups>,
 }
 
 /// Have clients passed on from now on. Says where.
-fn pass_on(relay: &Relay, settings: &Settings) -> Result<String, Failure> {
-    let sockets = Sockets::bind(settings, 1, Whose::Relay)?;
+fn pass_on(relay: &Relay, settings: &Settings, whose: Whose) -> Result<String, Failure> {
+    let sockets = Sockets::bind(settings, 1, whose)?;
     relay.listen(sockets.shards.into_iter().flatten().collect())?;
     Ok(sockets.addresses.join(", "))
 }
@@ -135,16 +159,19 @@ fn release(shared: &Shared, failover: Duration) {
 }
 
 impl Living<'_> {
-    fn pass_on(&self) -> Result<String, Failure> {
-        pass_on(&self.relay, &self.program.settings)
+    fn answer_backups(&mut self) {
+        self.backups = None;
+        let started = FollowerBackups::start(&self.program.settings.dir, &self.node);
+        self.backups =
+            started.inspect_err(|error| tracing::warn!(%error, "`corering backup` cannot ask this node")).ok();
     }
 
     /// The release before a hand-over after which this node goes on: new clients wait here for the next leader.
     fn release_of(&self, service: &Service) -> Release {
         let (relay, shared) = (Arc::clone(&self.relay), Arc::clone(&service.shared));
-        let (settings, failover) = (self.program.settings.clone(), self.node.failover);
+        let (settings, failover) = (self.program.listen_settings(), self.node.failover);
         Box::new(move || {
-            if let Err(failure) = pass_on(&relay, &settings) {
+            if let Err(failure) = pass_on(&relay, &settings, Whose::Node) {
                 tracing::warn!("new clients are refused during the hand-over: {failure}");
             }
             release(&shared, failover);
@@ -172,6 +199,7 @@ impl Living<'_> {
                     if !self.lead(engine)? {
                         return Ok(());
                     }
+                    self.answer_backups();
                 }
                 Ok(Event::Stop { why, .. }) => {
                     tracing::info!("stopping: {why}");
@@ -180,13 +208,14 @@ impl Living<'_> {
                 }
                 Ok(Event::NodeFailed(error)) => return Err(error.into()),
                 Ok(Event::LeftBehind) => {
-                    tracing::warn!("this copy was away for too long, or its directory was put back: it is filled anew");
-                    self.node.note_left_behind(&self.program.settings.dir)?;
+                    tracing::warn!(
+                        "this replica was away for too long, was put back, or is damaged: it is filled anew"
+                    );
+                    self.node.note_left_behind()?;
+                    self.backups = None;
                     return Err(begin_anew());
                 }
-                Ok(Event::Found(reply)) => {
-                    drop(reply.send(Err("this server is a node of a cluster already".to_owned())))
-                }
+                Ok(Event::Found(reply, _)) => drop(reply.send(Err(ALREADY_A_NODE.to_owned()))),
                 // Of a lead that is over.
                 Ok(Event::EngineFailed(_) | Event::LeadsNoMore) => {}
                 Err(_) => self.program.levels.tell_ended(),
@@ -200,7 +229,8 @@ impl Living<'_> {
     /// Serve clients while this copy leads. False: the process is to end.
     fn lead(&mut self, engine: Engine) -> Result<bool, Failure> {
         let cluster = Arc::clone(&self.node) as Arc<dyn Cluster>;
-        let sockets = Sockets::bind(&self.program.settings, engine.shard_count(), Whose::Node)
+        self.backups = None;
+        let sockets = Sockets::bind(&self.program.listen_settings(), engine.shard_count(), Whose::Node)
             .map_err(|failure| close_after(&engine, failure))?;
         let begun = Service::begin(self.program, &engine, sockets, Some(cluster));
         let client = engine.client();
@@ -208,7 +238,12 @@ impl Living<'_> {
         let service = match begun {
             Ok(service) => service,
             // The lead may be over already.
-            Err(failure) => return if self.is_over() { self.closed() } else { Err(failure) },
+            Err(_) if self.is_over() => {
+                // The service had taken the Unix socket's name.
+                pass_on(&self.relay, &self.program.listen_settings(), Whose::Node)?;
+                return self.closed();
+            }
+            Err(failure) => return Err(failure),
         };
         self.relay.pause();
         self.node.begin_service(client, self.release_of(&service));
@@ -216,7 +251,7 @@ impl Living<'_> {
         drain::pass_lead_on(&self.node);
         let end = loop {
             match service.run(&self.program.events) {
-                End::Founds(reply) => drop(reply.send(Err("this server is a node of a cluster already".to_owned()))),
+                End::Founds(reply, _) => drop(reply.send(Err(ALREADY_A_NODE.to_owned()))),
                 end => break end,
             }
         };
@@ -234,13 +269,16 @@ impl Living<'_> {
                 }
                 false
             }
-            End::Founds(_) => false,
+            End::Founds(..) => false,
         };
         if !is_over {
             return service.end(Ok(end)).map(|()| false);
         }
-        tracing::warn!("another node leads: clients are passed on");
-        self.pass_on()?;
+        tracing::warn!("this node is no longer the leader: clients are passed on to the next one");
+        // After a planned hand-over the relay listens already. New sockets would reset the clients in its backlog.
+        if !self.relay.is_listening() {
+            pass_on(&self.relay, &self.program.listen_settings(), Whose::Node)?;
+        }
         service.cut();
         self.closed()
     }

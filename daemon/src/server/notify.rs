@@ -27,6 +27,11 @@ pub fn ready(status: &str) {
     tell(&format!("READY=1\nSTATUS={status}\n"));
 }
 
+/// A start that takes long is making progress. The watchdog is armed already if the process has restarted itself.
+pub fn still_starting(status: &str) {
+    tell(&format!("EXTEND_TIMEOUT_USEC=900000000\nWATCHDOG=1\nSTATUS={status}\n"));
+}
+
 pub fn stopping() {
     tell("STOPPING=1\n");
 }

@@ -1,11 +1,13 @@
 //! What a process keeps while engines come and go: most have one engine, and a node of a cluster has one for each time that it leads.
 
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 
-use super::{metrics, users};
+use super::{metrics, sockets, users};
 use crate::acl::Accounts;
 use crate::client::control::{Control, Event};
 use crate::client::shared::{Identity, Shared};
+use crate::client::tls::Tls;
+use crate::cluster::access::{Access, LiveAccess};
 use crate::config::Settings;
 use crate::exit::Failure;
 use crate::logging::LevelHandle;
@@ -15,6 +17,9 @@ pub struct Program {
     pub settings: Settings,
     /// Users that were changed while clients were served; `None`: those of the settings.
     accounts: Option<Accounts>,
+    pub access: Arc<LiveAccess>,
+    /// The setting `bind`, as it was resolved at the start.
+    bind: Vec<String>,
     pub control: Control,
     pub events: mpsc::Receiver<Event>,
     pub levels: LevelHandle,
@@ -30,19 +35,43 @@ impl Program {
         config_file: String,
         control: Control,
         events: mpsc::Receiver<Event>,
-    ) -> Program {
+    ) -> Result<Program, Failure> {
         let run_id = (0..5).map(|_| format!("{:08x}", fastrand::u32(..))).collect();
         let identity = Identity { run_id, port: settings.port, config_file };
-        Program { settings, accounts: None, control, events, levels, identity, metrics: None }
+        let access = Arc::new(LiveAccess::new(Access {
+            tls: Tls::load(&settings).map_err(Failure::usage)?.map(Arc::new),
+            users: Arc::clone(&users::at_start(&settings).map_err(Failure::usage)?.users()),
+            settings: Arc::new(settings.clone()),
+        }));
+        let bind = sockets::resolved_bind(&settings)?;
+        Ok(Program { settings, accounts: None, access, bind, control, events, levels, identity, metrics: None })
     }
 
-    pub fn accounts(&mut self) -> Result<Accounts, Failure> {
-        self.accounts.take().map_or_else(|| users::at_start(&self.settings).map_err(Failure::usage), Ok)
+    /// The settings for binding sockets.
+    pub fn listen_settings(&self) -> Settings {
+        Settings { bind: self.bind.clone(), ..self.settings.clone() }
+    }
+
+    /// The users for a service that begins. A file that has become invalid must not stop a node that wins an election.
+    pub fn accounts(&mut self) -> Accounts {
+        self.accounts.take().map_or_else(|| users::at_start(&self.settings), Ok).unwrap_or_else(|why| {
+            tracing::warn!("the users stay as they were read at the start: {why}");
+            Accounts::new(self.access.get().users.as_ref().clone())
+        })
+    }
+
+    /// As [`Program::accounts`], for the certificate, which may have been renewed.
+    pub fn tls(&self) -> Option<Tls> {
+        Tls::load(&self.settings).unwrap_or_else(|why| {
+            tracing::warn!("the TLS certificate stays as it was read before: {why}");
+            self.access.get().tls.as_deref().cloned()
+        })
     }
 
     /// Keep what clients have changed.
     pub fn learn(&mut self, shared: &Shared) {
         self.settings = shared.hub.settings().as_ref().clone();
+        self.access.remember(shared);
         self.accounts = Some(Accounts::new(shared.accounts.users().as_ref().clone()));
     }
 

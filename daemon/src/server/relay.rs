@@ -2,33 +2,38 @@
 //!
 //! Guards: a connection is with one leader. When another node leads, it ends, and the client finds the new leader by connecting again.
 //! While no node leads, a client waits for three fail-overs before it is told. Answers that have reached this node are delivered.
+//! No client is relayed to a leader that requires less of it than this node does (`cluster/access.rs`).
+//! Does not relay: the Unix socket and `corering cluster`, which `admin_session.rs` answers.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use corering_engine::runtime::host::Machine;
-use corering_engine::runtime::net::{Bound, Listener, Net, Stream};
+use corering_engine::runtime::net::{Address, Bound, Listener, Net, Stream};
 use corering_engine::runtime::{Executor, ShardThread, TaskClass};
 use futures_channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded};
 use futures_channel::oneshot;
 use futures_lite::{StreamExt as _, future};
 
-use super::sockets::{PROTECTED, is_denied};
-use crate::acl::Accounts;
-use crate::cluster::node::Node;
-use crate::config::Settings;
+use super::admin::{Admin, Caller, NO_LEADER, unprotected_leader};
+use super::admin_session::{Sessions, is_admin_client};
+use super::sockets::PROTECTED;
+use crate::client::nodes::Cluster as _;
+use crate::client::wire::Wire;
+use crate::cluster::node::{Node, Upstream};
 use crate::exit::{self, Failure};
 
-const PATIENCE_MIN: Duration = Duration::from_secs(2);
+/// A client that sends nothing for so long is not `corering cluster`.
+const FIRST_BYTES: Duration = Duration::from_secs(2);
 const CONNECT: Duration = Duration::from_millis(300);
 /// How often it is looked for a leader, and whether it is the same.
 const LOOK: Duration = Duration::from_millis(10);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-const DOWN: &str = "-CLUSTERDOWN no node leads: a majority of the nodes that vote is needed\r\n";
 const FULL: &str = "-ERR max number of clients reached\r\n";
 
 enum Order {
@@ -43,17 +48,20 @@ enum Order {
 /// The thread that passes clients on, as long as the process lives.
 pub struct Relay {
     orders: UnboundedSender<Order>,
-    _thread: Box<dyn ShardThread>,
+    is_listening: AtomicBool,
+    thread: Box<dyn ShardThread>,
 }
 
 struct Passer {
-    node: Arc<Node>,
-    settings: Settings,
-    accounts: Accounts,
+    sessions: Sessions,
     executor: Rc<dyn Executor>,
     net: Net,
     next: Cell<u64>,
     connections: RefCell<HashMap<u64, Rc<Passed>>>,
+    /// Those that are answered here.
+    answered: RefCell<HashMap<u64, Rc<Wire>>>,
+    /// All that were let in, also those that wait.
+    clients: Cell<usize>,
     /// Ready when the latest attempt to connect has ended.
     last_attempt: Cell<Option<oneshot::Receiver<()>>>,
     is_finishing: Cell<bool>,
@@ -67,17 +75,16 @@ struct Passed {
 }
 
 impl Relay {
-    pub fn start(node: &Arc<Node>, settings: &Settings, accounts: Accounts) -> Result<Relay, Failure> {
+    pub fn start(admin: Admin) -> Result<Relay, Failure> {
         let (orders, given) = unbounded();
-        let (node, settings) = (Arc::clone(node), settings.clone());
-        let machine = Machine::new(&settings.dir, false)?;
+        let machine = Machine::new(&admin.access.get().settings.dir, false)?;
         let thread = machine.start_thread("corering-relay", move |executor| {
             Box::pin(async move {
                 let Some(net) = executor.net() else { return };
                 let passer = Passer {
-                    node,
-                    settings,
-                    accounts,
+                    sessions: Sessions::new(admin),
+                    answered: RefCell::default(),
+                    clients: Cell::new(0),
                     executor,
                     net,
                     next: Cell::new(0),
@@ -89,7 +96,7 @@ impl Relay {
             })
         })?;
         thread.started()?;
-        Ok(Relay { orders, _thread: thread })
+        Ok(Relay { orders, is_listening: AtomicBool::new(false), thread })
     }
 
     /// Returns once clients are taken in.
@@ -97,10 +104,16 @@ impl Relay {
         let (tell, told) = mpsc::channel();
         let ended = |_| Failure::new(exit::UNSUPPORTED, "the thread that passes clients on has ended");
         self.orders.unbounded_send(Order::Listen(bound, tell)).map_err(|_| ended(mpsc::RecvError))?;
+        self.is_listening.store(true, Ordering::SeqCst);
         told.recv().map_err(ended)
     }
 
+    pub fn is_listening(&self) -> bool {
+        self.is_listening.load(Ordering::SeqCst)
+    }
+
     pub fn pause(&self) {
+        self.is_listening.store(false, Ordering::SeqCst);
         // A thread that has ended listens no more.
         let _ = self.orders.unbounded_send(Order::Pause);
     }
@@ -112,9 +125,19 @@ impl Relay {
             let _ = told.recv_timeout(patience);
         }
     }
+
+    /// Ends the thread, and with it all sockets.
+    pub fn end(self) {
+        drop(self.orders);
+        self.thread.join();
+    }
 }
 
 impl Passer {
+    fn leader(&self) -> Option<Upstream> {
+        self.sessions.admin.node.as_ref()?.leader()
+    }
+
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         self.executor.spawn(TaskClass::Foreground, Box::pin(task));
     }
@@ -143,7 +166,8 @@ impl Passer {
                 Order::Finish(tell) => {
                     self.is_finishing.set(true);
                     self.connections.borrow().values().for_each(|passed| passed.client.stop_receiving());
-                    while !self.connections.borrow().is_empty() {
+                    self.answered.borrow().values().for_each(|wire| wire.stop_receiving());
+                    while !self.connections.borrow().is_empty() || !self.answered.borrow().is_empty() {
                         self.executor.sleep(LOOK).await;
                     }
                     let _ = tell.send(());
@@ -152,13 +176,14 @@ impl Passer {
         }
     }
 
-    /// End the connections to nodes that lead no more: these may stand still.
+    /// End the connections to nodes that lead no more: these may stand still. Also those to a leader that has dropped its protection.
     fn cut_those_of_others(&self) {
         if self.connections.borrow().is_empty() {
             return;
         }
-        let Some((leader, _)) = self.node.leader() else { return };
-        for passed in self.connections.borrow().values().filter(|passed| passed.leader != leader) {
+        let Some(Upstream { number, shortfall, .. }) = self.leader() else { return };
+        for passed in self.connections.borrow().values().filter(|passed| passed.leader != number || shortfall.is_some())
+        {
             // The client's end follows, behind the answers that have arrived.
             passed.server.shutdown();
         }
@@ -167,7 +192,7 @@ impl Passer {
     async fn accept_all(self: Rc<Self>, listener: Rc<Listener>) {
         loop {
             match listener.accept().await {
-                Ok(client) => self.spawn(Rc::clone(&self).pass(client)),
+                Ok(client) => self.spawn(Rc::clone(&self).admit(client)),
                 // It was closed.
                 Err(error) if error.kind() == std::io::ErrorKind::InvalidInput => return,
                 Err(error) => {
@@ -178,25 +203,63 @@ impl Passer {
         }
     }
 
-    async fn pass(self: Rc<Self>, client: Stream) {
-        let refusal = if is_denied(client.peer(), &self.settings, &self.accounts) {
-            Some(PROTECTED)
-        } else if self.connections.borrow().len() >= self.settings.maxclients as usize {
-            Some(FULL)
-        } else {
-            None
+    async fn admit(self: Rc<Self>, client: Stream) {
+        let (admin, access) = (&self.sessions.admin, self.sessions.admin.access.get());
+        let is_remote = |ip: std::net::IpAddr| {
+            !ip.to_canonical().is_loopback() && !admin.node.as_ref().is_some_and(|node| node.has_address(ip))
         };
-        let reached = if refusal.is_none() { self.reach().await } else { None };
-        let Some((leader, server)) = reached else {
-            // Whether it reads this or not, it is turned away.
-            let _ = client.send_all(refusal.unwrap_or(DOWN).as_bytes().to_vec()).await;
-            client.shutdown();
-            return;
+        if access.protection().is_local_only() && matches!(client.peer(), Address::Tcp(peer) if is_remote(peer.ip())) {
+            return turn_away(client, PROTECTED.to_owned()).await;
+        }
+        if self.clients.get() >= access.settings.maxclients as usize {
+            return turn_away(client, FULL.to_owned()).await;
+        }
+        self.clients.update(|clients| clients + 1);
+        match (&admin.node, client.peer()) {
+            (_, Address::Unix(_)) | (None, _) => self.answer(client, Vec::new()).await,
+            (Some(node), Address::Tcp(_)) => {
+                let received = async { client.recv(Vec::new()).await.1 };
+                let first = future::or(received, async {
+                    self.executor.sleep(FIRST_BYTES).await;
+                    Vec::new()
+                });
+                let first = first.await;
+                // A leader of an older release takes these commands only at its client port.
+                let is_legacy = || node.leader().is_some_and(|leader| leader.is_legacy && leader.shortfall.is_none());
+                if is_admin_client(&first) && !is_legacy() {
+                    self.answer(client, first).await;
+                } else {
+                    self.pass(node, client, first).await;
+                }
+            }
+        }
+        self.clients.update(|clients| clients - 1);
+    }
+
+    /// `first` has been received already.
+    async fn answer(&self, client: Stream, first: Vec<u8>) {
+        let (is_unix, peer) = (matches!(client.peer(), Address::Unix(_)), client.peer().to_string());
+        let caller = Caller { is_unix, local_address: client.local().to_string(), ..Caller::default() };
+        client.put_back(first);
+        let wire = Rc::new(Wire::new(client, self.sessions.admin.access.get().tls.filter(|_| !is_unix)));
+        let id = self.next.replace(self.next.get() + 1);
+        self.answered.borrow_mut().insert(id, Rc::clone(&wire));
+        self.sessions.serve(&wire, caller, &peer).await;
+        self.answered.borrow_mut().remove(&id);
+    }
+
+    async fn pass(&self, node: &Arc<Node>, client: Stream, first: Vec<u8>) {
+        let (leader, server) = match self.reach(node).await {
+            Ok(reached) => reached,
+            Err(why) => return turn_away(client, format!("-{why}\r\n")).await,
         };
         if self.is_finishing.get() {
             return client.shutdown();
         }
         let id = self.next.replace(self.next.get() + 1);
+        let relayed_from = server.local().to_string();
+        node.relayed.lock().insert(relayed_from.clone());
+        client.put_back(first);
         let passed = Rc::new(Passed { client, server, leader });
         self.connections.borrow_mut().insert(id, Rc::clone(&passed));
         let there = async {
@@ -209,19 +272,23 @@ impl Passer {
             passed.client.shutdown();
         };
         future::zip(there, back).await;
+        node.relayed.lock().remove(&relayed_from);
         passed.server.shutdown();
         self.connections.borrow_mut().remove(&id);
     }
 
     /// A connection to the node that leads, as soon as there is one.
-    async fn reach(&self) -> Option<(u16, Stream)> {
-        let until = Instant::now() + PATIENCE_MIN.max(3 * self.node.failover);
+    async fn reach(&self, node: &Arc<Node>) -> Result<(u16, Stream), String> {
+        let until = Instant::now() + self.sessions.admin.leader_wait();
         loop {
-            if let Some(reached) = self.attempt().await {
-                return Some(reached);
+            if let Some(Upstream { number, shortfall: Some(shortfall), .. }) = node.leader() {
+                return Err(unprotected_leader(number, shortfall));
+            }
+            if let Some(reached) = self.attempt(node).await {
+                return Ok(reached);
             }
             if Instant::now() > until {
-                return None;
+                return Err(NO_LEADER.to_owned());
             }
             self.executor.sleep(LOOK).await;
         }
@@ -229,16 +296,22 @@ impl Passer {
 
     /// One attempt to connect to the leader. Attempts run one at a time, and one at a machine that is gone takes [`CONNECT`]. So the leader is
     /// looked up when an attempt's turn has come, and the attempt ends with that one's lead.
-    async fn attempt(&self) -> Option<(u16, Stream)> {
+    async fn attempt(&self, node: &Arc<Node>) -> Option<(u16, Stream)> {
         let (_turn, ended) = oneshot::channel();
         if let Some(before) = self.last_attempt.replace(Some(ended)) {
             let _ = before.await;
         }
-        let (leader, address) = self.node.leader()?;
-        let node = Arc::clone(&self.node);
-        let still_leads = move || node.leader().is_some_and(|(now, _)| now == leader);
-        Some((leader, self.net.connect(&*self.executor, address, CONNECT, still_leads).await.ok()?))
+        let Upstream { number, about, .. } = node.leader().filter(|leader| leader.shortfall.is_none())?;
+        let node = Arc::clone(node);
+        let still_leads = move || node.leader().is_some_and(|leader| leader.number == number);
+        Some((number, self.net.connect(&*self.executor, about.clients, CONNECT, still_leads).await.ok()?))
     }
+}
+
+async fn turn_away(client: Stream, reply: String) {
+    // Whether it reads this or not, it is turned away.
+    let _ = client.send_all(reply.into_bytes()).await;
+    client.shutdown();
 }
 
 /// Bytes from one end to the other, until one of them has ended.

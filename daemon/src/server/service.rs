@@ -17,7 +17,6 @@ use crate::client::names::CommandNames;
 use crate::client::nodes::Cluster;
 use crate::client::shared::{Given, Shared};
 use crate::client::stats::RefusedNews;
-use crate::client::tls::Tls;
 use crate::command::{functions, table};
 use crate::exit;
 use crate::exit::Failure;
@@ -37,8 +36,8 @@ pub enum End {
         save: bool,
     },
     Failed(Error),
-    /// The database is to be the first copy of a cluster. The answer is an invitation.
-    Founds(oneshot::Sender<Result<String, String>>),
+    /// The database is to be the first copy of a cluster. The answer is an invitation. See [`Event::Found`].
+    Founds(oneshot::Sender<Result<String, String>>, String),
     /// Of a node: another one leads.
     LeadsNoMore,
 }
@@ -86,8 +85,8 @@ impl Service {
         flush::finish(&client)?;
         program.identity.port = port;
         let given = Given {
-            tls: Tls::load(&settings).map_err(Failure::usage)?,
-            accounts: program.accounts()?,
+            tls: program.tls(),
+            accounts: program.accounts(),
             settings,
             control: program.control.clone(),
             levels: program.levels.clone(),
@@ -101,6 +100,7 @@ impl Service {
         let lockers = Arc::clone(&shared.lockers);
         engine.client().on_lock_lost(move |lost| lockers.tell_lost(lost));
         metrics.set(&shared);
+        program.access.begin_service(&shared);
         Ok(Service { shared, threads, engine: engine.clone(), backups: backups.ok() })
     }
 
@@ -117,7 +117,7 @@ impl Service {
                 }
                 Ok(Event::EngineFailed(error)) => return End::Failed(error),
                 Ok(Event::NodeFailed(error)) => return End::Failed(error),
-                Ok(Event::Found(reply)) => return End::Founds(reply),
+                Ok(Event::Found(reply, called_at)) => return End::Founds(reply, called_at),
                 Ok(Event::LeadsNoMore | Event::Leads(_) | Event::LeftBehind) => return End::LeadsNoMore,
                 // The sender lives in `shared`, so that only time can have passed.
                 Err(_) => {
@@ -151,7 +151,7 @@ impl Service {
         let save = match ended? {
             End::Failed(error) => return Err(close_after(&engine, Failure::new(exit::DISK, error.to_string()))),
             End::Asked { save } => save,
-            End::Founds(_) | End::LeadsNoMore => true,
+            End::Founds(..) | End::LeadsNoMore => true,
         };
         if save && let Err(error) = engine.checkpoint() {
             return Err(close_after(&engine, error.into()));

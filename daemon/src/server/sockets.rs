@@ -2,12 +2,14 @@
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use corering_engine::runtime::net::{Address, Bound, TcpOptions, listener};
 
 use crate::acl::Accounts;
-use crate::config::{Settings, TlsMode};
+use crate::cluster::access::Protection;
+use crate::config::Settings;
 use crate::exit;
 use crate::exit::Failure;
 
@@ -26,10 +28,8 @@ const LOOK_AGAIN: Duration = Duration::from_millis(10);
 pub enum Whose {
     /// Nobody.
     Alone,
-    /// This process, which has passed clients on.
+    /// This process, which changes between serving clients and relaying them.
     Node,
-    /// This process, which has served. Clients are to be passed on, but for those of the Unix socket.
-    Relay,
 }
 
 pub struct Sockets {
@@ -53,10 +53,11 @@ impl Sockets {
         for Wanted { ip, may_be_missing } in wanted(settings)? {
             sockets.bind_tcp(SocketAddr::new(ip, sockets.port), options, may_be_missing, whose)?;
         }
-        if let Some(path) = settings.unixsocket.as_ref().filter(|_| whose != Whose::Relay) {
+        if let Some(path) = &settings.unixsocket {
             let shown = path.display();
-            let failed = |error| Failure::new(exit::IN_USE, format!("cannot listen at the socket {shown}: {error}"));
-            let bound = Bound::unix(path, settings.unixsocketperm, settings.tcp_backlog).map_err(failed)?;
+            let failed = |error| socket_failure(path, &error);
+            let bind = if whose == Whose::Alone { Bound::unix } else { Bound::unix_replacing };
+            let bound = bind(path, settings.unixsocketperm, settings.tcp_backlog).map_err(failed)?;
             for shard in &mut sockets.shards {
                 shard.push(bound.try_clone().map_err(failed)?);
             }
@@ -79,22 +80,9 @@ impl Sockets {
         may_be_missing: bool,
         whose: Whose,
     ) -> Result<(), Failure> {
-        let began = Instant::now();
         let bind = if whose == Whose::Alone { Bound::tcp } else { Bound::tcp_beside };
-        let bound = loop {
-            match bind(address, self.shards.len(), options) {
-                Ok(bound) => break bound,
-                Err(error) if error.kind() == ErrorKind::AddrInUse && began.elapsed() < LET_GO => {
-                    std::thread::sleep(LOOK_AGAIN);
-                }
-                Err(error) if may_be_missing && is_missing(&error) => {
-                    tracing::debug!(error.message = %error, "this machine has no {}", address.ip());
-                    return Ok(());
-                }
-                Err(error) => {
-                    return Err(Failure::new(exit::IN_USE, format!("cannot listen at {address}: {error}")));
-                }
-            }
+        let Some(bound) = when_free(address, may_be_missing, || bind(address, self.shards.len(), options))? else {
+            return Ok(());
         };
         if let Some(Address::Tcp(chosen)) = bound.first().map(Bound::local_address) {
             self.port = chosen.port();
@@ -105,6 +93,51 @@ impl Sockets {
         }
         Ok(())
     }
+}
+
+/// Fails if another process has an address of the settings. Does not listen. Returns the TCP port.
+pub fn check_free(settings: &Settings) -> Result<u16, Failure> {
+    let mut port = settings.port;
+    for Wanted { ip, may_be_missing } in wanted(settings)? {
+        let address = SocketAddr::new(ip, port);
+        port = when_free(address, may_be_missing, || Bound::check_tcp(address))?.map_or(port, |free| free.port());
+    }
+    if let Some(path) = &settings.unixsocket {
+        Bound::check_unix(path).map_err(|error| socket_failure(path, &error))?;
+    }
+    Ok(port)
+}
+
+fn socket_failure(path: &Path, error: &io::Error) -> Failure {
+    Failure::new(exit::IN_USE, format!("cannot listen at the socket {}: {error}", path.display()))
+}
+
+/// Binds an address, and waits a moment if it is in use. `None`: the machine lacks it, which is allowed.
+fn when_free<T>(
+    address: SocketAddr,
+    may_be_missing: bool,
+    bind: impl Fn() -> io::Result<T>,
+) -> Result<Option<T>, Failure> {
+    let began = Instant::now();
+    loop {
+        match bind() {
+            Ok(bound) => return Ok(Some(bound)),
+            Err(error) if error.kind() == ErrorKind::AddrInUse && began.elapsed() < LET_GO => {
+                std::thread::sleep(LOOK_AGAIN)
+            }
+            Err(error) if may_be_missing && is_missing(&error) => {
+                tracing::debug!(error.message = %error, "this machine has no {}", address.ip());
+                return Ok(None);
+            }
+            Err(error) => return Err(Failure::new(exit::IN_USE, format!("cannot listen at {address}: {error}"))),
+        }
+    }
+}
+
+/// `bind` with its host names resolved, so that binding again needs no DNS.
+pub fn resolved_bind(settings: &Settings) -> Result<Vec<String>, Failure> {
+    let literal = |wanted: Wanted| format!("{}{}", if wanted.may_be_missing { "-" } else { "" }, wanted.ip);
+    Ok(wanted(settings)?.into_iter().map(literal).collect())
 }
 
 /// Sockets for other nodes, at the addresses of `bind`.
@@ -168,7 +201,13 @@ fn resolve(name: &str) -> Result<Vec<Wanted>, Failure> {
     match (name, 0).to_socket_addrs() {
         Ok(found) => Ok(found.map(|address| wanted(address.ip())).collect()),
         Err(_) if may_be_missing => Ok(Vec::new()),
-        Err(error) => Err(Failure::usage(format!("bind = {name:?}: {error}"))),
+        Err(error) => {
+            // EAI_AGAIN, in the words of glibc and musl. The service manager restarts after any status but `USAGE`.
+            let is_temporary = ["Temporary failure", "Try again"].iter().any(|text| error.to_string().contains(text));
+            let is_host_name = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
+            let status = if is_temporary && is_host_name { exit::IN_USE } else { exit::USAGE };
+            Err(Failure::new(status, format!("bind = {name:?}: {error}")))
+        }
     }
 }
 
@@ -179,22 +218,17 @@ pub fn is_of_this_host(name: &str) -> bool {
     ip.map_or(name == "localhost", |ip| ip.is_loopback())
 }
 
-/// Whether clients of other hosts are turned away: there is neither a password nor a certificate by which they are known.
-pub fn is_protected(settings: &Settings, accounts: &Accounts) -> bool {
-    let know_certificates = settings.tls == TlsMode::Yes && settings.tls_ca_cert_file.is_some();
-    settings.protected_mode && accounts.are_open() && !know_certificates
-}
-
-/// Whether a client of another host is to be turned away.
+/// Whether a client of another host is to be turned away: neither a password nor a certificate is required.
 pub fn is_denied(peer: &Address, settings: &Settings, accounts: &Accounts) -> bool {
     let Address::Tcp(peer) = peer else { return false };
-    !peer.ip().to_canonical().is_loopback() && is_protected(settings, accounts)
+    !peer.ip().to_canonical().is_loopback() && Protection::of(settings, &accounts.users()).is_local_only()
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::users;
     use super::*;
+    use crate::config::TlsMode;
 
     #[test]
     fn names_of_addresses() {

@@ -7,11 +7,11 @@ use corering_engine::Engine;
 
 use super::program::Program;
 use super::service::{End, Service, close_after};
-use super::sockets::{Sockets, Whose, is_of_this_host, is_protected};
-use super::{nodes, notify, signals, users};
+use super::sockets::{Sockets, Whose, check_free, is_of_this_host};
+use super::{joining, nodes, notify, signals, users};
 use crate::client::control::Control;
 use crate::client::tls::Tls;
-use crate::cluster::join;
+use crate::cluster::{chaos, join};
 use crate::config::Settings;
 use crate::exit;
 use crate::exit::Failure;
@@ -29,6 +29,7 @@ pub fn check(settings: &Settings) -> Result<(), Failure> {
 
 /// Serve until something says stop.
 pub fn serve(mut settings: Settings, levels: LevelHandle, config_file: Option<&Path>) -> Result<(), Failure> {
+    chaos::process::restore_name();
     let (control, events) = Control::new();
     signals::listen(control.clone())
         .map_err(|error| Failure::new(exit::UNSUPPORTED, format!("cannot handle signals: {error}")))?;
@@ -36,17 +37,18 @@ pub fn serve(mut settings: Settings, levels: LevelHandle, config_file: Option<&P
     check(&settings)?;
     let is_node = join::is_node(&settings.dir)? || settings.join.is_some();
     let config_file = config_file.map(|path| path.display().to_string()).unwrap_or_default();
-    let mut program = Program::new(settings, levels, config_file, control, events);
-    if is_node || alone(&mut program)? { nodes::live(&mut program) } else { Ok(()) }
+    let mut program = Program::new(settings, levels, config_file, control, events)?;
+    let first = if joining::must_wait_for_start(&program.settings) { joining::wait_for_start } else { alone };
+    if is_node || first(&mut program)? { nodes::live(&mut program) } else { Ok(()) }
 }
 
 /// Serve a database that is no cluster's. True: it has become one's first copy.
 fn alone(program: &mut Program) -> Result<bool, Failure> {
     // Whoever took our address must be found out before a recovery that may be long, not after.
-    drop(Sockets::bind(&program.settings, 1, Whose::Alone)?);
+    check_free(&program.listen_settings())?;
     let began = Instant::now();
     let engine = Engine::open(&program.settings.dir, program.settings.engine_options())?;
-    let sockets = Sockets::bind(&program.settings, engine.shard_count(), Whose::Alone);
+    let sockets = Sockets::bind(&program.listen_settings(), engine.shard_count(), Whose::Alone);
     tracing::info!(
         took_ms = began.elapsed().as_millis() as u64,
         "opened {}: {}",
@@ -56,21 +58,16 @@ fn alone(program: &mut Program) -> Result<bool, Failure> {
     let sockets = sockets.map_err(|failure| close_after(&engine, failure))?;
     let addresses = sockets.addresses.join(", ");
     let service = Service::begin(program, &engine, sockets, None)?;
-    let port = program.identity.port;
-    let mut ended =
-        announce(&service.shared.hub.settings(), port, &addresses, &format!("{} shards", service.shared.shard_count))
-            .map(|()| service.run(&program.events));
-    while let Ok(End::Founds(reply)) = ended {
+    program.settings.port = program.identity.port;
+    let mut ended = announce(program, &addresses, &format!("{} shards", service.shared.shard_count))
+        .map(|()| service.run(&program.events));
+    while let Ok(End::Founds(reply, called_at)) = ended {
         program.learn(&service.shared);
-        program.settings.port = port;
-        let invitation = nodes::first_invitation(&program.settings);
-        let founds = invitation.is_ok();
-        // Who asked may have gone; it has been decided all the same.
-        let _ = reply.send(invitation.map_err(|failure| failure.message));
-        if founds {
+        program.settings.port = program.identity.port;
+        if let Some(addresses) = nodes::answer_start(program, reply, &called_at) {
             drop(engine);
             service.end(Ok(End::Asked { save: true }))?;
-            join::found(&program.settings.dir, &nodes::addresses(&program.settings)?)?;
+            join::found(&program.settings.dir, &addresses)?;
             return Ok(true);
         }
         ended = Ok(service.run(&program.events));
@@ -83,7 +80,8 @@ fn alone(program: &mut Program) -> Result<bool, Failure> {
 }
 
 /// Tell whoever waits that clients may come.
-pub fn announce(settings: &Settings, port: u16, addresses: &str, what: &str) -> Result<(), Failure> {
+pub fn announce(program: &Program, addresses: &str, what: &str) -> Result<(), Failure> {
+    let (settings, port) = (&program.settings, program.settings.port);
     if let Some(path) = &settings.port_file {
         write_port_file(path, port)?;
     }
@@ -93,8 +91,7 @@ pub fn announce(settings: &Settings, port: u16, addresses: &str, what: &str) -> 
         server.port = port,
         "ready on {addresses}: data in {dir}, {what}, durability {durability}"
     );
-    let accounts = users::at_start(settings).map_err(Failure::usage)?;
-    if is_protected(settings, &accounts) && settings.bind.iter().any(|name| !is_of_this_host(name)) {
+    if program.access.get().protection().is_local_only() && settings.bind.iter().any(|name| !is_of_this_host(name)) {
         tracing::warn!(
             "only clients of this host are served: there is no password (see requirepass and protected-mode)"
         );

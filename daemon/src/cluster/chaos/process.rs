@@ -17,10 +17,21 @@ pub const STOP_PARENT: &str = "stop-parent";
 pub const RESTART: &str = "restart";
 
 /// This program, also if its file was replaced since the start.
-fn this_program() -> Command {
+pub fn this_program() -> Command {
     let mut command = Command::new("/proc/self/exe");
     command.arg0(std::env::args_os().next().unwrap_or_default());
     command
+}
+
+/// The kernel names a process after the file that it executes, which is `exe` for [`this_program`].
+pub fn restore_name() {
+    let started_as = std::path::PathBuf::from(std::env::args_os().next().unwrap_or_default());
+    if let Some(name) = started_as.file_name()
+        && std::fs::read("/proc/self/comm").is_ok_and(|name| name == b"exe\n")
+    {
+        // The name is only for `ps` and its kind.
+        let _ = std::fs::write("/proc/self/comm", name.as_encoded_bytes());
+    }
 }
 
 fn helper(name: &str, time: Duration) -> Command {
@@ -54,6 +65,7 @@ pub(super) fn crash(time: Duration) -> io::Error {
 
 /// What is left of a process after [`crash`]. Returns only if it cannot start the node.
 pub fn restart<'a>(time: Duration, arguments: impl Iterator<Item = &'a OsString>) -> io::Error {
+    restore_name();
     std::thread::sleep(time);
     this_program().args(arguments).exec()
 }

@@ -7,7 +7,7 @@ use corering_engine::runtime::LocalFuture;
 
 use crate::client::nodes::{Cluster, ClusterReport, Does};
 use crate::client::session::Session;
-use crate::resp::Request;
+use crate::resp::{Reply, Request};
 use crate::step::errors::{CommandError, Outcome};
 
 /// Slots of Redis Cluster, all of which the node has that leads.
@@ -55,12 +55,19 @@ pub fn remove<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture
 }
 
 pub fn status(session: &mut Session, _: Request<'_>) -> Outcome {
-    let ClusterReport { nodes, advice, .. } = cluster(session)?.report();
-    let mut reply = session.reply();
-    reply.map(2);
+    let report = cluster(session)?.report();
+    write_status(&mut session.reply(), &report);
+    Ok(())
+}
+
+/// The reply to `CLUSTER STATUS`. Clients of RESP2 read it by position, so new keys go to the end.
+pub fn write_status(reply: &mut Reply<'_>, report: &ClusterReport) {
+    let ClusterReport { own_id, nodes, advice, transfers, unreachable, warnings, .. } = report;
+    let integer = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
+    reply.map(6);
     reply.bulk(b"nodes");
     reply.array(nodes.len());
-    for node in &nodes {
+    for node in nodes {
         reply.map(5);
         reply.bulk(b"node");
         reply.integer(node.number.into());
@@ -72,13 +79,36 @@ pub fn status(session: &mut Session, _: Request<'_>) -> Outcome {
         reply.bulk(node.does.as_str().as_bytes());
         reply.bulk(b"behind");
         match node.behind {
-            Some(entries) => reply.integer(i64::try_from(entries).unwrap_or(i64::MAX)),
+            Some(entries) => reply.integer(integer(entries)),
             None => reply.null(),
         }
     }
     reply.bulk(b"advice");
     reply.bulk(advice.as_bytes());
-    Ok(())
+    reply.bulk(b"answered_by");
+    match nodes.iter().find(|node| node.id == *own_id) {
+        Some(own) => reply.integer(own.number.into()),
+        None => reply.null(),
+    }
+    reply.bulk(b"unreachable");
+    reply.array(unreachable.len());
+    unreachable.iter().for_each(|number| reply.integer((*number).into()));
+    reply.bulk(b"warnings");
+    reply.array(warnings.len());
+    warnings.iter().for_each(|warning| reply.bulk(warning.as_bytes()));
+    reply.bulk(b"transfers");
+    reply.array(transfers.len());
+    for transfer in transfers {
+        reply.map(4);
+        reply.bulk(b"node");
+        reply.integer(transfer.number.into());
+        reply.bulk(b"address");
+        reply.bulk(transfer.address.as_bytes());
+        reply.bulk(b"bytes_done");
+        reply.integer(integer(transfer.bytes_done));
+        reply.bulk(b"bytes_total");
+        reply.integer(integer(transfer.bytes_total));
+    }
 }
 
 pub fn info(session: &mut Session, _: Request<'_>) -> Outcome {
@@ -140,8 +170,7 @@ mod tests {
             behind: Some(0),
         };
         let nodes = vec![node("1", Does::Leads), node("2", Does::Votes)];
-        let report =
-            ClusterReport { own_id: "1".to_owned(), term: 3, last: 9, agreed: 9, nodes, advice: String::new() };
+        let report = ClusterReport { own_id: "1".to_owned(), term: 3, nodes, ..ClusterReport::default() };
         assert_eq!(
             lines(&report),
             "1 10.0.0.1:6380@16380 myself,master - 0 0 3 connected 0-16383\n\

@@ -45,7 +45,7 @@ pub const COMMANDS: &[Command] = &[
         .categories(Categories::ADMIN.or(Categories::DANGEROUS))
         .tips(&["nondeterministic_output"])
         .summary("Returns the time of the last checkpoint that was asked for."),
-    Command::new("shutdown", -1, Group::Server, "1.0.0", Handler::Now(shutdown))
+    Command::new("shutdown", -1, Group::Server, "1.0.0", Handler::Later(shutdown))
         .flags(ADMIN.or(Flags::LOADING).or(Flags::STALE).or(Flags::NO_MULTI).or(Flags::ALLOW_BUSY))
         .complexity("O(N) where N is what was written since the last checkpoint")
         .summary("Stops the server, with a checkpoint unless NOSAVE is given.")
@@ -118,7 +118,26 @@ fn lastsave(session: &mut Session, _: Request<'_>) -> Outcome {
     Ok(())
 }
 
-fn shutdown(session: &mut Session, request: Request<'_>) -> Outcome {
+fn shutdown<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
+    Box::pin(async move {
+        let save = shutdown_saves(request)?;
+        let is_relayed = match (session.cluster().cloned(), session.info().addr.parse()) {
+            (Some(cluster), Ok(client)) => {
+                let stopped = session.off_core(move || cluster.stop_relaying_node(client, save)).await;
+                stopped.map_err(|why| CommandError::text(format!("ERR {why}")))?
+            }
+            _ => false,
+        };
+        if !is_relayed {
+            session.stop_server(save);
+        }
+        session.close_after_reply();
+        Ok(())
+    })
+}
+
+/// Parses the arguments of `SHUTDOWN`. Returns whether a checkpoint is wanted.
+pub fn shutdown_saves(request: Request<'_>) -> Result<bool, CommandError> {
     let mut save = None;
     let mut abort = false;
     for word in request.skip(1).iter() {
@@ -137,9 +156,7 @@ fn shutdown(session: &mut Session, request: Request<'_>) -> Outcome {
         // A stop that has begun is not taken back, and before it there is nothing to abort.
         return Err(CommandError::fixed("ERR No shutdown in progress."));
     }
-    session.stop_server(save != Some(false));
-    session.close_after_reply();
-    Ok(())
+    Ok(save != Some(false))
 }
 
 /// Without replicas no waiting changes the answer, so there is none, whatever the timeout.

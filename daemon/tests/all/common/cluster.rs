@@ -38,12 +38,7 @@ impl Cluster {
 
     /// `before` has the first node while that is a server alone.
     pub fn founded_after(flags: &'static [&'static str], before: impl FnOnce(&mut Cluster)) -> Cluster {
-        let mut cluster = Cluster {
-            home: tempfile::tempdir().unwrap(),
-            ports: free_ports(),
-            flags,
-            nodes: (0..NODES).map(|_| None).collect(),
-        };
+        let mut cluster = Cluster::unstarted(flags);
         cluster.start(0, &[]);
         before(&mut cluster);
         let invitation = cluster.invitation("start");
@@ -54,7 +49,13 @@ impl Cluster {
         cluster
     }
 
-    fn invitation(&self, how: &str) -> String {
+    /// Directories and ports, and no process yet.
+    pub fn unstarted(flags: &'static [&'static str]) -> Cluster {
+        let nodes = (0..NODES).map(|_| None).collect();
+        Cluster { home: tempfile::tempdir().unwrap(), ports: free_ports(), flags, nodes }
+    }
+
+    pub fn invitation(&self, how: &str) -> String {
         let text = self.run(&["cluster", how]).unwrap();
         text.split_whitespace().skip_while(|word| *word != "--join").nth(1).expect("an invitation").to_owned()
     }

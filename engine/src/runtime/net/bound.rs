@@ -6,7 +6,7 @@
 use std::fs;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
-use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -28,15 +28,20 @@ impl Bound {
     /// for all. Refused when anything else listens there.
     pub fn tcp(address: SocketAddr, count: usize, options: TcpOptions) -> io::Result<Vec<Bound>> {
         // With SO_REUSEPORT a second server of the same user would share the port without a word.
-        let alone = tcp_socket(address)?;
-        alone.bind(&address.into())?;
-        alone.listen(1)?;
-        let address = match Address::of(&alone.local_addr()?) {
-            Address::Tcp(chosen) => chosen,
-            Address::Unix(_) => address,
-        };
-        drop(alone);
-        Bound::tcp_beside(address, count, options)
+        Bound::tcp_beside(Bound::check_tcp(address)?, count, options)
+    }
+
+    /// Fails if anything listens at `address`. Returns it with the port that the kernel chose for 0.
+    /// It does not listen, so no client is accepted and then reset.
+    pub fn check_tcp(address: SocketAddr) -> io::Result<SocketAddr> {
+        let socket = tcp_socket(address)?;
+        socket.bind(&address.into())?;
+        Ok(socket.local_addr()?.as_socket().unwrap_or(address))
+    }
+
+    /// Fails if anything listens at `path`. Removes a socket file that a dead process left there.
+    pub fn check_unix(path: &Path) -> io::Result<()> {
+        remove_dead(path)
     }
 
     /// As [`Bound::tcp`], where sockets of this process may listen already: connections go to those, too, until they are closed.
@@ -57,11 +62,19 @@ impl Bound {
         remove_dead(path)?;
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
         socket.bind(&SockAddr::unix(path)?)?;
-        let file = Arc::new(SocketFile(std::path::absolute(path)?));
+        let file = Arc::new(SocketFile { path: std::path::absolute(path)?, inode: fs::symlink_metadata(path)?.ino() });
         // Before `listen`, so that nobody connects under the mode that the umask gave.
         fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
         socket.listen(backlog(waiting))?;
         Ok(Bound { socket, address: Address::Unix(Some(path.to_path_buf())), tcp: None, file: Some(file) })
+    }
+
+    /// As [`Bound::unix`], where this process may listen already: new connections come to the new socket.
+    pub fn unix_replacing(path: &Path, mode: u32, waiting: u32) -> io::Result<Bound> {
+        if fs::symlink_metadata(path).is_ok_and(|meta| meta.file_type().is_socket()) {
+            fs::remove_file(path)?;
+        }
+        Bound::unix(path, mode, waiting)
     }
 
     /// The same socket for another thread; connections go to whichever accepts first.
@@ -122,14 +135,19 @@ fn remove_dead(path: &Path) -> io::Result<()> {
 }
 
 /// The name of a socket in the file system.
-pub struct SocketFile(PathBuf);
+pub struct SocketFile {
+    path: PathBuf,
+    inode: u64,
+}
 
 impl Drop for SocketFile {
     fn drop(&mut self) {
-        if let Err(e) = fs::remove_file(&self.0)
+        // Another socket may have replaced this one.
+        if fs::symlink_metadata(&self.path).is_ok_and(|meta| meta.ino() == self.inode)
+            && let Err(e) = fs::remove_file(&self.path)
             && e.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(path = %self.0.display(), error = %e, "cannot remove a socket's file");
+            tracing::warn!(path = %self.path.display(), error = %e, "cannot remove a socket's file");
         }
     }
 }

@@ -30,6 +30,12 @@ pub fn tune(stream: &TcpStream) -> io::Result<()> {
     socket.set_tcp_keepalive(&keepalive)
 }
 
+/// Lets a [tuned](tune) connection survive a peer that is alive and does not read for a while, as during a snapshot
+/// transfer to a slow disk. `TCP_USER_TIMEOUT` would end it. Keepalive still notices a peer that is gone.
+pub fn allow_stalls(stream: &TcpStream) -> io::Result<()> {
+    socket2::SockRef::from(stream).set_tcp_user_timeout(None)
+}
+
 /// Connect to `address`, a host and a port. Each address of the host is tried for so long.
 pub fn connect(address: &str, patience: Duration) -> io::Result<TcpStream> {
     connect_while(address, patience, &|| true)

@@ -46,9 +46,19 @@ impl Listener {
         &self.address
     }
 
-    /// The next connection. An error is about that connection, or says that descriptors or memory have run out
-    /// (EMFILE, ENFILE, ENOMEM): wait a little and call again. After `close` it is EINVAL.
+    /// The next connection. Those that the peer has reset already are skipped. An error usually says that descriptors or
+    /// memory have run out (EMFILE, ENFILE, ENOMEM): wait a little and call again. After `close` it is EINVAL.
     pub async fn accept(&self) -> io::Result<Stream> {
+        use io::ErrorKind::{ConnectionAborted, ConnectionReset, NotConnected};
+        loop {
+            match self.accept_any().await {
+                Err(error) if matches!(error.kind(), NotConnected | ConnectionAborted | ConnectionReset) => {}
+                accepted => return accepted,
+            }
+        }
+    }
+
+    async fn accept_any(&self) -> io::Result<Stream> {
         let _turn = self.accepting.take().await;
         let op = poll_fn(|context| {
             let mut under_way = self.under_way.borrow_mut();

@@ -22,7 +22,7 @@ use std::time::Duration;
 use socket2::{SockAddr, Socket, TcpKeepalive};
 
 pub use bound::{Bound, listener};
-pub use connect::{connect, tune};
+pub use connect::{allow_stalls, connect, tune};
 pub use listener::Listener;
 pub use stream::{Parted, Stream};
 

@@ -155,6 +155,13 @@ impl Stream {
         }
     }
 
+    /// Returns bytes that were received to the stream: the next receive gives them again.
+    pub fn put_back(&self, mut bytes: Vec<u8>) {
+        let mut left_over = self.left_over.borrow_mut();
+        bytes.append(&mut left_over);
+        *left_over = bytes;
+    }
+
     fn start_receive(&self, op: NetOp) {
         *self.receive.borrow_mut() = Some(self.ring.start(Op::Net(op)));
     }

@@ -1,0 +1,47 @@
+//! Connections at the cluster port that have not yet sent their request.
+//!
+//! Guards: slow peers cannot keep members out. When there are too many, the oldest is closed for the newest.
+
+use std::collections::VecDeque;
+use std::io;
+use std::net::{Shutdown, TcpStream};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+const PENDING_MAX: usize = 64;
+/// For the whole handshake. A socket's timeout holds for each call, so a byte a second would never reach it.
+const DEADLINE: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+pub struct Handshakes(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    last_id: u64,
+    pending: VecDeque<(u64, Instant, TcpStream)>,
+}
+
+impl Handshakes {
+    /// Registers a connection and closes those that are overdue. Health checks of the other nodes come every second.
+    pub fn begin(&self, stream: &TcpStream) -> io::Result<u64> {
+        let (stream, mut state) = (stream.try_clone()?, self.0.lock());
+        while let Some((_, began, oldest)) = state.pending.front()
+            && (state.pending.len() >= PENDING_MAX || began.elapsed() > DEADLINE)
+        {
+            let peer = oldest.peer_addr().map_or_else(|_| String::new(), |peer| peer.to_string());
+            tracing::warn!(client.address = %peer, "closed a connection to the cluster port: its handshake is too slow");
+            // Its thread notices. It fails only if the peer has gone already.
+            let _ = oldest.shutdown(Shutdown::Both);
+            state.pending.pop_front();
+        }
+        state.last_id += 1;
+        let id = state.last_id;
+        state.pending.push_back((id, Instant::now(), stream));
+        Ok(id)
+    }
+
+    pub fn end(&self, id: u64) {
+        self.0.lock().pending.retain(|(other, ..)| *other != id);
+    }
+}

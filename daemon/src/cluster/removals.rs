@@ -1,0 +1,142 @@
+//! The nodes that were removed from the cluster, and the secrets that replace those that they knew.
+//!
+//! Each removal draws a new secret. Members merge their lists in every health check (`health.rs`) and keep them in
+//! the file `node`. A removed node is never sent the list, so it never learns a later secret.
+//!
+//! | who asks | is accepted |
+//! |---|---|
+//! | a removed key | never |
+//! | a member's key | always |
+//! | another key with a proof | if the proof is made with the latest secret that this node has |
+//! | another key with an invitation | if its secret is the latest, or was replaced less than an hour ago |
+//!
+//! The hour keeps invitations valid that were printed before the removal. A caller sends a proof for each secret that
+//! it has, so a node that missed removals still recognises a leader that joined after them.
+
+use aws_lc_rs::hmac;
+use serde_json::{Value, json};
+
+use super::identity::{Secret, hex, random, unhex};
+use super::invitation::{self, GOOD_FOR, now_s};
+use super::secure::Fingerprint;
+
+/// Older removals are forgotten, so that the list fits into one message. Their secrets stay replaced.
+const KEPT_MAX: usize = 64;
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Removal {
+    /// Seconds since 1970.
+    time_s: u64,
+    key: Fingerprint,
+    secret: Secret,
+}
+
+/// Sorted, the oldest first.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Removals(Vec<Removal>);
+
+/// The fingerprints of the caller and of the node that is called.
+type Ends<'a> = [&'a Fingerprint; 2];
+
+fn proof_input([from, to]: Ends<'_>) -> Vec<u8> {
+    [b"member".as_slice(), from, to].concat()
+}
+
+/// Whether one of `proofs` was made with `secret` for this connection.
+pub fn is_proved(proofs: &Value, secret: &Secret, ends: Ends<'_>) -> bool {
+    let (key, input) = (hmac::Key::new(hmac::HMAC_SHA256, secret), proof_input(ends));
+    let mut proofs = proofs.as_array().into_iter().flatten().filter_map(|proof| unhex(proof.as_str()?));
+    proofs.any(|proof| hmac::verify(&key, &input, &proof).is_ok())
+}
+
+impl Removals {
+    pub fn add(&mut self, key: Fingerprint) {
+        // It must be the latest also if this machine's clock is behind.
+        let time_s = self.0.last().map_or(0, |last| last.time_s.saturating_add(1)).max(now_s());
+        self.merge(Removals(vec![Removal { time_s, key, secret: random() }]));
+    }
+
+    pub fn merge(&mut self, other: Removals) {
+        self.0.extend(other.0);
+        self.0.sort();
+        self.0.dedup();
+        self.0.drain(..self.0.len().saturating_sub(KEPT_MAX));
+    }
+
+    pub fn contains(&self, key: &Fingerprint) -> bool {
+        self.0.iter().any(|removal| removal.key == *key)
+    }
+
+    /// The secret that makes invitations now. `first` is the one with which the cluster was created.
+    pub fn latest_secret<'a>(&'a self, first: &'a Secret) -> &'a Secret {
+        self.0.last().map_or(first, |last| &last.secret)
+    }
+
+    fn secrets<'a>(&'a self, first: &'a Secret) -> impl Iterator<Item = &'a Secret> {
+        std::iter::once(first).chain(self.0.iter().map(|removal| &removal.secret))
+    }
+
+    pub fn accepts_ticket(&self, ticket: &str, first: &Secret) -> bool {
+        let ends = self.0.iter().map(|next| next.time_s.saturating_add(GOOD_FOR.as_secs())).chain([u64::MAX]);
+        self.secrets(first).zip(ends).any(|(secret, end_s)| now_s() < end_s && invitation::is_good(ticket, secret))
+    }
+
+    /// Proofs of membership for one connection; see [`is_proved`].
+    pub fn proofs(&self, first: &Secret, ends: Ends<'_>) -> Value {
+        let input = proof_input(ends);
+        let prove = |secret: &Secret| hex(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), &input).as_ref());
+        self.secrets(first).map(prove).collect()
+    }
+
+    pub fn to_json(&self) -> Value {
+        let one = |it: &Removal| json!({ "time_s": it.time_s, "key": hex(&it.key), "secret": hex(&it.secret) });
+        self.0.iter().map(one).collect()
+    }
+
+    /// Empty for a node of an older release, which has no such list.
+    pub fn from_json(value: &Value) -> Removals {
+        let one = |it: &Value| {
+            let bytes = |name: &str| unhex(it[name].as_str()?)?.try_into().ok();
+            Some(Removal { time_s: it["time_s"].as_u64()?, key: bytes("key")?, secret: bytes("secret")? })
+        };
+        let mut removals = Removals::default();
+        removals.merge(Removals(value.as_array().into_iter().flatten().filter_map(one).collect()));
+        removals
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::invitation::ticket;
+    use super::*;
+
+    const FIRST: Secret = [1; 32];
+
+    #[test]
+    fn the_secret_of_a_removed_node_makes_invitations_for_one_more_hour() {
+        let mut removals = Removals::default();
+        removals.add([2; 32]);
+        assert!(removals.accepts_ticket(&ticket(&FIRST), &FIRST));
+        removals.0[0].time_s -= GOOD_FOR.as_secs();
+        assert!(!removals.accepts_ticket(&ticket(&FIRST), &FIRST));
+        assert!(removals.accepts_ticket(&ticket(removals.latest_secret(&FIRST)), &FIRST));
+    }
+
+    #[test]
+    fn a_proof_convinces_nodes_that_know_no_later_secret() {
+        let (stale, mut current, ends) = (Removals::default(), Removals::default(), [&[3; 32], &[4; 32]]);
+        current.add([2; 32]);
+        assert!(is_proved(&current.proofs(&FIRST, ends), stale.latest_secret(&FIRST), ends));
+        assert!(!is_proved(&stale.proofs(&FIRST, ends), current.latest_secret(&FIRST), ends));
+        assert!(!is_proved(&current.proofs(&FIRST, ends), &FIRST, [&[5; 32], &[4; 32]]));
+    }
+
+    #[test]
+    fn the_list_is_bounded_and_keeps_the_latest_removals() {
+        let mut removals = Removals::default();
+        (0..100).for_each(|key| removals.add([key; 32]));
+        assert!(removals.contains(&[99; 32]) && !removals.contains(&[0; 32]));
+        assert_eq!(Removals::from_json(&removals.to_json()), removals);
+        assert!(removals.to_json().to_string().len() < 16 << 10);
+    }
+}

@@ -1,0 +1,74 @@
+//! Answers `corering backup` at a follower: it says which node leads. The protocol is that of `backups.rs`.
+
+use std::fs::{File, Permissions};
+use std::io::{self, Read as _, Write as _};
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use corering_engine::consensus::Group as _;
+use corering_engine::layout::CONTROL_FILE;
+use serde_json::json;
+
+use crate::cluster::about::About;
+use crate::cluster::members;
+use crate::cluster::node::Node;
+use crate::exit;
+
+const REQUEST_LEN_MAX: u64 = 64 << 10;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Answers until it is dropped.
+pub struct FollowerBackups {
+    /// The socket's path goes through this descriptor, so that it is short enough.
+    _dir: File,
+    socket: PathBuf,
+    has_ended: Arc<AtomicBool>,
+}
+
+impl FollowerBackups {
+    pub fn start(dir: &Path, node: &Arc<Node>) -> io::Result<FollowerBackups> {
+        let dir = File::open(dir)?;
+        let socket = PathBuf::from(format!("/proc/self/fd/{}/{CONTROL_FILE}", dir.as_raw_fd()));
+        // One that a killed process left. If it cannot be removed, binding reports that.
+        let _ = std::fs::remove_file(&socket);
+        let listener = UnixListener::bind(&socket)?;
+        std::fs::set_permissions(&socket, Permissions::from_mode(0o600))?;
+        let (has_ended, node) = (Arc::<AtomicBool>::default(), Arc::clone(node));
+        let of_thread = Arc::clone(&has_ended);
+        std::thread::Builder::new().name("corering-backup".to_owned()).spawn(move || {
+            for client in listener.incoming().take_while(|_| !of_thread.load(Ordering::SeqCst)) {
+                if client.and_then(|client| answer(client, &node)).is_err() {
+                    // Out of descriptors, for one.
+                    std::thread::sleep(Duration::from_millis(100));
+                }
+            }
+        })?;
+        Ok(FollowerBackups { _dir: dir, socket, has_ended })
+    }
+}
+
+impl Drop for FollowerBackups {
+    fn drop(&mut self) {
+        self.has_ended.store(true, Ordering::SeqCst);
+        // The thread wakes up, and ends.
+        let _ = UnixStream::connect(&self.socket);
+        let _ = std::fs::remove_file(&self.socket);
+    }
+}
+
+fn answer(mut client: UnixStream, node: &Node) -> io::Result<()> {
+    client.set_read_timeout(Some(REQUEST_TIMEOUT))?;
+    io::copy(&mut (&mut client).take(REQUEST_LEN_MAX), &mut io::sink())?;
+    let status = node.group.status();
+    let leader = match members::leader(&status).and_then(|leader| Some((leader.node, About::of(leader)?))) {
+        Some((number, about)) => format!("that is node {number} at {}", about.clients),
+        None => "there is none now".to_owned(),
+    };
+    let error = format!("this node is a follower, and only the leader makes backups: {leader}");
+    client.write_all(json!({ "status": exit::IN_USE, "error": error }).to_string().as_bytes())
+}

@@ -1,0 +1,113 @@
+//! What a process does before it is a node: it receives a snapshot, or it waits for `corering cluster start`.
+
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use corering_engine::layout::SUPERBLOCK_FILE;
+
+use super::admin::Admin;
+use super::program::Program;
+use super::relay::Relay;
+use super::service::SAMPLE;
+use super::sockets::{Sockets, Whose};
+use super::start::announce;
+use super::{nodes, notify};
+use crate::client::control::Event;
+use crate::cluster::join::{self, Addresses};
+use crate::cluster::shared_secret::SharedSecret;
+use crate::cluster::transfer::{Transfer, describe};
+use crate::config::Settings;
+use crate::exit::Failure;
+
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// A transfer that moves no byte for so long hangs, and the service manager may end it.
+const STALL_MAX: Duration = Duration::from_secs(15 * 60);
+
+/// Joins the cluster, or is refilled by it. False: the process is to end.
+pub fn receive_snapshot(
+    program: &mut Program,
+    addresses: &Addresses,
+    shared_secret: Option<&SharedSecret>,
+) -> Result<bool, Failure> {
+    let (transfer, metrics) = (Arc::<Transfer>::default(), program.metrics()?);
+    let (settings, protection) = (&program.settings, program.access.get().protection());
+    metrics.set_transfer(&transfer);
+    metrics.set_node(Weak::new(), settings.dir.clone());
+    let stops = || program.events.try_iter().any(|event| matches!(event, Event::Stop { .. }));
+    std::thread::scope(|scope| {
+        let ((_running, ended), watched) = (mpsc::channel::<()>(), &*transfer);
+        let reporter = std::thread::Builder::new().name("corering-progress".to_owned());
+        if let Err(error) = reporter.spawn_scoped(scope, move || report_progress(watched, &ended)) {
+            tracing::warn!(%error, "the progress of the snapshot transfer is not reported");
+        }
+        let join = settings.join.as_deref().unwrap_or_default();
+        join::join(&settings.dir, addresses, join, shared_secret, protection, &transfer, stops)
+    })
+}
+
+/// Keeps the log and the service manager informed until the sender of `ended` is dropped.
+fn report_progress(transfer: &Transfer, ended: &mpsc::Receiver<()>) {
+    let interval = notify::watchdog_interval().map_or(SAMPLE, |interval| interval.min(SAMPLE));
+    let (mut logged, mut moved, mut before) = (Instant::now(), Instant::now(), transfer.progress());
+    loop {
+        let progress = transfer.progress();
+        if std::mem::replace(&mut before, progress) != progress {
+            moved = Instant::now();
+        }
+        let status = format!("receiving a snapshot from the leader: {}", describe(progress));
+        if moved.elapsed() < STALL_MAX {
+            notify::still_starting(&status);
+        }
+        if logged.elapsed() >= LOG_INTERVAL {
+            tracing::info!("{status}");
+            logged = Instant::now();
+        }
+        if ended.recv_timeout(interval) != Err(RecvTimeoutError::Timeout) {
+            return;
+        }
+    }
+}
+
+/// A machine that is set up for a cluster and has no data may be the first node, or one that has lost its disk. In the
+/// second case an empty database at its address would take writes that the cluster never sees.
+pub fn must_wait_for_start(settings: &Settings) -> bool {
+    settings.cluster_secret_file.is_some() && !settings.dir.join(SUPERBLOCK_FILE).exists()
+}
+
+/// Serves no data until `corering cluster start`. True: the directory is the first node of a cluster now.
+pub fn wait_for_start(program: &mut Program) -> Result<bool, Failure> {
+    let sockets = Sockets::bind(&program.listen_settings(), 1, Whose::Alone)?;
+    program.settings.port = sockets.port;
+    let dir = program.settings.dir.clone();
+    std::fs::create_dir_all(&dir).map_err(|error| corering_engine::Error::io("create", &dir, error))?;
+    program.metrics()?;
+    let admin = Admin { node: None, access: Arc::clone(&program.access), control: program.control.clone() };
+    let relay = Relay::start(admin)?;
+    relay.listen(sockets.shards.into_iter().flatten().collect())?;
+    tracing::warn!(
+        "no data is served: {} is empty, and cluster-secret-file is set. For a new cluster run `corering cluster \
+         start`. If this node has lost its data, restart it with `join` set to another node's cluster address",
+        dir.display()
+    );
+    announce(program, &sockets.addresses.join(", "), "waiting for `corering cluster start`")?;
+    let interval = notify::watchdog_interval().map_or(SAMPLE, |interval| interval.min(SAMPLE));
+    let first_node = loop {
+        match program.events.recv_timeout(interval) {
+            Ok(Event::Found(reply, called_at)) => {
+                if let Some(addresses) = nodes::answer_start(program, reply, &called_at) {
+                    break Some(addresses);
+                }
+            }
+            Ok(Event::Stop { why, .. }) => {
+                tracing::info!("stopping: {why}");
+                notify::stopping();
+                break None;
+            }
+            Ok(_) | Err(_) => notify::alive(),
+        }
+    };
+    relay.finish(SAMPLE);
+    relay.end();
+    first_node.map_or(Ok(false), |addresses| join::found(&dir, &addresses).map(|()| true))
+}

@@ -1,0 +1,26 @@
+//! Gauges of a node that has no serving engine to report them.
+
+use corering_engine::consensus::Group as _;
+
+use crate::cluster::about::About;
+use crate::cluster::members;
+use crate::cluster::node::Node;
+use crate::cluster::transfer::{Progress, Transfer};
+
+/// Name, help and value. `follower` is the node unless it serves; `transfer` is the snapshot that it receives.
+pub fn gauges(follower: Option<&Node>, transfer: Option<&Transfer>) -> Vec<(&'static str, &'static str, u64)> {
+    let receiving = u64::from(transfer.is_some());
+    let mut gauges =
+        vec![("corering_cluster_receiving_snapshot", "1 while this node joins or is refilled.", receiving)];
+    if let Some(Progress { bytes_done: done, bytes_total: total }) = transfer.map(Transfer::progress) {
+        gauges.push(("corering_cluster_snapshot_received_bytes", "Bytes of the snapshot received so far.", done));
+        gauges.push(("corering_cluster_snapshot_bytes", "Expected size of the snapshot.", total));
+    }
+    if let Some(node) = follower {
+        let leader = members::leader(&node.group.status()).and_then(About::of);
+        let refuses = leader.is_none_or(|leader| node.book.peer(&leader.key).refuses_writes);
+        let help = "1 while the leader refuses writes because a disk is full, or no leader is known.";
+        gauges.push(("corering_refuses_writes", help, refuses.into()));
+    }
+    gauges
+}
