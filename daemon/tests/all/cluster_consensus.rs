@@ -1,1 +1,175 @@
 //! Elections, leases and the Raft log of real nodes.
+
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use corering_daemon::resp::Value;
+
+use crate::common::cluster::{Cluster, NODES};
+use crate::common::{Client, Server, corering, until};
+
+const KEYS: i64 = 20;
+const QUARANTINED: &str = "this node does not vote";
+
+fn call(cluster: &Cluster, at: usize, command: &[&str]) -> Option<Value> {
+    Client::try_connect(cluster.port(at)).ok()?.try_call(command).ok()
+}
+
+/// Repeats a write until it is acknowledged: the machine may be busy enough for an election.
+fn set(cluster: &Cluster, at: usize, key: &str, value: &str) {
+    until("a write is acknowledged", || matches!(call(cluster, at, &["SET", key, value]), Some(Value::Simple(_))));
+}
+
+fn write_keys(cluster: &Cluster, at: usize) {
+    (0..KEYS).for_each(|number| set(cluster, at, &format!("key:{number}"), &format!("value {number}.")));
+}
+
+fn count_keys(cluster: &Cluster, at: usize) -> i64 {
+    let mut count = None;
+    until("the cluster serves", || {
+        count = call(cluster, at, &["DBSIZE"]).and_then(|reply| reply.as_integer());
+        count.is_some()
+    });
+    count.unwrap()
+}
+
+fn kill(cluster: &mut Cluster, at: usize) {
+    cluster.nodes[at].take().unwrap().kill();
+}
+
+fn log_of(cluster: &Cluster, at: usize) -> String {
+    std::fs::read_to_string(cluster.dir(at).with_extension("log")).unwrap()
+}
+
+/// The segment of the Raft log with the last of the keys, and the offset of its value.
+fn last_write(dir: &Path) -> (PathBuf, u64) {
+    let value = format!("value {}.", KEYS - 1);
+    let offset_in = |path: PathBuf| {
+        let offset = std::fs::read(&path).ok()?.windows(value.len()).rposition(|bytes| bytes == value.as_bytes())?;
+        Some((path, offset as u64))
+    };
+    let segments = std::fs::read_dir(dir.join("entries")).unwrap().map(|entry| entry.unwrap().path());
+    segments.filter_map(offset_in).max().expect("the log has the last write")
+}
+
+fn flip_bit(path: &Path, offset: u64) {
+    let (file, mut byte) = (std::fs::OpenOptions::new().read(true).write(true).open(path).unwrap(), [0]);
+    file.read_exact_at(&mut byte, offset).unwrap();
+    file.write_all_at(&[byte[0] ^ 1], offset).unwrap();
+}
+
+/// Gives every file a new identity, as a move to another file system does.
+fn move_by_copying(dir: &Path) {
+    let old = dir.with_extension("old");
+    std::fs::rename(dir, &old).unwrap();
+    assert!(Command::new("cp").arg("-aT").args([&old, dir]).status().unwrap().success());
+    std::fs::remove_dir_all(old).unwrap();
+}
+
+/// Waits until this node has replaced its former self as a voter, and shows that it counts for a quorum.
+fn await_refill(cluster: &mut Cluster, at: usize, joins: usize) {
+    until("the node gets a snapshot", || log_of(cluster, at).matches("joined the cluster").count() >= joins);
+    until("it votes again", || {
+        let does = cluster.does();
+        does.len() == NODES && does.iter().all(|does| does != "follows") && cluster.behind(at) == Some(0)
+    });
+    kill(cluster, (at + 1) % NODES);
+    assert_eq!(count_keys(cluster, at), KEYS);
+    set(cluster, at, "one", "more");
+}
+
+#[test]
+fn a_node_with_a_damaged_log_loses_no_acknowledged_write_and_is_refilled() {
+    let mut cluster = Cluster::new(&[]);
+    kill(&mut cluster, 2);
+    write_keys(&cluster, 0);
+    [1, 0].into_iter().for_each(|at| kill(&mut cluster, at));
+    let (segment, _) = last_write(&cluster.dir(1));
+    flip_bit(&segment, 19);
+
+    [1, 2].into_iter().for_each(|at| cluster.start(at, &[]));
+    let log = log_of(&cluster, 1);
+    assert!(log.contains(QUARANTINED) && log.contains(segment.file_name().unwrap().to_str().unwrap()), "{log}");
+    // The refusal comes after three election timeouts.
+    let reply = call(&cluster, 2, &["DBSIZE"]);
+    assert!(matches!(&reply, Some(Value::Error(text)) if text.starts_with(b"CLUSTERDOWN")), "{reply:?}");
+    assert!(segment.exists(), "nothing is discarded without a leader");
+
+    cluster.start(0, &[]);
+    assert_eq!(count_keys(&cluster, 0), KEYS);
+    await_refill(&mut cluster, 1, 2);
+}
+
+#[test]
+fn the_only_voter_refuses_a_log_whose_last_write_is_damaged() {
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path().join("node");
+    let cluster_port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port().to_string();
+    let flags = ["--shards", "1", "--cluster-port", &cluster_port];
+    let mut server = Server::start_in(&dir, &flags);
+    assert!(corering(&["cluster", "start", "--port", &server.port.to_string()]).status.success());
+    let value = format!("value {}.", KEYS - 1);
+    until("the node serves", || {
+        let reply = Client::try_connect(server.port).and_then(|mut client| client.try_call(&["SET", "key", &value]));
+        matches!(reply, Ok(Value::Simple(_)))
+    });
+    assert!(server.stop().success());
+    let (segment, offset) = last_write(&dir);
+    flip_bit(&segment, offset);
+
+    let (status, log) = Server::try_start_in(&dir, &flags).err().expect("it does not start");
+    assert_eq!(status.code(), Some(2), "{log}");
+    assert!(log.contains(&format!("{} is damaged", segment.display())), "{log}");
+}
+
+#[test]
+fn a_moved_node_is_refilled_and_a_moved_copy_can_stand_alone() {
+    let mut cluster = Cluster::new(&[]);
+    write_keys(&cluster, 0);
+    // A leader that is killed leaves its database open.
+    let leader = cluster.leader();
+    kill(&mut cluster, leader);
+    move_by_copying(&cluster.dir(leader));
+    cluster.start(leader, &[]);
+    assert!(log_of(&cluster, leader).contains(QUARANTINED), "{}", cluster.logs());
+    await_refill(&mut cluster, leader, 1 + usize::from(leader > 0));
+
+    kill(&mut cluster, leader);
+    let dir = cluster.dir(leader);
+    move_by_copying(&dir);
+    let alone = corering(&["cluster", "alone", dir.to_str().unwrap()]);
+    assert!(alone.status.success(), "{}", String::from_utf8_lossy(&alone.stderr));
+    assert_eq!(Server::start_in(&dir, &[]).client().integer("DBSIZE"), KEYS + 1);
+}
+
+#[test]
+fn a_leader_with_a_longer_failover_serves_no_stale_read_when_it_is_cut_off() {
+    let mut cluster = Cluster::new(&[]);
+    cluster.stop(0);
+    // Its lease would last 21 s.
+    cluster.start(0, &["--failover", "60000"]);
+    set(&cluster, 1, "key", "old");
+    let mut reader = None;
+    until("the node leads", || {
+        let _ = cluster.run(&["cluster", "lead", "0"]);
+        reader = Client::try_connect(cluster.port(0)).ok();
+        let reply = reader.as_mut().and_then(|reader| reader.try_call(&["GET", "key"]).ok());
+        reply.is_some_and(|reply| reply.as_bytes() == Some(b"old")) && cluster.leader() == 0
+    });
+    assert!(log_of(&cluster, 0).contains("`failover` differs between nodes"), "{}", cluster.logs());
+
+    // The others elect a leader while it is stopped, and are gone before they can tell it.
+    cluster.nodes[0].as_ref().unwrap().signal("STOP");
+    let serves = |at| log_of(&cluster, at).matches("this node leads").count();
+    let before = serves(1) + serves(2);
+    until("another node leads", || serves(1) + serves(2) > before);
+    set(&cluster, 1, "key", "new");
+    [1, 2].into_iter().for_each(|at| kill(&mut cluster, at));
+    let mut reader = reader.unwrap();
+    reader.send(&["GET", "key"]).unwrap();
+    reader.stream().set_read_timeout(Some(std::time::Duration::from_secs(2))).unwrap();
+    cluster.nodes[0].as_ref().unwrap().signal("CONT");
+    let reply = reader.reply();
+    assert!(matches!(reply, Err(_) | Ok(Value::Error(_))), "{reply:?}");
+}
