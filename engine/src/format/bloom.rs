@@ -52,6 +52,16 @@ fn bit_of(hash: u64, word: usize) -> u32 {
     1 << ((hash as u32).wrapping_mul(SALTS[word]) >> 27)
 }
 
+/// Clears the bits of a key in a copy of [`BloomRef::groups`].
+pub fn clear(groups: &mut [u8], hash: u64) {
+    let at = group_of(hash, groups.len() / GROUP_LEN) * GROUP_LEN;
+    let Some(group) = groups.get_mut(at..at + GROUP_LEN) else { return };
+    for (word, bytes) in group.chunks_exact_mut(4).enumerate() {
+        let old = u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]);
+        bytes.copy_from_slice(&(old & !bit_of(hash, word)).to_le_bytes());
+    }
+}
+
 /// Builds the filter of a known number of keys; many of them take a while, so that they are given in portions.
 pub struct BloomBuilder {
     bytes: Vec<u8>,
@@ -136,6 +146,11 @@ impl<'a> BloomRef<'a> {
     /// The filter in bytes that [`BloomRef::open`] has checked before.
     pub fn reopen(bytes: &'a [u8]) -> BloomRef<'a> {
         BloomRef { groups: bytes.get(HEADER_LEN..).unwrap_or_default() }
+    }
+
+    /// All bits of the filter.
+    pub fn groups(&self) -> &'a [u8] {
+        self.groups
     }
 
     /// The bytes that decide about a key.
