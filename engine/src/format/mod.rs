@@ -24,6 +24,7 @@ pub mod image;
 pub mod journal;
 pub mod kept;
 pub mod le;
+pub mod lost_keys;
 pub mod manifest;
 pub mod member;
 pub mod mirror;
