@@ -20,7 +20,7 @@ use super::keeper::Keeper;
 use super::pace::{Pace, URGENT};
 use crate::canary::{Canary, planted};
 use crate::error::{Error, Result, Stage};
-use crate::pending::pending;
+use crate::pending::{Completer, pending};
 use crate::root::Root;
 use crate::runtime::{Clock, Executor, off_core};
 use crate::table::Progress;
@@ -41,6 +41,8 @@ pub struct ShardTasks {
     pub reserve: Reserve,
     /// Trimmed segments whose files may be used again.
     pub retired: RefCell<VecDeque<Segment>>,
+    /// Callers of [`ShardTasks::shrink_log`].
+    pub(super) shrink_waiters: RefCell<Vec<Completer<()>>>,
 }
 
 /// The reservation of commit numbers, which checkpoints keep ahead of those given out.

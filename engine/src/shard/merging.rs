@@ -40,6 +40,9 @@ pub async fn merger(tasks: Rc<ShardTasks>) {
     loop {
         if !tasks.keeper.has_parts() {
             waiters = handle.with_core(|core| core.merge_waiters());
+            if waiters > 0 {
+                tasks.shrink_log().await;
+            }
         }
         let limits_now = if waiters > 0 { Limits::WHOLE } else { limits };
         let pace = Pace::new(tasks.clock.monotonic_ns());

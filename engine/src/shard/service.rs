@@ -75,6 +75,9 @@ pub async fn serve(handle: Arc<ShardHandle>, tasks: Rc<ShardTasks>, spawns: Arc<
     );
     handle.close.wait().await;
     let ended = end(&handle).await;
+    if ended.is_ok() && !handle.with_core(|core| core.is_read_only()) {
+        tasks.shrink_log().await;
+    }
     still(&handle, &executor).await;
     executor.finish_off_core().await;
     tasks.remove_retired();
@@ -172,6 +175,7 @@ impl Offline {
             keeper: self.keeper,
             reserve,
             retired: Default::default(),
+            shrink_waiters: Default::default(),
         });
         Ok((handle, tasks))
     }

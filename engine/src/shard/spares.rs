@@ -14,6 +14,7 @@ use super::core::ShardCore;
 use super::keeper::room::as_tables;
 use crate::error::{Error, Result};
 use crate::ids::{CommitTs, Lsn};
+use crate::pending::pending;
 use crate::runtime::{BLOCK, off_core};
 use crate::table::worth::seen_in_memory;
 use crate::wal::{Segment, Spare};
@@ -28,6 +29,9 @@ const PARTS_TO_STAY: u64 = 4;
 const ROOM_TO_GO_ON: u64 = 4;
 /// But no more is asked than one part in so many of the disk: a small one may not have it when all was deleted.
 const PARTS_TO_GO_ON: u64 = 32;
+
+/// Steps that shrinking takes at most: replace the spare, write a batch into an empty segment, leave that segment.
+const SHRINK_STEPS: usize = 3;
 
 /// What the keeper of spares knows from one step to the next.
 struct Course {
@@ -47,6 +51,11 @@ pub async fn spare_keeper(tasks: Rc<ShardTasks>) {
     let mut course =
         Course { failures: 0, most: u64::MAX, written_at: None, seen_at: Lsn::ZERO, has_left_files: false };
     loop {
+        let waiters = tasks.shrink_waiters.take();
+        if !waiters.is_empty() {
+            let shrunk = course.shrink(&tasks).await;
+            waiters.into_iter().for_each(|waiter| waiter.complete(shrunk.clone()));
+        }
         let (wanted, kept, is_full) = tasks.handle.with_core(|core| {
             let log = core.log();
             // What the next checkpoint gives back, and one more.
@@ -150,6 +159,22 @@ impl Course {
         }
     }
 
+    /// Replaces large files by small ones now. A segment stays if it holds writes that tables lack.
+    async fn shrink(&mut self, tasks: &ShardTasks) -> Result<()> {
+        while tasks.remove_oldest().await? {}
+        for _ in 0..SHRINK_STEPS {
+            if !tasks.has_large_files() {
+                break;
+            }
+            self.most = tasks.handle.with_core(|core| core.log().dir().bytes_min());
+            if let Some((sequence, batch_bytes)) = tasks.handle.with_core(|core| core.log().spare_wanted()) {
+                self.make(tasks, sequence, batch_bytes).await?;
+            }
+            tasks.give_back().await?;
+        }
+        Ok(())
+    }
+
     /// Nobody writes: files go that are not needed, and those that only a memory of little worth needs.
     async fn rest(&mut self, tasks: &ShardTasks) -> Result<()> {
         while tasks.remove_oldest().await? {}
@@ -171,6 +196,19 @@ fn is_all_in_tables(core: &ShardCore) -> bool {
 }
 
 impl ShardTasks {
+    /// Frees the log's spare and oversized files, after a checkpoint. A failure only leaves them in place.
+    pub async fn shrink_log(&self) {
+        if !self.has_large_files() {
+            return;
+        }
+        let (waiter, shrunk) = pending(None);
+        self.shrink_waiters.borrow_mut().push(waiter);
+        self.handle.spare.set();
+        if let Err(error) = shrunk.await {
+            tracing::debug!(shard = self.handle.view.id.0, %error, "log files are kept for now");
+        }
+    }
+
     /// As large a segment as there is room for, from `full` bytes down to `least`.
     fn fitting(&self, full: u64, least: u64) -> Option<u64> {
         let Some(left) = self.keeper.room_left() else { return Some(full) };
