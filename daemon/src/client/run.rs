@@ -17,12 +17,15 @@ use crate::step::flush;
 use crate::step::found::{Found, STREAM};
 use crate::step::poppers::{InLine, Waited, Wish};
 use crate::step::steps::whole;
+use crate::step::stretch::Stretch;
 use crate::step::wait::{Until, Wait};
 use crate::step::walk::{self, Visit, Walk};
 use crate::step::work::{Entries, Kind, Work};
 
 /// Bytes of a long answer that are given out at once.
 const CHUNK: usize = 1 << 20;
+/// Entries that one turn reads without replying them.
+const ENTRIES_READ_PER_TURN: u64 = 4 * ENTRIES_PER_TURN;
 
 impl Session {
     /// Go on with what the desk gave back. Everything that was asked before has been answered.
@@ -91,6 +94,18 @@ impl Session {
             });
             looked??
         };
+        // Once the head is out, a lost page can no longer be answered by an error. So all pages are read first.
+        let mut unread = Stretch { places: left.places.clone(), ..left };
+        while !unread.is_empty() {
+            let (now, rest) = unread.split(ENTRIES_READ_PER_TURN);
+            self.client().look_at(&snapshot, key, |look| {
+                Found::of(look, keyspace, key)?.with(of, |collection| {
+                    Ok(collection.tree(now.tree)?.walk(now.places.clone(), now.direction, |_, _| true).map(drop)?)
+                })
+            })??;
+            self.relieve().await?;
+            unread = rest;
+        }
         (shape.head)(&mut self.reply(), left.len());
         while !left.is_empty() {
             let (now, rest) = left.split(ENTRIES_PER_TURN);
