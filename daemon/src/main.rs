@@ -52,12 +52,16 @@ fn serve(matches: &clap::ArgMatches) -> Result<(), Failure> {
         config::load(file.as_deref(), utf8_variables(), cli::flags_given(matches)).map_err(Failure::usage)?;
     if matches.get_flag("check") {
         server::check(&settings)?;
+        backup_cli::check_directories(&settings)?;
         let warned: String = warnings.iter().map(|warning| format!("warning: {warning}\n")).collect();
         return exit::print(format_args!("{warned}the settings are right\n"));
     }
     let levels = logging::start(settings.log_level, settings.log_format);
     for warning in warnings {
         tracing::warn!("{warning}");
+    }
+    if let Err(failure) = backup_cli::check_directories(&settings) {
+        tracing::warn!("{failure}");
     }
     let served = server::serve(settings, levels, file.as_deref());
     if let Err(failure) = served {

@@ -28,7 +28,7 @@ fn with_dir(command: Command) -> Command {
 pub fn check_command() -> Command {
     with_dir(
         Command::new("check")
-            .about("Verify every byte of a closed database, and say what is wrong and where")
+            .about("Verify every byte of a closed database or of a backup, and say what is wrong and where")
             .after_help("Nothing is written or repaired. Exit status 0: no damage; 2: damage, each place of it named."),
     )
 }

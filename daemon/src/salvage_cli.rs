@@ -14,8 +14,8 @@ pub fn command() -> Command {
         Arg::new(name).value_name(value).required(true).value_parser(value_parser!(PathBuf)).help(help)
     };
     Command::new("salvage")
-        .about("Copy what is whole of a damaged, closed database into a new one, and list what is not")
-        .arg(dir("dir", "DIR", "The directory of the damaged database, which is only read"))
+        .about("Copy what is whole of a damaged, closed database or backup into a new one, and list what is not")
+        .arg(dir("dir", "DIR", "The directory of the damaged database or backup, which is only read"))
         .arg(dir("new", "NEW", "Where the new database is made; missing or empty"))
         .arg(Arg::new("json").long("json").action(ArgAction::SetTrue).help("Print the result as JSON"))
         .after_help("Exit status 0: all of it was whole; 2: something is lost, and listed; the new database can be used in both cases.")
@@ -36,7 +36,7 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
     }
     match report.losses.len() {
         0 => Ok(()),
-        n => Err(Failure::new(exit::DAMAGED, format!("{} was damaged in {n} places", dir.display()))),
+        n => Err(Failure::new(exit::DAMAGED, format!("{} was not copied completely; losses: {n}", dir.display()))),
     }
 }
 

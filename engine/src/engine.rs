@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 
 use parking_lot::Mutex;
 
-use crate::backup::{self, Keeping};
+use crate::backup::{BackupStats, Backups};
 use crate::check;
 pub use crate::client::Local;
 use crate::client::{Client, Shared};
@@ -44,8 +44,7 @@ struct Inner {
     path: PathBuf,
     io: RingUse,
     host: Arc<dyn Host>,
-    /// Taken by whoever closes.
-    keeping: Mutex<Option<Arc<Keeping>>>,
+    backups: Backups,
 }
 
 impl Engine {
@@ -63,9 +62,17 @@ impl Engine {
 
     /// Open the database of a host, be it a machine or a simulated one.
     pub async fn open_on(host: Arc<dyn Host>, options: Options) -> Result<Engine> {
-        let kept_log = options.keep_log.as_ref().map(|dir| host.fs_at(dir)).transpose()?;
+        // A read-only opening works on a temporary copy, whose log positions must not reach the archive.
+        let kept_log = options.keep_log.as_ref().filter(|_| !options.read_only);
+        let kept_log = kept_log.map(|dir| host.fs_at(dir)).transpose()?;
         let serving = open(&host, options).await?;
-        Engine::of(host, serving, kept_log)
+        let mut engine = Engine::of(host, serving, kept_log)?;
+        // The archive begins before the first write, and the report tells whether it continues the earlier one.
+        let archive_error = engine.inner.backups.seal_archive().await.err();
+        let archive_gap = engine.backup_stats().archive.and_then(|archive| archive.gap);
+        let report = &mut Arc::get_mut(&mut engine.inner).expect("no other handle exists yet").report;
+        (report.archive_gap, report.archive_error) = (archive_gap, archive_error);
+        Ok(engine)
     }
 
     /// The engine of a database that serves.
@@ -73,10 +80,8 @@ impl Engine {
         let Serving { shared, spawns, pulse, report, running } = serving;
         let client = Client::new(Arc::clone(&shared));
         let (path, io) = (host.fs().root(), host.ring_use());
-        let keeping = kept_log.as_ref().map(|_| Arc::new(Keeping::default()));
         let running = Mutex::new(Some(running));
-        let inner =
-            Inner { client, shared, spawns, running, report, path, io, host, keeping: Mutex::new(keeping.clone()) };
+        let inner = Inner { client, shared, spawns, running, report, path, io, host, backups: Backups::new() };
         let engine = Engine { inner: Arc::new(inner) };
         engine.spawn_on(ShardId(0), |local| Box::pin(warden::watch(local)))?;
         engine.spawn_on(ShardId(0), |local| Box::pin(dispatch(local)))?;
@@ -86,8 +91,8 @@ impl Engine {
             let shards = engine.inner.shared.shards.clone();
             engine.spawn_on(ShardId(0), |local| Box::pin(pulse::keep(local, pulse, shards)))?;
         }
-        if let (Some(dir), Some(keeping)) = (kept_log, keeping) {
-            engine.spawn_on(ShardId(0), |local| Box::pin(backup::keep(local, dir, keeping)))?;
+        if let Some(dir) = kept_log {
+            engine.inner.backups.start_archive(&*engine.inner.host, engine.client(), dir)?;
         }
         Ok(engine)
     }
@@ -103,6 +108,14 @@ impl Engine {
 
     pub(crate) fn host(&self) -> &Arc<dyn Host> {
         &self.inner.host
+    }
+
+    pub(crate) fn backups(&self) -> &Backups {
+        &self.inner.backups
+    }
+
+    fn backup_stats(&self) -> BackupStats {
+        self.inner.backups.stats(self.inner.shared.clock.monotonic_ms())
     }
 
     pub fn path(&self) -> &Path {
@@ -125,7 +138,7 @@ impl Engine {
     }
 
     /// Write everything anew, each shard's as one run of tables, without what was replaced, deleted or has expired: the disk space of that is
-    /// free again, and reads of tables look in one place. It writes as much as the database has, and needs as much space meanwhile. Blocks.
+    /// free again, and reads of tables look in one place. It writes as much as the database has, and needs as much space meanwhile. The log's spare files are freed too. Blocks.
     pub fn compact(&self) -> Result<()> {
         self.inner.shared.check_writes()?;
         self.checkpoint()?;
@@ -147,7 +160,7 @@ impl Engine {
         let shards = self.inner.shared.shards.iter().map(|handle| ShardStats::of(handle)).collect();
         let (snapshots, now_ms) = (self.inner.shared.snapshots.count(), self.inner.shared.clock.monotonic_ms());
         let (transactions, io) = (self.inner.shared.transactions.stats(now_ms), self.inner.io.clone());
-        Stats { shards, snapshots, transactions, io }
+        Stats { shards, snapshots, transactions, io, backups: self.backup_stats() }
     }
 
     /// Have this shard's thread make short writes durable for those who do not do so themselves: most of them are its own tasks. `None`, as
@@ -178,34 +191,28 @@ impl Engine {
     /// Refuse further calls, make everything answered durable, write it as tables, and end the shards' threads. Blocks; must
     /// not be called on a shard's thread. Later calls return at once.
     pub fn close(&self) -> Result<()> {
-        futures_lite::future::block_on(self.inner.seal_kept_log());
-        match self.inner.begin_close() {
+        let backups = futures_lite::future::block_on(self.inner.backups.close());
+        let closed = match self.inner.begin_close() {
             Some(running) => futures_lite::future::block_on(running.end(true)),
             None => Ok(()),
-        }
+        };
+        backups.join();
+        closed
     }
 
     /// As [`Engine::close`], for a task that is not on one of the shards' threads.
     pub async fn close_async(&self) -> Result<()> {
-        self.inner.seal_kept_log().await;
-        match self.inner.begin_close() {
+        let backups = self.inner.backups.close().await;
+        let closed = match self.inner.begin_close() {
             Some(running) => running.end(false).await,
             None => Ok(()),
-        }
+        };
+        backups.ended().await;
+        closed
     }
 }
 
 impl Inner {
-    /// All that was answered so far is in the log that is kept beside the database, if there is one.
-    async fn seal_kept_log(&self) {
-        let keeping = self.keeping.lock().take();
-        if let Some(keeping) = keeping
-            && let Err(error) = keeping.seal().await
-        {
-            tracing::error!(%error, "the last commits are not in the kept log yet; the next opening adds them");
-        }
-    }
-
     fn begin_close(&self) -> Option<Running> {
         self.shared.close();
         let running = self.running.lock().take()?;
@@ -220,9 +227,11 @@ impl Inner {
 
 impl Drop for Inner {
     fn drop(&mut self) {
+        let backups = self.backups.cancel();
         let Some(running) = self.begin_close() else { return };
         // Threads first: in a simulation, where nothing can be waited for here, this returns at once.
         running.threads.iter().for_each(|thread| thread.join());
+        backups.join();
         for ended in running.ended {
             if ended.is_ready()
                 && let Err(error) = ended.wait()

@@ -85,6 +85,28 @@ impl TopEntry {
     }
 }
 
+/// Whether a file system, a NAS or a file manager creates this name on its own. A directory that holds only such names counts as empty.
+pub fn is_file_system_name(name: &str) -> bool {
+    const NAMES: [&str; 14] = [
+        "lost+found",
+        ".snapshot",
+        ".snapshots",
+        "~snapshot",
+        ".snap",
+        ".zfs",
+        "@eaDir",
+        "#recycle",
+        "#snapshot",
+        "@Recycle",
+        "@Recently-Snapshot",
+        ".DS_Store",
+        "$RECYCLE.BIN",
+        "System Volume Information",
+    ];
+    // An NFS client renames an open file to `.nfs…` instead of removing it.
+    NAMES.contains(&name) || [".nfs", ".Trash-"].iter().any(|prefix| name.starts_with(prefix))
+}
+
 /// The directory of one shard.
 pub fn shard_dir(shard: ShardId) -> PathBuf {
     PathBuf::from(format!("shard-{:04}", shard.0))

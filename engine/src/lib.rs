@@ -44,7 +44,7 @@ mod warden;
 pub mod watch;
 mod write_batch;
 
-pub use backup::{BackupReport, RestoreOptions, RestoreReport};
+pub use backup::{BackupOptions, BackupReport, RestoreOptions, RestoreReport};
 pub use client::{
     Acquire, Client, Counting, Fate, Isolation, Keys, LockCursor, LockFilter, LockHandle, Look, Made, NewSession,
     PutIf, Savepoint, Scan, ScanRange, Snapshot, Transaction, TransactionId, TransactionOptions, Usage, WriteOptions,

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use crate::backup::{ArchiveGap, BackupStats};
+use crate::error::Error;
 use crate::ids::{CommitTs, ShardId};
 use crate::open::reshard::Resharded;
 use crate::runtime::RingUse;
@@ -26,12 +28,16 @@ pub struct OpenReport {
     pub shards: Vec<ShardReport>,
     pub resharded: Option<Resharded>,
     pub decided: Decided,
+    /// The log archive (`keep_log`) lacks commits that were made before this opening.
+    pub archive_gap: Option<ArchiveGap>,
+    /// The log archive could not be written. It is tried again every second.
+    pub archive_error: Option<Error>,
 }
 
 impl OpenReport {
     pub fn new(db_id: u64, shards: Vec<ShardReport>, found: Found) -> OpenReport {
         let Found { resharded, decided } = found;
-        OpenReport { db_id, shards, resharded, decided }
+        OpenReport { db_id, shards, resharded, decided, archive_gap: None, archive_error: None }
     }
 
     pub fn records_replayed(&self) -> u64 {
@@ -77,6 +83,12 @@ impl fmt::Display for OpenReport {
                 moved.from, moved.to, moved.keys_moved, moved.keys_total, moved.bytes_moved
             )?;
         }
+        if let Some(gap) = &self.archive_gap {
+            write!(f, "; {gap}")?;
+        }
+        if let Some(error) = &self.archive_error {
+            write!(f, "; the kept log cannot be written: {error}")?;
+        }
         Ok(())
     }
 }
@@ -90,6 +102,8 @@ pub struct Stats {
     pub transactions: TxStats,
     /// How shards read and write files and sockets.
     pub io: RingUse,
+    /// Backups and the log archive.
+    pub backups: BackupStats,
 }
 
 /// One shard's counters and levels.

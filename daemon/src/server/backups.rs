@@ -1,6 +1,6 @@
 //! Answers `corering backup` on this machine, at a socket in the database's directory: who may write there may ask for an image.
 //!
-//! A request is the path of the image's directory, up to the end of what the client sends. The answer is one JSON object: `report`, or `error` with the
+//! A request is the path of the image's directory, up to the end of what the client sends; [`REPLACE`] may precede it. The answer is one JSON object: `report`, or `error` with the
 //! `status` with which the client is to end.
 
 use std::ffi::OsStr;
@@ -13,15 +13,18 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use corering_engine::backup::{Backup, LostRange};
 use corering_engine::layout::CONTROL_FILE;
-use corering_engine::{BackupReport, Engine};
+use corering_engine::{BackupOptions, Engine};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use crate::exit::Failure;
 
 /// A path is never longer.
-const REQUEST_LEN_MAX: u64 = 4096;
+const PATH_LEN_MAX: u64 = 4096;
+/// Allows the backup to replace that of another database. No path contains a zero byte.
+const REPLACE: &[u8] = b"replace\0";
 
 /// A name for the socket that is short enough, however deep the directory lies. It holds while the directory is open.
 fn socket_in(dir: &File) -> PathBuf {
@@ -72,21 +75,24 @@ impl Backups {
 
 fn answer(mut client: UnixStream, engine: &Engine) -> io::Result<()> {
     let mut path = Vec::new();
-    (&mut client).take(REQUEST_LEN_MAX).read_to_end(&mut path)?;
-    let dest = Path::new(OsStr::from_bytes(&path));
-    let answer = match make(engine, dest) {
-        Ok(report) => json!({ "report": as_json(&report) }),
+    (&mut client).take(REPLACE.len() as u64 + PATH_LEN_MAX).read_to_end(&mut path)?;
+    let mut options = BackupOptions::default();
+    options.replace_other = path.starts_with(REPLACE);
+    let dest = Path::new(OsStr::from_bytes(path.strip_prefix(REPLACE).unwrap_or(&path)));
+    let answer = match make(engine, dest, options) {
+        Ok(backup) => json!({ "report": as_json(&backup) }),
         Err(Failure { status, message }) => json!({ "status": status, "error": message }),
     };
     client.write_all(answer.to_string().as_bytes())
 }
 
 /// Make an image, and tell of it.
-pub fn make(engine: &Engine, dest: &Path) -> Result<BackupReport, Failure> {
+pub fn make(engine: &Engine, dest: &Path, options: BackupOptions) -> Result<Backup, Failure> {
     if !dest.is_absolute() {
         return Err(Failure::usage(format!("{}: the path of an image's directory is absolute", dest.display())));
     }
-    let report = engine.backup(dest)?;
+    let backup = engine.backup_with(dest, options).wait()?;
+    let report = backup.report;
     tracing::info!(
         commit = report.at.0,
         bytes = report.bytes,
@@ -94,11 +100,11 @@ pub fn make(engine: &Engine, dest: &Path) -> Result<BackupReport, Failure> {
         "made an image in {}",
         dest.display()
     );
-    Ok(report)
+    Ok(backup)
 }
 
 /// Ask the server that has this directory open. `None`: there is none.
-pub fn ask(dir: &Path, dest: &Path) -> io::Result<Option<Value>> {
+pub fn ask(dir: &Path, dest: &Path, options: BackupOptions) -> io::Result<Option<Value>> {
     let dir = File::open(dir)?;
     let mut server = match UnixStream::connect(socket_in(&dir)) {
         Ok(server) => server,
@@ -107,6 +113,9 @@ pub fn ask(dir: &Path, dest: &Path) -> io::Result<Option<Value>> {
         }
         Err(error) => return Err(error),
     };
+    if options.replace_other {
+        server.write_all(REPLACE)?;
+    }
     server.write_all(dest.as_os_str().as_bytes())?;
     server.shutdown(std::net::Shutdown::Write)?;
     let mut answer = String::new();
@@ -114,7 +123,8 @@ pub fn ask(dir: &Path, dest: &Path) -> io::Result<Option<Value>> {
     serde_json::from_str(&answer).map(Some).map_err(|_| io::Error::other("the server ended before the image was made"))
 }
 
-pub fn as_json(report: &BackupReport) -> Value {
+pub fn as_json(Backup { report, lost, .. }: &Backup) -> Value {
+    let range = |LostRange { first: (_, first), last: (_, last) }: &LostRange| json!({ "first": first.escape_ascii().to_string(), "last": last.escape_ascii().to_string() });
     json!({
         "commit": report.at.0,
         "time_ms": report.wall_ms,
@@ -123,5 +133,6 @@ pub fn as_json(report: &BackupReport) -> Value {
         "bytes_there": report.bytes_there,
         "bytes_shared": report.bytes_shared,
         "bytes_copied": report.bytes_copied,
+        "lost_keys": lost.iter().map(range).collect::<Vec<_>>(),
     })
 }

@@ -3,6 +3,8 @@
 //! Guards: a scrape holds nobody up, and no peer holds up a scrape: each has a thread, a second for its request, and when there are too many the
 //! oldest is given up for the newest.
 
+mod backups;
+
 use std::collections::VecDeque;
 use std::fmt::{Display, Write as _};
 use std::io::{self, ErrorKind, Read, Write};
@@ -393,6 +395,7 @@ fn of_engine(shared: &Shared, text: &mut Text) {
     for (name, kind, help, of) in rows {
         text.shards(shards, name, kind, help, of);
     }
+    backups::write(&stats.backups, text);
     let counts = stats.lock_counts();
     text.one("corering_lock_sessions", GAUGE, "Sessions that are alive.", shared.engine.client().session_count());
     text.one("corering_locks_held", GAUGE, "Holds of locks.", stats.sum(|shard| shard.lock_holds));

@@ -12,12 +12,12 @@ use crate::common::{Client, Guarded, Server, corering, until};
 const KEYS: usize = 8;
 const FILLED: u64 = 20_000;
 
-fn text(path: &Path) -> &str {
+pub fn text(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
 #[track_caller]
-fn done(output: &Output) -> String {
+pub fn done(output: &Output) -> String {
     let said = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(output.status.success(), "{said}{}", String::from_utf8_lossy(&output.stderr));
     said
@@ -25,7 +25,7 @@ fn done(output: &Output) -> String {
 
 /// The status and what was said of a call that fails.
 #[track_caller]
-fn refused(output: &Output) -> (i32, String) {
+pub fn refused(output: &Output) -> (i32, String) {
     assert!(!output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
     (output.status.code().unwrap(), String::from_utf8_lossy(&output.stderr).into_owned())
 }

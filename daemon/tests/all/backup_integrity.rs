@@ -1,1 +1,86 @@
 //! Backups, restores and the log archive report success only when all data is there.
+
+mod archive;
+mod directories;
+mod images;
+
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+
+use crate::backup::{done, text};
+use crate::common::{Client, Server, corering, until};
+use crate::operators::{metrics_port, scrape};
+
+const KEYS: usize = 3000;
+const ONE_SHARD: [&str; 2] = ["--shards", "1"];
+
+/// A temporary directory for databases, backups and archives.
+struct Home(tempfile::TempDir);
+
+impl Home {
+    fn new() -> Home {
+        Home(tempfile::tempdir().unwrap())
+    }
+
+    fn at(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    fn serve(&self, name: &str, flags: &[&str]) -> Server {
+        Server::start_in(&self.at(name), &[&ONE_SHARD, flags].concat())
+    }
+
+    /// Runs a tool on directories of this home.
+    fn run(&self, tool: &str, dirs: &[&str], flags: &[&str]) -> Output {
+        let dirs: Vec<PathBuf> = dirs.iter().map(|name| self.at(name)).collect();
+        corering(&[&[tool], &dirs.iter().map(|dir| text(dir)).collect::<Vec<_>>()[..], flags].concat())
+    }
+
+    /// A copy that shares no file with the original, as on another disk.
+    fn copy(&self, from: &str, to: &str) {
+        done(&Command::new("cp").arg("-a").arg(self.at(from)).arg(self.at(to)).output().unwrap());
+    }
+
+    /// The files of a directory with this extension, by name.
+    fn files(&self, dir: &str, extension: &str) -> Vec<PathBuf> {
+        let all = std::fs::read_dir(self.at(dir)).unwrap().map(|entry| entry.unwrap().path());
+        let mut files: Vec<PathBuf> = all.filter(|path| path.extension().is_some_and(|it| it == extension)).collect();
+        files.sort();
+        files
+    }
+
+    fn largest_table(&self, dir: &str) -> PathBuf {
+        self.files(dir, "table").into_iter().max_by_key(|path| path.metadata().unwrap().len()).unwrap()
+    }
+}
+
+/// Incompressible, and the same in every run.
+fn value_of(key: usize) -> String {
+    let mut random = fastrand::Rng::with_seed(key as u64);
+    (0..200).map(|_| random.alphanumeric()).collect()
+}
+
+fn fill(client: &mut Client) {
+    let pairs = (0..KEYS).flat_map(|key| [format!("k{key}"), value_of(key)]);
+    assert!(!client.call(&["MSET".to_owned()].into_iter().chain(pairs).collect::<Vec<_>>()).is_error());
+}
+
+fn compact(client: &mut Client) {
+    assert!(!client.words("BGREWRITEAOF").is_error());
+    until("the compaction ends", || client.text("INFO persistence").contains("aof_rewrite_in_progress:0"));
+}
+
+fn flip(path: &Path, at: u64) {
+    let file = std::fs::OpenOptions::new().read(true).write(true).open(path).unwrap();
+    let mut byte = [0];
+    file.read_exact_at(&mut byte, at).unwrap();
+    file.write_all_at(&[byte[0] ^ 1], at).unwrap();
+}
+
+#[track_caller]
+fn metric(server: &Server, name: &str) -> f64 {
+    let page = scrape(metrics_port(server));
+    let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    value.unwrap_or_else(|| panic!("no {name} in {page}")).parse().unwrap()
+}

@@ -73,6 +73,22 @@ impl Carrier {
         Ok(())
     }
 
+    /// As [`Carrier::check`], but accepts a gap table: it has no data, and the rest of it was checked when it was opened.
+    pub async fn check_unless_gap(&self, table: &Arc<Table>) -> Result<()> {
+        if table.is_gap() { Ok(()) } else { self.check(table).await }
+    }
+
+    /// Reads a whole file. A failing disk gives an error here, where a mapping would give a signal.
+    pub async fn read_through(&self, file: &Arc<dyn File>) -> Result<()> {
+        let len = file.size().map_err(|error| Error::io("measure", file.path(), error))?;
+        let mut buf = AlignedBuf::zeroed(STEP);
+        for at in (0..len).step_by(STEP) {
+            buf = self.read(file, at, len, buf).await?;
+            self.rest().await;
+        }
+        Ok(())
+    }
+
     /// Have the file `source` as `path`, which does not exist: without a copy of its bytes if the file system can.
     pub async fn bring(&self, from: &Arc<dyn Fs>, source: &Path, to: &Arc<dyn Fs>, path: &Path) -> Result<Brought> {
         let shown = to.root().join(path);

@@ -2,29 +2,27 @@
 //!
 //! Guards: each second is sealed once all of it, of all shards, is durable there. A seal names a moment just before a full second, and what it covers was
 //! committed by then.
+//! A second without commits gets a heartbeat, so that a restore can tell an idle database from an archive that ends early.
 //! Does not: hold up writers or the database's own log. The log keeps some of its past for this; whoever is slower than that leaves a gap, which is
-//! said, and which a restore refuses to pass.
+//! reported, and which a restore refuses to pass. It blocks, so it runs on a thread of its own.
 
-use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_lite::future::or;
 
-use super::kept::{files_of, read_file};
-use super::store::lock;
+use super::archive_dir::ArchiveDir;
+use super::stats::{ArchiveGap, Recorder};
 use crate::client::Client;
-use crate::engine::Local;
 use crate::error::{Error, Result};
 use crate::event::Event;
-use crate::format::kept::{RecordsFrame, Seal, begin, file_name};
+use crate::format::kept::{RecordsFrame, Seal};
 use crate::format::record::{RecordKind, RecordRef};
 use crate::ids::{CommitTs, Lsn};
 use crate::pending::{Completer, Pending, pending};
-use crate::runtime::{Executor, File, Fs, OpenMode, off_core};
+use crate::runtime::{Executor, Fs};
 use crate::shard::ShardCore;
-use crate::shard::recover::sync_dir;
 use crate::sync::Mutex;
 use crate::wal::reread::{Reread, Rereader, Stretch};
 
@@ -34,8 +32,6 @@ pub const KEPT_BEHIND: u64 = 256 << 20;
 const EARLY_MS: u64 = 10;
 /// A frame of records ends with the one that makes it so long.
 const FRAME_BYTES: usize = 1 << 20;
-/// A file ends with the seal at which it is so long.
-const FILE_BYTES: u64 = 64 << 20;
 
 /// Asks the keeper to seal what there is.
 #[derive(Default)]
@@ -54,38 +50,40 @@ impl Keeping {
     }
 }
 
-/// Keep the log until the engine ends.
-pub async fn keep(local: Local, dir: Arc<dyn Fs>, keeping: Arc<Keeping>) {
-    let _lock = match lock(&dir) {
-        Ok(lock) => lock,
-        Err(error) => {
-            tracing::error!(%error, "the log is not kept");
-            return refuse(&keeping, &error).await;
-        }
-    };
-    let mut keeper = Keeper { client: local.client, executor: local.executor, dir, file: None, done: None };
+/// Keep the log until the task is cancelled.
+pub(super) async fn keep(
+    client: Client,
+    executor: Rc<dyn Executor>,
+    dir: Arc<dyn Fs>,
+    keeping: Arc<Keeping>,
+    recorder: Arc<Recorder>,
+) {
+    let dir = ArchiveDir::new(dir, client.root().record().db_id);
+    let mut keeper = Keeper { client, executor, dir, recorder, done: None, done_elsewhere: None };
     let mut has_failed = false;
     loop {
         let asked = std::mem::take(&mut *keeping.asked.lock());
-        let sealed = keeper.seal_once().await;
+        let began_ms = keeper.client.clock().monotonic_ms();
+        let mut sealed = keeper.seal_in_place().await;
+        if !asked.is_empty() {
+            // Damage in the last seal of a file could not be told from a torn write.
+            sealed = sealed.and_then(|()| keeper.repeat_seal());
+        }
         match &sealed {
             Ok(()) if has_failed => tracing::info!("the log is kept again"),
             Err(error) if !has_failed => tracing::error!(%error, "cannot keep the log; will try again each second"),
             Ok(()) | Err(_) => {}
         }
         has_failed = sealed.is_err();
+        if has_failed {
+            // Nobody knows what the file has now.
+            keeper.dir.end_file();
+        }
+        keeper.recorder.archived(began_ms, &sealed);
         asked.into_iter().for_each(|done| done.complete(sealed.clone()));
         let now_ms = keeper.client.clock().wall_ms() + EARLY_MS;
         let rest = Duration::from_millis(1000 - now_ms % 1000);
         or(keeping.wake.wait(), keeper.executor.sleep(rest)).await;
-    }
-}
-
-async fn refuse(keeping: &Keeping, error: &Error) {
-    loop {
-        keeping.wake.wait().await;
-        let asked = std::mem::take(&mut *keeping.asked.lock());
-        asked.into_iter().for_each(|done| done.complete(Err(error.clone())));
     }
 }
 
@@ -101,90 +99,119 @@ struct Done {
 struct Keeper {
     client: Client,
     executor: Rc<dyn Executor>,
-    dir: Arc<dyn Fs>,
-    /// What is written to, and how long it is; none after a failure, since nobody knows what the file has then.
-    file: Option<(Arc<dyn File>, u64)>,
+    dir: ArchiveDir,
+    recorder: Arc<Recorder>,
     /// None until it was found out.
     done: Option<Done>,
+    /// How far the archive had come before its directory or its newest file was replaced.
+    done_elsewhere: Option<Done>,
 }
 
 impl Keeper {
-    async fn seal_once(&mut self) -> Result<()> {
-        let sealed = self.try_seal().await;
-        if sealed.is_err() {
-            self.file = None;
+    /// Seals all commits so far, in the directory that the configured path leads to afterwards.
+    async fn seal_in_place(&mut self) -> Result<()> {
+        self.follow_path()?;
+        loop {
+            self.seal().await?;
+            if !self.follow_path()? {
+                return Ok(());
+            }
         }
-        sealed
     }
 
-    async fn try_seal(&mut self) -> Result<()> {
+    /// True if the archive is no longer where it was written.
+    fn follow_path(&mut self) -> Result<bool> {
+        let is_replaced = self.dir.follow_path()?;
+        if is_replaced && let Some(done) = self.done.take() {
+            tracing::warn!(
+                "the directory of the kept log, or its newest file, was replaced; continuing with what is there now"
+            );
+            self.done_elsewhere = Some(done);
+        }
+        self.dir.lock()?;
+        Ok(is_replaced)
+    }
+
+    async fn seal(&mut self) -> Result<()> {
         let upto = self.client.last_commit();
         let wall_ms = self.client.clock().wall_ms();
         let is_first = self.done.is_none();
         let done = match self.done.clone() {
-            Some(done) if done.upto == upto => return Ok(()),
+            Some(done) if done.upto == upto && self.dir.has_open_file() => {
+                // Not synced: losing it only makes the archive end earlier.
+                let heartbeat = Seal { upto, wall_ms, ring_version: done.ring_version, next: Vec::new() };
+                self.dir.append(upto, &heartbeat.encode())?;
+                self.dir.end_file_if_full();
+                return Ok(());
+            }
             Some(done) => done,
-            None => self.find_done(upto).await?,
+            None => self.find_done(upto)?,
         };
         // Numbers are given out by who holds a shard, so that all up to this one are in the logs.
         let shards = self.client.shards();
-        let ends: Vec<Lsn> = shards.iter().map(|shard| shard.with_core(|core| core.log().marks().appended())).collect();
-        let logged: Vec<_> = shards.iter().zip(ends).map(|(shard, end)| shard.logged(end)).collect();
+        let logged: Vec<_> = shards.iter().zip(self.log_ends()).map(|(shard, end)| shard.logged(end)).collect();
         for logged in logged {
             logged.await?;
         }
         let mut next = Vec::new();
         for shard in 0..done.next.len() {
-            match self.copy(shard, &done, upto, is_first).await? {
-                Some(at) => next.push(at),
-                None => {
-                    self.leave_gap(&done, upto);
-                    return Ok(());
-                }
-            }
+            let Some(at) = self.copy(shard, &done, upto, is_first).await? else {
+                let after_gap = self.leave_gap(done.upto, upto, done.ring_version);
+                return self.write_seal(upto, after_gap, wall_ms);
+            };
+            next.push(at);
         }
-        let seal = Seal { upto, wall_ms, ring_version: done.ring_version, next: next.clone() };
-        self.append(done.upto, seal.encode()).await?;
-        self.sync().await?;
-        self.done = Some(Done { upto, next, ..done });
-        if self.file.as_ref().is_some_and(|(_, len)| *len >= FILE_BYTES) {
-            self.file = None;
-        }
+        self.write_seal(done.upto, Done { upto, next, ring_version: done.ring_version }, wall_ms)
+    }
+
+    /// `after` is where the file begins, if a new one is needed.
+    fn write_seal(&mut self, after: CommitTs, done: Done, wall_ms: u64) -> Result<()> {
+        // Records first, so that no crash leaves a valid seal behind torn records.
+        self.dir.sync()?;
+        let seal = Seal { upto: done.upto, wall_ms, ring_version: done.ring_version, next: done.next.clone() };
+        self.dir.append(after, &seal.encode())?;
+        self.dir.sync()?;
+        self.done = Some(done);
+        self.dir.end_file_if_full();
         Ok(())
     }
 
-    /// How far an earlier opening came, if the logs have all that followed; else a new beginning.
-    async fn find_done(&mut self, now: CommitTs) -> Result<Done> {
-        let record = self.client.root().record();
-        let (dir, db_id) = (Arc::clone(&self.dir), record.db_id);
-        let last = off_core(&*self.executor, move || {
-            // The last file may have been begun and not sealed.
-            for (path, after) in files_of(&dir, db_id)?.into_iter().rev() {
-                if let Some(seal) = read_file(&dir, path, after, u64::MAX)?.last {
-                    return Ok(Some(seal));
+    /// Seals the same commits again, durably, unless newer ones exist.
+    fn repeat_seal(&mut self) -> Result<()> {
+        let (wall_ms, last) = (self.client.clock().wall_ms(), self.client.last_commit());
+        match self.done.clone() {
+            Some(done) if done.upto == last => self.write_seal(done.upto, done, wall_ms),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    fn log_ends(&self) -> Vec<Lsn> {
+        self.client.shards().iter().map(|shard| shard.with_core(|core| core.log().marks().appended())).collect()
+    }
+
+    /// How far the archive has come, if it is of this database's history; else a new beginning.
+    fn find_done(&mut self, now: CommitTs) -> Result<Done> {
+        let (record, ends) = (self.client.root().record(), self.log_ends());
+        Ok(match (self.dir.last_seal()?, self.done_elsewhere.clone()) {
+            (Some(seal), _) if seal.ring_version == record.ring_version && seal.next.len() == ends.len() => {
+                if seal.next.iter().zip(&ends).any(|(next, end)| next > end) {
+                    // The database was rolled back to a copy or a snapshot. The archive has commits that it never made.
+                    return Ok(self.leave_gap(seal.upto, now, record.ring_version));
                 }
-            }
-            Ok::<_, Error>(None)
-        });
-        let shards = self.client.shards().len();
-        match last.await? {
-            Some(seal) if seal.ring_version == record.ring_version && seal.next.len() == shards => {
-                Ok(Done { upto: seal.upto, ring_version: seal.ring_version, next: seal.next })
+                Done { upto: seal.upto, ring_version: seal.ring_version, next: seal.next }
             }
             // All that the logs of another ring had was settled when this one came into force.
-            Some(seal) if seal.upto >= record.history_after => {
+            (Some(seal), _) if seal.ring_version < record.ring_version && seal.upto >= record.history_after => {
                 let first = |stretches: Vec<Stretch>| stretches.first().map(|stretch| stretch.segment.base);
-                Ok(Done { upto: seal.upto, ring_version: record.ring_version, next: self.places(first) })
+                Done { upto: seal.upto, ring_version: record.ring_version, next: self.places(first) }
             }
-            Some(seal) => {
-                tracing::warn!(
-                    after = seal.upto.0,
-                    "commits before the change of the shard count were not kept: make an image"
-                );
-                Ok(self.begin_at(now, record.ring_version))
+            (Some(seal), _) => self.leave_gap(seal.upto, now, record.ring_version),
+            (None, Some(done)) => {
+                self.report_gap(ArchiveGap { after: CommitTs::ZERO, upto: done.upto });
+                done
             }
-            None => Ok(self.begin_at(now, record.ring_version)),
-        }
+            (None, None) => self.begin_at(now, record.ring_version),
+        })
     }
 
     /// Keep what comes behind this commit.
@@ -199,15 +226,16 @@ impl Keeper {
         self.client.shards().iter().map(|shard| shard.with_core(place)).collect()
     }
 
-    /// The log has lost something that was not kept yet.
-    fn leave_gap(&mut self, done: &Done, upto: CommitTs) {
-        tracing::error!(
-            after = done.upto.0,
-            upto = upto.0,
-            "commits were not kept, because the directory for them is too slow or was away for too long: make an image"
-        );
-        self.file = None;
-        self.done = Some(self.begin_at(upto, done.ring_version));
+    /// The commits between the two cannot be archived any more. Returns where the archive begins again.
+    fn leave_gap(&mut self, after: CommitTs, upto: CommitTs, ring_version: u64) -> Done {
+        self.report_gap(ArchiveGap { after, upto });
+        self.dir.end_file();
+        self.begin_at(upto, ring_version)
+    }
+
+    fn report_gap(&self, gap: ArchiveGap) {
+        tracing::error!(after = gap.after.0, upto = gap.upto.0, "{gap}");
+        self.recorder.gap_found(gap);
     }
 
     /// Copy a shard's records behind what is done, up to a commit. Says from where to read next; `None` if some of them are gone.
@@ -255,57 +283,19 @@ impl Keeper {
                     frame.push(&record);
                 }
                 if frame.len() >= FRAME_BYTES {
-                    self.append(done.upto, std::mem::take(&mut frame).finish()).await?;
+                    self.dir.append(done.upto, &std::mem::take(&mut frame).finish())?;
                 }
             }
         }
         for (_, record) in found {
             frame.push(&record);
             if frame.len() >= FRAME_BYTES {
-                self.append(done.upto, std::mem::take(&mut frame).finish()).await?;
+                self.dir.append(done.upto, &std::mem::take(&mut frame).finish())?;
             }
         }
         if !frame.is_empty() {
-            self.append(done.upto, frame.finish()).await?;
+            self.dir.append(done.upto, &frame.finish())?;
         }
         Ok(Some(next))
-    }
-
-    /// Write a frame behind those that are there, in a new file if there is none.
-    async fn append(&mut self, after: CommitTs, frame: Vec<u8>) -> Result<()> {
-        let (file, at) = match self.file.take() {
-            Some(file) => file,
-            None => self.create(after).await?,
-        };
-        let (len, to) = (frame.len() as u64, Arc::clone(&file));
-        let written = off_core(&*self.executor, move || to.write_blocking(at, &frame)).await;
-        written.map_err(|error| Error::io_at("write", file.path(), at, error))?;
-        self.file = Some((file, at + len));
-        Ok(())
-    }
-
-    async fn create(&self, after: CommitTs) -> Result<(Arc<dyn File>, u64)> {
-        let (dir, db_id) = (Arc::clone(&self.dir), self.client.root().record().db_id);
-        let create = move || {
-            let name = file_name(db_id, after);
-            let (path, shown) = (Path::new(&name), dir.root().join(&name));
-            if dir.exists(path).map_err(|error| Error::io("look for", &shown, error))? {
-                // Begun behind the same commit, and never sealed.
-                dir.remove_file(path).map_err(|error| Error::io("remove", &shown, error))?;
-            }
-            let file = dir.open(path, OpenMode::CreateNew).map_err(|error| Error::io("create", &shown, error))?;
-            let head = begin(db_id, after);
-            file.write_blocking(0, &head).map_err(|error| Error::io("write", &shown, error))?;
-            sync_dir(&dir, Path::new(""))?;
-            Ok((file, head.len() as u64))
-        };
-        off_core(&*self.executor, create).await
-    }
-
-    async fn sync(&self) -> Result<()> {
-        let Some((file, _)) = &self.file else { return Ok(()) };
-        let to = Arc::clone(file);
-        let synced = off_core(&*self.executor, move || to.sync_data_blocking()).await;
-        synced.map_err(|error| Error::io("sync", file.path(), error))
     }
 }

@@ -6,11 +6,11 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use super::archive_file::{Damaged, KeptFile, LaterSeal, files_of, read_file, read_frame};
 use super::carry::Carrier;
-use super::store::list;
 use crate::error::{Error, Result};
 use crate::format::image::Image;
-use crate::format::kept::{FRAME_LEN, KeptFrame, Seal, decode, parse_file_name, payload_len};
+use crate::format::kept::{KeptFrame, decode};
 use crate::format::manifest::Manifest;
 use crate::format::placement::placed_by;
 use crate::format::record::RecordRef;
@@ -19,7 +19,7 @@ use crate::layout::ShardPaths;
 use crate::now::Now;
 use crate::options::Compression;
 use crate::ring::Ring;
-use crate::runtime::{File, Fs, OpenMode};
+use crate::runtime::{Fs, OpenMode};
 use crate::shard::recover::Home;
 use crate::table::compaction::{Extent, Retention, RunTarget, TABLE_BYTES, write_run};
 use crate::table::source::Source;
@@ -28,16 +28,8 @@ use crate::table::{MemWriter, NewVersion, Order};
 /// So much of one shard is gathered before it becomes tables.
 const MEMTABLE_BYTES: u64 = 32 << 20;
 
-/// One file, as far as it was sealed.
-pub struct KeptFile {
-    pub path: PathBuf,
-    pub after: CommitTs,
-    /// Bytes up to the last seal that counts.
-    pub sealed: u64,
-    pub last: Option<Seal>,
-    /// It has seals of later moments than were asked for.
-    pub goes_on: bool,
-}
+/// Seals are a second apart, so the last one is the state for that long.
+const SEAL_INTERVAL_MS: u64 = 1000;
 
 /// The logs that lead from an image to a later moment.
 pub struct Kept {
@@ -49,37 +41,80 @@ pub struct Kept {
 }
 
 impl Kept {
-    /// The way from an image to the last sealed moment not after `until_ms`, or to the last of all.
+    /// The way from an image to the last sealed moment not after `until_ms`, or to the last of all. Fails if commits before that moment may
+    /// be missing.
     pub fn since(fs: &Arc<dyn Fs>, image: &Image, until_ms: Option<u64>) -> Result<Kept> {
-        let until_ms = until_ms.unwrap_or(u64::MAX);
-        if until_ms < image.wall_ms {
+        if until_ms.is_some_and(|until_ms| until_ms < image.wall_ms) {
             return Err(Error::invalid("the image is of a later moment than that: take an earlier one"));
         }
+        let db_id = image.superblock.db_id;
+        let files = files_of(fs, db_id)?;
+        if files.is_empty() {
+            return Err(Error::invalid(format!(
+                "{} holds no archived log of database {db_id:016x}, which the backup is of: give its keep-log directory",
+                fs.root().display()
+            )));
+        }
         let mut kept = Kept { fs: Arc::clone(fs), files: Vec::new(), at: image.at, wall_ms: image.wall_ms };
-        for (path, after) in files_of(fs, image.superblock.db_id)? {
-            let file = read_file(fs, path, after, until_ms)?;
-            let goes_on = file.goes_on;
-            let Some(last) = file.last.as_ref().filter(|last| last.upto > kept.at) else {
-                // What comes later is of no use, also where a clock was set back.
-                if goes_on { break } else { continue }
-            };
-            if file.after > kept.at {
-                let shown = fs.root().join(&file.path);
-                let what = format!(
-                    "commits {} to {} were not kept: restore to a moment before that, or from a later image",
-                    kept.at.0 + 1,
-                    file.after
-                );
-                return Err(Error::corrupt(shown, 0, what));
+        // Damage does no harm if a later file has the same commits.
+        let mut damage: Vec<(PathBuf, Damaged)> = Vec::new();
+        let (mut later, mut gap) = (None, None);
+        for (path, after) in files {
+            let file = read_file(fs, db_id, path, after, until_ms.unwrap_or(u64::MAX))?;
+            later = file.later;
+            if after > kept.at && (file.last.is_some() || later.is_some()) {
+                gap = Some((file.path, after));
+                break;
             }
-            let before = kept.at;
-            (kept.at, kept.wall_ms) = (last.upto, last.wall_ms);
-            kept.files.push((file, before));
-            if goes_on {
+            damage.extend(file.damage.filter(|_| later.is_none()).map(|damaged| (file.path.clone(), damaged)));
+            match &file.last {
+                Some(last) if last.upto > kept.at => {
+                    let before = kept.at;
+                    (kept.at, kept.wall_ms) = (last.upto, last.wall_ms);
+                    kept.files.push((file, before));
+                }
+                Some(last) if last.upto == kept.at => kept.wall_ms = kept.wall_ms.max(last.wall_ms),
+                Some(_) | None => {}
+            }
+            // What comes later is of no use, also where a clock was set back.
+            if later.is_some() {
                 break;
             }
         }
+        if until_ms.is_some_and(|until_ms| until_ms <= kept.wall_ms) {
+            return Ok(kept);
+        }
+        let advice = format!("restore until {} at the latest, or from a later backup", seconds(kept.wall_ms));
+        if let Some((path, damaged)) = damage.into_iter().find(|(_, damaged)| damaged.upto > kept.at) {
+            let what = format!("an invalid frame hides archived commits up to {}: {advice}", damaged.upto);
+            return Err(Error::corrupt(fs.root().join(path), damaged.offset, what));
+        }
+        if let Some((path, after)) = gap {
+            let what = format!("commits {} to {after} were not kept: {advice}", kept.at.0 + 1);
+            return Err(Error::corrupt(fs.root().join(path), 0, what));
+        }
+        until_ms.map_or(Ok(()), |until_ms| kept.check_reaches(until_ms, later))?;
         Ok(kept)
+    }
+
+    /// Whether the last seal is known to be the state at `until_ms`. `later` is the seal after it.
+    fn check_reaches(&self, until_ms: u64, later: Option<LaterSeal>) -> Result<()> {
+        let (root, lag_ms) = (self.fs.root(), until_ms - self.wall_ms);
+        let (root, end, until) = (root.display(), seconds(self.wall_ms), seconds(until_ms));
+        match later {
+            None if lag_ms >= SEAL_INTERVAL_MS => Err(Error::invalid(format!(
+                "the archived log in {root} ends at {end} (seconds since 1970), before {until}: give no time to restore to its end"
+            ))),
+            // One seal may be late, or be missing because the process was killed.
+            Some(later) if later.covers_interval && later.upto > self.at && lag_ms >= 2 * SEAL_INTERVAL_MS => {
+                Err(Error::invalid(format!(
+                    "the archived log in {root} was interrupted from {end} to {} (seconds since 1970), and does not tell which commits \
+                     came before {until}: restore until one of those two times",
+                    seconds(later.wall_ms)
+                )))
+            }
+            None | Some(_) => Ok(()),
+        }
     }
 
     /// The last commit that they have, and when it was the last.
@@ -135,6 +170,11 @@ impl Kept {
     }
 }
 
+/// A time as `corering restore --until` accepts it.
+fn seconds(ms: u64) -> String {
+    format!("{}.{:03}", ms / 1000, ms % 1000)
+}
+
 /// Write a memtable as the newest run of a shard.
 async fn write(carrier: &Carrier, home: &Home, manifest: &mut Manifest, memory: MemWriter, now_ms: u64) -> Result<()> {
     let memtable = memory.seal();
@@ -166,45 +206,4 @@ async fn write(carrier: &Carrier, home: &Home, manifest: &mut Manifest, memory: 
         manifest.runs.insert(0, written.tables);
     }
     Ok(())
-}
-
-/// The files of one database, in the order of its commits.
-pub fn files_of(fs: &Arc<dyn Fs>, db_id: u64) -> Result<Vec<(PathBuf, CommitTs)>> {
-    let names = list(fs, "")?;
-    let of = |name: &String| parse_file_name(name).filter(|(of, _)| *of == db_id);
-    Ok(names.iter().filter_map(|name| of(name).map(|(_, after)| (PathBuf::from(name), after))).collect())
-}
-
-/// What a file has up to its last seal that is not after `until_ms`.
-pub fn read_file(fs: &Arc<dyn Fs>, path: PathBuf, after: CommitTs, until_ms: u64) -> Result<KeptFile> {
-    let shown = fs.root().join(&path);
-    let file = fs.open(&path, OpenMode::Read).map_err(|error| Error::io("open", &shown, error))?;
-    let mut kept = KeptFile { path, after, sealed: 0, last: None, goes_on: false };
-    let mut at = 0;
-    while let Some(frame) = read_frame(&*file, at)? {
-        let Ok(decoded) = decode(&frame) else { break };
-        at += frame.len() as u64;
-        match decoded {
-            KeptFrame::Seal(seal) if seal.wall_ms <= until_ms => (kept.sealed, kept.last) = (at, Some(seal)),
-            KeptFrame::Seal(_) => kept.goes_on = true,
-            KeptFrame::Begin { .. } | KeptFrame::Records(_) => {}
-        }
-    }
-    Ok(kept)
-}
-
-/// The frame at a place of a file; `None` if none is there whole.
-fn read_frame(file: &dyn File, at: u64) -> Result<Option<Vec<u8>>> {
-    let problem = |error| Error::io_at("read", file.path(), at, error);
-    let mut frame = vec![0; FRAME_LEN];
-    if file.read_blocking(at, &mut frame).map_err(problem)? < FRAME_LEN {
-        return Ok(None);
-    }
-    let Some(len) = payload_len(&frame) else { return Ok(None) };
-    if file.size().map_err(problem)? < at + (FRAME_LEN + len) as u64 {
-        return Ok(None);
-    }
-    frame.resize(FRAME_LEN + len, 0);
-    file.read_all_blocking(at + FRAME_LEN as u64, &mut frame[FRAME_LEN..]).map_err(problem)?;
-    Ok(Some(frame))
 }

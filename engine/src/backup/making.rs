@@ -1,164 +1,239 @@
 //! Makes an image of a serving database.
 //!
 //! Guards: the order of steps in docs/internals/backup.md. Memory that the moment holds is written, and let go, before any table is brought.
+//! Every table that the image names was verified by this backup. It blocks, so it runs on a thread of its own.
 
 use std::rc::Rc;
 use std::sync::Arc;
 
-use super::BackupReport;
 use super::carry::{Brought, Carrier};
 use super::moment::{Moment, ShardMoment};
-use super::store::Store;
+use super::restore::open_named;
+use super::store::{Store, path_of};
+use super::{Backup, BackupOptions, BackupReport, LostRange};
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::format::image::{Image, ImageShard, ImageTable};
-use crate::format::manifest::{Manifest, TableMeta, Writer};
+use crate::format::manifest::{KeyBound, Manifest, TableMeta, Writer};
 use crate::ids::{CommitTs, Lsn, ShardId};
 use crate::layout::{ShardPaths, table_name};
+use crate::mirror::MirrorFile;
 use crate::options::Compression;
-use crate::runtime::Fs;
-use crate::table::compaction::{Extent, Retention, RunTarget, TABLE_BYTES, write_run};
-use crate::table::file::Table;
+use crate::runtime::{Fs, OpenMode};
+use crate::table::compaction::{Extent, Retention, RunTarget, TABLE_BYTES, Written, write_run};
+use crate::table::file::{Table, TableIdentity};
+use crate::table::gap::{gap_runs, write_gaps};
 use crate::table::source::Source;
-use crate::table::table_set::open_table;
+use crate::table::table_set::{Run, open_table};
 
-pub async fn make(carrier: &Carrier, client: &Client, dest: &Arc<dyn Fs>) -> Result<BackupReport> {
-    let fs = Arc::clone(dest);
-    let store = Arc::new(carrier.aside(move || Store::open(fs)).await?);
-    let made = make_in(carrier, client, &store).await;
+type Tables = Vec<Arc<Table>>;
+
+pub async fn make(carrier: &Carrier, client: &Client, dest: &Arc<dyn Fs>, options: BackupOptions) -> Result<Backup> {
+    let Some(first) = client.shards().first() else { return Err(Error::Closed) };
+    let source = first.with_core(|core| Arc::clone(&core.log().dir().fs));
+    let store = Store::open(Arc::clone(dest))?;
+    let record = client.root().record();
+    // Each replica of a cluster has an identity of its own, and any of them may be the leader that makes the next backup.
+    if !options.replace_other && !record.is_copy_of_group {
+        check_lineage(&store, &source, record.db_id)?;
+    }
+    let made = make_in(carrier, client, &source, &store).await;
     if made.is_err() {
         // What was begun takes room that somebody may need, be it the database on the same disk.
-        let _ = carrier.aside(move || store.clear_unfinished()).await;
+        let _ = store.clear_unfinished();
     }
     made
 }
 
-async fn make_in(carrier: &Carrier, client: &Client, store: &Arc<Store>) -> Result<BackupReport> {
-    let Some(first) = client.shards().first() else { return Err(Error::Closed) };
-    let source = first.with_core(|core| Arc::clone(&core.log().dir().fs));
+/// Refuses to replace a backup unless it is of this database, or of one that this was restored from.
+fn check_lineage(store: &Store, source: &Arc<dyn Fs>, db_id: u64) -> Result<()> {
+    let there = store.databases()?;
+    let Some(other) = there.first().filter(|_| !there.contains(&db_id)) else { return Ok(()) };
+    // A restore notes the original among the writers of every manifest, where it stays.
+    let path = ShardPaths::of(ShardId(0)).manifest;
+    let manifest = Manifest::decode(&MirrorFile::peek(source, &path)?.unwrap_or_default())
+        .map_err(|damage| damage.in_file(&source.root().join(&path), 0))?;
+    if manifest.writers.iter().any(|writer| there.contains(&writer.db_id)) {
+        return Ok(());
+    }
+    Err(Error::invalid(format!(
+        "{} holds a backup of another database ({other:016x}; this is {db_id:016x}): give another directory, or overwrite it with \
+         `corering backup --replace`",
+        store.fs.root().display()
+    )))
+}
+
+async fn make_in(carrier: &Carrier, client: &Client, source: &Arc<dyn Fs>, store: &Store) -> Result<Backup> {
     let Moment { at, wall_ms, superblock, mut shards } = Moment::take(client).await?;
     let mut making = Making {
         carrier,
         store,
-        source: &source,
+        source,
         report: BackupReport { at, wall_ms, ..BackupReport::default() },
         ring_version: superblock.ring_version,
         db_id: superblock.db_id,
+        next_files: shards.iter().map(|shard| next_file(&shard.tables.metas().concat())).collect(),
     };
     let mut written = Vec::new();
     for shard in &mut shards {
-        written.push(making.write_memory(shard).await?);
-        shard.memtables.clear();
+        let sources: Vec<Source> = shard.memtables.drain(..).map(Source::Memtable).collect();
+        let rewrite =
+            Rewrite { shard: shard.shard, ring_version: making.ring_version, bottom: shard.tables.is_empty() };
+        written.push(making.write(sources, rewrite).await?.0);
     }
     let mut image = Image { at, wall_ms, superblock, shards: Vec::new() };
     for (shard, newest) in shards.iter().zip(written) {
         image.shards.push(making.bring_tables(shard, newest, image.at).await?);
     }
-    let report = making.report;
-    let publishing = Arc::clone(store);
-    let publish = move || {
-        publishing.publish(&image)?;
-        publishing.forget_others(&image)
-    };
-    carrier.aside(publish).await?;
-    Ok(report)
+    store.publish(&image)?;
+    store.forget_others(&image)?;
+    let lost = lost_ranges(&image);
+    for LostRange { first: (_, first), last: (_, last) } in &lost {
+        let (first, last) = (first.escape_ascii(), last.escape_ascii());
+        tracing::warn!("the backup lacks keys from \"{first}\" to \"{last}\", which were lost with a damaged block");
+    }
+    let (tables, bytes) = (image.tables().count() as u64, image.tables().map(|table| table.meta.bytes).sum());
+    Ok(Backup { report: BackupReport { tables, bytes, lost_ranges: lost.len() as u64, ..making.report }, lost })
+}
+
+/// The ranges of an image's gap tables.
+pub(super) fn lost_ranges(image: &Image) -> Vec<LostRange> {
+    let key = |bound: &KeyBound| (bound.keyspace, bound.prefix().to_vec());
+    let gaps = image.tables().filter(|table| table.meta.entries == 0);
+    gaps.map(|table| LostRange { first: key(&table.meta.lower), last: key(&table.meta.upper) }).collect()
 }
 
 struct Making<'a> {
     carrier: &'a Carrier,
-    store: &'a Arc<Store>,
+    store: &'a Store,
     source: &'a Arc<dyn Fs>,
     report: BackupReport,
     ring_version: u64,
     db_id: u64,
+    /// By shard, the number of the next table that is written for the image alone. The database may give the same number to another table later,
+    /// which the fingerprint tells apart.
+    next_files: Vec<u64>,
+}
+
+/// How tables are written for the image alone.
+struct Rewrite {
+    shard: ShardId,
+    ring_version: u64,
+    /// See [`Retention::bottom`].
+    bottom: bool,
 }
 
 impl Making<'_> {
-    /// Write what a shard had in memory as tables of the image alone. Their numbers come behind those of all its tables; the database may give
-    /// the same to others later, which the fingerprint tells apart.
-    async fn write_memory(&mut self, shard: &ShardMoment) -> Result<Vec<Arc<Table>>> {
-        let sources: Vec<Source> = shard.memtables.iter().cloned().map(Source::Memtable).collect();
-        let mut next = next_file(&shard.tables.metas().concat());
-        let retention =
-            Retention { snapshots: &[], bottom: shard.tables.is_empty(), now: self.carrier.clock.now(), keep: None };
+    /// Writes the sources as tables of the image. The second list has the gap tables for their damaged blocks.
+    async fn write(&mut self, sources: Vec<Source>, rewrite: Rewrite) -> Result<(Tables, Tables)> {
+        let Rewrite { shard, ring_version, bottom } = rewrite;
+        let (executor, fs, db_id) = (&self.carrier.executor, &*self.store.fs, self.db_id);
+        let next = &mut self.next_files[shard.index()];
+        let mut next_file = || {
+            *next += 1;
+            *next - 1
+        };
+        let retention = Retention { snapshots: &[], bottom, now: self.carrier.clock.now(), keep: None };
         let dir = Store::unfinished("");
         let target = RunTarget {
-            executor: Rc::clone(&self.carrier.executor),
-            fs: &*self.store.fs,
+            executor: Rc::clone(executor),
+            fs,
             dir: &dir,
-            db_id: self.db_id,
-            shard: shard.shard,
-            ring_version: self.ring_version,
-            next_file: &mut || {
-                next += 1;
-                next - 1
-            },
+            db_id,
+            shard,
+            ring_version,
+            next_file: &mut next_file,
             table_bytes: TABLE_BYTES,
             compression: Compression::default(),
             progress: None,
             extent: Extent::Whole,
         };
-        let metas = write_run(&sources, target, &retention).await?.tables;
+        let Written { tables, gaps, .. } = write_run(&sources, target, &retention).await?;
         drop(sources);
-        let mut tables = Vec::new();
+        let mut next_identity = || TableIdentity { db_id, shard, id: next_file() };
+        let gaps = write_gaps(executor, fs, &dir, &mut next_identity, ring_version, &gaps).await?;
+        Ok((self.keep_written(shard, tables).await?, self.keep_written(shard, gaps).await?))
+    }
+
+    /// Verifies tables that were just written, and gives them their names.
+    async fn keep_written(&mut self, shard: ShardId, metas: Vec<TableMeta>) -> Result<Tables> {
+        let (dir, mut tables) = (Store::unfinished(""), Vec::new());
         for meta in metas {
-            let (fs, db_id, of) = (Arc::clone(&self.store.fs), self.db_id, shard.shard);
-            let (opened_in, named) = (dir.clone(), meta.clone());
-            let table = self.carrier.aside(move || open_table(&*fs, &opened_in, db_id, of, &named)).await?;
-            self.carrier.check(&table).await?;
-            let name = self.described(&table).file_name();
-            let (store, from) = (Arc::clone(self.store), dir.join(table_name(meta.id)));
-            self.carrier.aside(move || store.keep(&from, &name)).await?;
+            let table = open_table(&*self.store.fs, &dir, self.db_id, shard, &meta)?;
+            self.carrier.check_unless_gap(&table).await?;
+            self.store.keep(&dir.join(table_name(meta.id)), &described(&table).file_name())?;
             self.report.bytes_copied += meta.bytes;
-            self.note(&table);
             tables.push(table);
         }
         Ok(tables)
     }
 
     /// Have all tables of a shard in the image's directory.
-    async fn bring_tables(&mut self, shard: &ShardMoment, newest: Vec<Arc<Table>>, at: CommitTs) -> Result<ImageShard> {
-        for table in shard.tables.runs().iter().flat_map(|run| run.tables()) {
-            self.note(table);
-            self.bring(table).await?;
+    async fn bring_tables(&mut self, shard: &ShardMoment, newest: Tables, at: CommitTs) -> Result<ImageShard> {
+        let mut runs = vec![newest];
+        for run in shard.tables.runs() {
+            let (mut tables, mut gaps) = (Vec::new(), Vec::new());
+            for table in run.tables() {
+                let (brought, lost) = self.bring(table).await?;
+                tables.extend(brought);
+                gaps.extend(lost);
+            }
+            runs.push(tables);
+            runs.extend(gap_runs(gaps).iter().map(|run| run.tables().to_vec()));
         }
-        let mut runs: Vec<Vec<Arc<Table>>> = Vec::new();
-        runs.extend((!newest.is_empty()).then_some(newest));
-        runs.extend(shard.tables.runs().iter().map(|run| run.tables().to_vec()));
+        runs.retain(|run| !run.is_empty());
         Ok(shard_of((self.db_id, self.ring_version), shard.shard, at, &runs))
     }
 
-    async fn bring(&mut self, table: &Arc<Table>) -> Result<()> {
-        let bytes = table.meta().bytes;
-        let (name, print) = (self.described(table).file_name(), table.print());
-        let has = {
-            let (store, name) = (Arc::clone(self.store), name.clone());
-            self.carrier.aside(move || store.has(&name, bytes, print)).await?
-        };
-        if has {
-            self.report.bytes_there += bytes;
-            return Ok(());
+    /// Returns what the image has for this table: the table itself or, if it has damaged blocks, its intact keys and gap tables.
+    async fn bring(&mut self, table: &Arc<Table>) -> Result<(Tables, Tables)> {
+        let (named, TableMeta { id, bytes, ring_version, .. }) = (described(table), table.meta().clone());
+        let unchanged = (vec![Arc::clone(table)], Vec::new());
+        match self.verify_earlier_copy(&named).await {
+            Ok(false) => {}
+            Ok(true) => {
+                self.report.bytes_there += bytes;
+                return Ok(unchanged);
+            }
+            Err(error) => tracing::warn!(%error, "a table of the earlier backup is damaged; copying it again"),
         }
-        self.carrier.check(table).await?;
-        let from = ShardPaths::of(table.identity().shard).table(table.meta().id);
+        // Opened again, because an open table does not check its index, or a block that it has read, a second time.
+        let from = ShardPaths::of(named.shard).table(id);
+        let reopened = open_named(self.source, &named, &from)?;
+        match self.carrier.check_unless_gap(&reopened).await {
+            Err(error @ Error::Corrupt { .. }) => {
+                tracing::error!(%error, "a table of the database is damaged; the backup gets its intact blocks");
+                let rewrite = Rewrite { shard: named.shard, ring_version, bottom: false };
+                return self.write(vec![Source::Run(Run::new(vec![reopened]))], rewrite).await;
+            }
+            checked => checked?,
+        }
+        let name = named.file_name();
         let unfinished = Store::unfinished(&name);
         match self.carrier.bring(self.source, &from, &self.store.fs, &unfinished).await? {
             Brought::Shared => self.report.bytes_shared += bytes,
             Brought::Copied => self.report.bytes_copied += bytes,
         }
-        let store = Arc::clone(self.store);
-        self.carrier.aside(move || store.keep(&unfinished, &name)).await
+        self.store.keep(&unfinished, &name)?;
+        Ok(unchanged)
     }
 
-    fn described<'t>(&self, table: &'t Table) -> ImageTable<'t> {
-        let identity = table.identity();
-        ImageTable { db_id: identity.db_id, shard: identity.shard, meta: table.meta(), print: table.print() }
+    /// Verifies every block of the copy that an earlier backup left. False if there is none.
+    async fn verify_earlier_copy(&self, table: &ImageTable<'_>) -> Result<bool> {
+        let (fs, path) = (&self.store.fs, path_of(table));
+        let file = match fs.open(&path, OpenMode::Read) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(false),
+            opened => opened.map_err(|error| Error::io("open", fs.root().join(&path), error))?,
+        };
+        self.carrier.read_through(&file).await?;
+        self.carrier.check_unless_gap(&open_named(fs, table, &path)?).await?;
+        Ok(true)
     }
+}
 
-    fn note(&mut self, table: &Table) {
-        self.report.tables += 1;
-        self.report.bytes += table.meta().bytes;
-    }
+fn described(table: &Table) -> ImageTable<'_> {
+    let identity = table.identity();
+    ImageTable { db_id: identity.db_id, shard: identity.shard, meta: table.meta(), print: table.print() }
 }
 
 /// A shard of the image of a database, which is given with the version of its ring: runs of tables, newest first, that have every commit up to `at`.

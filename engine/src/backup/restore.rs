@@ -10,9 +10,10 @@ use std::sync::Arc;
 
 use super::carry::{Brought, Carrier};
 use super::kept::Kept;
+use super::making::lost_ranges;
 use super::store::{IMAGE_FILE, list, lock, path_of, read_image};
 use crate::error::{Error, Result};
-use crate::format::image::{ImageShard, ImageTable};
+use crate::format::image::{Image, ImageShard, ImageTable};
 use crate::format::manifest::{Manifest, Writer};
 use crate::format::superblock::Superblock;
 use crate::ids::{CommitTs, Life, Lsn};
@@ -48,10 +49,12 @@ pub struct RestoreReport {
     pub bytes_shared: u64,
     /// Commits that came from kept logs, a commit over several shards counted in each.
     pub commits_from_logs: u64,
+    /// Key ranges that the original had lost with damaged blocks when the image was made.
+    pub lost_ranges: u64,
 }
 
 /// Make a database in `dir`, which must be missing or empty, of the image in `image`, and of the logs kept in `logs` since then. Fails, and names the
-/// file, if the image is damaged.
+/// file, if the image or the logs are damaged. Also fails if the logs are of another database, or are not known to reach `until_ms`.
 pub fn restore(image: &Path, logs: Option<&Path>, dir: &Path, options: &RestoreOptions) -> Result<RestoreReport> {
     let open = |path| -> Result<Arc<dyn Fs>> { Ok(Machine::new(path, false)?.fs()) };
     let (image, logs) = (open(image)?, logs.map(open).transpose()?);
@@ -80,19 +83,7 @@ pub async fn restore_on(
     let _lock = begin(&fs)?;
     let (at, wall_ms) = kept.as_ref().map_or((image.at, image.wall_ms), Kept::end);
     let clock = host.clock();
-    let superblock = Superblock {
-        db_id: host.random_u64(),
-        life: Life(1),
-        reserved_commits: behind_all_given_out(&image.superblock, at, clock.wall_ms()),
-        // Locks that the original had not on disk are as gone as after the loss of its machine.
-        boot: !host.boot(),
-        journal_salt: 0,
-        place: 0,
-        is_noted: true,
-        ..image.superblock
-    };
-    // Whoever watched the original must not go on here as if nothing was lost.
-    let superblock = Superblock { history_after: superblock.reserved_commits, ..superblock };
+    let superblock = restored_superblock(&image, at, &**host);
     let home = Home {
         fs: Arc::clone(&fs),
         db_id: superblock.db_id,
@@ -132,15 +123,32 @@ pub async fn restore_on(
     end(&fs)?;
     let tables = manifests.iter().flat_map(|manifest| manifest.runs.iter().flatten());
     let (tables, bytes) = tables.fold((0, 0), |(count, bytes), table| (count + 1, bytes + table.bytes));
-    Ok(RestoreReport { tables, bytes, ..restoring.report })
+    Ok(RestoreReport { tables, bytes, lost_ranges: lost_ranges(&image).len() as u64, ..restoring.report })
+}
+
+/// The root record of a new database that has the commits of an image's original up to `at`.
+pub fn restored_superblock(image: &Image, at: CommitTs, host: &dyn Host) -> Superblock {
+    let clock = host.clock();
+    let superblock = Superblock {
+        db_id: host.random_u64(),
+        life: Life(1),
+        reserved_commits: behind_all_given_out(&image.superblock, at, clock.wall_ms()),
+        // Locks that the original had not on disk are as gone as after the loss of its machine.
+        boot: !host.boot(),
+        journal_salt: 0,
+        place: 0,
+        is_noted: true,
+        ..image.superblock
+    };
+    // Whoever watched the original must not go on here as if nothing was lost.
+    Superblock { history_after: superblock.reserved_commits, ..superblock }
 }
 
 /// Take an empty directory, or one in which a restore was interrupted, and mark it.
 fn begin(fs: &Arc<dyn Fs>) -> Result<Lock> {
     let names = list(fs, "")?;
     let is_begun = names.iter().any(|name| name == RESTORING_FILE);
-    let may_be_there = [LOCK_FILE, "lost+found"];
-    if let Some(name) = names.iter().find(|name| !is_begun && !may_be_there.contains(&name.as_str())) {
+    if let Some(name) = names.iter().find(|name| !is_begun && *name != LOCK_FILE) {
         let root = fs.root();
         return Err(Error::invalid(format!("{} is not empty: it has {name}", root.display())));
     }
@@ -216,7 +224,7 @@ impl Restoring<'_> {
     async fn bring_tables(&mut self, shard: &ImageShard) -> Result<()> {
         for table in shard.tables() {
             let path = path_of(&table);
-            self.carrier.check(&open_named(self.source, &table, &path)?).await?;
+            self.carrier.check_unless_gap(&open_named(self.source, &table, &path)?).await?;
             let to = ShardPaths::of(table.shard).table(table.meta.id);
             if self.carrier.bring(self.source, &path, &self.home.fs, &to).await? == Brought::Shared {
                 self.report.bytes_shared += table.meta.bytes;
@@ -231,7 +239,7 @@ impl Restoring<'_> {
 }
 
 /// A table of an image, which must be the one that the image names.
-pub(super) fn open_named(fs: &Arc<dyn Fs>, table: &ImageTable<'_>, path: &Path) -> Result<Arc<Table>> {
+pub fn open_named(fs: &Arc<dyn Fs>, table: &ImageTable<'_>, path: &Path) -> Result<Arc<Table>> {
     let shown = fs.root().join(path);
     let file = fs.open(path, OpenMode::Read).map_err(|error| Error::io("open", &shown, error))?;
     let identity = TableIdentity { db_id: table.db_id, shard: table.shard, id: table.meta.id };

@@ -11,19 +11,16 @@ use std::sync::Arc;
 
 use crate::canary::{Canary, planted};
 use crate::error::{Error, Result};
-use crate::format::footer::FOOTER_LEN;
 use crate::format::image::{Image, ImageTable};
-use crate::layout::LOCK_FILE;
-use crate::runtime::{Fs, LockError, OpenMode};
+use crate::layout::{LOCK_FILE, SUPERBLOCK_FILE, is_file_system_name};
+use crate::runtime::host::Machine;
+use crate::runtime::{Fs, Host, LockError, OpenMode};
 use crate::shard::recover::sync_dir;
-use crate::table::file::print_of;
 
 /// The root of an image. A directory with this file is no database.
 pub const IMAGE_FILE: &str = "image";
 const TABLES: &str = "tables";
 const UNFINISHED: &str = "unfinished";
-/// Made by the file system itself.
-const LOST_AND_FOUND: &str = "lost+found";
 
 pub struct Store {
     pub fs: Arc<dyn Fs>,
@@ -33,13 +30,7 @@ pub struct Store {
 impl Store {
     /// Take a directory for an image: an empty one, or one that has an image or the beginning of one.
     pub fn open(fs: Arc<dyn Fs>) -> Result<Store> {
-        let names = list(&fs, "")?;
-        let ours = [LOCK_FILE, IMAGE_FILE, TABLES, UNFINISHED, LOST_AND_FOUND];
-        if let Some(strange) = names.iter().find(|name| !ours.contains(&name.as_str())) {
-            let root = fs.root();
-            let what = format!("{} holds {strange}, which is of no image: give an empty directory", root.display());
-            return Err(Error::invalid(what));
-        }
+        let names = own_names(&fs)?;
         let lock = lock(&fs)?;
         for dir in [TABLES, UNFINISHED] {
             if !names.iter().any(|name| name == dir) {
@@ -69,26 +60,22 @@ impl Store {
         Path::new(UNFINISHED).join(name)
     }
 
-    /// Whether the table is there. One that is not whole is removed.
-    pub fn has(&self, name: &str, bytes: u64, print: u64) -> Result<bool> {
-        let path = table_path(name);
-        let shown = self.fs.root().join(&path);
-        if !self.fs.exists(&path).map_err(|error| Error::io("look for", &shown, error))? {
-            return Ok(false);
+    /// The databases that the backup here may be of: none if there is no backup, several if only the names of its tables can tell.
+    pub fn databases(&self) -> Result<Vec<u64>> {
+        if !is_image(&self.fs)? {
+            return Ok(Vec::new());
         }
-        let file = self.fs.open(&path, OpenMode::Read).map_err(|error| Error::io("open", &shown, error))?;
-        let mut footer = vec![0; FOOTER_LEN];
-        let is_whole = file.size().is_ok_and(|size| size == bytes)
-            && file.read_all_blocking(bytes - FOOTER_LEN as u64, &mut footer).is_ok()
-            && print_of(&footer) == print;
-        if !is_whole {
-            tracing::warn!(path = %shown.display(), "a table of the image is damaged; bringing it again");
-            self.remove(&path)?;
+        match read_image(&self.fs) {
+            Ok(image) => Ok(vec![image.superblock.db_id]),
+            Err(Error::Corrupt { .. }) => {
+                let writer = |name: &String| u64::from_str_radix(name.split_once('-')?.0, 16).ok();
+                Ok(list(&self.fs, TABLES)?.iter().filter_map(writer).collect())
+            }
+            Err(error) => Err(error),
         }
-        Ok(is_whole)
     }
 
-    /// Give a table that is whole and durable its name.
+    /// Give a table that is whole and durable its name. It replaces a damaged file of that name.
     pub fn keep(&self, unfinished: &Path, name: &str) -> Result<()> {
         let path = table_path(name);
         self.fs.rename(unfinished, &path).map_err(|error| Error::io("rename", self.fs.root().join(&path), error))
@@ -123,6 +110,30 @@ impl Store {
     }
 }
 
+/// The names in a backup destination. Fails if it holds anything but a backup.
+fn own_names(fs: &Arc<dyn Fs>) -> Result<Vec<String>> {
+    let names = list(fs, "")?;
+    if let Some(strange) =
+        names.iter().find(|name| ![LOCK_FILE, IMAGE_FILE, TABLES, UNFINISHED].contains(&name.as_str()))
+    {
+        let root = fs.root();
+        let what = format!("{} holds {strange}, which is of no image: give an empty directory", root.display());
+        return Err(Error::invalid(what));
+    }
+    Ok(names)
+}
+
+/// Fails if the existing directory `dest` holds files that make a backup refuse it. Changes nothing.
+pub fn check_destination(dest: &Path) -> Result<()> {
+    own_names(&Machine::new(dest, false)?.fs()).map(drop)
+}
+
+/// Whether the directory holds a backup rather than a database.
+pub fn is_image(fs: &Arc<dyn Fs>) -> Result<bool> {
+    let names = list(fs, "")?;
+    Ok(names.iter().any(|name| name == IMAGE_FILE) && !names.iter().any(|name| name == SUPERBLOCK_FILE))
+}
+
 /// Where a table of an image lies.
 pub fn path_of(table: &ImageTable<'_>) -> PathBuf {
     table_path(&table.file_name())
@@ -154,6 +165,9 @@ pub fn lock(fs: &Arc<dyn Fs>) -> Result<Box<dyn Any + Send + Sync>> {
     })
 }
 
+/// The names in a directory, without those of the file system itself.
 pub fn list(fs: &Arc<dyn Fs>, dir: &str) -> Result<Vec<String>> {
-    fs.list(Path::new(dir)).map_err(|error| Error::io("list", fs.root().join(dir), error))
+    let mut names = fs.list(Path::new(dir)).map_err(|error| Error::io("list", fs.root().join(dir), error))?;
+    names.retain(|name| !is_file_system_name(name));
+    Ok(names)
 }

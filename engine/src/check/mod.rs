@@ -5,6 +5,7 @@
 //! much as can be said.
 //! Leaves to the reader of the report: what to restore.
 
+mod image;
 mod log;
 mod reader;
 mod report;
@@ -20,10 +21,13 @@ use std::sync::Arc;
 pub use report::{CheckProgress, CheckReport, Damage, Note, ShardCheck};
 pub use stat::{OfflineShard, OfflineStat, stat, stat_on};
 
+use crate::backup::is_image;
 use crate::error::{Error, Result};
 use crate::format::superblock::Superblock;
 use crate::ids::ShardId;
-use crate::layout::{LOCK_FILE, SUPERBLOCK_FILE, ShardPaths, TopEntry, parse_shard_dir};
+use crate::layout::{
+    ENTRIES_DIR, LOCK_FILE, SUPERBLOCK_FILE, ShardPaths, TopEntry, is_file_system_name, parse_shard_dir,
+};
 use crate::mirror::MirrorFile;
 use crate::pulse;
 use crate::ring::Ring;
@@ -32,7 +36,7 @@ use crate::runtime::{Fs, Host, LockError, OpenMode};
 use crate::txn::fate;
 use crate::wal::journal_file::Journaled;
 
-/// Verify the closed database in `dir`. `progress` hears of each file and of bytes as they have been read. Fails if the
+/// Verify the closed database, or the backup, in `dir`. `progress` hears of each file and of bytes as they have been read. Fails if the
 /// directory holds no database or is open ([`Error::Locked`]); damage is in the report.
 pub fn check(dir: &Path, progress: &mut dyn FnMut(CheckProgress)) -> Result<CheckReport> {
     let host: Arc<dyn Host> = Arc::new(Machine::new(dir, false)?);
@@ -42,10 +46,18 @@ pub fn check(dir: &Path, progress: &mut dyn FnMut(CheckProgress)) -> Result<Chec
 /// As [`check`], for the database of a host, be it a machine or a simulated one. All of its reads block.
 pub async fn check_on(host: Arc<dyn Host>, progress: &mut dyn FnMut(CheckProgress)) -> Result<CheckReport> {
     let fs = host.fs();
-    let _lock = lock(&fs)?;
     let mut out = Findings { report: CheckReport::default(), bytes_read: 0, progress };
+    if is_image(&fs)? {
+        let _lock = lock_to_read(&fs)?;
+        image::check(&fs, &mut out);
+        return Ok(out.report);
+    }
+    let _lock = lock(&fs)?;
     let Some(superblock) = root::check(&fs, &mut out) else { return Ok(out.report) };
     check_names(&fs, &superblock, &mut out);
+    if superblock.is_copy_of_group {
+        out.note(fs.root().join(ENTRIES_DIR), "the Raft log is not verified here; the node verifies it when it starts");
+    }
     let Superblock { journal_salt, life, .. } = superblock;
     let journaled = Journaled::read(&fs, journal_salt, life, OpenMode::Read).unwrap_or_else(|error| {
         out.damaged(error);
@@ -73,6 +85,12 @@ pub(crate) fn lock(fs: &Arc<dyn Fs>) -> Result<Box<dyn Any + Send + Sync>> {
     if !names.iter().any(|name| name == SUPERBLOCK_FILE || parse_shard_dir(name).is_some()) {
         return Err(Error::invalid(format!("{} holds no database", root.display())));
     }
+    lock_to_read(fs)
+}
+
+/// Keep engines and backups out while a directory is read.
+pub(crate) fn lock_to_read(fs: &Arc<dyn Fs>) -> Result<Box<dyn Any + Send + Sync>> {
+    let root = fs.root();
     fs.lock_to_read(Path::new(LOCK_FILE)).map_err(|e| match e {
         LockError::Held { pid } => Error::Locked { path: root.clone(), holder_pid: pid },
         LockError::Io(e) => Error::io("lock", root.join(LOCK_FILE), e),
@@ -116,6 +134,7 @@ fn check_names(fs: &Arc<dyn Fs>, superblock: &Superblock, out: &mut Findings<'_>
             Some(TopEntry::UnfinishedJournal) => {
                 out.note(path, "a journal whose making was interrupted; the next opening makes it anew");
             }
+            None if is_file_system_name(&name) => {}
             None => out.note(path, "no file of a database"),
         }
     }

@@ -13,14 +13,14 @@
 //!
 //! | kind | payload |
 //! |---|---|
-//! | 1, begin | database (u64), and the commit behind which the file has every one (u64) |
+//! | 1, begin | database (u64), the commit behind which the file has every one (u64), and flags (u64; missing in older files). Bit 0: the writer seals every second, also without commits |
 //! | 2, records | of one shard, in its order: the length of each (u32), and the record (`record.rs`) |
-//! | 3, seal | the commit up to which it now has every one (u64); when that was, in ms since 1970 (u64); the ring's version (u64); for each shard, from where its log is to be read next (u64) |
+//! | 3, seal | the commit up to which it now has every one (u64); when that was, in ms since 1970 (u64); the ring's version (u64); for each shard, from where its log is to be read next (u64). A heartbeat repeats the commit of the seal before it, and omits the positions |
 
 use std::ops::Range;
 
 use super::damage::Damage;
-use super::le::{Reader, fixed_u32, fixed_u64};
+use super::le::{Reader, fixed_u32, fixed_u64, u64_at};
 use crate::ids::{CommitTs, Lsn};
 
 const MAGIC: Range<usize> = 0..4;
@@ -34,6 +34,9 @@ const MAGIC_BYTES: [u8; 4] = *b"CRkl";
 const BEGIN: u32 = 1;
 const RECORDS: u32 = 2;
 const SEAL: u32 = 3;
+const HAS_HEARTBEATS: u64 = 1;
+/// Three numbers, and one for each shard.
+const SEAL_LEN_MAX: usize = 8 * (3 + u16::MAX as usize);
 
 /// What a seal says.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -111,7 +114,18 @@ pub fn begin(db_id: u64, after: CommitTs) -> Vec<u8> {
     let mut out = vec![0; FRAME_LEN];
     out.extend(db_id.to_le_bytes());
     out.extend(after.0.to_le_bytes());
+    out.extend(HAS_HEARTBEATS.to_le_bytes());
     finish(out, BEGIN)
+}
+
+/// Whether the file with this begin frame has a seal for every second in which it was written.
+pub fn has_heartbeats(begin: &[u8]) -> bool {
+    u64_at(begin, FRAME_LEN + 16..FRAME_LEN + 24).is_some_and(|flags| flags & HAS_HEARTBEATS != 0)
+}
+
+/// Whether these bytes begin like a seal. Its checksum is not verified.
+pub fn may_be_seal(head: &[u8]) -> bool {
+    payload_len(head).is_some_and(|len| len <= SEAL_LEN_MAX && fixed_u32(head, KIND) == SEAL)
 }
 
 impl Seal {

@@ -241,6 +241,11 @@ pub trait Fs: Send + Sync {
     }
     /// The tree's root as a user would name it, for messages.
     fn root(&self) -> PathBuf;
+    /// The directory that the root's path leads to now, if that is no longer this one: it was replaced or mounted again. Fails if the path
+    /// leads nowhere.
+    fn replacement(&self) -> io::Result<Option<Arc<dyn Fs>>> {
+        Ok(None)
+    }
     fn create_dir(&self, path: &Path) -> io::Result<()>;
     /// Names in a directory, sorted.
     fn list(&self, path: &Path) -> io::Result<Vec<String>>;
@@ -400,4 +405,8 @@ pub trait Host: Send + Sync {
         processor: Option<usize>,
         main: ShardMain,
     ) -> crate::error::Result<Box<dyn ShardThread>>;
+    /// Start an unpinned thread with its own executor, for work that may block without end and must not delay a shard.
+    fn start_worker(&self, _name: &str, main: ShardMain) -> crate::error::Result<Box<dyn ShardThread>> {
+        self.start_shard(ShardId(u16::MAX), None, main)
+    }
 }

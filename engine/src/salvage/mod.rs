@@ -13,13 +13,14 @@ use std::sync::Arc;
 
 use self::log::LogFound;
 use self::target::Target;
-use crate::check::lock;
+use crate::backup::{is_image, read_image, restored_superblock};
+use crate::check::{lock, lock_to_read};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::format::manifest::Manifest;
 use crate::format::superblock::Superblock;
 use crate::ids::{CommitTs, Keyspace, Kind, Life, ShardId};
-use crate::layout::{JOURNAL_FILE, SUPERBLOCK_FILE, ShardPaths, parse_shard_dir};
+use crate::layout::{ENTRIES_DIR, JOURNAL_FILE, MEMBER_FILE, SUPERBLOCK_FILE, ShardPaths, parse_shard_dir};
 use crate::mirror::MirrorFile;
 use crate::options::Options;
 use crate::ring::VNODES;
@@ -96,18 +97,47 @@ impl Losses<'_> {
     }
 }
 
-/// Copy what is whole of the closed database in `from` into a new one in `to`, which must be missing or empty. `tell` hears of each file as it is
+/// Copy what is whole of the closed database, or the backup, in `from` into a new one in `to`, which must be missing or empty. `tell` hears of each file as it is
 /// read. Fails if there is no database, if somebody has it open, or if the new one cannot be written; all damage is in the report.
 pub fn salvage(from: &Path, to: &Path, tell: &mut dyn FnMut(&Path)) -> Result<SalvageReport> {
     let source: Arc<dyn Host> = Arc::new(Machine::new(from, false)?);
     let fs = source.fs();
-    let _lock = lock(&fs)?;
     let mut losses = Losses { list: Vec::new(), tell };
-    let origin = find_origin(fs, &mut losses)?;
-    let target = Target::create(to, origin.shards, origin.superblock.as_ref())?;
-    futures_lite::future::block_on(copy(&origin, &target, &mut losses))?;
+    let (target, shards) =
+        if is_image(&fs)? { copy_image(&*source, to, &mut losses)? } else { copy_database(fs, to, &mut losses)? };
     let keys = look_through(to, &target.keyspaces(), &mut losses)?;
-    Ok(SalvageReport { shards: origin.shards, keys, losses: losses.list })
+    Ok(SalvageReport { shards, keys, losses: losses.list })
+}
+
+/// Returns the new database and its number of shards.
+fn copy_database(fs: Arc<dyn Fs>, to: &Path, losses: &mut Losses<'_>) -> Result<(Target, u16)> {
+    let _lock = lock(&fs)?;
+    let origin = find_origin(fs, losses)?;
+    let target = Target::create(to, origin.shards, origin.superblock.as_ref())?;
+    futures_lite::future::block_on(copy(&origin, &target, losses))?;
+    let has_member_file = || origin.fs.exists(Path::new(MEMBER_FILE)).unwrap_or(true);
+    if origin.superblock.map_or_else(has_member_file, |superblock| superblock.is_copy_of_group) {
+        let what = "this is a cluster node, and writes that only its Raft log holds are not copied; to keep them, run \
+                    `corering cluster alone` on the directory first";
+        losses.add(origin.fs.root().join(ENTRIES_DIR), 0, what);
+    }
+    Ok((target, origin.shards))
+}
+
+/// The same for a backup, whose root must be intact.
+fn copy_image(source: &dyn Host, to: &Path, losses: &mut Losses<'_>) -> Result<(Target, u16)> {
+    let fs = source.fs();
+    let _lock = lock_to_read(&fs)?;
+    let image = read_image(&fs)?;
+    let shards = image.superblock.shards;
+    let target = Target::create(to, shards, Some(&restored_superblock(&image, image.at, source)))?;
+    futures_lite::future::block_on(async {
+        for shard in &image.shards {
+            let runs = tables::runs_of_image(&fs, &target, shard, losses).await?;
+            target.write_shard(shard.manifest.shard, Vec::new(), runs, image.at).await?;
+        }
+        Ok((target, shards))
+    })
 }
 
 async fn copy(origin: &Origin, target: &Target, losses: &mut Losses<'_>) -> Result<()> {

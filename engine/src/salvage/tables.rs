@@ -6,8 +6,10 @@ use std::sync::Arc;
 
 use super::target::Target;
 use super::{Key, Losses, Origin};
+use crate::backup::{open_named, path_of};
 use crate::error::{Error, Result};
 use crate::format::block::{BlockId, BlockRef};
+use crate::format::image::ImageShard;
 use crate::format::manifest::{Manifest, TableMeta};
 use crate::format::packed::Opened;
 use crate::ids::{CommitTs, Keyspace, ShardId};
@@ -49,6 +51,30 @@ pub async fn runs(
     Ok(found)
 }
 
+/// The same of a shard of a backup.
+pub async fn runs_of_image(
+    fs: &Arc<dyn Fs>,
+    target: &Target,
+    shard: &ImageShard,
+    losses: &mut Losses<'_>,
+) -> Result<Vec<Run>> {
+    let (mut found, mut all) = (Vec::new(), shard.tables());
+    for run in &shard.manifest.runs {
+        let (mut tables, mut gaps) = (Vec::new(), Vec::new());
+        for named in all.by_ref().take(run.len()) {
+            let (path, identity) =
+                (path_of(&named), TableIdentity { db_id: named.db_id, shard: named.shard, id: named.meta.id });
+            let file = TableFile { fs, path: &path, identity, meta: Some(named.meta) };
+            let (table, lost) = intact_part(file, open_named(fs, &named, &path), target, losses).await?;
+            tables.extend(table);
+            gaps.extend(lost);
+        }
+        found.extend([Run::new(tables), Run::new(gaps)]);
+    }
+    found.retain(|run| !run.tables().is_empty());
+    Ok(found)
+}
+
 /// Without a manifest: every table that is there, each a run of its own. Of two with versions of one key the one with the later commits is newer.
 async fn unnamed(origin: &Origin, target: &Target, shard: ShardId, losses: &mut Losses<'_>) -> Result<Vec<Run>> {
     let dir = ShardPaths::of(shard).tables;
@@ -78,12 +104,30 @@ async fn table(
     let TableIdentity { db_id, shard, id } = identity;
     let dir = ShardPaths::of(shard).tables;
     let path = dir.join(table_name(id));
-    let shown = origin.fs.root().join(&path);
-    (losses.tell)(&shown);
     let opened = match meta {
         Some(meta) => open_table(&*origin.fs, &dir, db_id, shard, meta),
         None => open_alone(&origin.fs, &path, identity).map(Arc::new),
     };
+    intact_part(TableFile { fs: &origin.fs, path: &path, identity, meta }, opened, target, losses).await
+}
+
+/// Where a table lies, and what is known of it.
+struct TableFile<'a> {
+    fs: &'a Arc<dyn Fs>,
+    path: &'a Path,
+    identity: TableIdentity,
+    meta: Option<&'a TableMeta>,
+}
+
+/// As [`table`], after the attempt to open it.
+async fn intact_part(
+    TableFile { fs, path, identity, meta }: TableFile<'_>,
+    opened: Result<Arc<Table>>,
+    target: &Target,
+    losses: &mut Losses<'_>,
+) -> Result<(Option<Arc<Table>>, Vec<Arc<Table>>)> {
+    let (shown, shard) = (fs.root().join(path), identity.shard);
+    (losses.tell)(&shown);
     let error = match opened {
         Ok(table) => {
             for number in 0..table.block_count() {
@@ -98,7 +142,7 @@ async fn table(
         Err(error) => error,
     };
     losses.error(error, &shown);
-    let bytes = origin.fs.open(&path, OpenMode::Read).and_then(|file| file.map());
+    let bytes = fs.open(path, OpenMode::Read).and_then(|file| file.map());
     let whole = bytes.map(|bytes| Whole::find(&bytes, identity, meta)).unwrap_or_else(|_| Whole::nothing(meta));
     let mut gaps = Vec::new();
     for (offset, gap) in &whole.gaps {

@@ -11,17 +11,17 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use super::file::{Table, TableIdentity};
+use super::lost_keys::lost_keys_of;
 use super::table_set::Run;
 use super::writer::write_parts;
 use crate::error::{Error, Result};
 use crate::format::bloom::{self, BloomBuilder, BloomRef};
+use crate::format::lost_keys::LostKeys;
 use crate::format::manifest::{KeyBound, TableMeta};
 use crate::format::table_index::{BlockPlace, IndexBuilder};
 use crate::ids::{CommitTs, Keyspace};
-use crate::runtime::{BLOCK, Executor, Fs};
+use crate::runtime::{Executor, Fs};
 
-/// Stands where the block would.
-const TEXT: &[u8] = b"The keys of this range were in a block that was damaged.\n";
 /// So many keys set every bit of a filter with one group.
 const FILTER_KEYS: u64 = 4096;
 
@@ -32,6 +32,19 @@ pub struct Held(Option<Arc<Table>>);
 impl Held {
     fn filter(&self) -> Option<BloomRef<'_>> {
         self.0.as_ref().map(|table| table.filter())
+    }
+
+    fn is_same_table(&self, other: &Held) -> bool {
+        self.0.as_ref().zip(other.0.as_ref()).is_some_and(|(one, other)| one.is(other))
+    }
+
+    /// The block of a gap table for this table's lost keys.
+    async fn block(&self, executor: &dyn Executor) -> Result<Vec<u8>> {
+        let lost = match &self.0 {
+            Some(table) => lost_keys_of(executor, table).await?,
+            None => None,
+        };
+        Ok(LostKeys::encode(lost.as_ref()))
     }
 }
 
@@ -175,11 +188,48 @@ pub async fn write_gap(
     ring_version: u64,
     gap: &Gap,
 ) -> Result<TableMeta> {
+    let block = gap.held.block(&*executor).await?;
+    write_with_block(executor, fs, dir, identity, ring_version, gap, &block).await
+}
+
+/// Writes a table for each gap. A damaged table is read once, however many gaps it has.
+pub(crate) async fn write_gaps(
+    executor: &Rc<dyn Executor>,
+    fs: &dyn Fs,
+    dir: &Path,
+    next_identity: &mut dyn FnMut() -> TableIdentity,
+    ring_version: u64,
+    gaps: &[Gap],
+) -> Result<Vec<TableMeta>> {
+    let mut blocks: Vec<(&Held, Vec<u8>)> = Vec::new();
+    let mut written = Vec::with_capacity(gaps.len());
+    for gap in gaps {
+        let at = blocks.iter().position(|(held, _)| held.is_same_table(&gap.held)).unwrap_or(blocks.len());
+        if at == blocks.len() {
+            blocks.push((&gap.held, gap.held.block(&**executor).await?));
+        }
+        let (executor, block) = (Rc::clone(executor), &blocks[at].1);
+        written.push(write_with_block(executor, fs, dir, next_identity(), ring_version, gap, block).await?);
+        // The block of a gap table is cheap to read again.
+        if gap.held.0.as_ref().is_none_or(|table| table.is_gap()) {
+            blocks.pop();
+        }
+    }
+    Ok(written)
+}
+
+async fn write_with_block(
+    executor: Rc<dyn Executor>,
+    fs: &dyn Fs,
+    dir: &Path,
+    identity: TableIdentity,
+    ring_version: u64,
+    gap: &Gap,
+    block: &[u8],
+) -> Result<TableMeta> {
     let TableIdentity { db_id, id, .. } = identity;
-    let mut block = TEXT.to_vec();
-    block.resize(BLOCK, 0);
     let mut index = IndexBuilder::default();
-    index.push(BlockPlace { at: 0, len: BLOCK as u32 }, (gap.upper.0, &gap.upper.1, CommitTs::ZERO));
+    index.push(BlockPlace { at: 0, len: block.len() as u32 }, (gap.upper.0, &gap.upper.1, CommitTs::ZERO));
     let filter = match gap.held.filter() {
         Some(filter) => BloomBuilder::like(filter, db_id, id),
         None => {
@@ -201,7 +251,7 @@ pub async fn write_gap(
         lower: KeyBound::of(gap.lower.0, &gap.lower.1),
         upper: KeyBound::of(gap.upper.0, &gap.upper.1),
     };
-    write_parts(executor, fs, dir, identity, (&block, index, filter), meta).await
+    write_parts(executor, fs, dir, identity, (block, index, filter), meta).await
 }
 
 impl Table {
@@ -218,6 +268,15 @@ impl Table {
             Err(Error::Corrupt { what, .. }) => Err((place.at, what)),
             Err(error) => Err((place.at, error.to_string())),
         }
+    }
+
+    /// What a check reports of a gap table.
+    pub(super) fn lost_keys_error(&self) -> Error {
+        let (first, last) = (self.meta().lower.prefix().escape_ascii(), self.meta().upper.prefix().escape_ascii());
+        let what = format!(
+            "keys from \"{first}\" to \"{last}\" were lost with a damaged block; write or delete them, then compact"
+        );
+        Error::corrupt(self.path(), 0, what)
     }
 
     /// What is told of a key in it.

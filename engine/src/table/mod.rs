@@ -11,6 +11,7 @@ pub mod file;
 pub mod gap;
 mod hash_index;
 pub mod inserts;
+pub(crate) mod lost_keys;
 #[cfg(test)]
 mod measure;
 pub mod mem_cursor;

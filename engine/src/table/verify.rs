@@ -31,6 +31,9 @@ struct Sum {
 impl Table {
     /// Checks all of the table. `progress` is told of bytes as they have been read.
     pub fn verify(&self, progress: &mut dyn FnMut(u64)) -> Result<()> {
+        if self.is_gap() {
+            return Err(self.lost_keys_error());
+        }
         let footer = self.footer();
         let meta = self.meta();
         let map = self.map();

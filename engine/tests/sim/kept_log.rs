@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corering_engine::backup::restore_on;
-use corering_engine::runtime::Host;
 use corering_engine::runtime::sim::{CrashKind, Sim};
-use corering_engine::{Durability, Engine, Keyspace, Options, RestoreOptions, WriteOptions};
+use corering_engine::runtime::{Host, OpenMode};
+use corering_engine::{Durability, Engine, Error, Keyspace, Options, RestoreOptions, WriteOptions};
 
 const KS: Keyspace = Keyspace::DEFAULT;
 const KEYS: u64 = 5;
@@ -37,13 +37,18 @@ async fn write(host: &Arc<dyn Host>, engine: &Engine, sim: &Sim, numbers: std::o
 
 /// The highest number in a database that was restored to this moment.
 async fn newest_at(sim: &Sim, until_ms: Option<u64>, place: u64) -> u64 {
+    try_newest_at(sim, until_ms, place).await.unwrap()
+}
+
+/// The same, or why the restore was refused.
+async fn try_newest_at(sim: &Sim, until_ms: Option<u64>, place: u64) -> Result<u64, Error> {
     let host = sim.host();
     let (image, kept) = (host.fs_at(Path::new("image")).unwrap(), host.fs_at(Path::new("kept")).unwrap());
     let dir = format!("restored-{place}");
     host.fs_at(Path::new(&dir)).unwrap();
     let restored = sim.host_at(&dir);
     let wanted = RestoreOptions { until_ms };
-    restore_on(&sim.executor("restore"), &image, Some(&kept), &restored, &wanted).await.unwrap();
+    restore_on(&sim.executor("restore"), &image, Some(&kept), &restored, &wanted).await?;
     let engine = Engine::open_on(restored, Options { shards: Some(1), ..Options::default() }).await.unwrap();
     let mut newest = 0;
     for key in 0..KEYS {
@@ -51,7 +56,7 @@ async fn newest_at(sim: &Sim, until_ms: Option<u64>, place: u64) -> u64 {
         newest = newest.max(value.map_or(0, |value| u64::from_le_bytes(value.bytes[..8].try_into().unwrap())));
     }
     engine.close_async().await.unwrap();
-    newest
+    Ok(newest)
 }
 
 fn run(seed: u64) {
@@ -108,4 +113,82 @@ fn run(seed: u64) {
 #[test]
 fn a_restore_comes_to_any_second() {
     (0..4).for_each(run);
+}
+
+#[test]
+fn damage_at_any_byte_of_the_archive_is_reported_or_costs_nothing() {
+    let sim = Sim::new(1);
+    let ended = sim.block_on(async {
+        let host = sim.host();
+        let engine = Engine::open_on(Arc::clone(&host), options(2)).await.unwrap();
+        engine.backup_async("image").await.unwrap();
+        write(&host, &engine, &sim, 1..9).await;
+        engine.close_async().await.unwrap();
+        let kept = host.fs_at(Path::new("kept")).unwrap();
+        let names = kept.list(Path::new("")).unwrap();
+        let name = names.iter().find(|name| name.ends_with(".kept")).unwrap();
+        let file = kept.open(Path::new(name), OpenMode::ReadWrite).unwrap();
+        let flip = |at| {
+            let mut byte = [0];
+            file.read_all_blocking(at, &mut byte).unwrap();
+            file.write_blocking(at, &[byte[0] ^ 1]).unwrap();
+        };
+        let (len, mut harmless) = (file.size().unwrap(), 0);
+        for at in 0..len {
+            flip(at);
+            match try_newest_at(&sim, None, at).await {
+                Ok(newest) => {
+                    assert_eq!(newest, 8, "byte {at} of {len}");
+                    harmless += 1;
+                }
+                Err(Error::Corrupt { path, offset, .. }) => assert!(path.ends_with(name) && offset <= at, "byte {at}"),
+                Err(error) => panic!("byte {at}: {error}"),
+            }
+            flip(at);
+        }
+        assert!((1..len / 2).contains(&harmless), "only the seals after the last commit are dispensable");
+    });
+    ended.unwrap_or_else(|stop| panic!("{stop}"));
+    sim.power_off();
+}
+
+#[test]
+fn a_restore_reaches_idle_times_and_refuses_those_that_the_archive_does_not_know() {
+    let sim = Sim::new(2);
+    let ended = sim.block_on(async {
+        let host = sim.host();
+        // Lets ten seconds pass, and returns the moment in their middle.
+        let pause = async || {
+            sim.executor("pause").sleep(Duration::from_secs(10)).await;
+            host.clock().wall_ms() - 5000
+        };
+        let open = async |options| Engine::open_on(Arc::clone(&host), options).await.unwrap();
+        let engine = open(options(2)).await;
+        engine.backup_async("image").await.unwrap();
+        write(&host, &engine, &sim, 1..3).await;
+        let idle = pause().await;
+        assert_eq!(newest_at(&sim, Some(host.clock().wall_ms() - 100), 0).await, 2, "while it is open");
+        write(&host, &engine, &sim, 3..5).await;
+        engine.close_async().await.unwrap();
+        let closed = pause().await;
+        assert!(matches!(try_newest_at(&sim, Some(closed), 1).await, Err(Error::InvalidArgument { .. })));
+        open(options(2)).await.close_async().await.unwrap();
+
+        // These commits are archived late, so their times are unknown.
+        let engine = open(Options { keep_log: None, ..options(2) }).await;
+        write(&host, &engine, &sim, 5..7).await;
+        let unarchived = pause().await;
+        engine.close_async().await.unwrap();
+        let engine = open(options(2)).await;
+        assert_eq!(engine.report().archive_gap, None);
+        engine.close_async().await.unwrap();
+
+        assert_eq!(newest_at(&sim, Some(idle), 2).await, 2);
+        assert_eq!(newest_at(&sim, Some(closed), 3).await, 4);
+        let refusal = try_newest_at(&sim, Some(unarchived), 4).await.unwrap_err();
+        assert!(refusal.to_string().contains("was interrupted"), "{refusal}");
+        assert_eq!(newest_at(&sim, None, 5).await, 6);
+    });
+    ended.unwrap_or_else(|stop| panic!("{stop}"));
+    sim.power_off();
 }

@@ -9,16 +9,19 @@ use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::{Path, PathBuf};
 
 use super::sys;
+use crate::error::{Error, Result};
+use crate::layout::{TopEntry, is_file_system_name};
 
 /// The directory. It goes with this.
 pub struct Apart(PathBuf);
 
 impl Apart {
     /// Files for which `is_only_read` says so are linked.
-    pub fn of(original: &Path, is_only_read: &dyn Fn(&Path) -> bool) -> io::Result<Apart> {
-        let name = format!("corering-read-{:016x}", sys::random_u64()?);
+    pub fn of(original: &Path, is_only_read: &dyn Fn(&Path) -> bool) -> Result<Apart> {
+        let name = format!("corering-read-{:016x}", sys::random_u64().map_err(failed(original))?);
         let apart = Apart(std::env::temp_dir().join(name));
-        fill(&fs::canonicalize(original)?, &apart.0, is_only_read)?;
+        let original = fs::canonicalize(original).map_err(failed(original))?;
+        fill(&original, &apart.0, |name| TopEntry::parse(name).is_some(), is_only_read)?;
         Ok(apart)
     }
 
@@ -35,18 +38,28 @@ impl Drop for Apart {
     }
 }
 
-fn fill(from: &Path, to: &Path, is_only_read: &dyn Fn(&Path) -> bool) -> io::Result<()> {
-    DirBuilder::new().mode(0o700).create(to)?;
-    for entry in fs::read_dir(from)? {
-        let entry = entry?;
+fn failed(path: &Path) -> impl Fn(io::Error) -> Error {
+    move |error| Error::io("copy for reading", path, error)
+}
+
+/// Copies the files and directories for whose names `is_needed` holds. Sockets, such as that of a killed server, are left out.
+fn fill(from: &Path, to: &Path, is_needed: fn(&str) -> bool, is_only_read: &dyn Fn(&Path) -> bool) -> Result<()> {
+    DirBuilder::new().mode(0o700).create(to).map_err(|error| Error::io("create", to, error))?;
+    for entry in fs::read_dir(from).map_err(failed(from))? {
+        let entry = entry.map_err(failed(from))?;
+        if !entry.file_name().to_str().is_some_and(is_needed) {
+            continue;
+        }
         let (from, to) = (entry.path(), to.join(entry.file_name()));
-        if fs::metadata(&from)?.is_dir() {
-            fill(&from, &to, is_only_read)?;
+        let kind = fs::metadata(&from).map_err(failed(&from))?.file_type();
+        if kind.is_dir() {
+            fill(&from, &to, |name| !is_file_system_name(name), is_only_read)?;
         } else if is_only_read(&from) {
-            symlink(&from, &to)?;
-        } else {
+            symlink(&from, &to).map_err(failed(&from))?;
+        } else if kind.is_file() {
             // Not its rights: it is written to.
-            io::copy(&mut fs::File::open(&from)?, &mut fs::File::create_new(&to)?)?;
+            let copy = || io::copy(&mut fs::File::open(&from)?, &mut fs::File::create_new(&to)?);
+            copy().map_err(failed(&from))?;
         }
     }
     Ok(())

@@ -23,6 +23,7 @@ use super::apart::Apart;
 use super::file::HostFile;
 use super::lock::{Claim, DirLock};
 use super::map::Shortage;
+use super::owner::Owner;
 use super::{region, sys};
 use crate::runtime::{BLOCK, DiskSpace, File, Fs, LockError, OpenMode, SharedRegion};
 
@@ -32,7 +33,11 @@ const MODE: u32 = 0o600;
 pub struct HostFs {
     /// As the user named it, for messages.
     shown: PathBuf,
+    /// The same path, independent of the working directory.
+    absolute: PathBuf,
     dir: OwnedFd,
+    /// Receives the files that root creates here.
+    owner: Option<Owner>,
     /// Rights to new files. Those of the lock's file, so that a database which others may read stays so.
     mode: AtomicU32,
     direct_refused: AtomicBool,
@@ -50,6 +55,8 @@ impl HostFs {
         let is_btrfs = rustix::fs::fstatfs(&dir).is_ok_and(|fs| fs.f_type as u32 == 0x9123_683e);
         Ok(HostFs {
             shown: root.to_path_buf(),
+            absolute: std::path::absolute(root)?,
+            owner: Owner::of(&dir),
             dir,
             is_btrfs,
             mode: AtomicU32::new(MODE),
@@ -86,7 +93,12 @@ impl HostFs {
     fn open_at(&self, path: &Path, flags: OFlags) -> io::Result<fs::File> {
         let (dir, path) = self.at(path)?;
         let mode = Mode::from_raw_mode(self.mode.load(Ordering::Relaxed));
-        Ok(fs::File::from(openat(dir, path, flags | OFlags::CLOEXEC, mode)?))
+        let open = |flags| openat(dir, path, flags | OFlags::CLOEXEC, mode).map(fs::File::from);
+        let Some(owner) = self.owner.filter(|_| flags.contains(OFlags::CREATE)) else { return Ok(open(flags)?) };
+        match open(flags | OFlags::EXCL) {
+            Err(rustix::io::Errno::EXIST) if !flags.contains(OFlags::EXCL) => Ok(open(flags - OFlags::CREATE)?),
+            created => Ok(created.inspect(|file| owner.receive(file))?),
+        }
     }
 
     fn open_dir(&self, path: &Path) -> io::Result<fs::File> {
@@ -120,6 +132,10 @@ impl HostFs {
     }
 
     fn claim(&self, path: &Path, claim: Claim) -> Result<Box<dyn Any + Send + Sync>, LockError> {
+        if claim == Claim::Alone && self.owner.is_some() {
+            // Usually it exists. Any other failure is reported when the lock is taken.
+            let _ = self.open_at(path, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL);
+        }
         let (dir, path) = self.at(path).map_err(LockError::Io)?;
         let lock = DirLock::take(dir, path, claim)?;
         if let Some(mode) = lock.mode() {
@@ -162,11 +178,24 @@ impl Fs for HostFs {
         self.shown.clone()
     }
 
+    fn replacement(&self) -> io::Result<Option<Arc<dyn Fs>>> {
+        let named = rustix::fs::stat(&self.absolute)?;
+        // A stale handle of a network file system counts as replaced.
+        if rustix::fs::fstat(&self.dir).is_ok_and(|own| (own.st_dev, own.st_ino) == (named.st_dev, named.st_ino)) {
+            return Ok(None);
+        }
+        Ok(Some(Arc::new(HostFs { shown: self.shown.clone(), ..HostFs::new(&self.absolute)? })))
+    }
+
     fn create_dir(&self, path: &Path) -> io::Result<()> {
         let (dir, path) = self.at(path)?;
         let files = self.mode.load(Ordering::Relaxed);
         // Who may read files may look through directories.
-        Ok(mkdirat(dir, path, Mode::from_raw_mode(0o700 | files | (files & 0o044) >> 2))?)
+        mkdirat(dir, path, Mode::from_raw_mode(0o700 | files | (files & 0o044) >> 2))?;
+        if let Some(owner) = self.owner {
+            owner.receive(&self.open_at(path, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW)?);
+        }
+        Ok(())
     }
 
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
@@ -227,6 +256,10 @@ impl Fs for HostFs {
         }
         drop(clone);
         self.remove_file(path)?;
+        // A link would keep the source's owner.
+        if self.owner.is_some_and(|owner| !owner.owns(file)) {
+            return Ok(false);
+        }
         let (dir, path) = self.at(path)?;
         let source = format!("/proc/self/fd/{}", file.fd());
         Ok(linkat(CWD, source, dir, path, AtFlags::SYMLINK_FOLLOW).is_ok())

@@ -9,6 +9,7 @@ mod file;
 mod fs;
 mod lock;
 mod map;
+mod owner;
 mod region;
 pub(crate) mod sys;
 
@@ -25,6 +26,7 @@ pub(crate) use file::{HostFile, PIECE_MAX, read_met_end, wrote_nothing};
 
 use crate::error::{Error, Result};
 use crate::ids::ShardId;
+use crate::layout::is_file_system_name;
 use crate::runtime::glommio::{ThreadPlan, start_thread};
 use crate::runtime::rings::Rings;
 use crate::runtime::uring::{Disk, DiskFacts};
@@ -33,9 +35,10 @@ use crate::runtime::{Clock, Executor, Fs, Host, LocalFuture, RingUse, ShardMain,
 /// In messages, a thread that is no shard's.
 const APART: ShardId = ShardId(u16::MAX);
 
-/// Whether there is anything in a directory, which need not exist.
+/// Whether a directory, which need not exist, holds anything but what its file system created.
 pub fn has_entries(dir: &Path) -> bool {
-    std::fs::read_dir(dir).is_ok_and(|mut names| names.next().is_some())
+    let is_own = |entry: &std::fs::DirEntry| entry.file_name().to_str().is_some_and(is_file_system_name);
+    std::fs::read_dir(dir).is_ok_and(|mut names| names.any(|entry| !entry.is_ok_and(|entry| is_own(&entry))))
 }
 
 /// The host of an engine whose directory lies on this machine.
@@ -60,7 +63,7 @@ impl Machine {
         is_only_read: &dyn Fn(&Path) -> bool,
         kept: Box<dyn Any + Send + Sync>,
     ) -> Result<Machine> {
-        let apart = apart::Apart::of(root, is_only_read).map_err(|e| Error::io("copy for reading", root, e))?;
+        let apart = apart::Apart::of(root, is_only_read)?;
         let disk = Disk::probe(apart.path());
         let fs = fs::HostFs::apart(root, apart, kept).map_err(|e| Error::io("open", root, e))?;
         Ok(Machine { clock: Arc::new(clock::SystemClock), disk, fs: Arc::new(fs), rings: Arc::default() })
@@ -151,5 +154,9 @@ impl Host for Machine {
         let (disk, rings) = (self.disk.clone(), Arc::clone(&self.rings));
         let name = format!("corering-{shard}");
         start_thread(ThreadPlan { shard, name, processor, processors: self.processors(), disk, rings }, main)
+    }
+
+    fn start_worker(&self, name: &str, main: ShardMain) -> Result<Box<dyn ShardThread>> {
+        self.start_thread(name, main)
     }
 }

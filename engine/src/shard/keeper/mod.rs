@@ -37,7 +37,8 @@ use crate::ring::Ring;
 use crate::runtime::{Clock, Executor, off_core};
 use crate::table::compaction::{self, Extent, Job, Limits, Retention, RunTarget, Written};
 use crate::table::file::TableIdentity;
-use crate::table::gap::{gap_runs, write_gap};
+use crate::table::gap::{gap_runs, write_gaps};
+use crate::table::lost_keys::{Gaps, close_gaps};
 use crate::table::source::Source;
 use crate::table::table_set::{Run, TableSet, open_table};
 use crate::table::{Memtable, Progress, Tell};
@@ -323,13 +324,18 @@ impl Keeper {
         let retention = Retention { snapshots, bottom: job.bottom, now, keep: Some(&keep) };
         let order = RunOrder { progress, ..self.own_run(&sources, &retention, ring_version) };
         let WrittenRun { run, gaps, .. } = self.write_run(executor, order).await?;
+        let Gaps { open: gaps, closed } = if job.bottom {
+            close_gaps(&**executor, &run, gaps, snapshots.first().copied().unwrap_or(CommitTs::MAX)).await?
+        } else {
+            Gaps { open: gaps, closed: Vec::new() }
+        };
         let change = |manifest: &mut Manifest, tables: &TableSet| {
             let merged = tables.with_merged(&old, std::iter::once(run).chain(gaps));
             manifest.runs = merged.metas();
             merged
         };
         let tables = self.change(executor, change).await?;
-        self.state.borrow_mut().retired.extend(old);
+        self.state.borrow_mut().retired.extend(old.into_iter().chain(closed));
         Ok(tables)
     }
 
@@ -368,11 +374,8 @@ impl Keeper {
             extent,
         };
         let Written { tables: metas, gaps, up_to } = compaction::write_run(sources, target, retention).await?;
-        let mut lost = Vec::with_capacity(gaps.len());
-        for gap in &gaps {
-            let identity = TableIdentity { db_id: self.home.db_id, shard: into, id: next_id() };
-            lost.push(write_gap(Rc::clone(executor), &*self.home.fs, &dir, identity, ring_version, gap).await?);
-        }
+        let mut next_identity = || TableIdentity { db_id: self.home.db_id, shard: into, id: next_id() };
+        let lost = write_gaps(executor, &*self.home.fs, &dir, &mut next_identity, ring_version, &gaps).await?;
         if !metas.is_empty() || !lost.is_empty() {
             let (fs, failed) = (Arc::clone(&self.home.fs), self.failed_sync.clone());
             off_core(&**executor, move || failed.note(sync_dir(&fs, &dir))).await?;

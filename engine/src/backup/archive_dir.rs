@@ -1,0 +1,130 @@
+//! The directory of the log archive, as its writer uses it: the lock, and the file that is appended to.
+//!
+//! Guards: the writer notices when the configured path no longer leads to its directory or its newest file. An open file accepts writes after
+//! it was removed, and a disk that is mounted again is another directory.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::archive_file::{files_of, read_file};
+use super::restore::Lock;
+use super::store::lock;
+use crate::error::{Error, Result};
+use crate::format::kept::{Seal, begin, file_name};
+use crate::ids::CommitTs;
+use crate::runtime::{File, Fs, OpenMode};
+use crate::shard::recover::sync_dir;
+
+/// A file ends with the seal at which it is so long.
+const FILE_BYTES: u64 = 64 << 20;
+
+pub struct ArchiveDir {
+    fs: Arc<dyn Fs>,
+    db_id: u64,
+    lock: Option<Lock>,
+    newest: Option<Newest>,
+}
+
+/// The last file that this writer created.
+struct Newest {
+    path: PathBuf,
+    file: Arc<dyn File>,
+    len: u64,
+    synced_len: u64,
+    /// Frames are still appended to it.
+    is_open: bool,
+}
+
+impl ArchiveDir {
+    pub fn new(fs: Arc<dyn Fs>, db_id: u64) -> ArchiveDir {
+        ArchiveDir { fs, db_id, lock: None, newest: None }
+    }
+
+    /// Switches to what the path leads to now. True if the directory was replaced, or the newest file removed, replaced or truncated.
+    pub fn follow_path(&mut self) -> Result<bool> {
+        let root = self.fs.root();
+        let failed = |error| Error::io("open", &root, error);
+        if let Some(fs) = self.fs.replacement().map_err(failed)? {
+            *self = ArchiveDir::new(fs, self.db_id);
+            return Ok(true);
+        }
+        let Some(Newest { path, file, len, .. }) = &self.newest else { return Ok(false) };
+        let is_intact =
+            self.fs.exists(path).map_err(failed)? && !file.is_removed() && file.size().is_ok_and(|size| size >= *len);
+        if !is_intact {
+            self.newest = None;
+        }
+        Ok(!is_intact)
+    }
+
+    /// Takes the directory's lock, unless it is held already.
+    pub fn lock(&mut self) -> Result<()> {
+        if self.lock.is_none() {
+            self.lock = Some(lock(&self.fs)?);
+        }
+        Ok(())
+    }
+
+    /// The last seal of this database that a restore can reach in the newest file that has one.
+    pub fn last_seal(&self) -> Result<Option<Seal>> {
+        for (path, after) in files_of(&self.fs, self.db_id)?.into_iter().rev() {
+            if let Some(seal) = read_file(&self.fs, self.db_id, path, after, u64::MAX)?.last {
+                return Ok(Some(seal));
+            }
+        }
+        Ok(None)
+    }
+
+    pub fn has_open_file(&self) -> bool {
+        self.newest.as_ref().is_some_and(|newest| newest.is_open)
+    }
+
+    /// The next frame begins a new file.
+    pub fn end_file(&mut self) {
+        if let Some(newest) = &mut self.newest {
+            newest.is_open = false;
+        }
+    }
+
+    pub fn end_file_if_full(&mut self) {
+        if self.newest.as_ref().is_some_and(|newest| newest.len >= FILE_BYTES) {
+            self.end_file();
+        }
+    }
+
+    /// Appends a frame. If no file is open, it begins one for the commits after `after`.
+    pub fn append(&mut self, after: CommitTs, frame: &[u8]) -> Result<()> {
+        let newest = match self.newest.take_if(|newest| newest.is_open) {
+            Some(newest) => newest,
+            None => self.create(after)?,
+        };
+        let Newest { file, len, .. } = self.newest.insert(newest);
+        file.write_blocking(*len, frame).map_err(|error| Error::io_at("write", file.path(), *len, error))?;
+        *len += frame.len() as u64;
+        Ok(())
+    }
+
+    fn create(&self, after: CommitTs) -> Result<Newest> {
+        let path = PathBuf::from(file_name(self.db_id, after));
+        let shown = self.fs.root().join(&path);
+        if self.fs.exists(&path).map_err(|error| Error::io("look for", &shown, error))? {
+            // Begun behind the same commit, and no later one can be read from it.
+            self.fs.remove_file(&path).map_err(|error| Error::io("remove", &shown, error))?;
+        }
+        let file = self.fs.open(&path, OpenMode::CreateNew).map_err(|error| Error::io("create", &shown, error))?;
+        let head = begin(self.db_id, after);
+        file.write_blocking(0, &head).map_err(|error| Error::io("write", &shown, error))?;
+        file.sync_data_blocking().map_err(|error| Error::io("sync", &shown, error))?;
+        sync_dir(&self.fs, "".as_ref())?;
+        Ok(Newest { path, file, len: head.len() as u64, synced_len: head.len() as u64, is_open: true })
+    }
+
+    /// Makes the open file durable.
+    pub fn sync(&mut self) -> Result<()> {
+        if let Some(newest) = self.newest.as_mut().filter(|newest| newest.is_open && newest.synced_len < newest.len) {
+            newest.file.sync_data_blocking().map_err(|error| Error::io("sync", newest.file.path(), error))?;
+            newest.synced_len = newest.len;
+        }
+        Ok(())
+    }
+}

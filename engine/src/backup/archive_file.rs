@@ -1,0 +1,120 @@
+//! Scans one file of the log archive: how far it is sealed, and whether its end is a torn write or damage.
+//!
+//! Guards: an invalid frame counts as the end of the file only if no valid seal follows it.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::store::list;
+use crate::error::{Error, Result};
+use crate::format::kept::{
+    FRAME_LEN, KeptFrame, Seal, decode, has_heartbeats, may_be_seal, parse_file_name, payload_len,
+};
+use crate::ids::CommitTs;
+use crate::runtime::{File, Fs, OpenMode};
+
+/// Bytes of one read while seals are searched for after an invalid frame.
+const SEARCH_STEP: usize = 1 << 20;
+
+/// One file, as far as it was sealed.
+pub struct KeptFile {
+    pub path: PathBuf,
+    /// Bytes up to the last seal that counts.
+    pub sealed: u64,
+    pub last: Option<Seal>,
+    pub later: Option<LaterSeal>,
+    pub damage: Option<Damaged>,
+}
+
+/// The seal that follows the last one that counts.
+#[derive(Clone, Copy)]
+pub struct LaterSeal {
+    pub upto: CommitTs,
+    pub wall_ms: u64,
+    /// It covers records that may have been committed at any time since the seal before it. Without heartbeats a long interval usually
+    /// means that the database was idle, so this is never set then.
+    pub covers_interval: bool,
+}
+
+/// An invalid frame that valid seals follow.
+#[derive(Clone, Copy)]
+pub struct Damaged {
+    pub offset: u64,
+    /// The last commit that those seals cover.
+    pub upto: CommitTs,
+}
+
+/// The files of one database, in the order of its commits.
+pub fn files_of(fs: &Arc<dyn Fs>, db_id: u64) -> Result<Vec<(PathBuf, CommitTs)>> {
+    let names = list(fs, "")?;
+    let of = |name: &String| parse_file_name(name).filter(|(of, _)| *of == db_id);
+    Ok(names.iter().filter_map(|name| of(name).map(|(_, after)| (PathBuf::from(name), after))).collect())
+}
+
+/// What a file of this database has up to its last seal that is not after `until_ms`.
+pub fn read_file(fs: &Arc<dyn Fs>, db_id: u64, path: PathBuf, after: CommitTs, until_ms: u64) -> Result<KeptFile> {
+    let shown = fs.root().join(&path);
+    let file = fs.open(&path, OpenMode::Read).map_err(|error| Error::io("open", &shown, error))?;
+    let mut kept = KeptFile { path, sealed: 0, last: None, later: None, damage: None };
+    let (mut at, mut is_continuous, mut has_records) = (0, false, false);
+    while let Some(frame) = read_frame(&*file, at)? {
+        let end = at + frame.len() as u64;
+        match decode(&frame) {
+            // A file that was renamed begins with other numbers than its name has.
+            Ok(begin) if at == 0 && begin != (KeptFrame::Begin { db_id, after }) => break,
+            Ok(KeptFrame::Begin { .. }) => is_continuous = has_heartbeats(&frame),
+            Ok(KeptFrame::Records(_)) => has_records = true,
+            Ok(KeptFrame::Seal(mut seal)) if seal.wall_ms <= until_ms => {
+                if let Some(before) = kept.last.take().filter(|_| seal.next.is_empty()) {
+                    seal.next = before.next;
+                }
+                (kept.sealed, kept.last, kept.later, has_records) = (end, Some(seal), None, false);
+            }
+            Ok(KeptFrame::Seal(Seal { upto, wall_ms, .. })) => {
+                kept.later.get_or_insert(LaterSeal { upto, wall_ms, covers_interval: is_continuous && has_records });
+            }
+            Err(_) => break,
+        }
+        at = end;
+    }
+    kept.damage = last_sealed_from(&*file, at)?.map(|upto| Damaged { offset: at, upto });
+    Ok(kept)
+}
+
+/// The highest commit of any valid seal at or after this byte.
+fn last_sealed_from(file: &dyn File, from: u64) -> Result<Option<CommitTs>> {
+    // The size is taken first: what the writer appends during the search must not look like a seal after damage.
+    let size = file.size().map_err(|error| Error::io("measure", file.path(), error))?;
+    if from > 0 && read_frame(file, from)?.is_some_and(|frame| decode(&frame).is_ok()) {
+        return Ok(None);
+    }
+    let mut upto = None;
+    for at in (from..size).step_by(SEARCH_STEP) {
+        let mut bytes = vec![0; SEARCH_STEP + FRAME_LEN - 1];
+        let len = file.read_blocking(at, &mut bytes).map_err(|error| Error::io_at("read", file.path(), at, error))?;
+        for (offset, _) in (at..size).zip(bytes[..len].windows(FRAME_LEN)).filter(|(_, head)| may_be_seal(head)) {
+            if let Some(frame) = read_frame(file, offset)?
+                && let Ok(KeptFrame::Seal(seal)) = decode(&frame)
+            {
+                upto = upto.max(Some(seal.upto));
+            }
+        }
+    }
+    Ok(upto)
+}
+
+/// The frame at a place of a file; `None` if none is there whole.
+pub fn read_frame(file: &dyn File, at: u64) -> Result<Option<Vec<u8>>> {
+    let problem = |error| Error::io_at("read", file.path(), at, error);
+    let mut frame = vec![0; FRAME_LEN];
+    if file.read_blocking(at, &mut frame).map_err(problem)? < FRAME_LEN {
+        return Ok(None);
+    }
+    let Some(len) = payload_len(&frame) else { return Ok(None) };
+    if file.size().map_err(problem)? < at + (FRAME_LEN + len) as u64 {
+        return Ok(None);
+    }
+    frame.resize(FRAME_LEN + len, 0);
+    file.read_all_blocking(at + FRAME_LEN as u64, &mut frame[FRAME_LEN..]).map_err(problem)?;
+    Ok(Some(frame))
+}

@@ -1,0 +1,89 @@
+//! What backups and the log archive of an open database have done, for programs and metrics.
+
+use std::fmt;
+
+use parking_lot::Mutex;
+
+use super::BackupReport;
+use crate::error::Result;
+use crate::ids::CommitTs;
+
+/// Backups since the database was opened.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BackupStats {
+    pub succeeded: u64,
+    pub failed: u64,
+    /// The most recent backup failed.
+    pub is_failing: bool,
+    /// Of the last backup that succeeded.
+    pub last: Option<BackupReport>,
+    /// `None` without `keep_log`.
+    pub archive: Option<ArchiveStats>,
+}
+
+/// The state of the log archive (`keep_log`).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ArchiveStats {
+    /// Time since the archive last had every commit. About a second at most while it works.
+    pub lag_ms: u64,
+    /// The last attempt to write failed. It is repeated every second.
+    pub is_failing: bool,
+    /// The last gap found since the opening, until a backup has been made after it.
+    pub gap: Option<ArchiveGap>,
+}
+
+/// Commits that the log archive lacks. No restore can pass them, so a new backup is needed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ArchiveGap {
+    pub after: CommitTs,
+    pub upto: CommitTs,
+}
+
+impl fmt::Display for ArchiveGap {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the kept log has a gap from commit {} to {}: make a new backup", self.after.0 + 1, self.upto)
+    }
+}
+
+/// Collects the stats from the threads that do the work. Times are monotonic.
+#[derive(Default)]
+pub(super) struct Recorder(Mutex<Recorded>);
+
+#[derive(Default)]
+struct Recorded {
+    stats: BackupStats,
+    archived_at_ms: u64,
+}
+
+impl Recorder {
+    pub fn stats(&self, now_ms: u64) -> BackupStats {
+        let recorded = self.0.lock();
+        let (stats, lag_ms) = (recorded.stats, now_ms.saturating_sub(recorded.archived_at_ms));
+        let is_open = |gap: &ArchiveGap| stats.last.is_none_or(|backup| backup.at < gap.upto);
+        let archive = stats.archive.map(|archive| ArchiveStats { lag_ms, gap: archive.gap.filter(is_open), ..archive });
+        BackupStats { archive, ..stats }
+    }
+
+    pub fn backup_ended(&self, report: Option<BackupReport>) {
+        let stats = &mut self.0.lock().stats;
+        stats.is_failing = report.is_none();
+        stats.failed += u64::from(report.is_none());
+        stats.succeeded += u64::from(report.is_some());
+        stats.last = report.or(stats.last);
+    }
+
+    /// An attempt to archive all commits before `began_ms` has ended.
+    pub fn archived(&self, began_ms: u64, outcome: &Result<()>) {
+        let mut recorded = self.0.lock();
+        recorded.stats.archive.get_or_insert_default().is_failing = outcome.is_err();
+        if outcome.is_ok() {
+            recorded.archived_at_ms = began_ms;
+        }
+    }
+
+    pub fn gap_found(&self, gap: ArchiveGap) {
+        self.0.lock().stats.archive.get_or_insert_default().gap = Some(gap);
+    }
+}
