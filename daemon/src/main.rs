@@ -52,6 +52,7 @@ fn serve(matches: &clap::ArgMatches) -> Result<(), Failure> {
         config::load(file.as_deref(), utf8_variables(), cli::flags_given(matches)).map_err(Failure::usage)?;
     if matches.get_flag("check") {
         server::check(&settings)?;
+        backup_cli::check_directories(&settings)?;
         let warned: String = warnings.iter().map(|warning| format!("warning: {warning}\n")).collect();
         return exit::print(format_args!("{warned}the settings are right\n"));
     }
@@ -63,6 +64,9 @@ fn serve(matches: &clap::ArgMatches) -> Result<(), Failure> {
         tracing::info!(
             "this build is unoptimised and many times slower than a release; use `make run` or `make` for benchmarks"
         );
+    }
+    if let Err(failure) = backup_cli::check_directories(&settings) {
+        tracing::warn!("{failure}");
     }
     let served = server::serve(settings, levels, file.as_deref());
     if let Err(failure) = served {
