@@ -48,6 +48,8 @@ pub struct Tx<'a> {
     pub(super) wrote_pages: bool,
     /// Of the last write of each key.
     bytes: usize,
+    /// The limit of `bytes`: [`BATCH_BYTES_MAX`], unless the step writes a large collection whole.
+    pub(super) bytes_max: usize,
     /// Of its edits of collections.
     pub(super) edit_bytes: usize,
     /// Of the client that writes.
@@ -130,6 +132,7 @@ fn own_value(op: Op<'_>) -> Option<ValueRef<'_>> {
 pub struct Draft {
     writes: Vec<(ShardId, WriteSet)>,
     bytes: usize,
+    bytes_max: usize,
     edit_bytes: usize,
     written: u32,
     names_owners: bool,
@@ -167,6 +170,7 @@ impl<'a> Tx<'a> {
             writes,
             wrote_pages: false,
             bytes: 0,
+            bytes_max: BATCH_BYTES_MAX,
             edit_bytes: 0,
             written: 0,
             mark: 0,
@@ -396,7 +400,7 @@ impl<'a> Tx<'a> {
 
     /// Whether the step may write so many more bytes, whatever they replace.
     pub(super) fn has_room(&self, bytes: usize) -> bool {
-        self.bytes + bytes <= BATCH_BYTES_MAX
+        self.bytes + bytes <= self.bytes_max
     }
 
     /// Whether the step may write values of these lengths to these keys, in any order.
@@ -420,8 +424,8 @@ impl<'a> Tx<'a> {
                 }
             };
         }
-        if bytes > BATCH_BYTES_MAX && keys > 1 {
-            return Err(Error::BatchTooLarge { bytes: bytes as u64, max: BATCH_BYTES_MAX as u64 });
+        if bytes > self.bytes_max && keys > 1 {
+            return Err(Error::BatchTooLarge { bytes: bytes as u64, max: self.bytes_max as u64 });
         }
         Ok(())
     }
@@ -513,14 +517,15 @@ impl<'a> Tx<'a> {
         self.close_collection();
         let edit_bytes = std::mem::take(&mut self.edit_bytes);
         let (bytes, names_owners) = (std::mem::take(&mut self.bytes), std::mem::take(&mut self.names_owners));
-        let written = self.written;
+        let (written, bytes_max) = (self.written, self.bytes_max);
         let writes = self.parts.iter().zip(self.take_writes()).map(|(part, writes)| (part.shard, writes));
-        Draft { writes: writes.collect(), bytes, edit_bytes, written, names_owners }
+        Draft { writes: writes.collect(), bytes, bytes_max, edit_bytes, written, names_owners }
     }
 
     /// Go on from what another step wrote, before this one writes anything. Its keys are this step's, too.
     pub fn resume(&mut self, draft: Draft) {
-        let Draft { writes, bytes, edit_bytes, written, names_owners } = draft;
+        let Draft { writes, bytes, bytes_max, edit_bytes, written, names_owners } = draft;
+        self.bytes_max = self.bytes_max.max(bytes_max);
         for (shard, writes) in writes.into_iter().filter(|(_, writes)| !writes.is_empty()) {
             let at = self.parts.iter().position(|part| part.shard == shard);
             self.writes[at.expect("the shards of a draft's keys are held")] = writes;
