@@ -103,7 +103,8 @@ pub struct Settings {
     /// Seconds between probes of a silent peer's existence; zero for none.
     pub tcp_keepalive: u32,
     pub proto_max_bulk_len: u64,
-    pub client_query_buffer_limit: u64,
+    /// `None`: see [`Settings::request_bytes_max`].
+    pub client_query_buffer_limit: Option<u64>,
     pub client_output_buffer_limit: OutputLimit,
     /// The same for those who listen to channels.
     pub listener_output_limit: OutputLimit,
@@ -192,7 +193,7 @@ impl Default for Settings {
             timeout: 0,
             tcp_keepalive: 300,
             proto_max_bulk_len: 512 << 20,
-            client_query_buffer_limit: (granted::memory() / 4).clamp(64 << 20, 1 << 30),
+            client_query_buffer_limit: None,
             client_output_buffer_limit: OutputLimit { hard_bytes: 256 << 20, soft_bytes: 64 << 20, soft_seconds: 60 },
             listener_output_limit: OutputLimit { hard_bytes: 32 << 20, soft_bytes: 8 << 20, soft_seconds: 60 },
             notify_keyspace_events: EventClasses::default(),
@@ -252,9 +253,17 @@ impl Settings {
         PasswordHash::parse(self.requirepass.strip_prefix('#')?.as_bytes())
     }
 
+    /// The `client-query-buffer-limit` in force. A request takes about three times its size while it is stored.
+    pub fn request_bytes_max(&self) -> u64 {
+        // Each connection asks, and the grant is read from files.
+        static GRANTED: std::sync::LazyLock<u64> = std::sync::LazyLock::new(granted::memory);
+        let by_memory = || (self.memory.unwrap_or_else(|| *GRANTED) / 4).clamp(64 << 20, 1 << 30);
+        self.client_query_buffer_limit.unwrap_or_else(by_memory)
+    }
+
     /// What the request parser lets through.
     pub fn request_limits(&self, authenticated: bool) -> crate::resp::Limits {
-        let kept = usize::try_from(self.client_query_buffer_limit).unwrap_or(usize::MAX).min(u32::MAX as usize / 2);
+        let kept = usize::try_from(self.request_bytes_max()).unwrap_or(usize::MAX).min(u32::MAX as usize / 2);
         crate::resp::Limits {
             authenticated,
             bulk_len: i64::try_from(self.proto_max_bulk_len).unwrap_or(i64::MAX),

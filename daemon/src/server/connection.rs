@@ -187,6 +187,7 @@ async fn run_all(
             }
         }
         if session.output().must_settle() || session.output().is_full() {
+            decoder.free_large_request();
             session.settle().await;
             session.send().await;
         }
@@ -219,6 +220,9 @@ fn expect(session: &Session, decoder: &Decoder) {
 
 fn refused(refusal: Refusal) -> CommandError {
     CommandError::text(match refusal {
+        Refusal::Bulk { len, max } if max < corering_engine::VALUE_LEN_MAX as u64 => {
+            format!("ERR the value has {len} bytes; at most {max} are allowed (client-query-buffer-limit)")
+        }
         Refusal::Bulk { len, max } => format!("ERR the value has {len} bytes; at most {max} are allowed"),
         Refusal::Request { max } => {
             format!("ERR the request has more than {max} bytes (client-query-buffer-limit); split it")

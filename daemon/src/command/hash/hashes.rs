@@ -122,7 +122,7 @@ fn pairs(request: Request<'_>) -> impl Iterator<Item = (&[u8], &[u8])> {
 }
 
 fn set_all(cell: &mut Cell<'_, '_>, request: Request<'_>) -> Result<i64, CommandError> {
-    cell.edit(HASH, "hset", |hash| {
+    cell.edit_fields("hset", pairs(request).map(|(field, _)| field), |hash| {
         let mut new = 0;
         for (field, value) in pairs(request) {
             hash.put_if(0, field, value, |there| {
@@ -151,7 +151,7 @@ fn hmset<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
 
 fn hsetnx<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     Work::change(request, |cell, request| {
-        cell.edit(HASH, "hset", |hash| {
+        cell.edit_fields("hset", [request.arg(2)], |hash| {
             let (field, value) = (request.arg(2), request.arg(3));
             if hash.tree(0).get(field)?.is_some() {
                 return Ok(Answer::Integer(0));
@@ -164,7 +164,7 @@ fn hsetnx<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
 
 fn hdel<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     Work::change(request, |cell, request| {
-        cell.edit(HASH, "hdel", |hash| {
+        cell.edit_fields("hdel", request.skip(2).iter(), |hash| {
             let mut gone = 0;
             for field in request.skip(2).iter() {
                 gone += i64::from(remove(hash, field)?);
@@ -177,7 +177,7 @@ fn hdel<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
 fn hincrby<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     integer(request.arg(3))?;
     Work::change(request, |cell, request| {
-        cell.edit(HASH, "hincrby", |hash| {
+        cell.edit_fields("hincrby", [request.arg(2)], |hash| {
             let (field, by) = (request.arg(2), integer(request.arg(3))?);
             let number = match hash.tree(0).get(field)? {
                 Some(value) => parse_i64(value).ok_or(CommandError::fixed("ERR hash value is not an integer"))?,
@@ -195,7 +195,7 @@ fn hincrbyfloat<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
         return Err(CommandError::fixed("ERR value is NaN or Infinity"));
     }
     Work::change(request, |cell, request| {
-        cell.edit(HASH, "hincrbyfloat", |hash| {
+        cell.edit_fields("hincrbyfloat", [request.arg(2)], |hash| {
             let field = request.arg(2);
             let by = LongDouble::parse(request.arg(3)).ok_or(CommandError::NOT_A_FLOAT)?;
             let number = match hash.tree(0).get(field)? {
@@ -211,7 +211,7 @@ fn hincrbyfloat<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
 
 /// Reply what `f` makes of a field's value.
 fn about_field(found: &Found<'_>, request: Request<'_>, f: impl FnOnce(Option<&[u8]>)) -> Outcome {
-    found.with(HASH, |hash| {
+    found.with_fields([request.arg(2)], |hash| {
         f(hash.tree(0)?.get(request.arg(2))?);
         Ok(())
     })
@@ -242,7 +242,7 @@ fn hstrlen<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
 
 fn hmget<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     Work::look_for(request, |found, request, reply| {
-        found.with(HASH, |hash| {
+        found.with_fields(request.skip(2).iter(), |hash| {
             let (hash, fields) = (hash.tree(0)?, request.skip(2));
             reply.array(fields.len());
             for field in fields.iter() {
@@ -255,10 +255,8 @@ fn hmget<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
 
 fn hlen<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     Work::look_for(request, |found, _, reply| {
-        found.with(HASH, |hash| {
-            reply.integer(hash.tree(0)?.len() as i64);
-            Ok(())
-        })
+        reply.integer(found.field_count()? as i64);
+        Ok(())
     })
 }
 

@@ -16,6 +16,7 @@ use super::portable;
 use crate::client::session::Session;
 use crate::command::args::integer;
 use crate::command::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
+use crate::rdb;
 use crate::resp::{ReplyReader, Request, Value};
 use crate::step::errors::{CommandError, Outcome};
 use crate::step::found::Found;
@@ -246,7 +247,7 @@ impl Link {
     }
 
     /// An error is the other server's.
-    fn answer(&mut self) -> Result<Result<(), CommandError>, CommandError> {
+    fn answer(&mut self) -> Result<Result<Value, CommandError>, CommandError> {
         let mut buffer = [0; 4096];
         loop {
             let value = self.replies.next_value();
@@ -258,7 +259,7 @@ impl Link {
                         [b"ERR Target instance replied with error: ", &text[..]].concat(),
                     )));
                 }
-                Some(_) => return Ok(Ok(())),
+                Some(value) => return Ok(Ok(value)),
                 None => {}
             }
             let left = self.until.saturating_duration_since(Instant::now());
@@ -285,10 +286,18 @@ fn exchange(to: &Target, keys: &[Sent], replace: bool) -> Result<Answers, Comman
     }
     link.send(&[b"SELECT", to.database.to_string().as_bytes()])?;
     link.answer()??;
+    let mut server = rdb::Target::UNKNOWN;
+    if keys.iter().any(|sent| rdb::depends_on_target(&sent.payload)) {
+        link.send(&[b"INFO", b"server"])?;
+        // The user may not be allowed to ask.
+        if let Ok(info) = link.answer()? {
+            server = rdb::Target::from_info(info.as_bytes().unwrap_or_default());
+        }
+    }
     let mut answers = Vec::new();
     for sent in keys {
-        let ttl = sent.ttl_ms.to_string();
-        let mut words: Vec<&[u8]> = vec![b"RESTORE", &sent.key, ttl.as_bytes(), &sent.payload];
+        let (ttl, payload) = (sent.ttl_ms.to_string(), rdb::convert(&sent.payload, server));
+        let mut words: Vec<&[u8]> = vec![b"RESTORE", &sent.key, ttl.as_bytes(), &payload];
         if replace {
             words.push(b"REPLACE");
         }
@@ -298,7 +307,7 @@ fn exchange(to: &Target, keys: &[Sent], replace: bool) -> Result<Answers, Comman
             link.answer()
         });
         match answer {
-            Ok(answer) => answers.push(answer),
+            Ok(answer) => answers.push(answer.map(drop)),
             // Those before it were confirmed.
             Err(error) => {
                 answers.resize(keys.len(), Err(error));

@@ -205,9 +205,8 @@ impl Keeper {
 
     /// Which pages of collections a merge that begins now has to keep.
     fn live_pages<'a>(&self, snapshots: &'a [CommitTs]) -> LivePages<'a> {
-        let memory = self.state.borrow().serving.as_ref().and_then(|serving| serving.view.clone());
-        let memory = memory.map(|view| Arc::clone(&view.latest().0));
-        LivePages::new(memory, &self.tables(), snapshots)
+        let view = self.state.borrow().serving.as_ref().and_then(|serving| serving.view.clone());
+        LivePages::new(view, &self.tables(), snapshots)
     }
 
     fn serving(&self) -> Serving {

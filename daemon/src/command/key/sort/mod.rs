@@ -190,7 +190,7 @@ fn elsewhere(
     let found = Found::of(tx, keyspace, &key)?;
     match field {
         Some(_) if found.is_another(HASH) => Ok(None),
-        Some(field) => found.with(HASH, |hash| Ok(hash.tree(0)?.get(field)?.map(<[u8]>::to_vec))),
+        Some(field) => found.with_fields([&field[..]], |hash| Ok(hash.tree(0)?.get(field)?.map(<[u8]>::to_vec))),
         None if found.collection_type().is_some() => Ok(None),
         None => found.with_whole(|value| value.map(|value| value.bytes.to_vec())),
     }
