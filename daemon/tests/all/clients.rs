@@ -111,7 +111,7 @@ fn values_of_all_lengths_come_back() {
     assert_eq!(client.integer("STRLEN k"), 64 << 20);
     let too_long = vec![b'x'; (65 << 20) + 1];
     let Value::Error(text) = client.call(&[b"SET".as_slice(), b"k2", &too_long]) else { panic!("it was taken") };
-    assert_eq!(text, b"ERR the value has 68157441 bytes; at most 68157440 are allowed");
+    assert_eq!(text, b"ERR the value has 68157441 bytes; at most 68157440 are allowed (client-query-buffer-limit)");
     assert_eq!(client.words("PING"), Value::Simple(b"PONG".to_vec()), "the connection goes on");
     let long_key = "k".repeat((64 << 10) + 1);
     let Value::Error(text) = client.call(&["SET", &long_key, "v"]) else { panic!("it was taken") };
