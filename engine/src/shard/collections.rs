@@ -14,7 +14,7 @@ use crate::format::damage::Damage;
 use crate::format::page::{PAGE_KEY_TAIL, PAGES, Stub, TOP, page_key};
 use crate::format::record::OpRef;
 use crate::ids::{CommitTs, Keyspace, Kind, ShardId};
-use crate::options::KEY_LEN_MAX;
+use crate::options::{BATCH_BYTES_MAX, VALUE_LEN_MAX};
 use crate::value::{Value, ValueRef};
 use crate::write_batch::Goes;
 
@@ -151,6 +151,9 @@ impl Tx<'_> {
     fn write_held(&mut self, opened: &mut Opened) -> Result<After> {
         let Opened { keyspace, ref key, kind, ref mut held, .. } = *opened;
         let mut value = held.value();
+        if opened.version == CommitTs::ZERO && held.has_pages() {
+            self.raise_limit_for(key, kind, held);
+        }
         self.check_held(keyspace, key, value.as_deref(), held)?;
         let (at, had_stub) = (self.place(key)?, held.edits().is_some());
         let has_stub = held.has_pages() && self.world.logs_edits && kind != Kind::PIECES;
@@ -168,6 +171,16 @@ impl Tx<'_> {
         match value {
             Some(value) => self.write_value(opened, &value).map(|()| After::Changed),
             None => self.delete(keyspace, key).map(|()| After::Gone),
+        }
+    }
+
+    /// A new collection is one value to its user, and cannot be split over steps. If it is large, the step may write
+    /// as much as the largest value has, which is the largest record that the log takes.
+    #[cold]
+    fn raise_limit_for(&mut self, key: &[u8], kind: Kind, held: &Held) {
+        let page_bytes = |(_, page): (u64, Option<&[u8]>)| key.len() + PAGE_KEY_TAIL + page.map_or(0, <[u8]>::len);
+        if kind != Kind::PIECES && held.changed().map(page_bytes).sum::<usize>() > BATCH_BYTES_MAX / 2 {
+            self.bytes_max = VALUE_LEN_MAX;
         }
     }
 
@@ -201,9 +214,6 @@ impl Tx<'_> {
         let pages = held.changed().map(|(number, page)| (number, page.map_or(0, <[u8]>::len)));
         let mut bytes = 0;
         for (_, page_len) in pages.clone() {
-            if key.len() + PAGE_KEY_TAIL > KEY_LEN_MAX {
-                return Err(Error::KeyTooLarge { len: key.len() as u64, max: (KEY_LEN_MAX - PAGE_KEY_TAIL) as u64 });
-            }
             check_sizes(key, page_len)?;
             bytes += key.len() + PAGE_KEY_TAIL + page_len;
         }
@@ -238,6 +248,7 @@ impl Tx<'_> {
             let pages = PagesOf::new(self, from.0, from.1, &value.bytes);
             Edit::of(&Collection::open(&value.bytes, &pages)?).copied(self.fresh_generation())?
         };
+        self.raise_limit_for(to.1, value.kind, &held);
         self.check_held(to.0, to.1, held.value().as_deref(), &held)?;
         // Whatever was there before and whose it was.
         self.delete(to.0, to.1)?;

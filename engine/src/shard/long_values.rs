@@ -72,7 +72,7 @@ impl Tx<'_> {
     /// Gives `to` the value that `from` has in pieces.
     pub(super) fn copy_pieces(&mut self, from: (Keyspace, &[u8]), to: (Keyspace, &[u8]), stored: &Value) -> Result<()> {
         match self.copy_collection(from, to, stored) {
-            Err(Error::BatchTooLarge { .. } | Error::KeyTooLarge { .. }) => {
+            Err(Error::BatchTooLarge { .. }) => {
                 let whole = joined(self, from.0, from.1, stored.lend())?;
                 self.put(to.0, to.1, &whole.bytes, whole.kind, whole.expiry)
             }

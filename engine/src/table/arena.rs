@@ -155,6 +155,15 @@ impl ChunkPool {
         chunk
     }
 
+    /// The length of a memtable's chunks once they have stopped doubling. A memtable leaves part of its last chunk unused, so
+    /// where memtables are small, a chunk is at most a quarter of one. The pool keeps two memtables' worth.
+    fn chunk_len_max(&self) -> usize {
+        match self.bytes_max / 8 {
+            0 => CHUNK_LEN_MAX,
+            quarter => (1 << quarter.ilog2()).clamp(CHUNK_LEN_SMALL, CHUNK_LEN_MAX),
+        }
+    }
+
     /// A chunk of this length will be asked for soon.
     pub fn expect(&self, len: usize) {
         self.note(&mut lock(&self.kept), len);
@@ -299,7 +308,8 @@ impl Bump {
     pub fn alloc(&mut self, arena: &Arena, len: usize) -> NonNull<u8> {
         let len = len.max(1).next_multiple_of(ALIGN);
         if len > self.left {
-            let chunk_len = if self.chunk_len < CHUNK_LEN_SMALL { self.chunk_len * 2 } else { CHUNK_LEN_MAX };
+            let chunk_len_max = arena.pool.chunk_len_max();
+            let chunk_len = if self.chunk_len < CHUNK_LEN_SMALL { self.chunk_len * 2 } else { chunk_len_max };
             if len > chunk_len / 8 {
                 arena.count(len);
                 return arena.add_chunk(len).0;
@@ -308,7 +318,7 @@ impl Bump {
             self.next = arena.add_chunk(chunk_len).0.as_ptr();
             self.left = chunk_len;
             if chunk_len == CHUNK_LEN_SMALL {
-                arena.pool.expect(CHUNK_LEN_MAX);
+                arena.pool.expect(chunk_len_max);
             }
         }
         arena.count(len);

@@ -4,6 +4,8 @@
 //! the same tables, and no generation comes back: so what the tables say of the key when the merge begins is enough, unless memory has something of
 //! it. That may be the same collection with a later expiry, whose value in tables has expired and is gone; or a delete, which need not be durable.
 //! Such pages stay until tables have it.
+//! Does not: hold memtables. A merge outlasts many of them, so each look is at the shard's present state, where what was in memory
+//! when the merge began is still in memory or in a newer table.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -12,14 +14,14 @@ use crate::canary::{Canary, planted};
 use crate::error::Result;
 use crate::format::page::{Generation, PAGES, generation_of, parse_page_key};
 use crate::ids::{CommitTs, Keyspace, Kind};
+use crate::shard::view::ShardView;
 use crate::table::Lookup;
-use crate::table::read_state::ReadState;
 use crate::table::shelf::Shelf;
 use crate::table::table_set::TableSet;
 
 pub struct LivePages<'a> {
     /// `None`: everything is in tables.
-    memory: Option<Arc<ReadState>>,
+    view: Option<Arc<ShardView>>,
     /// With shelves of their own: readers do not want what is unpacked here.
     tables: RefCell<TableSet>,
     looks: Cell<u64>,
@@ -37,15 +39,9 @@ fn bare(tables: &TableSet) -> TableSet {
 }
 
 impl<'a> LivePages<'a> {
-    /// `tables` are those in force, and were taken after `memory`; `snapshots` are the moments that somebody still reads.
-    pub fn new(memory: Option<Arc<ReadState>>, tables: &TableSet, snapshots: &'a [CommitTs]) -> LivePages<'a> {
-        LivePages {
-            memory,
-            tables: RefCell::new(bare(tables)),
-            looks: Cell::new(0),
-            snapshots,
-            last: RefCell::default(),
-        }
+    /// `tables` are those in force; `snapshots` are the moments that somebody still reads.
+    pub fn new(view: Option<Arc<ShardView>>, tables: &TableSet, snapshots: &'a [CommitTs]) -> LivePages<'a> {
+        LivePages { view, tables: RefCell::new(bare(tables)), looks: Cell::new(0), snapshots, last: RefCell::default() }
     }
 
     /// False for the page of a collection that is gone.
@@ -68,7 +64,8 @@ impl<'a> LivePages<'a> {
         if planted(Canary::DropLivePages) {
             return Ok(false);
         }
-        if self.memory.as_ref().is_some_and(|memory| memory.changed_in_memory(keyspace, key) > CommitTs::ZERO) {
+        let present = self.view.as_ref().map(|view| view.latest().0);
+        if present.as_ref().is_some_and(|state| state.changed_in_memory(keyspace, key) > CommitTs::ZERO) {
             return Ok(true);
         }
         let mut tables = self.tables.borrow_mut();
@@ -85,7 +82,9 @@ impl<'a> LivePages<'a> {
                 return Ok(true);
             }
         }
-        Ok(false)
+        let Some(present) = present.filter(|state| state.tables.max_ts() > tables.max_ts()) else { return Ok(false) };
+        let last_change = |tables: &TableSet| tables.get(keyspace, key, CommitTs::MAX).map(|found| found.version());
+        Ok(last_change(&present.tables)? > last_change(&tables)?)
     }
 }
 
@@ -106,9 +105,18 @@ mod tests {
     const KEY: &[u8] = b"session";
     const ENTRIES: u64 = 200;
 
-    /// As sessions do that are used again and again: the expiry in tables passes while the next one is in memory.
     #[test]
     fn a_collection_keeps_its_pages_while_a_later_expiry_is_in_memory() {
+        renew_and_merge(false);
+    }
+
+    #[test]
+    fn a_collection_keeps_its_pages_if_a_later_expiry_is_flushed_during_the_merge() {
+        renew_and_merge(true);
+    }
+
+    /// As sessions do that are used again and again: the expiry in tables passes while the next one is in memory.
+    fn renew_and_merge(flushes: bool) {
         let sim = Sim::new(1);
         let host = sim.host();
         let (clock, executor) = (host.clock(), sim.executor("user"));
@@ -131,13 +139,26 @@ mod tests {
             });
             filled.await.unwrap();
             expire(1000).await.unwrap();
+            if flushes {
+                // Pages that come before the session's keep the merge busy until the flush is done.
+                let others = client.run(b"other", WriteOptions::default(), |tx| {
+                    tx.edit::<_, Error>(KS, b"other", Kind::FIRST_COLLECTION, 1, |edit| {
+                        (0..20_000).try_for_each(|at| edit.insert_at(0, at, &at.to_le_bytes().repeat(50)))
+                    })
+                    .map(drop)
+                });
+                others.await.unwrap();
+            }
             engine.checkpoint_async().await.unwrap();
             expire(1_000_000).await.unwrap();
             executor.sleep(Duration::from_secs(2)).await;
             // The first one leaves out the value that has expired.
-            for _ in 0..2 {
-                client.merge().await.unwrap();
+            client.merge().await.unwrap();
+            let merged = client.merge();
+            if flushes {
+                client.checkpoint().await.unwrap();
             }
+            merged.await.unwrap();
             let entries = client.look(KEY, |look| {
                 let value = crate::collection::View::value(look, KS, KEY).unwrap().expect("it expires later");
                 let pages = PagesOf::new(look, KS, KEY, value.bytes);
