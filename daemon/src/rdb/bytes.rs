@@ -7,7 +7,7 @@
 //!  11000011 | length compressed | length | compressed by LZF
 //! ```
 
-use super::{Damaged, Result, lzf};
+use super::{DECODED_MAX, Damaged, Result, lzf};
 use crate::resp::parse_i64;
 
 const LEN_4: u8 = 0x80;
@@ -68,11 +68,24 @@ pub struct Reader<'a> {
     bytes: &'a [u8],
     /// No string is longer.
     max: usize,
+    /// Bytes of all strings so far, after decompression.
+    decoded: usize,
 }
 
 impl<'a> Reader<'a> {
     pub fn new(bytes: &'a [u8], max: usize) -> Reader<'a> {
-        Reader { bytes, max }
+        Reader { bytes, max, decoded: 0 }
+    }
+
+    /// Counts bytes that are about to be allocated. A short payload can stand for many, by compression or shared field names.
+    pub fn charge(&mut self, bytes: usize) -> Result<()> {
+        self.decoded = self.decoded.saturating_add(bytes);
+        if self.is_too_large() { Err(Damaged) } else { Ok(()) }
+    }
+
+    /// Whether reading has failed because of [`DECODED_MAX`].
+    pub fn is_too_large(&self) -> bool {
+        self.decoded > DECODED_MAX
     }
 
     pub fn is_at_end(&self) -> bool {
@@ -122,11 +135,15 @@ impl<'a> Reader<'a> {
             INTEGER_4 => Ok(text(i64::from(i32::from_le_bytes(self.array()?)))),
             COMPRESSED => {
                 let (compressed, len) = (self.size()?, self.size()?);
-                lzf::expand(self.take(compressed)?, len)
+                let compressed = self.take(compressed)?;
+                self.charge(len)?;
+                lzf::expand(compressed, len)
             }
             first => {
                 let len = usize::try_from(self.len_of(first)?).ok().filter(|len| *len <= self.max).ok_or(Damaged)?;
-                Ok(self.take(len)?.to_vec())
+                let text = self.take(len)?;
+                self.charge(len)?;
+                Ok(text.to_vec())
             }
         }
     }

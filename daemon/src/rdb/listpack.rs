@@ -4,6 +4,8 @@
 //!  all bytes: 4 | entries, or 0xffff: 2 | entry | … | 0xff
 //!  entry: what it is, with a length or an integer | string | how long both are, 7 bits a byte, to be read from the end
 //! ```
+//!
+//! The last part of an entry is its back length. Servers disagree about its size for three entry lengths ([`BackLength`]).
 
 use super::{Damaged, Result};
 use crate::resp::parse_i64;
@@ -11,16 +13,28 @@ use crate::resp::parse_i64;
 const HEAD: usize = 6;
 const END: u8 = 0xff;
 const MANY: u16 = u16::MAX;
+/// Bytes before a string of 4,096 bytes or more.
+const LONG_STRING_HEAD: usize = 5;
+
+/// The form of the back length for entries of 16,383, 2,097,151 and 268,435,455 bytes. No encoding suits both kinds of server,
+/// and by default neither checks a stream when it is restored: the first read of the wrong form aborts the server.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum BackLength {
+    /// With a leading zero byte: Redis before 8.8, Valkey before 9.1.
+    Padded,
+    Minimal,
+}
 
 /// One that is being written.
 pub struct Writer {
+    form: BackLength,
     bytes: Vec<u8>,
     entries: usize,
 }
 
 impl Writer {
-    pub fn new() -> Writer {
-        Writer { bytes: vec![0; HEAD], entries: 0 }
+    pub fn new(form: BackLength) -> Writer {
+        Writer { form, bytes: vec![0; HEAD], entries: 0 }
     }
 
     pub fn integer(&mut self, number: i64) {
@@ -63,7 +77,7 @@ impl Writer {
 
     fn end_entry(&mut self, start: usize) {
         let len = self.bytes.len() - start;
-        let more = back_len(len) - 1;
+        let more = back_len(len, self.form) - 1;
         self.bytes.push((len >> (7 * more)) as u8);
         self.bytes.extend((0..more).rev().map(|nth| (len >> (7 * nth)) as u8 & 0x7f | 0x80));
         self.entries += 1;
@@ -79,15 +93,16 @@ impl Writer {
     }
 }
 
-/// Bytes that say how long an entry is. Redis takes a byte more than needed at the ends of these ranges.
-fn back_len(len: usize) -> usize {
-    match len {
-        0..=127 => 1,
-        128..16_383 => 2,
-        16_383..2_097_151 => 3,
-        2_097_151..268_435_455 => 4,
-        _ => 5,
-    }
+/// Bytes of the back length of an entry of `len` bytes.
+fn back_len(len: usize, form: BackLength) -> usize {
+    let is_padded = form == BackLength::Padded && len > 127;
+    (len + usize::from(is_padded)).ilog2() as usize / 7 + 1
+}
+
+/// Whether a listpack with this string differs between the forms of [`BackLength`].
+pub fn depends_on_form(text: &[u8]) -> bool {
+    let len = text.len() + LONG_STRING_HEAD;
+    back_len(len, BackLength::Padded) != back_len(len, BackLength::Minimal)
 }
 
 /// All entries; integers as text.
@@ -102,7 +117,8 @@ pub fn read(bytes: &[u8]) -> Result<Vec<Vec<u8>>> {
     while rest != [END] {
         let (entry, len) = entry(rest)?;
         entries.push(entry);
-        rest = rest.get(len + back_len(len)..).ok_or(Damaged)?;
+        let form = if rest.get(len) == Some(&0) { BackLength::Padded } else { BackLength::Minimal };
+        rest = rest.get(len + back_len(len, form)..).ok_or(Damaged)?;
     }
     if count == MANY || usize::from(count) == entries.len() { Ok(entries) } else { Err(Damaged) }
 }
@@ -130,7 +146,7 @@ fn entry(bytes: &[u8]) -> Result<(Vec<u8>, usize)> {
         0xe0..0xf0 => string(2, usize::from(first & 0x0f) << 8 | second()?),
         0xf0 => {
             let len = bytes.get(1..5).and_then(|len| len.try_into().ok()).ok_or(Damaged)?;
-            string(5, u32::from_le_bytes(len) as usize)
+            string(LONG_STRING_HEAD, u32::from_le_bytes(len) as usize)
         }
         0xf1 => integer(2),
         0xf2 => integer(3),
@@ -153,7 +169,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn written(strings: &[Vec<u8>]) -> Vec<u8> {
-        let mut writer = Writer::new();
+        let mut writer = Writer::new(BackLength::Padded);
         strings.iter().for_each(|string| writer.string(string));
         writer.finish()
     }
@@ -163,6 +179,27 @@ mod tests {
         let strings = ["a", "1", "-1", "300"].map(|text| text.as_bytes().to_vec());
         let expected = b"\x12\0\0\0\x04\0\x81a\x02\x01\x01\xdf\xff\x02\xc1\x2c\x02\xff";
         assert_eq!(written(&strings), expected);
+    }
+
+    #[test]
+    fn both_forms_of_the_back_length_are_written_and_read() {
+        for (len, padded, minimal) in [
+            (16_377, &[0x7f, 0xfe][..], &[0x7f, 0xfe][..]),
+            (16_378, &[0, 0xff, 0xff], &[0x7f, 0xff]),
+            (16_379, &[1, 0x80, 0x80], &[1, 0x80, 0x80]),
+            (2_097_146, &[0, 0xff, 0xff, 0xff], &[0x7f, 0xff, 0xff]),
+        ] {
+            let text = vec![b'x'; len];
+            assert_eq!(depends_on_form(&text), padded != minimal);
+            for (form, back_length) in [(BackLength::Padded, padded), (BackLength::Minimal, minimal)] {
+                let mut writer = Writer::new(form);
+                writer.string(&text);
+                writer.integer(0);
+                let bytes = writer.finish();
+                assert_eq!(bytes[HEAD + LONG_STRING_HEAD + len..], [back_length, &[0, 1, END]].concat());
+                assert_eq!(read(&bytes), Ok(vec![text.clone(), b"0".to_vec()]));
+            }
+        }
     }
 
     proptest! {

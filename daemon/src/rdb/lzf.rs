@@ -13,18 +13,20 @@ const COPIED_MIN: usize = 3;
 const COPIED_MAX: usize = 264;
 const PLAIN_MAX: usize = 32;
 /// Places of what begins with three bytes, by a hash of these.
-const PLACES_BITS: u32 = 14;
+const PLACES_BITS_MAX: u32 = 14;
 /// Redis keeps a string as it is unless this much is saved.
 const SAVED_MIN: usize = 4;
 
 /// None if it would not become shorter.
 pub fn compress(text: &[u8]) -> Option<Vec<u8>> {
     let max = text.len().checked_sub(SAVED_MIN)?;
-    let mut places = vec![usize::MAX; 1 << PLACES_BITS];
+    // No larger than the text needs: a collection has many short strings, and each clears a table of its own.
+    let places_bits = (text.len().ilog2() + 1).min(PLACES_BITS_MAX);
+    let mut places = vec![usize::MAX; 1 << places_bits];
     let (mut out, mut at, mut plain) = (Vec::with_capacity(max), 0, 0);
     while at + COPIED_MIN <= text.len() && out.len() <= max {
         let begin = u32::from_le_bytes([text[at], text[at + 1], text[at + 2], 0]);
-        let hash = begin.wrapping_mul(0x9e37_79b1) >> (u32::BITS - PLACES_BITS);
+        let hash = begin.wrapping_mul(0x9e37_79b1) >> (u32::BITS - places_bits);
         let before = std::mem::replace(&mut places[hash as usize], at);
         let is_near = before < at && at - before <= DISTANCE_MAX;
         let most = if is_near { COPIED_MAX.min(text.len() - at) } else { 0 };

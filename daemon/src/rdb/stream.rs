@@ -6,7 +6,8 @@
 //! ```
 
 use super::bytes::{Reader, put_len, put_string};
-use super::{Damaged, Result, listpack};
+use super::listpack::{self, BackLength};
+use super::{Damaged, Result};
 
 /// Of an entry: milliseconds, and a number among those of that time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
@@ -91,8 +92,13 @@ impl Id {
 }
 
 impl Stream {
-    pub fn put(&self, out: &mut Vec<u8>) {
-        let nodes = nodes(&self.entries);
+    /// Whether its payload differs between the forms of [`BackLength`].
+    pub(super) fn depends_on_form(&self) -> bool {
+        self.entries.iter().flat_map(|entry| &entry.fields).any(|text| listpack::depends_on_form(text))
+    }
+
+    pub(super) fn put(&self, out: &mut Vec<u8>, form: BackLength) {
+        let nodes = nodes(&self.entries, form);
         put_len(out, nodes.len() as u64);
         for (first, node) in nodes {
             put_string(out, &first.bytes());
@@ -107,13 +113,13 @@ impl Stream {
         self.groups.iter().for_each(|group| group.put(out));
     }
 
-    /// `version`: the second tells of removed entries, the third when consumers were active.
+    /// `version`: 2 adds the counters of entries, 3 when consumers were active, 4 idempotent producers, 5 entries released by XNACK.
     pub fn read(reader: &mut Reader<'_>, version: u8) -> Result<Stream> {
         let nodes = reader.many(|reader| {
             let first = reader.string()?.try_into().map_err(|_| Damaged)?;
-            read_node(Id::from_bytes(first), &reader.string()?)
+            read_node(Id::from_bytes(first), &reader.string()?, reader)
         })?;
-        let entries = nodes.concat();
+        let entries: Vec<Entry> = nodes.into_iter().flatten().collect();
         let (len, last) = (reader.len()?, Id::read(reader)?);
         let (deleted, added) = if version >= 2 {
             Id::read(reader)?;
@@ -121,13 +127,39 @@ impl Stream {
         } else {
             (Id::default(), len)
         };
-        let groups = reader.many(|reader| Group::read(reader, version))?;
+        let mut groups = reader.many(|reader| Group::read(reader, version))?;
+        if version == 1 {
+            groups.iter_mut().for_each(|group| group.read = entries_read(&entries, last, group.last));
+        }
+        if version >= 4 {
+            skip_idempotent_producers(reader)?;
+        }
         let ascend = entries.windows(2).all(|pair| pair[0].id < pair[1].id);
         if len != entries.len() as u64 || !ascend || entries.last().is_some_and(|entry| entry.id > last) {
             return Err(Damaged);
         }
         Ok(Stream { entries, last, deleted, added, groups })
     }
+}
+
+/// How many entries a group has read, for a payload without that counter. As in Redis, it is known only at the stream's ends.
+fn entries_read(entries: &[Entry], last: Id, delivered: Id) -> Option<u64> {
+    match entries.first() {
+        None => Some(0),
+        Some(_) if delivered == last => Some(entries.len() as u64),
+        Some(first) => (delivered <= first.id).then_some(u64::from(delivered == first.id)),
+    }
+}
+
+/// What `XADD … IDMP` remembers, to recognise a retry.
+fn skip_idempotent_producers(reader: &mut Reader<'_>) -> Result<()> {
+    let (_duration_s, _size_max) = (reader.len()?, reader.len()?);
+    reader.many(|reader| {
+        reader.string()?;
+        reader.many(|reader| reader.string().and_then(|_| Id::read(reader))).map(drop)
+    })?;
+    let (_added, _duplicates) = (reader.len()?, reader.len()?);
+    Ok(())
 }
 
 impl Group {
@@ -142,12 +174,15 @@ impl Group {
             put_len(out, open.count);
         }
         put_len(out, self.consumers.len() as u64);
-        for (place, consumer) in self.consumers.iter().enumerate() {
+        let mut pending = vec![Vec::new(); self.consumers.len()];
+        for open in &self.open {
+            pending.get_mut(open.consumer).into_iter().for_each(|own| own.push(open.id));
+        }
+        for (consumer, own) in self.consumers.iter().zip(pending) {
             put_string(out, &consumer.name);
             out.extend_from_slice(&consumer.seen_ms.to_le_bytes());
-            let own = || self.open.iter().filter(|open| open.consumer == place);
-            put_len(out, own().count() as u64);
-            own().for_each(|open| out.extend_from_slice(&open.id.bytes()));
+            put_len(out, own.len() as u64);
+            own.iter().for_each(|id| out.extend_from_slice(&id.bytes()));
         }
     }
 
@@ -161,21 +196,32 @@ impl Group {
             Ok(Open { id, since_ms: u64::from_le_bytes(reader.array()?), count: reader.len()?, consumer: NOBODY })
         })?;
         open.sort_by_key(|open| open.id);
+        let mut read_pending_of = |consumer: usize, reader: &mut Reader<'_>| {
+            reader.many(|reader| {
+                let id = Id::from_bytes(reader.array()?);
+                let at = open.binary_search_by_key(&id, |open| open.id).map_err(|_| Damaged)?;
+                open[at].consumer = consumer;
+                Ok(id)
+            })
+        };
         let mut consumers: Vec<Consumer> = Vec::new();
         reader.many(|reader| {
             let (name, seen_ms) = (reader.string()?, u64::from_le_bytes(reader.array()?));
             if version >= 3 {
                 reader.array::<8>()?;
             }
-            reader.many(|reader| {
-                let id = Id::from_bytes(reader.array()?);
-                let at = open.binary_search_by_key(&id, |open| open.id).map_err(|_| Damaged)?;
-                open[at].consumer = consumers.len();
-                Ok(())
-            })?;
+            read_pending_of(consumers.len(), reader)?;
             consumers.push(Consumer { name, seen_ms });
             Ok(())
         })?;
+        if version >= 5 {
+            // Released entries have no consumer, which Redis shows as an empty name. Here a consumer of that name holds them.
+            let unnamed = consumers.iter().position(|consumer| consumer.name.is_empty());
+            let released = read_pending_of(unnamed.unwrap_or(consumers.len()), reader)?;
+            if unnamed.is_none() && !released.is_empty() {
+                consumers.push(Consumer { name: Vec::new(), seen_ms: 0 });
+            }
+        }
         if open.iter().any(|open| open.consumer == NOBODY) || open.windows(2).any(|pair| pair[0].id == pair[1].id) {
             return Err(Damaged);
         }
@@ -184,7 +230,7 @@ impl Group {
 }
 
 /// Entries by the hundred, each with the name of its first.
-fn nodes(mut entries: &[Entry]) -> Vec<(Id, Vec<u8>)> {
+fn nodes(mut entries: &[Entry], form: BackLength) -> Vec<(Id, Vec<u8>)> {
     let mut nodes = Vec::new();
     while let Some(first) = entries.first() {
         let (mut bytes, mut len) = (0, 0);
@@ -193,17 +239,17 @@ fn nodes(mut entries: &[Entry]) -> Vec<(Id, Vec<u8>)> {
             len += 1;
         }
         let (own, rest) = entries.split_at(len);
-        nodes.push((first.id, node(own)));
+        nodes.push((first.id, node(own, form)));
         entries = rest;
     }
     nodes
 }
 
-fn node(entries: &[Entry]) -> Vec<u8> {
+fn node(entries: &[Entry], form: BackLength) -> Vec<u8> {
     let first = &entries[0];
     let names = |entry: &Entry| entry.fields.iter().step_by(2).cloned().collect::<Vec<_>>();
     let common = names(first);
-    let mut out = listpack::Writer::new();
+    let mut out = listpack::Writer::new(form);
     out.integer(entries.len() as i64);
     out.integer(0);
     out.integer(common.len() as i64);
@@ -226,7 +272,7 @@ fn node(entries: &[Entry]) -> Vec<u8> {
     out.finish()
 }
 
-fn read_node(first: Id, bytes: &[u8]) -> Result<Vec<Entry>> {
+fn read_node(first: Id, bytes: &[u8], reader: &mut Reader<'_>) -> Result<Vec<Entry>> {
     let mut items = listpack::read(bytes)?.into_iter();
     let mut next = || items.next().ok_or(Damaged);
     let number = |text: Vec<u8>| crate::resp::parse_i64(&text).ok_or(Damaged);
@@ -244,6 +290,7 @@ fn read_node(first: Id, bytes: &[u8]) -> Result<Vec<Entry>> {
         let mut fields = Vec::new();
         if flags & SAME_FIELDS != 0 {
             for name in &names {
+                reader.charge(name.len())?;
                 fields.extend([name.clone(), next()?]);
             }
         } else {

@@ -68,15 +68,15 @@ fn golden_bytes() {
 }
 
 #[test]
-fn a_dump_of_another_version_or_with_another_checksum_is_foreign() {
+fn a_payload_with_a_wrong_checksum_is_refused() {
     let dump = Value::String(b"10".to_vec()).dump();
     for at in 0..dump.len() {
         let mut torn = dump.clone();
         torn[at] ^= 1;
-        assert_eq!(Value::restore(&torn, MAX), Err(Refusal::Foreign), "byte {at}");
+        assert_eq!(Value::restore(&torn, MAX), Err(RestoreError::Checksum), "byte {at}");
     }
-    assert_eq!(Value::restore(&dump[2..], MAX), Err(Refusal::Foreign));
-    assert_eq!(Value::restore(b"", MAX), Err(Refusal::Foreign));
+    assert_eq!(Value::restore(&dump[2..], MAX), Err(RestoreError::Checksum));
+    assert_eq!(Value::restore(b"", MAX), Err(RestoreError::Checksum));
 }
 
 /// With a checksum that is right.
@@ -94,9 +94,37 @@ fn what_promises_too_much_is_refused() {
         b"\x00\xc3\x01\x80\xff\xff\xff\xff\x00",          // a compressed string that would be as long
         b"\x02\x02\x01a\x01a",                            // a set with the same member twice
         b"\x02\x00",                                      // an empty one
-        b"\x06",                                          // a module's
     ] {
-        assert_eq!(Value::restore(&signed(value), MAX), Err(Refusal::Damaged), "{}", value.escape_ascii());
+        assert_eq!(Value::restore(&signed(value), MAX), Err(RestoreError::Damaged), "{}", value.escape_ascii());
+    }
+}
+
+#[test]
+fn a_short_payload_cannot_claim_unbounded_memory() {
+    let mut value = b"\x01\x02\x01a\xc3\x01\x80".to_vec();
+    value.extend_from_slice(&(DECODED_MAX as u32).to_be_bytes());
+    value.push(0);
+    assert_eq!(Value::restore(&signed(&value), DECODED_MAX), Err(RestoreError::TooLarge));
+}
+
+#[test]
+fn payloads_are_converted_for_the_server_that_reads_them() {
+    let entries = vec![Entry { id: Id { ms: 1, number: 1 }, fields: vec![b"f".to_vec(), vec![b'x'; 16_378]] }];
+    let stream = Value::Stream(Stream { entries, last: Id { ms: 1, number: 1 }, added: 1, ..Stream::default() });
+    let hash = Value::HashWithTimes(vec![(b"a".to_vec(), b"1".to_vec(), 1 << 42), (b"b".to_vec(), b"2".to_vec(), 0)]);
+    for (info, stream_version, hash_version) in [
+        ("", 14, 12),
+        ("redis_version:7.4.2\r\n", 10, 12),
+        ("redis_version:8.6.2\r\n", 10, 12),
+        ("redis_version:8.10.0\r\n", 14, 12),
+        ("redis_version:7.2.4\r\nvalkey_version:9.0.3\r\n", 10, 80),
+        ("redis_version:7.2.4\r\nvalkey_version:9.1.0\r\n", 80, 80),
+    ] {
+        for (value, version) in [(&stream, stream_version), (&hash, hash_version)] {
+            let converted = convert(&value.dump(), Target::from_info(info.as_bytes())).into_owned();
+            assert_eq!(super::signed(&converted).unwrap().1, version, "{info}");
+            assert_eq!(Value::restore(&converted, MAX).as_ref(), Ok(value), "{info}");
+        }
     }
 }
 

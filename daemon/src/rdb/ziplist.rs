@@ -1,10 +1,11 @@
-//! Ziplists and sets of integers: what Redis before 7.0 kept small collections in. They are only read.
+//! Ziplists, zipmaps and sets of integers: what Redis before 7.0 kept small collections in. They are only read.
 //!
 //! ```text
 //!  all bytes: 4 | place of the last entry: 4 | entries, or 0xffff: 2 | entry | … | 0xff
 //!  entry: length of the one before it: 1, or 0xfe and 4 | what it is, with a length or an integer | string or integer
 //! ```
 
+use super::bytes::Reader;
 use super::listpack::integer;
 use super::{Damaged, Result};
 
@@ -72,6 +73,31 @@ pub fn read_intset(bytes: &[u8]) -> Result<Vec<Vec<u8>>> {
         return Err(Damaged);
     }
     Ok(integers.chunks(width).map(|bytes| integer(bytes).to_string().into_bytes()).collect())
+}
+
+/// The fields and values of a hash of Redis before 2.6.
+///
+/// ```text
+///  pairs, or 254: 1 | length | field | length | unused bytes: 1 | value | those bytes | … | 0xff
+///  length: 1, or 0xfe and 4
+/// ```
+pub fn read_zipmap(bytes: &[u8]) -> Result<Vec<Vec<u8>>> {
+    let mut reader = Reader::new(bytes, bytes.len());
+    let count = reader.byte()?;
+    let mut entries = Vec::new();
+    loop {
+        let len = match reader.byte()? {
+            END => break,
+            LONG_BEFORE => u32::from_le_bytes(reader.array()?) as usize,
+            len => usize::from(len),
+        };
+        let is_value = entries.len() % 2 == 1;
+        let unused = if is_value { reader.byte()? } else { 0 };
+        entries.push(reader.take(len)?.to_vec());
+        reader.take(usize::from(unused))?;
+    }
+    let is_counted = count >= LONG_BEFORE || 2 * usize::from(count) == entries.len();
+    if is_counted && reader.is_at_end() { Ok(entries) } else { Err(Damaged) }
 }
 
 #[cfg(test)]

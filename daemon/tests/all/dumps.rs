@@ -1,5 +1,7 @@
 //! Values that go from redis-server to us and back by DUMP and RESTORE, and are the same.
 
+mod payloads;
+
 use crate::common::redis::Redis;
 use crate::common::{Client, Server};
 use crate::compat::Random;
@@ -90,4 +92,155 @@ fn values_go_from_redis_to_us_and_back() {
         assert_eq!(before.0, after.0, "value {nth}");
         assert_eq!(of_stream(&before.1), of_stream(&after.1), "value {nth}");
     }
+}
+
+fn restore(client: &mut Client, key: &str, hex: &str) -> String {
+    let payload: Vec<u8> =
+        (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect();
+    let reply = match key {
+        "" => client.call(&[&b"FUNCTION"[..], b"RESTORE", &payload, b"REPLACE"]),
+        key => client.call(&[b"RESTORE", key.as_bytes(), b"0", &payload, b"REPLACE"]),
+    };
+    flat(&reply)
+}
+
+/// The strings and numbers of a reply, separated by spaces.
+pub fn flat(reply: &Value) -> String {
+    match (reply.as_array(), reply.as_integer(), reply.as_bytes()) {
+        (Some(items), ..) => items.iter().map(flat).collect::<Vec<_>>().join(" "),
+        (_, Some(number), _) => number.to_string(),
+        (.., Some(text)) => String::from_utf8_lossy(text).into_owned(),
+        _ => "nil".to_owned(),
+    }
+}
+
+#[track_caller]
+pub fn expect(client: &mut Client, lines: &[(&str, &str)]) {
+    for (line, expected) in lines {
+        assert_eq!(flat(&client.words(line)), *expected, "{line}");
+    }
+}
+
+#[test]
+fn payloads_of_redis_8_and_valkey_9_are_restored() {
+    let server = Server::start(&["--durability", "none"]);
+    let mut client = server.client();
+    for (keys, pending) in [(payloads::REDIS_8_8, "2 1-1 2-1  1 c 1"), (payloads::VALKEY_9_1, "2 1-1 2-1 c 2")] {
+        keys.iter().for_each(|(key, hex)| assert_eq!(restore(&mut client, key, hex), "OK", "{key}"));
+        expect(
+            &mut client,
+            &[
+                ("GET a", "hi"),
+                ("LRANGE l 0 -1", "a 1"),
+                ("SMEMBERS s", "a"),
+                ("SMEMBERS i", "1 2"),
+                ("ZRANGE z 0 -1 WITHSCORES", "a 1.5"),
+                ("HGETALL h", "a 1 b 2"),
+                ("HPEXPIRETIME h FIELDS 2 a b", "4000000000000 -1"),
+                ("XRANGE x - +", "1-1 a 1 2-1 a 2"),
+                ("XPENDING x g", pending),
+                ("XCLAIM x g other 0 2-1 JUSTID", "2-1"),
+            ],
+        );
+    }
+    assert_eq!(restore(&mut client, "y", payloads::STREAM_WITH_PRODUCER), "OK");
+    assert_eq!(client.integer("XLEN y"), 2);
+    assert_eq!(restore(&mut client, "long", payloads::STREAM_WITH_MINIMAL_BACK_LENGTH), "OK");
+    assert_eq!(flat(&client.words("XRANGE long - +")), format!("1-1 f {} 2-1 f y", "x".repeat(16_378)));
+    for hex in payloads::FUNCTIONS {
+        client.ok("FUNCTION FLUSH");
+        assert_eq!(restore(&mut client, "", hex), "OK");
+        assert_eq!(client.integer("FCALL f 0"), 1);
+    }
+    let refusal = restore(&mut client, "array", payloads::ARRAY);
+    assert_eq!(refusal, "ERR Bad data format: RDB type 28 (an array) is not supported");
+}
+
+#[test]
+fn payloads_of_old_types_are_restored() {
+    let server = Server::start(&["--durability", "none"]);
+    let mut client = server.client();
+    assert_eq!(restore(&mut client, "map", payloads::ZIPMAP), "OK");
+    assert_eq!(restore(&mut client, "h", payloads::HASH_OF_RELEASE_CANDIDATE), "OK");
+    expect(&mut client, &[("HGETALL map", "a 1 bb "), ("HPEXPIRETIME h FIELDS 2 a b", "4000000000000 -1")]);
+    assert_eq!(restore(&mut client, "x", payloads::STREAM_WITHOUT_COUNTERS), "OK");
+    let groups = client.words("XINFO GROUPS x");
+    let read = groups.as_array().unwrap().iter().map(|group| flat(&group.as_array().unwrap()[9]));
+    assert_eq!(read.collect::<Vec<_>>(), ["0", "1", "nil", "2"]);
+}
+
+/// The servers of each kind that this machine has, with strict checks of payloads.
+fn peers() -> impl Iterator<Item = Redis> {
+    const FLAGS: &[&str] = &["--sanitize-dump-payload", "yes"];
+    let newer = ["CORERING_TEST_REDIS_8", "CORERING_TEST_VALKEY"].map(|variable| Redis::named_by(variable, FLAGS));
+    Redis::start(FLAGS).into_iter().chain(newer.into_iter().flatten())
+}
+
+/// Servers disagree about the encoding of strings of these lengths, and abort on reading the wrong one.
+#[test]
+fn a_stream_is_read_correctly_or_refused_and_always_migrated() {
+    let server = Server::start(&["--durability", "none"]);
+    let (mut ours, peers) = (server.client(), peers().collect::<Vec<_>>());
+    for (len, version) in [(16_377, 10), (16_378, 14), (16_379, 10), (2_097_146, 14)] {
+        ours.words("DEL x");
+        ours.call(&["XADD", "x", "1-1", "f", &"x".repeat(len)]);
+        ours.words("XADD x 2-1 f y");
+        let (entries, dump) = (ours.words("XRANGE x - +"), ours.words("DUMP x"));
+        assert_eq!(bytes(&dump).last_chunk::<10>().unwrap()[..2], [version, 0], "{len}");
+        ours.call(&[&b"RESTORE"[..], b"x", b"0", bytes(&dump), b"REPLACE"]);
+        assert!(ours.words("XRANGE x - +") == entries, "{len}");
+        for peer in &peers {
+            let mut other = peer.client();
+            match flat(&other.call(&[&b"RESTORE"[..], b"x", b"0", bytes(&dump), b"REPLACE"])).as_str() {
+                "OK" => assert!(other.words("XRANGE x - +") == entries, "{len}"),
+                refusal => assert_eq!((refusal, version), ("ERR DUMP payload version or checksum are wrong", 14)),
+            }
+            other.words("DEL x");
+            ours.ok(&format!("MIGRATE 127.0.0.1 {} x 0 60000 COPY", peer.port));
+            assert!(other.words("XRANGE x - +") == entries, "{len}");
+        }
+    }
+}
+
+#[test]
+fn a_hash_with_expiring_fields_is_migrated_to_each_server_that_has_them() {
+    let server = Server::start(&["--durability", "none"]);
+    let mut ours = server.client();
+    for peer in peers() {
+        let mut other = peer.client();
+        ours.words("HSET h a 1 b 2");
+        ours.words("HPEXPIREAT h 4000000000000 FIELDS 1 a");
+        let migrated = ours.text(&format!("MIGRATE 127.0.0.1 {} h 0 60000", peer.port));
+        if other.words("HTTL h FIELDS 1 a").is_error() {
+            assert!(migrated.starts_with("ERR Target instance replied") && ours.integer("HLEN h") == 2, "{migrated}");
+            continue;
+        }
+        assert_eq!((migrated.as_str(), ours.integer("EXISTS h")), ("OK", 0));
+        expect(&mut other, &[("HMGET h a b", "1 2"), ("HPEXPIRETIME h FIELDS 2 a b", "4000000000000 -1")]);
+    }
+}
+
+/// Each page is stored under the collection's key, so the longest key makes a large collection of a short payload.
+#[test]
+fn a_collection_above_the_limit_of_a_batch_is_restored_under_the_longest_key() {
+    let home = tempfile::tempdir().unwrap();
+    let (dir, flags) = (home.path().join("data"), ["--shards", "1"]);
+    let mut server = Server::start_in(&dir, &flags);
+    let (mut client, key, value) = (server.client(), "k".repeat(64 << 10), "v".repeat(400));
+    let mut restore_fields = |count: usize| {
+        let fields = (0..count).flat_map(|nth| [nth.to_string(), value.clone()]);
+        client.call(&["HSET", "h"].map(str::to_owned).into_iter().chain(fields).collect::<Vec<_>>());
+        let dump = client.words("DUMP h");
+        flat(&client.call(&[b"RESTORE", key.as_bytes(), b"86400000", bytes(&dump), b"REPLACE"]))
+    };
+    assert_eq!(restore_fields(2100), "OK");
+    let refusal = restore_fields(9000);
+    assert!(refusal.contains("at most 536870912"), "{refusal}");
+    assert_eq!(client.integer(&format!("HSET {key} later 1")), 1);
+    server.kill();
+    let server = Server::start_in(&dir, &flags);
+    let mut client = server.client();
+    assert!(client.integer(&format!("TTL {key}")) > 80_000);
+    assert_eq!(client.words(&format!("HVALS {key}")).as_array().unwrap().len(), 2101);
+    assert_eq!(flat(&client.words(&format!("HMGET {key} 2099 later"))), format!("{value} 1"));
 }

@@ -6,7 +6,7 @@ use super::expiry::date;
 use super::portable;
 use crate::command::args::integer;
 use crate::command::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
-use crate::rdb::{Refusal, Value};
+use crate::rdb::{DECODED_MAX, RestoreError, Value};
 use crate::resp::{KeptRequest, Request};
 use crate::step::asker::Asker;
 use crate::step::cell::Answer;
@@ -29,12 +29,14 @@ pub const COMMANDS: &[Command] = &[
         .tips(&["nondeterministic_output"])
         .usage("<key>")
         .complexity(PER_PART)
+        .differs("Valkey reads a hash with expiring fields only from `MIGRATE`. Servers other than Redis 8.8 or later read a stream with a string of exactly 16,378, 2,097,146 or 268,435,450 bytes only from `MIGRATE`.")
         .summary("Returns a key's value as RESTORE takes it, here or in Redis."),
     row("restore", -4, "2.6.0", Flags::WRITE.or(Flags::DENYOOM), Handler::Keys(restore))
         .categories(Categories::KEYSPACE.or(Categories::DANGEROUS))
         .keys(PUT)
         .usage("<key> <ttl> <serialized-value> [REPLACE] [ABSTTL] [IDLETIME <seconds>] [FREQ <frequency>]")
         .complexity(PER_PART)
+        .differs("Takes payloads of Redis and Valkey, up to 512 MiB as stored. Arrays and values of modules are refused. A stream's idempotent producers are not kept; entries released by `XNACK` go to a consumer with an empty name.")
         .summary("Has a key hold the value that DUMP returned, here or in Redis."),
     row("restore-asking", -4, "3.0.0", Flags::WRITE.or(Flags::DENYOOM).or(Flags::ASKING), Handler::Keys(restore))
         .categories(Categories::KEYSPACE.or(Categories::DANGEROUS))
@@ -88,16 +90,26 @@ impl Options {
     }
 }
 
+fn refused(error: RestoreError) -> CommandError {
+    match error {
+        RestoreError::Checksum => CommandError::fixed("ERR DUMP payload version or checksum are wrong"),
+        RestoreError::Damaged => CommandError::fixed("ERR Bad data format"),
+        RestoreError::Unsupported(kind, name) => {
+            CommandError::text(format!("ERR Bad data format: RDB type {kind} ({name}) is not supported"))
+        }
+        RestoreError::TooLarge => CommandError::text(format!(
+            "ERR the value takes more than {DECODED_MAX} bytes, the limit of RESTORE; copy it in parts"
+        )),
+    }
+}
+
 fn restore<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     let options = Options::parse(request.skip(4))?;
     let (now_ms, max) = (asker.wall_ms(), asker.settings().value_len_max() as usize);
     let read = || -> Result<_, CommandError> {
         let ttl = integer(request.arg(2))?;
         let ttl = u64::try_from(ttl).map_err(|_| CommandError::fixed("ERR Invalid TTL value, must be >= 0"))?;
-        let value = Value::restore(request.arg(3), max).map_err(|refusal| match refusal {
-            Refusal::Foreign => CommandError::fixed("ERR DUMP payload version or checksum are wrong"),
-            Refusal::OtherType | Refusal::Damaged => CommandError::fixed("ERR Bad data format"),
-        })?;
+        let value = Value::restore(request.arg(3), max).map_err(refused)?;
         let expiry = match ttl {
             0 => Expiry::NEVER,
             ttl if options.absolute => date(ttl as i64),

@@ -39,7 +39,8 @@ pub fn read(found: &Found<'_>) -> Result<Option<Value>, CommandError> {
                 _ => Value::Stream(read_stream(&entries, &collection.tree(FACTS)?)?),
             })
         })
-        .map(Some)
+        // All fields have expired, and the key has not been removed yet.
+        .map(|value| Some(value).filter(|value| !matches!(value, Value::Hash(fields) if fields.is_empty())))
 }
 
 fn all<T>(tree: &Tree<'_>, mut f: impl FnMut(&[u8], &[u8]) -> T) -> Result<Vec<T>, CommandError> {
