@@ -24,6 +24,10 @@ const ROOM_MIN: usize = 1 << 10;
 const ROOM_MAX: usize = 64 << 10;
 /// An idle decoder keeps no more than this.
 const IDLE_CAPACITY_MAX: usize = 64 << 10;
+/// A buffer of this size or more is large: it grows in few steps, and is freed as soon as its request has been handed on.
+const LARGE: usize = 1 << 20;
+/// A large buffer grows by at most this factor. Memory that is reserved and not written yet costs only addresses.
+const LARGE_GROWTH: usize = 8;
 const SPANS_KEPT_MAX: usize = 1 << 10;
 
 /// What a peer may send. Values over `kept_bulk_len` are read past and refused with an answer; over `bulk_len` the
@@ -154,6 +158,11 @@ impl<'a> Request<'a> {
     /// Without the first `n` arguments.
     pub fn skip(&self, n: usize) -> Request<'a> {
         Request { bytes: self.bytes, spans: self.spans.get(n..).unwrap_or_default() }
+    }
+
+    /// Only the first `n` arguments.
+    pub fn take(&self, n: usize) -> Request<'a> {
+        Request { bytes: self.bytes, spans: self.spans.get(..n).unwrap_or(self.spans) }
     }
 }
 
@@ -301,9 +310,7 @@ impl Decoder {
             self.buf = Vec::with_capacity(room);
         }
         if self.buf.capacity() - self.buf.len() < room {
-            // Doubling follows what was sent: a peer that only announces a long value holds no memory for it.
-            let room = room.max(self.buf.len().min(self.wanted()));
-            self.buf.reserve_exact(room);
+            self.buf.reserve_exact(self.growth(room));
         }
         std::mem::take(&mut self.buf)
     }
@@ -337,11 +344,34 @@ impl Decoder {
         !matches!(self.state, State::Start) || self.at < self.buf.len()
     }
 
-    /// Bytes still to come for the value in hand.
-    fn wanted(&self) -> usize {
-        match self.state {
-            State::BulkData { len, .. } => (len as usize + 2).saturating_sub(self.buf.len() - self.at),
-            _ => 0,
+    /// Bytes to add to a full buffer, at least `room`. It follows what was sent: a peer that only announces a long value holds no
+    /// memory for it. Each step copies the buffer, so the steps of a large request are few, and the last copies a small part of it.
+    fn growth(&self, room: usize) -> usize {
+        let held = self.buf.len();
+        let (missing, to_come) = match self.state {
+            State::BulkData { left, len } => ((self.at + len as usize + 2).saturating_sub(held), left as usize - 1),
+            State::BulkHeader { left } => (0, left as usize),
+            _ => return room,
+        };
+        if held < LARGE {
+            return room.max(held.min(missing));
+        }
+        // The elements to come are expected to be like those so far, or a little longer.
+        let expected = (self.at / self.spans.len().max(1)).saturating_mul(to_come);
+        let margin = if to_come > 0 { held / 8 } else { 0 };
+        let mut size = (held + missing + margin + 2 * ROOM_MAX).saturating_add(expected).saturating_add(expected / 8);
+        while size > LARGE_GROWTH * held {
+            size /= LARGE_GROWTH / 2;
+        }
+        size - held
+    }
+
+    /// Frees the buffer of a large request that has been handled, so that it is not held while the reply is awaited.
+    pub fn free_large_request(&mut self) {
+        if self.at - self.start >= LARGE && matches!(self.state, State::Start) {
+            self.buf = self.buf.split_off(self.at);
+            (self.start, self.at, self.searched) = (0, 0, 0);
+            self.release();
         }
     }
 

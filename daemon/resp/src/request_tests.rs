@@ -260,3 +260,36 @@ proptest! {
         decode_in_pieces(&bytes, &[3; 200], &LIMITS);
     }
 }
+
+/// Feeds a request as a socket would. Returns the bytes that the growth of the buffer had to copy.
+fn copied_while_receiving(decoder: &mut Decoder, bytes: &[u8]) -> usize {
+    let limits = Limits { bulk_len: 1 << 30, kept_bulk_len: 1 << 30, kept_request_len: 1 << 30, ..LIMITS };
+    let (mut copied, mut capacity) = (0, 0);
+    for piece in bytes.chunks(50_000) {
+        assert!(matches!(decoder.next(&limits), Ok(Next::Incomplete)));
+        let mut buf = decoder.lend();
+        assert!(buf.capacity() <= 8 * buf.len() + (256 << 10), "{} bytes for {}", buf.capacity(), buf.len());
+        if std::mem::replace(&mut capacity, buf.capacity()) != buf.capacity() {
+            copied += buf.len();
+        }
+        buf.extend_from_slice(piece);
+        decoder.restore(buf, piece.len());
+    }
+    assert!(matches!(decoder.next(&limits), Ok(Next::Request(_))));
+    copied
+}
+
+#[test]
+fn a_large_request_is_copied_little_and_freed_once_it_is_handled() {
+    let bulk = |len: usize| [format!("${len}\r\n").as_bytes(), &vec![b'v'; len], b"\r\n"].concat();
+    let one_value = [b"*3\r\n".to_vec(), bulk(3), bulk(1), bulk(64 << 20)].concat();
+    let many_values = [b"*64000\r\n".to_vec(), bulk(1000).repeat(64_000)].concat();
+    for request in [one_value, many_values] {
+        let mut decoder = Decoder::new();
+        let copied = copied_while_receiving(&mut decoder, &[&request[..], b"PING\r\n"].concat());
+        assert!(copied < request.len() * 3 / 4, "{copied} bytes copied for {}", request.len());
+        decoder.free_large_request();
+        assert!(decoder.capacity() < 64 << 10, "{} bytes", decoder.capacity());
+        assert!(matches!(decoder.next(&LIMITS), Ok(Next::Request(request)) if request.arg(0) == b"PING"));
+    }
+}

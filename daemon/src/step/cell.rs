@@ -4,7 +4,7 @@ use corering_engine::{After, Edit, Expiry, Keyspace, Kind, SessionId, Tx, ValueR
 
 use super::errors::CommandError;
 use super::events::{Event as KeyEvent, KeyEvents};
-use super::fields;
+use super::fields::{self, Budget};
 use super::found::{Found, HASH, Type};
 use super::steps::Told;
 use crate::resp::{Form, Reply};
@@ -181,6 +181,33 @@ impl<'t, 'a> Cell<'t, 'a> {
         f: impl FnOnce(&mut Edit<'_>) -> Result<T, CommandError>,
     ) -> Result<T, CommandError> {
         let (done, after) = self.edit_quietly(of, f)?;
+        self.tell_edit(of, event, after);
+        Ok(done)
+    }
+
+    /// As [`Cell::edit`] for a hash, of which `f` uses only the named fields. Those that have expired are removed first, with a few others.
+    pub fn edit_fields<'f, T>(
+        &mut self,
+        event: &'static str,
+        names: impl IntoIterator<Item = &'f [u8]>,
+        f: impl FnOnce(&mut Edit<'_>) -> Result<T, CommandError>,
+    ) -> Result<T, CommandError> {
+        let (now_ms, mut expired) = (self.tx.now_ms(), 0);
+        let (done, after) = self.edit_quietly(HASH, |hash| {
+            expired = fields::remove_expired(hash, now_ms, Budget::COMMAND)?;
+            if expired > 0 {
+                fields::remove_if_expired(hash, names, now_ms)?;
+            }
+            f(hash)
+        })?;
+        if expired > 0 {
+            self.tell_of(HASH, "hexpired");
+        }
+        self.tell_edit(HASH, event, after);
+        Ok(done)
+    }
+
+    fn tell_edit(&mut self, of: Type, event: &'static str, after: After) {
         if after == After::Changed {
             self.tell_of(of, event);
         }
@@ -188,7 +215,6 @@ impl<'t, 'a> Cell<'t, 'a> {
             self.tell(KeyEvent::Collection { name: event, class: of.class }, Expiry::NEVER);
             self.tell(KeyEvent::Del, Expiry::NEVER);
         }
-        Ok(done)
     }
 
     /// As [`Cell::edit`]; nobody is told.
@@ -201,30 +227,22 @@ impl<'t, 'a> Cell<'t, 'a> {
         if kind.is_some_and(|kind| kind != of.kind) {
             return Err(CommandError::WRONG_TYPE);
         }
-        let (now_ms, mut expired) = (self.tx.now_ms(), 0);
-        let (done, after) = self.tx.edit(self.keyspace, self.key, of.kind, of.trees, |collection| {
-            if of == HASH {
-                expired = fields::remove_expired(collection, now_ms)?;
-            }
-            f(collection)
-        })?;
+        let (done, after) = self.tx.edit(self.keyspace, self.key, of.kind, of.trees, f)?;
         self.is_changed |= after != After::Same;
-        if expired > 0 {
-            self.tell_of(of, "hexpired");
-        }
         if kind.is_none() && after == After::Changed {
             self.tell(KeyEvent::New, Expiry::NEVER);
         }
         Ok((done, after))
     }
 
-    /// Remove the fields of a hash whose time has come.
+    /// Removes a bounded number of a hash's expired fields, or the key if it has no others.
     pub fn remove_expired_fields(&mut self) -> Result<(), CommandError> {
-        let ((), after) = self.edit_quietly(HASH, |_| Ok(()))?;
-        if after == After::Gone {
-            self.tell(KeyEvent::Del, Expiry::NEVER);
+        if self.found()?.field_count()? == 0 {
+            self.tell_of(HASH, "hexpired");
+            return self.delete();
         }
-        Ok(())
+        let now_ms = self.tx.now_ms();
+        self.edit(HASH, "hexpired", |hash| Ok(fields::remove_expired(hash, now_ms, Budget::BACKGROUND).map(drop)?))
     }
 
     /// Have the key hold this collection, whatever it held, or nothing if the collection is empty.

@@ -2,10 +2,9 @@
 //!
 //! Guards: an event is told once its write is durable, in the order of the writes of its key. `expired` is told within about
 //! a tenth of a second of the time: the engine drops expired values without a word, so that their times are kept here. What stood there before
-//! events were switched on, or the server was started, is looked for once somebody listens; so are keys beyond the million that are kept, when
+//! events were switched on, or the server was started, is looked for once somebody listens; so are keys beyond those that fit, when
 //! their time comes nearer. Only of keys that expire while the server is down nobody is told.
 
-use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -14,6 +13,7 @@ use corering_engine::{Client, Expiry, Keyspace};
 use parking_lot::Mutex;
 
 use super::all_keys::look_at_all;
+use super::deadlines::Deadlines;
 use super::hub::{Audience, Hub};
 
 /// Keys whose expiry is watched: those that end first.
@@ -85,71 +85,60 @@ pub struct KeyEvents {
     pub expiry: Expiry,
 }
 
-#[derive(Default)]
 struct Watched {
-    due_ms: HashMap<(Keyspace, Vec<u8>), u64>,
-    order: BTreeSet<(u64, Keyspace, Vec<u8>)>,
-    /// Keys are missing that are not due before this.
-    missing_from_ms: Option<u64>,
+    deadlines: Deadlines,
     /// The stored keys were looked through, or are being.
     is_surveyed: bool,
 }
 
 impl Watched {
     fn set(&mut self, keyspace: Keyspace, key: &[u8], due_ms: Option<u64>) {
-        let place = (keyspace, key.to_vec());
-        if let Some(before) = self.due_ms.remove(&place) {
-            self.order.remove(&(before, keyspace, key.to_vec()));
-        }
-        let Some(due_ms) = due_ms else { return };
-        self.order.insert((due_ms, keyspace, key.to_vec()));
-        self.due_ms.insert(place, due_ms);
-        if self.due_ms.len() > WATCHED_MAX
-            && let Some((due_ms, keyspace, key)) = self.order.pop_last()
-        {
-            self.due_ms.remove(&(keyspace, key));
-            self.missing_from_ms = Some(self.missing_from_ms.map_or(due_ms, |from| from.min(due_ms)));
+        match due_ms {
+            Some(due_ms) => self.deadlines.set((keyspace, key.into()), due_ms),
+            None => self.deadlines.remove(&(keyspace, key.into())),
         }
     }
 }
 
 /// The keys whose end by time will be told.
-#[derive(Default)]
 pub struct Expiries(Mutex<Watched>);
 
+impl Default for Expiries {
+    /// Bounded by the number of keys alone.
+    fn default() -> Expiries {
+        Expiries::new(usize::MAX)
+    }
+}
+
 impl Expiries {
+    pub fn new(bytes_max: usize) -> Expiries {
+        Expiries(Mutex::new(Watched { deadlines: Deadlines::new(WATCHED_MAX, bytes_max), is_surveyed: false }))
+    }
+
     pub fn set(&self, keyspace: Keyspace, key: &[u8], expiry: Expiry) {
         self.0.lock().set(keyspace, key, expiry.unix_ms());
     }
 
     /// One that is over by now.
     pub fn take_due(&self, now_ms: u64) -> Option<(Keyspace, Vec<u8>)> {
-        let mut watched = self.0.lock();
-        let (due_ms, keyspace, key) = watched.order.first()?.clone();
-        (due_ms <= now_ms).then(|| {
-            watched.set(keyspace, &key, None);
-            (keyspace, key)
-        })
+        self.0.lock().deadlines.take_due(now_ms).map(|(keyspace, key)| (keyspace, key.to_vec()))
     }
 
     /// Forget a database's keys, or all.
     pub fn clear(&self, keyspace: Option<Keyspace>) {
         let mut watched = self.0.lock();
-        if keyspace.is_none() {
-            *watched = Watched::default();
-        }
-        watched.due_ms.retain(|(own, _), _| Some(*own) != keyspace);
-        watched.order.retain(|(_, own, _)| Some(*own) != keyspace);
+        watched.deadlines.clear(keyspace);
+        watched.is_surveyed &= keyspace.is_some();
     }
 
     /// Whether the stored keys have to be looked through now; they count as looked through from here on.
     pub fn begin_survey(&self) -> bool {
         let mut watched = self.0.lock();
-        let is_short = watched.missing_from_ms.is_some() && watched.order.len() < WATCHED_MAX / 2;
+        let is_short = watched.deadlines.dropped_from_ms.is_some() && !watched.deadlines.is_half_full();
         if watched.is_surveyed && !is_short {
             return false;
         }
-        (watched.is_surveyed, watched.missing_from_ms) = (true, None);
+        (watched.is_surveyed, watched.deadlines.dropped_from_ms) = (true, None);
         true
     }
 

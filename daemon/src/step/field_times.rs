@@ -1,59 +1,96 @@
-//! Hashes with fields that expire: each is looked at when the time of its next one has come.
+//! Active expiry of hash fields: each hash is visited when its earliest field expires.
 //!
-//! Guards: nobody reads a field that has expired, whether this has run or not (`step/fields.rs`); this gives back its room, and tells of it.
-//! What is known here is lost with the process. A note in the database says that there are such hashes, and the next start looks for them.
+//! Guards: a hash has at most one entry, and the table has a bounded size; hashes that do not fit are found by a scan when their
+//! time has come. Fields are removed in bounded steps, between which the shard serves others.
+//! Does not: hide expired fields (`step/fields.rs` does); this frees their space and publishes the events.
+//! The table is lost with the process. A note in the database says that there are such hashes, and the next start scans for them.
 
-use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use corering_engine::runtime::{Executor, TaskClass};
-use corering_engine::{Client, Error, Keyspace, Tx, WriteOptions};
+use corering_engine::{Client, Error, Keyspace, Pending, Tx, WriteOptions};
 use parking_lot::Mutex;
 
 use super::all_keys::look_at_all;
 use super::cell::Cell;
+use super::deadlines::{Deadlines, Key};
 use super::found::{Found, HASH};
 use super::hub::Hub;
-use super::steps::Told;
+use super::steps::{News, Told};
 
 /// What the server notes for itself. No client reaches this keyspace.
 const NOTES: Keyspace = Keyspace(0xfe00);
 const ARE_THERE: &[u8] = b"fields expire";
+/// Steps that wait for the disk together.
+const STEPS_IN_FLIGHT: usize = 64;
+/// A smaller table is not worth pruning.
+const PRUNED_BYTES_MIN: usize = 256 << 10;
+const PRUNED_PER_TURN: usize = 128;
+/// An entry is made before its write commits, which in a script can be seconds later. Pruning waits for that.
+const PRUNING_DELAY: Duration = Duration::from_secs(5);
 
-#[derive(Default)]
+struct Table {
+    deadlines: Deadlines,
+    /// Deleting a hash leaves its entry, so the table is pruned each time it has doubled: at this size.
+    prune_at_bytes: usize,
+}
+
 pub struct FieldTimes {
-    /// When to look at which hash; more than once, if it was given several times.
-    next: Mutex<BTreeSet<(u64, Keyspace, Vec<u8>)>>,
+    table: Mutex<Table>,
     /// The database says that there are some.
     is_noted: AtomicBool,
     is_searched: AtomicBool,
+    search: Task,
+    expiry: Task,
+    pruning: Task,
+}
+
+/// A background task of which at most one instance runs.
+#[derive(Default)]
+struct Task(Arc<()>);
+
+impl Task {
+    fn is_running(&self) -> bool {
+        Arc::strong_count(&self.0) > 1
+    }
+
+    fn spawn(&self, executor: &dyn Executor, task: impl Future<Output = ()> + 'static) {
+        let running = Arc::clone(&self.0);
+        let task = async move {
+            task.await;
+            drop(running);
+        };
+        executor.spawn(TaskClass::Background, Box::pin(task));
+    }
 }
 
 impl FieldTimes {
-    /// Some fields of this hash expire then.
-    pub fn note(&self, (keyspace, key): (Keyspace, &[u8]), at_ms: u64) {
-        self.next.lock().insert((at_ms, keyspace, key.to_vec()));
+    pub fn new(bytes_max: usize) -> FieldTimes {
+        let table = Table { deadlines: Deadlines::new(usize::MAX, bytes_max), prune_at_bytes: PRUNED_BYTES_MIN };
+        let (is_noted, is_searched, search, expiry, pruning) = Default::default();
+        FieldTimes { table: Mutex::new(table), is_noted, is_searched, search, expiry, pruning }
     }
 
-    fn take_due(&self, now_ms: u64) -> Option<(Keyspace, Vec<u8>)> {
-        let mut next = self.next.lock();
-        if next.first()?.0 > now_ms {
-            return None;
-        }
-        next.pop_first().map(|(_, keyspace, key)| (keyspace, key))
+    /// Some fields of this hash expire then.
+    pub fn note(&self, (keyspace, key): (Keyspace, &[u8]), at_ms: u64) {
+        self.table.lock().deadlines.set_at_most((keyspace, key.into()), at_ms);
     }
 
     /// Look at all keys once more: they lie elsewhere.
     pub fn search_again(&self) {
-        if self.is_noted.load(Ordering::Relaxed) {
-            self.is_searched.store(false, Ordering::Relaxed);
-        }
+        self.is_searched.store(false, Ordering::Relaxed);
     }
 
-    fn is_empty(&self) -> bool {
-        self.next.lock().is_empty()
+    /// Many hashes may have been deleted.
+    pub fn request_pruning(&self) {
+        self.table.lock().prune_at_bytes = 1;
+    }
+
+    fn take_due(&self, now_ms: u64) -> Option<Key> {
+        self.table.lock().deadlines.take_due(now_ms)
     }
 }
 
@@ -68,47 +105,86 @@ impl Hub {
         }
     }
 
-    /// Remove fields whose time has come. Called now and then by one thread.
+    /// Starts the background work that is due. Called now and then by one thread.
     pub fn remove_expired_fields(self: &Arc<Self>, client: &Client, executor: &Rc<dyn Executor>) {
-        let times = &self.field_times;
-        let spawn = |task| executor.spawn(TaskClass::Background, task);
-        if !times.is_searched.swap(true, Ordering::Relaxed) {
-            let (hub, client, executor) = (Arc::clone(self), client.clone(), Rc::clone(executor));
-            spawn(Box::pin(async move {
-                if let Err(error) = search(&hub, &client, &executor).await {
-                    hub.note(&error);
-                }
-            }));
+        let (times, now_ms) = (&self.field_times, client.clock().wall_ms());
+        let worker = || Worker { hub: Arc::clone(self), client: client.clone(), executor: Rc::clone(executor) };
+        let mut table = times.table.lock();
+        let (is_empty, is_due) = (table.deadlines.is_empty(), table.deadlines.is_due(now_ms));
+        let misses_some = !is_due && table.deadlines.dropped_from_ms.is_some_and(|from_ms| from_ms <= now_ms);
+        let searches = !times.search.is_running() && (!times.is_searched.swap(true, Ordering::Relaxed) || misses_some);
+        if searches {
+            table.deadlines.dropped_from_ms = None;
         }
-        if !times.is_empty() && !times.is_noted.swap(true, Ordering::Relaxed) {
-            let (hub, client) = (Arc::clone(self), client.clone());
-            spawn(Box::pin(async move {
-                if let Err(error) = client.put(NOTES, ARE_THERE, b"", WriteOptions::default()).await {
-                    hub.field_times.is_noted.store(false, Ordering::Relaxed);
-                    hub.note(&error);
-                }
-            }));
+        let prunes = !times.pruning.is_running() && table.deadlines.bytes() >= table.prune_at_bytes;
+        if prunes {
+            table.prune_at_bytes = usize::MAX;
         }
-        while let Some((keyspace, key)) = times.take_due(client.clock().wall_ms()) {
-            let (hub, client) = (Arc::clone(self), client.clone());
-            spawn(Box::pin(async move {
-                if let Err(error) = hub.remove_expired_of(&client, keyspace, key).await {
-                    hub.note(&error);
-                }
-            }));
+        drop(table);
+        if !is_empty && !times.is_noted.swap(true, Ordering::Relaxed) {
+            executor.spawn(TaskClass::Background, Box::pin(worker().write_note()));
+        }
+        if searches {
+            times.search.spawn(&**executor, worker().search());
+        }
+        if prunes {
+            times.pruning.spawn(&**executor, worker().prune());
+        }
+        if is_due && !times.expiry.is_running() {
+            times.expiry.spawn(&**executor, worker().expire());
+        }
+    }
+}
+
+/// What a background task works with.
+struct Worker {
+    hub: Arc<Hub>,
+    client: Client,
+    executor: Rc<dyn Executor>,
+}
+
+impl Worker {
+    async fn write_note(self) {
+        if let Err(error) = self.client.put(NOTES, ARE_THERE, b"", WriteOptions::default()).await {
+            self.hub.field_times.is_noted.store(false, Ordering::Relaxed);
+            self.hub.note(&error);
         }
     }
 
-    async fn remove_expired_of(
-        self: &Arc<Self>,
-        client: &Client,
-        keyspace: Keyspace,
-        key: Vec<u8>,
-    ) -> Result<(), Error> {
-        let (hub, tells, own) = (Arc::clone(self), self.settings().notify_keyspace_events.tells(), key.clone());
-        let removed = client.run(&key, WriteOptions::default(), move |tx| {
-            let found = Found::of(tx, keyspace, &own)?;
-            if found.collection_type() != Some(HASH) {
+    /// Removes expired fields until none is left or a step fails.
+    async fn expire(self) {
+        let (times, mut has_failed) = (&self.hub.field_times, false);
+        while !has_failed && !self.hub.is_stopping() {
+            let mut steps = Vec::new();
+            while steps.len() < STEPS_IN_FLIGHT
+                && let Some(key) = times.take_due(self.client.clock().wall_ms())
+            {
+                steps.push((self.expire_some(key.clone()), key));
+                self.executor.yield_now().await;
+            }
+            if steps.is_empty() {
+                return;
+            }
+            for (step, (keyspace, key)) in steps {
+                match step.await {
+                    Ok(news) => news.into_iter().for_each(News::tell),
+                    Err(error) => {
+                        if error.is_retryable() {
+                            times.note((keyspace, &key), self.client.clock().wall_ms());
+                        }
+                        self.hub.note(&error);
+                        has_failed = true;
+                    }
+                }
+            }
+        }
+    }
+
+    /// One step on one hash. It puts the hash back into the table if more fields expire, or have expired.
+    fn expire_some(&self, (keyspace, key): Key) -> Pending<Option<News>> {
+        let (hub, tells, own) = (Arc::clone(&self.hub), self.hub.tells(), Arc::clone(&key));
+        self.client.run(&key, WriteOptions::default(), move |tx| {
+            if Found::of(tx, keyspace, &own)?.collection_type() != Some(HASH) {
                 return Ok(None);
             }
             let mut cell = Cell::new(tx, keyspace, &own, tells);
@@ -122,25 +198,64 @@ impl Hub {
                 hub.field_times.note((keyspace, &own), next_ms);
             }
             Ok(Some(hub.serve(tx, &mut Vec::new(), told, tells)))
-        });
-        removed.await?.into_iter().for_each(|news| news.tell());
-        Ok(())
+        })
     }
-}
 
-/// Find the hashes of an earlier run.
-async fn search(hub: &Hub, client: &Client, executor: &Rc<dyn Executor>) -> Result<(), Error> {
-    if client.get_with(NOTES, ARE_THERE, |found| found.is_none())? {
-        return Ok(());
-    }
-    hub.field_times.is_noted.store(true, Ordering::Relaxed);
-    look_at_all(hub, client, executor, |keyspace, key, value| {
-        if value.kind == HASH.kind
-            && let Some(next_ms) = client.look(key, |look| Found::of(look, keyspace, key)?.first_field_time())??
-        {
-            hub.field_times.note((keyspace, key), next_ms);
+    /// Removes the entries of hashes that are gone or have no expiring field any more.
+    async fn prune(self) {
+        let table = &self.hub.field_times.table;
+        let updates = table.lock().deadlines.updates();
+        self.executor.sleep(PRUNING_DELAY).await;
+        let (mut last, mut live_bytes) = (None, 0);
+        while !self.hub.is_stopping() {
+            let mut page = table.lock().deadlines.page(last.as_ref(), PRUNED_PER_TURN);
+            for (_, key) in &page {
+                match self.first_field_time(key.0, &key.1) {
+                    Ok(None) => table.lock().deadlines.remove_unless_updated(key, updates),
+                    _ => live_bytes += Deadlines::bytes_of(key),
+                }
+            }
+            last = page.pop();
+            if last.is_none() {
+                break;
+            }
+            self.executor.yield_now().await;
         }
-        Ok(())
-    })
-    .await
+        let prune_at_bytes = &mut table.lock().prune_at_bytes;
+        *prune_at_bytes = (*prune_at_bytes).min(PRUNED_BYTES_MIN.max(2 * live_bytes));
+    }
+
+    /// Finds the hashes of an earlier run, and those that did not fit into the table.
+    async fn search(self) {
+        let began_ms = self.hub.monotonic_ms();
+        if let Err(error) = self.scan().await {
+            self.hub.note(&error);
+        }
+        // Scans take at most half of the time, however many hashes do not fit.
+        self.executor.sleep(Duration::from_millis(self.hub.monotonic_ms() - began_ms)).await;
+    }
+
+    async fn scan(&self) -> Result<(), Error> {
+        let times = &self.hub.field_times;
+        if !times.is_noted.load(Ordering::Relaxed) {
+            if self.client.get_with(NOTES, ARE_THERE, |found| found.is_none())? {
+                return Ok(());
+            }
+            times.is_noted.store(true, Ordering::Relaxed);
+        }
+        look_at_all(&self.hub, &self.client, &self.executor, |keyspace, key, value| {
+            // One damaged hash does not keep the others from expiring.
+            if value.kind == HASH.kind
+                && let Ok(Some(next_ms)) = self.first_field_time(keyspace, key)
+            {
+                times.note((keyspace, key), next_ms);
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    fn first_field_time(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<u64>, Error> {
+        self.client.look(key, |look| Found::of(look, keyspace, key)?.first_field_time())?
+    }
 }

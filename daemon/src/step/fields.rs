@@ -1,7 +1,7 @@
 //! When fields of a hash expire.
 //!
-//! Guards: a field that has expired is neither read nor counted, whoever looks; the next change of its hash removes it, or the server a moment
-//! after its time (`step/field_times.rs`).
+//! Guards: a field that has expired is neither read nor counted, whoever looks. The server removes it a moment after its
+//! time (`step/field_times.rs`), in bounded steps; so a command may find any number of expired fields still stored.
 //!
 //! A hash that never had such a field has one tree. Others have a second one, with two entries for each field that will expire:
 //!
@@ -10,7 +10,7 @@
 //!  | 1 | field |                                                     the same milliseconds: 8
 //! ```
 
-use corering_engine::{Collection, Direction, Edit, Error, Tree};
+use corering_engine::{Collection, Edit, Error, Tree};
 
 const FIELDS: usize = 0;
 const TIMES: usize = 1;
@@ -71,20 +71,62 @@ pub fn remove(hash: &mut Edit<'_>, field: &[u8]) -> Result<bool, Error> {
     Ok(hash.remove(FIELDS, field)?.is_some())
 }
 
-/// Remove the fields whose time has come; answers how many they were.
-pub fn remove_expired(hash: &mut Edit<'_>, now_ms: u64) -> Result<usize, Error> {
-    if hash.trees() <= TIMES {
-        return Ok(0);
+/// How many of the stored fields have expired.
+pub fn expired_count(hash: &Collection<'_>, now_ms: u64) -> Result<u64, Error> {
+    let Some(times) = times(hash)? else { return Ok(0) };
+    Ok(times.rank(&by_time(now_ms.saturating_add(1), &[]))?.0)
+}
+
+/// Whether a stored field has expired.
+pub fn is_expired(hash: &Collection<'_>, field: &[u8], now_ms: u64) -> Result<bool, Error> {
+    Ok(time_of(hash, field)?.is_some_and(|at_ms| at_ms <= now_ms))
+}
+
+/// How much one call of [`remove_expired`] removes. It stops when either is reached.
+#[derive(Clone, Copy)]
+pub struct Budget {
+    fields: usize,
+    /// Of names and values.
+    bytes: usize,
+}
+
+impl Budget {
+    /// Less than a millisecond, for which the shard serves nobody else.
+    pub const BACKGROUND: Budget = Budget { fields: 256, bytes: 256 << 10 };
+    /// Smaller, because one step runs hundreds of pipelined commands.
+    pub const COMMAND: Budget = Budget { fields: 16, bytes: 16 << 10 };
+    pub const UNLIMITED: Budget = Budget { fields: usize::MAX, bytes: usize::MAX };
+}
+
+/// Removes expired fields, the earliest first. Returns how many.
+pub fn remove_expired(hash: &mut Edit<'_>, now_ms: u64, budget: Budget) -> Result<usize, Error> {
+    let (mut count, mut bytes) = (0, 0);
+    while hash.trees() > TIMES && count < budget.fields && bytes < budget.bytes {
+        let Some(([BY_TIME, rest @ ..], _)) = hash.tree(TIMES).at(0)? else { break };
+        let Some((at_ms, field)) = rest.split_first_chunk() else { break };
+        if u64::from_be_bytes(*at_ms) > now_ms {
+            break;
+        }
+        let field = field.to_vec();
+        hash.remove_at(TIMES, 0)?;
+        hash.remove(TIMES, &by_field(&field))?;
+        bytes += field.len() + hash.remove(FIELDS, &field)?.map_or(0, |value| value.len());
+        count += 1;
     }
-    let mut expired = Vec::new();
-    let times = hash.tree(TIMES);
-    let (count, _) = times.rank(&by_time(now_ms.saturating_add(1), &[]))?;
-    times.walk(0..count, Direction::Forward, |key, _| {
-        expired.push(key[9..].to_vec());
-        true
-    })?;
-    for field in &expired {
-        remove(hash, field)?;
+    Ok(count)
+}
+
+/// Removes those of the named fields that have expired. Returns how many.
+pub fn remove_if_expired<'f>(
+    hash: &mut Edit<'_>,
+    names: impl IntoIterator<Item = &'f [u8]>,
+    now_ms: u64,
+) -> Result<usize, Error> {
+    let mut count = 0;
+    for field in names {
+        if hash.look(|hash| is_expired(hash, field, now_ms))? {
+            count += usize::from(remove(hash, field)?);
+        }
     }
-    Ok(expired.len())
+    Ok(count)
 }

@@ -36,6 +36,7 @@ pub async fn run<F: Future<Output = ()>>(
     let options = asker.write_options(Expiry::NEVER);
     Sweep { client: asker.client(), databases: databases(keyspace), options, rest }.run().await?;
     asker.hub.poppers.look_at_all();
+    asker.hub.field_times.request_pruning();
     if asker.tells() {
         asker.hub.expiries.clear(keyspace);
     }

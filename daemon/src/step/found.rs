@@ -3,7 +3,7 @@
 use corering_engine::{Bytes, Collection, Edit, Keyspace, Kind, PagesOf, ValueRef, View};
 
 use super::errors::CommandError;
-use super::fields;
+use super::fields::{self, Budget};
 
 /// One of the types.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -82,8 +82,42 @@ impl<'a> Found<'a> {
         self.value.is_some_and(|value| value.kind != of.kind)
     }
 
-    /// Gives `f` the collection, an empty one if there is no key.
+    /// Gives `f` the collection, an empty one if there is no key. For a hash this takes time for each expired field that is still
+    /// stored: commands on single fields use [`Found::with_fields`].
     pub fn with<T>(
+        &self,
+        of: Type,
+        f: impl FnOnce(&Collection<'_>) -> Result<T, CommandError>,
+    ) -> Result<T, CommandError> {
+        self.with_stored(of, |collection| {
+            if of != HASH || !self.has_expired_fields(collection)? {
+                return f(collection);
+            }
+            let mut hash = Edit::of(collection);
+            fields::remove_expired(&mut hash, self.now_ms(), Budget::UNLIMITED)?;
+            hash.look(f)
+        })
+    }
+
+    /// Gives `f` the hash without those of the named fields that have expired. It must look at no other field.
+    pub fn with_fields<'f, T>(
+        &self,
+        names: impl IntoIterator<Item = &'f [u8]>,
+        f: impl FnOnce(&Collection<'_>) -> Result<T, CommandError>,
+    ) -> Result<T, CommandError> {
+        self.with_stored(HASH, |stored| {
+            if !self.has_expired_fields(stored)? {
+                return f(stored);
+            }
+            let mut hash = Edit::of(stored);
+            fields::remove_if_expired(&mut hash, names, self.now_ms())?;
+            hash.look(f)
+        })
+    }
+
+    /// Gives `f` the collection as it is stored: a hash may have fields that have expired.
+    #[inline]
+    pub fn with_stored<T>(
         &self,
         of: Type,
         f: impl FnOnce(&Collection<'_>) -> Result<T, CommandError>,
@@ -95,14 +129,23 @@ impl<'a> Found<'a> {
             return Err(CommandError::WRONG_TYPE);
         }
         let pages = PagesOf::new(self.view, self.keyspace, self.key, value.bytes);
-        let collection = Collection::open(value.bytes, &pages)?;
-        let now_ms = self.view.now_ms();
-        if of != HASH || fields::first_time(&collection)?.is_none_or(|first_ms| first_ms > now_ms) {
-            return f(&collection);
-        }
-        let mut hash = Edit::of(&collection);
-        fields::remove_expired(&mut hash, now_ms)?;
-        hash.look(f)
+        f(&Collection::open(value.bytes, &pages)?)
+    }
+
+    /// How many fields of the hash have not expired.
+    pub fn field_count(&self) -> Result<u64, CommandError> {
+        self.with_stored(HASH, |hash| {
+            Ok(hash.tree(0)?.len().saturating_sub(fields::expired_count(hash, self.now_ms())?))
+        })
+    }
+
+    /// The time by which expiry is judged.
+    pub fn now_ms(&self) -> u64 {
+        self.view.now_ms()
+    }
+
+    fn has_expired_fields(&self, hash: &Collection<'_>) -> corering_engine::Result<bool> {
+        Ok(fields::first_time(hash)?.is_some_and(|first_ms| first_ms <= self.now_ms()))
     }
 
     /// When the first of a hash's fields expires, or did.

@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use arc_swap::ArcSwap;
 use corering_engine::Error;
+use corering_engine::runtime::granted;
 
 use super::ages::Ages;
 use super::cursors::Cursors;
@@ -60,18 +61,20 @@ pub struct Hub {
 
 impl Hub {
     pub fn new(host: Box<dyn Host>, settings: Settings) -> Hub {
+        let memory = usize::try_from(settings.memory.unwrap_or_else(|| granted::memory() / 2)).unwrap_or(usize::MAX);
         Hub {
             host,
             settings: ArcSwap::from_pointee(settings),
             settings_changes: AtomicU64::new(0),
             poppers: Arc::default(),
             in_order: InOrder::default(),
-            expiries: Arc::default(),
+            // The larger share: a key that does not fit may expire without an event, whereas a hash is only cleaned up later.
+            expiries: Arc::new(Expiries::new(memory / 4)),
             cursors: Cursors::default(),
             landmarks: AllLandmarks::default(),
             key_counts: KeyCounts::default(),
             ages: Ages::default(),
-            field_times: FieldTimes::default(),
+            field_times: FieldTimes::new(memory / 16),
             started: Instant::now(),
             stopping: AtomicBool::new(false),
         }

@@ -9,6 +9,7 @@ pub mod attempt;
 pub mod batch;
 pub mod cell;
 pub mod cursors;
+pub mod deadlines;
 pub mod desk;
 pub mod errors;
 pub mod events;

@@ -4,8 +4,9 @@
 //! script. Who runs it knows its keys beforehand.
 
 use std::borrow::Cow;
+use std::collections::HashMap;
 
-use corering_engine::{Error, Expiry, Guard, Keyspace, Tx, ValueRef};
+use corering_engine::{BATCH_BYTES_MAX, Error, Expiry, Guard, Keyspace, Tx, ValueRef};
 
 use super::asker::Asker;
 use super::cell::{Answer, Cell};
@@ -342,7 +343,21 @@ pub fn pairs(request: Request<'_>) -> impl Iterator<Item = (&[u8], &[u8])> + Clo
     request.skip(1).pairs()
 }
 
+/// The bytes that an MSET writes, if no step may write so many.
+#[cold]
+fn excessive_bytes(request: Request<'_>) -> Option<u64> {
+    let last_values: HashMap<&[u8], &[u8]> = pairs(request).collect();
+    let bytes: usize = last_values.iter().map(|(key, value)| key.len() + value.len()).sum();
+    (bytes > BATCH_BYTES_MAX && last_values.len() > 1).then_some(bytes as u64)
+}
+
 fn put_all(request: Request<'_>, asker: &Asker) -> Step {
+    // Refused before the request is copied, and the step copies it again.
+    if request.extent() > BATCH_BYTES_MAX
+        && let Some(bytes) = excessive_bytes(request)
+    {
+        return Box::new(move |_| Err(Error::BatchTooLarge { bytes, max: BATCH_BYTES_MAX as u64 }));
+    }
     let (kept, keyspace, tells) = (KeptRequest::new(request), asker.keyspace(), asker.tells());
     Box::new(move |tx| Ok((Answer::Ok, set_all(tx, keyspace, pairs(kept.request()), tells)?)))
 }

@@ -1,8 +1,10 @@
-//! Fields that expire. Redis has them since 7.4, so what is expected here is from its manual, not from a comparison.
+//! Fields that expire. What is expected is what Redis 7.4 answers, or Redis 8.8 for what 7.4 lacks.
 
 use std::time::Duration;
 
+use crate::common::redis::Redis;
 use crate::common::{Client, Server, until};
+use crate::dumps::{expect, flat};
 use corering_daemon::resp::Value;
 
 fn numbers(client: &mut Client, line: &str) -> Vec<i64> {
@@ -120,4 +122,126 @@ fn times_outlive_a_kill_and_go_with_a_dump() {
     until("the hash is found and removed", || client.integer("EXISTS soon") == 0);
     client.call(&[&b"RESTORE"[..], b"back", b"0", dump.as_bytes().unwrap()]);
     assert_eq!(numbers(&mut client, "HEXPIRETIME back FIELDS 2 a b"), [4_000_000_000, -1]);
+}
+
+/// Runs each command on a fresh hash `h` and a string `s`; expects its reply, and then the times to live of `a` and `b` in hours.
+fn expect_on_fresh_hash(client: &mut Client, cases: &[(&str, &str, &str)]) {
+    for (line, reply, hours) in cases {
+        ["DEL h", "HSET h a 1 b 2", "SET s v"].iter().for_each(|line| drop(client.words(line)));
+        assert_eq!(flat(&client.words(line)), *reply, "{line}");
+        let in_hours = |ttl: &i64| if *ttl < 0 { *ttl } else { (ttl + 1800) / 3600 }.to_string();
+        let found: Vec<String> = numbers(client, "HTTL h FIELDS 2 a b").iter().map(in_hours).collect();
+        assert_eq!(found.join(" "), *hours, "{line}");
+    }
+}
+
+#[test]
+fn options_are_taken_behind_the_fields_as_in_redis_8() {
+    const ONLY_ONE: &str = "ERR Only one of EX, PX, EXAT, PXAT or PERSIST arguments can be specified";
+    let cases = [
+        ("HEXPIRE h 3600 FIELDS 1 a NX", "1", "1 -1"),
+        ("HPEXPIRE h 3600000 FIELDS 2 a b xx", "0 0", "-1 -1"),
+        ("HEXPIRE h 3600 FIELDS 2 a NX", "1 -2", "1 -1"),
+        ("HEXPIRE h 3600 LT FIELDS 1 a LT", "1", "1 -1"),
+        ("HEXPIRE h 3600 NX FIELDS 1 a XX", "ERR Multiple condition flags specified", "-1 -1"),
+        ("HGETEX h EX 0 FIELDS 2 a a", "1 nil", "-2 -1"),
+        ("HGETEX h EX 3600 FIELDS 2 a a", "1 1", "1 -1"),
+        ("HGETEX h FIELDS 1 b PX 7200000", "2", "-1 2"),
+        ("HGETEX h FIELDS 1 a PERSIST", "1", "-1 -1"),
+        ("HGETEX h EX 1 FIELDS 1 a PERSIST", ONLY_ONE, "-1 -1"),
+        ("HGETEX h FIELDS 1 a b", "ERR unknown argument: b", "-1 -1"),
+        ("HGETEX h FIELDS 1 a KEEPTTL", "ERR unknown argument: KEEPTTL", "-1 -1"),
+        ("HGETEX h FIELDS 2 a", "ERR wrong number of arguments", "-1 -1"),
+        ("HGETEX h FIELDS 0 a", "ERR invalid number of fields", "-1 -1"),
+        ("HGETEX h FIELDS 1 a EX", "ERR missing expire time", "-1 -1"),
+        ("HGETEX h FIELDS 1 a FIELDS 1 a", "ERR FIELDS keyword specified multiple times", "-1 -1"),
+        ("HGETEX h EX 10 FIELDS", "ERR wrong number of arguments for 'hgetex' command", "-1 -1"),
+        ("HGETEX s FIELDS 2 a", "WRONGTYPE Operation against a key holding the wrong kind of value", "-1 -1"),
+        ("HSETEX h FIELDS 1 a 5 EX 3600", "1", "1 -1"),
+        ("HSETEX h EX 3600 FIELDS 2 a 5 c 6 FXX", "0", "-1 -1"),
+        ("HSETEX h FIELDS 1 a 5 FNX EX 3600", "0", "-1 -1"),
+        ("HSETEX h FXX FIELDS 1 a 5 FNX", "ERR Only one of FXX or FNX arguments can be specified", "-1 -1"),
+        ("HSETEX h FIELDS 1 a 5 b 6", "ERR unknown argument: b", "-1 -1"),
+        ("HSETEX h FIELDS 2 a 5 b", "ERR wrong number of arguments", "-1 -1"),
+    ];
+    expect_on_fresh_hash(&mut Server::start(&["--durability", "none"]).client(), &cases);
+    if let Some(redis) = Redis::named_by("CORERING_TEST_REDIS_8", &[]) {
+        expect_on_fresh_hash(&mut redis.client(), &cases);
+    }
+}
+
+#[test]
+fn conditions_and_errors_are_those_of_redis_7_4() {
+    const COUNT_DIFFERS: &str = "ERR The `numfields` parameter must match the number of arguments";
+    const NO_FIELDS: &str = "ERR Mandatory argument FIELDS is missing or not at the right position";
+    let cases = [
+        ("HEXPIRE h 0 FIELDS 2 a a", "2 -2", "-2 -1"),
+        ("HEXPIRE h 0 GT FIELDS 1 a", "0", "-1 -1"),
+        ("HEXPIRE h 3600 LT FIELDS 2 a a", "1 0", "1 -1"),
+        ("HEXPIRE h 3600 FIELDS 1 a b", COUNT_DIFFERS, "-1 -1"),
+        ("HEXPIRE h 3600 NX FIELDS 1", COUNT_DIFFERS, "-1 -1"),
+        ("HEXPIRE h 3600 NX XX FIELDS 1 a", NO_FIELDS, "-1 -1"),
+        ("HPEXPIREAT h 70368744177664 FIELDS 1 a", "ERR invalid expire time in 'hpexpireat' command", "-1 -1"),
+        ("HEXPIRE none 1 FIELDS 2 a", COUNT_DIFFERS, "-1 -1"),
+        ("HTTL h FIELDS 1 a b", COUNT_DIFFERS, "-1 -1"),
+        ("HPERSIST h FIELDS 1 a NX", COUNT_DIFFERS, "-1 -1"),
+        ("HPERSIST h X 1 a", NO_FIELDS, "-1 -1"),
+    ];
+    expect_on_fresh_hash(&mut Server::start(&["--durability", "none"]).client(), &cases);
+    if let Some(redis) = Redis::start(&[]).filter(|redis| redis.since("7.4", "hash field expiry")) {
+        expect_on_fresh_hash(&mut redis.client(), &cases);
+    }
+}
+
+#[test]
+fn fields_that_expire_together_are_removed_in_small_steps_and_never_seen() {
+    const FIELDS: usize = 10_000;
+    let server = Server::start(&["--durability", "none", "--notify-keyspace-events", "Kh"]);
+    let (mut client, mut listener) = (server.client(), server.client());
+    client.words("HSET h stays 1");
+    listener.words("SUBSCRIBE __keyspace@0__:h");
+    let pairs: String = (0..FIELDS).map(|nth| format!(" f{nth:04} 5")).collect();
+    // Should the time have passed before the command runs, it deletes the fields itself; then it is given more.
+    let has_expiry = |ms: &u32| {
+        assert_eq!(client.integer(&format!("HSETEX h PX {ms} FIELDS {FIELDS}{pairs}")), 1);
+        let mut event = || flat(&listener.reply().unwrap());
+        event().ends_with("hset") && event().ends_with("hexpire")
+    };
+    assert!([200, 2000, 20_000].iter().any(has_expiry));
+    until("they have expired", || client.integer("HEXISTS h f9999") == 0);
+    // These come last in the order of removal.
+    expect(
+        &mut client,
+        &[
+            ("HLEN h", "1"),
+            ("HMGET h f9999 stays", "nil 1"),
+            ("HSETNX h f9999 a", "1"),
+            ("HINCRBY h f9998 2", "2"),
+            ("HINCRBYFLOAT h f9997 0.5", "0.5"),
+            ("HSET h f9996 b", "1"),
+            ("HDEL h f9995", "0"),
+            ("HPERSIST h FIELDS 1 f9994", "-2"),
+            ("HEXPIRE h 100 FIELDS 1 f9993", "-2"),
+            ("HGETDEL h FIELDS 1 f9992", "nil"),
+            ("HGETEX h PERSIST FIELDS 1 f9991", "nil"),
+            ("HSETEX h FXX FIELDS 1 f9990 c", "0"),
+            ("HSETEX h KEEPTTL FIELDS 1 f9989 d", "1"),
+            ("HTTL h FIELDS 3 f9998 f9989 f9988", "-1 -1 -2"),
+            ("HSTRLEN h f9987", "0"),
+            ("HKEYS h", "f9989 f9996 f9997 f9998 f9999 stays"),
+            ("HLEN h", "6"),
+        ],
+    );
+    // Each step publishes one event. With fewer steps this waits in vain.
+    let events = std::iter::repeat_with(|| flat(&listener.reply().expect("another step removes fields")));
+    assert_eq!(events.filter(|event| event.ends_with("hexpired")).take(FIELDS / 256).count(), FIELDS / 256);
+}
+
+#[test]
+fn a_hash_whose_fields_have_all_expired_has_no_dump() {
+    let server = Server::start(&["--durability", "none"]);
+    let mut client = server.client();
+    client.words("HSETEX h PX 5 FIELDS 1 a 1");
+    until("it has expired", || client.integer("HLEN h") == 0);
+    assert_eq!(client.words("DUMP h"), Value::Null);
 }
