@@ -253,11 +253,11 @@ impl Settings {
         PasswordHash::parse(self.requirepass.strip_prefix('#')?.as_bytes())
     }
 
-    /// The `client-query-buffer-limit` in force. A request takes about three times its size while it is stored.
+    /// The `client-query-buffer-limit` in force. A request takes three to five times its size while it is stored.
     pub fn request_bytes_max(&self) -> u64 {
         // Each connection asks, and the grant is read from files.
         static GRANTED: std::sync::LazyLock<u64> = std::sync::LazyLock::new(granted::memory);
-        let by_memory = || (self.memory.unwrap_or_else(|| *GRANTED) / 4).clamp(64 << 20, 1 << 30);
+        let by_memory = || self.memory.map_or_else(|| *GRANTED / 6, |memory| memory / 4).clamp(64 << 20, 1 << 30);
         self.client_query_buffer_limit.unwrap_or_else(by_memory)
     }
 

@@ -132,7 +132,7 @@ pub static SETTINGS: &[Setting] = &[
         |s, v| { s.tcp_keepalive = values::seconds(v, INT_MAX)? as u32; Ok(()) }, |s| s.tcp_keepalive.to_string()),
     row("proto-max-bulk-len", "BYTES", "Longest string in a request [default: 512mb]", AtRuntime,
         |s, v| { s.proto_max_bulk_len = values::bytes(v, MIB, i64::MAX as u64)?; Ok(()) }, |s| s.proto_max_bulk_len.to_string()),
-    row("client-query-buffer-limit", "BYTES", "Longest request [default: a quarter of `memory` if that is set, else of what is granted; from 64mb to 1gb]", AtRuntime,
+    row("client-query-buffer-limit", "BYTES", "Longest request [default: a quarter of `memory` if that is set, else a sixth of what is granted; from 64mb to 1gb]", AtRuntime,
         |s, v| { s.client_query_buffer_limit = Some(values::bytes(v, MIB, i64::MAX as u64)?); Ok(()) },
         |s| s.request_bytes_max().to_string()),
     row("client-output-buffer-limit", "LIMITS", "Replies that may wait for a client: normal|pubsub HARD SOFT SECONDS ... [default: normal 256mb 64mb 60 pubsub 32mb 8mb 60]", AtRuntime,
