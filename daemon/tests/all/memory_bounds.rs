@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use crate::common::client::encode;
 use crate::common::{Server, SetAtEnd, until};
 use crate::dumps::flat;
 
@@ -39,27 +40,47 @@ fn start(memory: &str, more: &[&str]) -> Server {
     Server::start(&[&["--durability", "none", "--shards", "1", "--memory", memory], more].concat())
 }
 
-/// A key of 32 KB, so that a table with an entry for each command soon shows.
-fn long_key(nth: usize) -> String {
-    format!("{nth:08}{}", "k".repeat(32_000))
+/// Runs a command for each number, in pipelines, and returns [`peak_growth_mib`].
+fn growth_by(server: &Server, count: u64, command: impl Fn(u64) -> String) -> usize {
+    let mut client = server.client();
+    peak_growth_mib(server, || {
+        for first in (0..count).step_by(100) {
+            let lines = (first..first + 100).map(|nth| encode(&command(nth).split(' ').collect::<Vec<_>>()));
+            client.send_raw(&lines.collect::<Vec<_>>().concat()).unwrap();
+            (0..100).for_each(|_| assert!(matches!(flat(&client.reply().unwrap()).as_str(), "1" | "OK")));
+        }
+    })
+}
+
+const IN_FUTURE_MS: u64 = 4_000_000_000_000;
+/// With keys of 2 KB, these take 40 MB in a table with one entry for each.
+const COMMANDS: u64 = 20_000;
+
+#[test]
+fn renewing_a_field_takes_no_memory() {
+    let (server, key) = (start("16mb", &[]), "k".repeat(2000));
+    server.client().call(&["HSET", &key, "a", "1"]);
+    let grown = growth_by(&server, COMMANDS, |nth| format!("HPEXPIREAT {key} {} FIELDS 1 a", IN_FUTURE_MS + nth));
+    assert!(grown < 24, "{grown} MiB");
 }
 
 #[test]
-fn expiry_times_take_no_memory_per_command() {
-    let server = start("16mb", &["--notify-keyspace-events", "Ex"]);
-    let mut client = server.client();
-    let renewed = long_key(0);
-    client.call(&["HSET", &renewed, "a", "1"]);
-    // Each of the three would take 64 MB with an entry per command.
-    let grown = peak_growth_mib(&server, || {
-        for nth in 1..=2000 {
-            let (key, at_ms) = (long_key(nth), (4_000_000_000_000 + nth).to_string());
-            assert_eq!(flat(&client.call(&["HPEXPIREAT", &renewed, &at_ms, "FIELDS", "1", "a"])), "1");
-            assert_eq!(flat(&client.call(&["HSETEX", &key, "PXAT", &at_ms, "FIELDS", "1", "a", "1"])), "1");
-            assert_eq!(flat(&client.call(&["SET", &key, "1", "PXAT", &at_ms])), "OK");
-        }
-    });
-    assert!(grown < 60, "{grown} MiB");
+fn the_tables_of_expiry_times_stay_within_memory() {
+    let padding = "k".repeat(2000);
+    let (fields, keys) = (start("16mb", &[]), start("16mb", &["--notify-keyspace-events", "Ex"]));
+    let grown = growth_by(&fields, COMMANDS, |nth| format!("HSETEX {nth}{padding} PXAT {IN_FUTURE_MS} FIELDS 1 a 1"));
+    assert!(grown < 40, "{grown} MiB for fields");
+    let grown = growth_by(&keys, COMMANDS, |nth| format!("SET {nth}{padding} 1 PXAT {IN_FUTURE_MS}"));
+    assert!(grown < 50, "{grown} MiB for keys");
+}
+
+/// Merges run all the time, and must not hold on to memtables that have been flushed.
+#[test]
+fn random_writes_to_a_large_collection_stay_near_memory() {
+    let (server, value) = (start("32mb", &[]), "v".repeat(200));
+    let field = |nth: u64| nth.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let grown = growth_by(&server, 60_000, |nth| format!("HSET h {} {value}", field(nth)));
+    assert!(grown < 48, "{grown} MiB");
 }
 
 #[test]
@@ -68,7 +89,7 @@ fn hashes_that_do_not_fit_into_the_expiry_table_are_removed_too() {
     let server = start("8mb", &[]);
     let mut client = server.client();
     for nth in 0..50 {
-        client.call(&["HSETEX", &long_key(nth), "PX", "1500", "FIELDS", "1", "a", "1"]);
+        client.call(&["HSETEX", &format!("{nth}{}", "k".repeat(32_000)), "PX", "1500", "FIELDS", "1", "a", "1"]);
     }
     until("all are removed", || client.integer("DBSIZE") == 0);
 }
