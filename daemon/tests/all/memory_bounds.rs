@@ -1,1 +1,124 @@
 //! Memory and pauses stay bounded for large values and many expiring fields.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use crate::common::client::encode;
+use crate::common::{Server, SetAtEnd, until};
+use crate::dumps::flat;
+
+const MIB: usize = 1 << 20;
+
+/// Bytes of the server's memory that no file backs.
+fn anonymous_bytes(pid: u32) -> usize {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
+    line.split_ascii_whitespace().next().unwrap().parse::<usize>().unwrap() << 10
+}
+
+/// By how many MiB that memory grows at most while `work` runs.
+fn peak_growth_mib(server: &Server, work: impl FnOnce()) -> usize {
+    let (pid, is_done) = (server.pid(), AtomicBool::new(false));
+    let before = anonymous_bytes(pid);
+    let sample = || {
+        let mut peak = before;
+        while !is_done.load(Ordering::Relaxed) {
+            std::thread::sleep(Duration::from_millis(2));
+            peak = peak.max(anonymous_bytes(pid));
+        }
+        peak
+    };
+    std::thread::scope(|scope| {
+        let (sampler, done) = (scope.spawn(sample), SetAtEnd(&is_done));
+        work();
+        drop(done);
+        (sampler.join().unwrap() - before) / MIB
+    })
+}
+
+fn start(memory: &str, more: &[&str]) -> Server {
+    Server::start(&[&["--durability", "none", "--shards", "1", "--memory", memory], more].concat())
+}
+
+/// Runs a command for each number, in pipelines, and returns [`peak_growth_mib`].
+fn growth_by(server: &Server, count: u64, command: impl Fn(u64) -> String) -> usize {
+    let mut client = server.client();
+    peak_growth_mib(server, || {
+        for first in (0..count).step_by(100) {
+            let lines = (first..first + 100).map(|nth| encode(&command(nth).split(' ').collect::<Vec<_>>()));
+            client.send_raw(&lines.collect::<Vec<_>>().concat()).unwrap();
+            (0..100).for_each(|_| assert!(matches!(flat(&client.reply().unwrap()).as_str(), "1" | "OK")));
+        }
+    })
+}
+
+const IN_FUTURE_MS: u64 = 4_000_000_000_000;
+/// With keys of 2 KB, these take 40 MB in a table with one entry for each.
+const COMMANDS: u64 = 20_000;
+
+#[test]
+fn renewing_a_field_takes_no_memory() {
+    let (server, key) = (start("16mb", &[]), "k".repeat(2000));
+    server.client().call(&["HSET", &key, "a", "1"]);
+    let grown = growth_by(&server, COMMANDS, |nth| format!("HPEXPIREAT {key} {} FIELDS 1 a", IN_FUTURE_MS + nth));
+    assert!(grown < 24, "{grown} MiB");
+}
+
+#[test]
+fn the_tables_of_expiry_times_stay_within_memory() {
+    let padding = "k".repeat(2000);
+    let (fields, keys) = (start("16mb", &[]), start("16mb", &["--notify-keyspace-events", "Ex"]));
+    let grown = growth_by(&fields, COMMANDS, |nth| format!("HSETEX {nth}{padding} PXAT {IN_FUTURE_MS} FIELDS 1 a 1"));
+    assert!(grown < 40, "{grown} MiB for fields");
+    let grown = growth_by(&keys, COMMANDS, |nth| format!("SET {nth}{padding} 1 PXAT {IN_FUTURE_MS}"));
+    assert!(grown < 50, "{grown} MiB for keys");
+}
+
+/// Merges run all the time, and must not hold on to memtables that have been flushed.
+#[test]
+fn random_writes_to_a_large_collection_stay_near_memory() {
+    let (server, value) = (start("32mb", &[]), "v".repeat(200));
+    let field = |nth: u64| nth.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let grown = growth_by(&server, 60_000, |nth| format!("HSET h {} {value}", field(nth)));
+    assert!(grown < 48, "{grown} MiB");
+}
+
+#[test]
+fn hashes_that_do_not_fit_into_the_expiry_table_are_removed_too() {
+    // The table has room for 16 of them.
+    let server = start("8mb", &[]);
+    let mut client = server.client();
+    for nth in 0..50 {
+        client.call(&["HSETEX", &format!("{nth}{}", "k".repeat(32_000)), "PX", "1500", "FIELDS", "1", "a", "1"]);
+    }
+    until("all are removed", || client.integer("DBSIZE") == 0);
+}
+
+#[test]
+fn a_request_is_limited_by_memory_and_needs_less_than_four_times_its_size() {
+    let server = start("256mb", &[]);
+    let mut client = server.client();
+    assert_eq!(flat(&client.words("CONFIG GET client-query-buffer-limit")), "client-query-buffer-limit 67108864");
+    let value = "v".repeat(65 * MIB);
+    let grown = peak_growth_mib(&server, || {
+        let refusal = flat(&client.call(&["SET", "k", &value]));
+        assert!(refusal.ends_with("at most 67108864 are allowed (client-query-buffer-limit)"), "{refusal}");
+    });
+    assert!(grown < 16, "{grown} MiB");
+    let grown = peak_growth_mib(&server, || assert_eq!(flat(&client.call(&["SET", "k", &value[..60 * MIB]])), "OK"));
+    assert!(grown < 220, "{grown} MiB");
+}
+
+#[test]
+fn an_mset_above_the_limit_is_refused_without_being_copied() {
+    let server = start("256mb", &["--client-query-buffer-limit", "1gb"]);
+    let (mut client, value) = (server.client(), "v".repeat(MIB));
+    let keys: Vec<String> = (0..130).map(|nth| nth.to_string()).collect();
+    let words: Vec<&str> = std::iter::once("MSET").chain(keys.iter().flat_map(|key| [key.as_str(), &value])).collect();
+    let grown = peak_growth_mib(&server, || {
+        let refusal = flat(&client.call(&words));
+        assert!(refusal.contains("at most 134217728"), "{refusal}");
+    });
+    assert!(grown < 220, "{grown} MiB");
+    assert_eq!(client.integer("DBSIZE"), 0);
+}
