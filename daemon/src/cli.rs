@@ -50,6 +50,7 @@ fn serve() -> Command {
                 .help("Only say whether the settings are right, and end; nothing is opened"),
         )
         .args(flags)
+        .args(crate::config::redis_flags())
 }
 
 fn is_flag(setting: &Setting) -> bool {

@@ -56,11 +56,13 @@ impl Session {
     pub fn end_queue(&mut self) -> Option<(Queue, Vec<Watched>)> {
         let queue = self.queue.take()?;
         self.info().set_queued(None);
+        self.info().set_watched_keys(0);
         Some((queue, std::mem::take(&mut self.watched)))
     }
 
     pub fn unwatch(&mut self) {
         self.watched.clear();
+        self.info().set_watched_keys(0);
     }
 
     /// Remember the state of keys. One that is watched already keeps the state it had then.
@@ -71,6 +73,7 @@ impl Session {
         if !keys.is_empty() {
             let looked = self.asker().look_at(&keys).await?;
             self.watched.extend(looked);
+            self.info().set_watched_keys(self.watched.len());
         }
         Ok(())
     }

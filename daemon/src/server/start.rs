@@ -32,6 +32,7 @@ pub fn serve(mut settings: Settings, levels: LevelHandle, config_file: Option<&P
     let (control, events) = Control::new();
     signals::listen(control.clone())
         .map_err(|error| Failure::new(exit::UNSUPPORTED, format!("cannot handle signals: {error}")))?;
+    users::warn_of_ignored_password(&settings);
     settings.maxclients = allow_clients(settings.maxclients);
     check(&settings)?;
     let is_node = join::is_node(&settings.dir)? || settings.join.is_some();

@@ -339,7 +339,8 @@ impl Poppers {
     pub fn unblock(&self, client: u64, how: Waited) -> bool {
         let Some(popper) = self.lines.lock().of_clients.get(&client).cloned() else { return false };
         let take = popper.take.lock();
-        let waits = popper.is_waiting();
+        // Also one that takes no answer any more, because its permission was revoked.
+        let waits = matches!(popper.state.lock().stage, Stage::Waiting);
         if waits {
             self.remove(&popper);
             popper.change(|state| state.stage = Stage::Over(how));

@@ -124,7 +124,7 @@ pub fn spoil(session: &mut Session) {
 fn is_part_of_step(entry: &Entry) -> bool {
     entry.command.handler.wants().is_some()
         || script::runs_script(entry)
-        || matches!(entry.command.name, "select" | "unwatch")
+        || matches!(entry.full_name.as_str(), "select" | "unwatch" | "client|caching")
 }
 
 /// The commands of a queue.
