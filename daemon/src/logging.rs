@@ -78,13 +78,41 @@ pub fn start(level: LogLevel, format: LogFormat) -> LevelHandle {
     let repeats = Repeats::default();
     let registry = tracing_subscriber::registry().with(filter).with(repeats.clone());
     let started = if text {
-        let layer =
-            tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_target(false).with_ansi(terminal);
+        let layer = tracing_subscriber::fmt::layer()
+            .with_writer(move || OneLine { has_colours: terminal })
+            .with_target(false)
+            .with_ansi(terminal);
         tracing::subscriber::set_global_default(registry.with(layer)).is_ok()
     } else {
         tracing::subscriber::set_global_default(registry.with(EcsLayer)).is_ok()
     };
     LevelHandle { level: started.then_some(handle), repeats }
+}
+
+/// Writes one event of the text format, which arrives in one piece. Control characters in it are escaped, so that a client's text
+/// cannot begin a line of its own.
+struct OneLine {
+    has_colours: bool,
+}
+
+impl std::io::Write for OneLine {
+    fn write(&mut self, event: &[u8]) -> std::io::Result<usize> {
+        const ESCAPE: u8 = 0x1b;
+        let mut line = Vec::with_capacity(event.len());
+        for byte in event.strip_suffix(b"\n").unwrap_or(event) {
+            if byte.is_ascii_control() && !(*byte == ESCAPE && self.has_colours) {
+                line.extend(byte.escape_ascii());
+            } else {
+                line.push(*byte);
+            }
+        }
+        line.push(b'\n');
+        std::io::stderr().lock().write_all(&line).map(|()| event.len())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
 }
 
 /// A warning that did not come again for so long is over.

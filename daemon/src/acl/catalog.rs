@@ -45,7 +45,13 @@ impl Catalog {
     }
 
     pub fn category_names(&self) -> impl Iterator<Item = &'static str> {
-        self.categories.iter().map(|(name, _)| *name)
+        // One without a bit exists only so that rules can name it.
+        self.categories.iter().filter(|(_, bit)| *bit != 0).map(|(name, _)| *name)
+    }
+
+    /// The commands whose names begin with `prefix`.
+    pub fn starting_with(&self, prefix: &str) -> Vec<u32> {
+        (0..).zip(&self.rows).filter(|(_, row)| row.name.starts_with(prefix)).map(|(place, _)| place).collect()
     }
 
     /// The bit of a category, in any case and without `@`.

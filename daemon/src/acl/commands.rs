@@ -5,6 +5,7 @@
 
 use std::fmt;
 
+use super::patterns::has_blank;
 use super::{Catalog, RuleError};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,7 +78,8 @@ impl Commands {
             if command.contains('|') {
                 return Err(RuleError::FirstWordOfSubcommand);
             }
-            if word.is_empty() {
+            // With a blank in it, the rule could not be read back from a file.
+            if word.is_empty() || has_blank(word.as_bytes()) {
                 return Err(RuleError::Syntax);
             }
             if catalog.has_subcommands(parent) {

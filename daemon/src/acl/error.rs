@@ -13,6 +13,8 @@ pub enum RuleError {
     NoSuchPassword,
     NotAHash,
     FirstWordOfSubcommand,
+    /// Valkey's rules that limit a user to some databases.
+    Databases,
 }
 
 impl fmt::Display for RuleError {
@@ -33,6 +35,7 @@ impl fmt::Display for RuleError {
                 "The password hash must be exactly 64 characters and contain only lowercase hexadecimal characters"
             }
             RuleError::FirstWordOfSubcommand => "Allowing first-arg of a subcommand is not supported",
+            RuleError::Databases => "Permissions for single databases are not supported; only 'alldbs' is accepted",
         })
     }
 }

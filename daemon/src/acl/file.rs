@@ -6,7 +6,7 @@ use std::fmt::{self, Write as _};
 use std::io::Write as _;
 use std::path::Path;
 
-use super::{Users, is_name, merge_selectors};
+use super::{RuleError, Users, is_name};
 
 /// What is wrong with a file, each mistake with its line.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -33,6 +33,7 @@ impl Users {
     /// The users of a file's text. Users that are here too stay who they are, with other rights; `file` is its name in messages.
     pub fn read(&self, text: &[u8], file: &str) -> Result<Users, LoadError> {
         let (mut users, mut mistakes) = (self.emptied(), String::new());
+        let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
         for (number, line) in (1..).zip(text.split(|byte| *byte == b'\n')) {
             if let Err(mistake) = users.read_line(line, file, number) {
                 mistakes.push_str(&mistake);
@@ -61,11 +62,11 @@ impl Users {
 
     fn read_line(&mut self, line: &[u8], file: &str, number: usize) -> Result<(), String> {
         let line = line.trim_ascii();
-        if line.is_empty() {
+        if line.is_empty() || line.starts_with(b"#") {
             return Ok(());
         }
         // As Redis does it, two blanks have an empty word between them.
-        let mut words = line.split(|byte| *byte == b' ');
+        let mut words = line.split(|byte| matches!(byte, b' ' | b'\t'));
         let (Some(b"user"), Some(name)) = (words.next(), words.next()) else {
             return Err(format!("{file}:{number} should start with user keyword followed by the username. "));
         };
@@ -76,17 +77,52 @@ impl Users {
         if self.get(name).is_some() {
             return Err(format!("WARNING: Duplicate user '{shown}' found on line {number}. "));
         }
-        let Ok(rules) = merge_selectors(words) else {
+        let Some(rules) = join_selectors(&words.filter(|word| !word.is_empty()).collect::<Vec<_>>()) else {
             return Err(format!("{file}:{number}: Unmatched parenthesis in selector definition."));
         };
         // The user is there even if none of its rules can be taken: another line of the same name is a mistake of its own.
         let _ = self.set::<&[u8]>(name, &[]);
         let mut mistakes = String::new();
-        for rule in &rules {
+        for (position, rule) in (1..).zip(&rules) {
             if let Err(bad) = self.set(name, &[rule.trim_ascii()]) {
-                let _ = write!(mistakes, "{file}:{number}: {}. ", bad.why);
+                let _ = write!(
+                    mistakes,
+                    "{file}:{number}: Error in applying operation {}: {}. ",
+                    name_rule(rule, position, bad.why),
+                    bad.why
+                );
             }
         }
         if mistakes.is_empty() { Ok(()) } else { Err(mistakes) }
+    }
+}
+
+/// Makes one rule of the words of each selector. `None`: one is not closed.
+///
+/// A pattern inside a selector may end with `)`, too. A saved selector ends with a command rule, so the last of these closes it.
+fn join_selectors(mut words: &[&[u8]]) -> Option<Vec<Vec<u8>>> {
+    let mut rules = Vec::new();
+    while let [first, rest @ ..] = words {
+        let mut len = 1;
+        if first.starts_with(b"(") {
+            let before_next = &words[..=rest.iter().take_while(|word| !word.starts_with(b"(")).count()];
+            let closes = |word: &&[u8]| word.ends_with(b")");
+            let is_closing_command = |word: &&[u8]| matches!(word, [b'+' | b'-', .., b')']);
+            len += before_next.iter().rposition(is_closing_command).or_else(|| words.iter().position(closes))?;
+        }
+        rules.push(words[..len].join(&b' '));
+        words = &words[len..];
+    }
+    Some(rules)
+}
+
+/// Quotes a wrong rule. One that may be a password, or a part of one, is named by its position.
+fn name_rule(rule: &[u8], position: usize, why: RuleError) -> String {
+    let words = rule.strip_prefix(b"(").unwrap_or(rule).split(|byte| *byte == b' ');
+    let has_sign = |word: &[u8]| matches!(word, [] | [b'+' | b'-' | b'~' | b'%' | b'&' | b')', ..]);
+    if words.clone().all(has_sign) || why == RuleError::Databases && words.count() == 1 {
+        format!("'{}'", String::from_utf8_lossy(rule))
+    } else {
+        format!("number {position} (not shown: it may be a password)")
     }
 }

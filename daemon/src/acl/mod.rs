@@ -8,6 +8,7 @@ mod catalog;
 mod commands;
 mod error;
 mod file;
+mod live;
 mod log;
 mod password;
 mod patterns;
@@ -19,13 +20,14 @@ pub use accounts::{Accounts, Followed, Login};
 pub use catalog::{Catalog, Row};
 pub use error::RuleError;
 pub use file::LoadError;
+pub use live::{Lasting, LiveRights, WaitCheck, WaitKind};
 pub use log::{Context, Log, Reason, Record, Refusal};
 pub use password::{PASSWORD_BITS_DEFAULT, PASSWORD_BITS_MAX, generate};
 pub use selector::Selector;
 pub use user::User;
 pub use users::{DEFAULT_USER, Users, is_name, merge_selectors};
 
-pub use crate::config::PasswordHash;
+pub use crate::config::{DefaultChannels, PasswordHash};
 
 /// What a command does with a key, as far as rights are concerned. One that does neither asks only whether the key is there.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -54,6 +56,16 @@ pub struct Wanted<'a> {
     pub place: usize,
     pub target: Target<'a>,
     pub need: Need,
+}
+
+impl<'a> Wanted<'a> {
+    pub fn key(place: usize, key: &'a [u8], need: Need) -> Wanted<'a> {
+        Wanted { place, target: Target::Key(key), need }
+    }
+
+    pub fn prefix(place: usize, prefix: &'a [u8], need: Need) -> Wanted<'a> {
+        Wanted { place, target: Target::Prefix(prefix), need }
+    }
 }
 
 /// A channel, or a pattern of channels, at `place` among the arguments.

@@ -83,6 +83,14 @@ impl KeyPatterns {
         Ok(())
     }
 
+    /// Whether it has every pattern of `other`, with at least the same access.
+    pub fn includes(&self, other: &KeyPatterns) -> bool {
+        let has = |old: &KeyPattern| {
+            self.patterns.iter().any(|new| new.glob == old.glob && (new.need == old.need || new.need == Need::BOTH))
+        };
+        self.all || !other.all && other.patterns.iter().all(has)
+    }
+
     pub fn grant(&self, wanted: &Wanted<'_>) -> bool {
         self.all || self.patterns.iter().any(|pattern| pattern.grants(wanted))
     }

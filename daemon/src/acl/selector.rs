@@ -2,7 +2,7 @@
 
 use super::commands::Commands;
 use super::patterns::{ChannelPatterns, KeyPatterns};
-use super::{Attempt, Catalog, Refused, RuleError};
+use super::{Attempt, Catalog, DefaultChannels, Refused, RuleError};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Selector {
@@ -12,9 +12,16 @@ pub struct Selector {
 }
 
 impl Selector {
-    /// One of the rules between `(` and `)`.
-    pub(super) fn of(catalog: &Catalog, rules: &[u8]) -> Result<Selector, RuleError> {
+    /// One without commands and keys.
+    pub(super) fn new(channels: DefaultChannels) -> Selector {
         let mut selector = Selector::default();
+        selector.channels.set_all(channels == DefaultChannels::All);
+        selector
+    }
+
+    /// One of the rules between `(` and `)`.
+    pub(super) fn of(catalog: &Catalog, channels: DefaultChannels, rules: &[u8]) -> Result<Selector, RuleError> {
+        let mut selector = Selector::new(channels);
         for rule in rules.split(u8::is_ascii_whitespace).filter(|rule| !rule.is_empty()) {
             selector.apply(catalog, rule)?;
         }
@@ -29,6 +36,8 @@ impl Selector {
             b"resetchannels" => self.channels.set_all(false),
             b"allcommands" | b"+@all" => self.commands.set_all(catalog, true),
             b"nocommands" | b"-@all" => self.commands.set_all(catalog, false),
+            b"alldbs" => {}
+            b"resetdbs" | [b'd', b'b', b'=', ..] => return Err(RuleError::Databases),
             _ => match rule {
                 [b'~' | b'%', ..] => self.keys.add(rule)?,
                 [b'&', glob @ ..] => self.channels.add(glob)?,
@@ -45,6 +54,12 @@ impl Selector {
     /// Whether it grants whatever there is.
     pub(super) fn is_all(&self) -> bool {
         self.commands.are_all() && self.keys.are_all() && self.channels.are_all()
+    }
+
+    /// Whether it grants all keys of `other`, and those of the `commands` that `other` grants.
+    pub(super) fn retains(&self, other: &Selector, commands: &[u32]) -> bool {
+        let is_kept = |command: &u32| self.commands.grant(*command, None) || !other.commands.grant(*command, None);
+        self.keys.includes(&other.keys) && commands.iter().all(is_kept)
     }
 
     pub(super) fn may(&self, catalog: &Catalog, attempt: &impl Attempt) -> Result<(), Refused> {
@@ -67,10 +82,6 @@ impl Selector {
 
     pub fn keys(&self) -> &KeyPatterns {
         &self.keys
-    }
-
-    pub fn channels(&self) -> &ChannelPatterns {
-        &self.channels
     }
 
     /// The rules about commands, keys and channels.

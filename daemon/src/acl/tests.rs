@@ -88,7 +88,7 @@ fn users_with(rules: &str) -> Users {
 
 fn describe(rules: &str) -> String {
     let line = users_with(rules).get(b"u").unwrap().describe();
-    String::from_utf8(line).unwrap().strip_prefix("user u ").unwrap().to_owned()
+    String::from_utf8(line).unwrap().strip_prefix("user u ").unwrap().replace(" sanitize-payload", "")
 }
 
 fn may(rules: &str, line: &str) -> Result<(), Refused> {
@@ -105,7 +105,7 @@ fn rules_are_described_as_redis_does() {
         ("~a %R~b %W~b %W~c &x &y &x", "off ~a ~b %W~c resetchannels &x &y -@all"),
         ("~a %R~* %W~*", "off ~* resetchannels -@all"),
         ("~a %RW~*", "off ~* resetchannels -@all"),
-        ("reset", "off sanitize-payload resetchannels -@all"),
+        ("skip-sanitize-payload reset", "off resetchannels -@all"),
         ("+@string -get +GET -client|id", "off resetchannels -@all +@string +get -client|id"),
         ("+client|id +client -client", "off resetchannels -@all -client"),
         ("+select|0 +select|1 +select|0", "off resetchannels -@all +select|1 +select|0"),
@@ -147,7 +147,7 @@ fn wrong_rules_are_told_apart_and_change_nothing() {
     ] {
         let bad = users.set(b"u", &["+get", rule]).unwrap_err();
         assert_eq!((bad.rule.as_slice(), bad.why), (rule.as_bytes(), why));
-        assert_eq!(users.get(b"u").unwrap().describe(), b"user u on resetchannels -@all");
+        assert_eq!(users.get(b"u").unwrap().describe(), b"user u on sanitize-payload resetchannels -@all");
     }
     let after_all = |users: &mut Users, rules: [&str; 2]| users.set(b"u", &rules).unwrap_err().why;
     assert_eq!(after_all(&mut users, ["~*", "~a"]), RuleError::KeysAfterAll);
@@ -216,14 +216,15 @@ fn a_file_is_taken_whole_or_not_at_all() {
     assert!(read.get(b"u").unwrap().is_same(users.get(b"u").unwrap()), "who is in both stays");
     let read = users.read(b"\r\n  user new on \n", "f").unwrap();
     assert!(read.get(b"u").is_none());
-    assert_eq!(read.get(DEFAULT_USER).unwrap().describe(), b"user default on nopass ~* &* +@all");
+    assert_eq!(read.get(DEFAULT_USER).unwrap().describe(), b"user default on nopass sanitize-payload ~* &* +@all");
     let broken = b"user a on\nuser a off\nusr b\nuser\nuser c +nosuch ~x foo\nuser d (~x\n";
     let why = users.read(broken, "f").unwrap_err().to_string();
     assert_eq!(
         why,
         "WARNING: Duplicate user 'a' found on line 2. f:3 should start with user keyword followed by the username. \
-         f:4 should start with user keyword followed by the username. f:5: Unknown command or category name in ACL. \
-         f:5: Syntax error. f:6: Unmatched parenthesis in selector definition.\
+         f:4 should start with user keyword followed by the username. \
+         f:5: Error in applying operation '+nosuch': Unknown command or category name in ACL. \
+         f:5: Error in applying operation number 3 (not shown: it may be a password): Syntax error. f:6: Unmatched parenthesis in selector definition.\
          WARNING: ACL errors detected, no change to the previously active ACL rules was performed"
     );
 }
@@ -304,7 +305,7 @@ proptest! {
     #[test]
     fn a_description_makes_the_same_user_again(
         root in prop::collection::vec(rule(), 0..12),
-        inner in prop::collection::vec("[+-](get|client|client\\|id|@fast|@slow)", 0..5),
+        inner in prop::collection::vec("[+-](get|client|client\\|id|@fast|@slow)|[~&]\\(?a", 0..5),
     ) {
         let mut rules = root;
         rules.push(format!("({})", inner.join(" ")));

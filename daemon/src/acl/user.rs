@@ -1,13 +1,11 @@
 //! One user: its passwords and its selectors.
 
 use super::selector::Selector;
-use super::{Attempt, Catalog, PasswordHash, Refused, RuleError};
+use super::{Attempt, Catalog, DefaultChannels, PasswordHash, Refused, RuleError};
 
 /// Whether what RESTORE is given is looked at as a whole first. Kept and shown, as in Redis.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Sanitize {
-    #[default]
-    Unsaid,
     Skip,
     Yes,
 }
@@ -30,15 +28,15 @@ pub struct User {
 
 impl User {
     /// One who may do nothing.
-    pub(super) fn new(name: &[u8], serial: u64) -> User {
+    pub(super) fn new(name: &[u8], serial: u64, channels: DefaultChannels) -> User {
         User {
             name: name.to_vec(),
             serial,
             on: false,
             nopass: false,
-            sanitize: Sanitize::Unsaid,
+            sanitize: Sanitize::Yes,
             passwords: Vec::new(),
-            root: Selector::default(),
+            root: Selector::new(channels),
             others: Vec::new(),
             unbounded: false,
         }
@@ -101,9 +99,13 @@ impl User {
         Err(refused)
     }
 
-    /// Whether it may listen to a channel or a pattern, by whatever command.
-    pub fn may_hear(&self, channel: &super::Channel<'_>) -> bool {
-        self.selectors().any(|selector| selector.channels().grant(channel))
+    /// Whether it surely may still use all keys that `before` could, with these commands.
+    pub fn retains(&self, before: &User, commands: &[u32]) -> bool {
+        before.selectors().all(|old| self.selectors().any(|new| new.retains(old, commands)))
+    }
+
+    pub fn has_password(&self, hash: &PasswordHash) -> bool {
+        self.passwords.contains(hash)
     }
 
     /// Whether it may do this to keys, by whatever command.
@@ -111,14 +113,14 @@ impl User {
         self.selectors().any(|selector| selector.keys().grant(wanted))
     }
 
-    pub(super) fn apply(&mut self, catalog: &Catalog, rule: &[u8]) -> Result<(), RuleError> {
-        let applied = self.apply_one(catalog, rule);
+    pub(super) fn apply(&mut self, catalog: &Catalog, channels: DefaultChannels, rule: &[u8]) -> Result<(), RuleError> {
+        let applied = self.apply_one(catalog, channels, rule);
         let unbounded = self.selectors().any(Selector::is_all);
         self.unbounded = unbounded;
         applied
     }
 
-    fn apply_one(&mut self, catalog: &Catalog, rule: &[u8]) -> Result<(), RuleError> {
+    fn apply_one(&mut self, catalog: &Catalog, channels: DefaultChannels, rule: &[u8]) -> Result<(), RuleError> {
         match rule.to_ascii_lowercase().as_slice() {
             b"" => {}
             b"on" => self.on = true,
@@ -134,15 +136,13 @@ impl User {
                 self.passwords.clear();
             }
             b"clearselectors" => self.others.clear(),
-            b"reset" => {
-                *self = User { sanitize: Sanitize::Yes, ..User::new(&self.name, self.serial) };
-            }
+            b"reset" => *self = User::new(&self.name, self.serial, channels),
             _ => match rule {
                 [b'>', password @ ..] => self.add_password(PasswordHash::of(password)),
                 [b'#', hash @ ..] => self.add_password(PasswordHash::parse(hash).ok_or(RuleError::NotAHash)?),
                 [b'<', password @ ..] => self.remove_password(PasswordHash::of(password))?,
                 [b'!', hash @ ..] => self.remove_password(PasswordHash::parse(hash).ok_or(RuleError::NotAHash)?)?,
-                [b'(', rules @ .., b')'] => self.others.push(Selector::of(catalog, rules)?),
+                [b'(', rules @ .., b')'] => self.others.push(Selector::of(catalog, channels, rules)?),
                 _ => self.root.apply(catalog, rule)?,
             },
         }
@@ -168,7 +168,6 @@ impl User {
             flags.push("nopass");
         }
         match self.sanitize {
-            Sanitize::Unsaid => {}
             Sanitize::Skip => flags.push("skip-sanitize-payload"),
             Sanitize::Yes => flags.push("sanitize-payload"),
         }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::patterns::has_blank;
-use super::{Catalog, PasswordHash, RuleError, User};
+use super::{Catalog, DefaultChannels, PasswordHash, RuleError, User};
 
 pub const DEFAULT_USER: &[u8] = b"default";
 
@@ -24,6 +24,7 @@ pub struct Users {
     made: u64,
     /// What `default` has to give where no rule says otherwise.
     default_password: Option<PasswordHash>,
+    default_channels: DefaultChannels,
 }
 
 /// A rule that was not taken.
@@ -36,7 +37,13 @@ pub struct BadRule {
 impl Users {
     /// The user `default` alone, who may do whatever there is, without a password.
     pub fn new(catalog: Arc<Catalog>) -> Users {
-        let mut users = Users { catalog, users: BTreeMap::new(), made: 0, default_password: None };
+        let mut users = Users {
+            catalog,
+            users: BTreeMap::new(),
+            made: 0,
+            default_password: None,
+            default_channels: DefaultChannels::None,
+        };
         users.add_default();
         users
     }
@@ -53,6 +60,11 @@ impl Users {
         self.set(DEFAULT_USER, &["resetpass", &rule]).expect("these rules are well formed");
     }
 
+    /// `acl-pubsub-default`: the channels of users and selectors that are created or reset from now on.
+    pub fn set_default_channels(&mut self, channels: DefaultChannels) {
+        self.default_channels = channels;
+    }
+
     /// One whose users are of other making, though called the same, as a file is read into; without `default`.
     pub(super) fn emptied(&self) -> Users {
         Users { users: BTreeMap::new(), ..self.clone() }
@@ -62,6 +74,10 @@ impl Users {
     pub(super) fn completed(mut self, before: &Users) -> Users {
         if !self.users.contains_key(DEFAULT_USER) {
             self.add_default();
+        }
+        // A file that was saved before `requirepass` was set must not open the server again.
+        if self.default_password.is_some() && self.default_user().needs_no_password() {
+            self.set_default_password(self.default_password);
         }
         for (name, user) in &mut self.users {
             if let Some(known) = before.users.get(name) {
@@ -93,9 +109,10 @@ impl Users {
     /// Make a user, or change one, by rules that `merge_selectors` has seen.
     pub fn set<R: AsRef<[u8]>>(&mut self, name: &[u8], rules: &[R]) -> Result<(), BadRule> {
         let known = self.users.get(name).map(|user| User::clone(user));
-        let mut user = known.unwrap_or_else(|| User::new(name, self.made + 1));
+        let mut user = known.unwrap_or_else(|| User::new(name, self.made + 1, self.default_channels));
         for rule in rules.iter().map(AsRef::as_ref) {
-            user.apply(&self.catalog, rule).map_err(|why| BadRule { rule: rule.to_vec(), why })?;
+            user.apply(&self.catalog, self.default_channels, rule)
+                .map_err(|why| BadRule { rule: rule.to_vec(), why })?;
         }
         self.made = self.made.max(user.serial);
         self.users.insert(name.to_vec(), Arc::new(user));

@@ -26,8 +26,9 @@ pub struct Caching {
 
 impl Caching {
     /// CLIENT CACHING YES or NO, whichever its mode takes.
-    pub fn say(&self) {
-        self.said.set(Said::Next);
+    /// Inside EXEC it holds for the rest of the transaction.
+    pub fn say(&self, is_in_exec: bool) {
+        self.said.set(if is_in_exec { Said::Now } else { Said::Next });
     }
 
     fn is_said(&self) -> bool {
@@ -70,6 +71,10 @@ impl Session {
         let shared = Arc::clone(&self.server.shared);
         let (tracker, begun) = shared.tracking.begin(&self.connection.info, mode, &self.server.client);
         begun.await?;
+        if self.info().runs("exec") {
+            // The transaction has read its keys already, untracked: the client must not keep them.
+            shared.tracking.tell(&tracker, None, &[]);
+        }
         self.go_on_caching(Some(Caching { tracker, said: Cell::new(Said::Nothing) }));
         Ok(())
     }

@@ -13,6 +13,7 @@ pub mod latency;
 pub mod listening;
 pub mod lockers;
 pub mod mailbox;
+pub mod migrations;
 pub mod monitors;
 pub mod names;
 pub mod nodes;

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use super::bell::Bell;
 use super::mailbox::Mailbox;
 use super::names::CommandNames;
-use crate::acl::DEFAULT_USER;
+use crate::acl::{DEFAULT_USER, LiveRights};
 use crate::resp::Protocol;
 use crate::step::poppers::Waiter;
 
@@ -72,6 +72,7 @@ pub struct ClientInfo {
     patterns: AtomicUsize,
     shard_channels: AtomicUsize,
     watches: AtomicUsize,
+    watched_keys: AtomicUsize,
     /// The connection that is told for it, or zero; below that: none is.
     redirect: AtomicI64,
     /// Commands that wait for EXEC, and their bytes; below zero: there was no MULTI.
@@ -79,6 +80,7 @@ pub struct ClientInfo {
     queued_bytes: AtomicUsize,
     /// What it is told without having asked.
     pub mailbox: Mailbox,
+    pub rights: LiveRights,
 }
 
 const NO_COMMAND: u32 = u32::MAX;
@@ -120,8 +122,13 @@ impl ClientInfo {
         self.flags.load(Ordering::Relaxed) & flag.0 != 0
     }
 
-    pub fn is_blocked(&self) -> bool {
-        self.has(ClientFlags::BLOCKED)
+    pub fn age_ms(&self, now_ms: u64) -> u64 {
+        now_ms.saturating_sub(self.connected_ms)
+    }
+
+    /// The number of keys that it has named to WATCH.
+    pub fn set_watched_keys(&self, count: usize) {
+        self.watched_keys.store(count, Ordering::Relaxed);
     }
 
     pub fn is_monitor(&self) -> bool {
@@ -270,7 +277,7 @@ impl ClientInfo {
         let _ = write!(
             line,
             "id={} addr={} laddr={} fd=-1 name={} age={} idle={} flags={flags} db={} sub={} psub={} ssub={} multi={queued} \
-             qbuf={} qbuf-free={} argv-mem=0 multi-mem={} rbs=0 rbp=0 obl={} oll=0 omem=0 tot-mem={} events=r cmd={command} \
+             watch={} qbuf={} qbuf-free={} argv-mem=0 multi-mem={} rbs=0 rbp=0 obl={} oll=0 omem=0 tot-mem={} events=r cmd={command} \
              user={} redir={} resp={} lib-name={} lib-ver={}",
             self.id,
             self.addr,
@@ -282,6 +289,7 @@ impl ClientInfo {
             self.channels.load(Ordering::Relaxed),
             self.patterns.load(Ordering::Relaxed),
             self.shard_subscriptions(),
+            self.watched_keys.load(Ordering::Relaxed),
             self.input_bytes(),
             self.input_free.load(Ordering::Relaxed),
             self.queued_bytes.load(Ordering::Relaxed),
@@ -303,7 +311,7 @@ impl Waiter for ClientInfo {
     }
 
     fn is_killed(&self) -> bool {
-        ClientInfo::is_killed(self)
+        ClientInfo::is_killed(self) || self.rights.is_wait_revoked()
     }
 }
 
@@ -374,10 +382,12 @@ impl Registry {
             patterns: AtomicUsize::new(0),
             shard_channels: AtomicUsize::new(0),
             watches: AtomicUsize::new(0),
+            watched_keys: AtomicUsize::new(0),
             redirect: AtomicI64::new(-1),
             queued: AtomicI64::new(-1),
             queued_bytes: AtomicUsize::new(0),
             mailbox: Mailbox::default(),
+            rights: LiveRights::default(),
         });
         self.place_of(info.id).lock().insert(info.id, Arc::clone(&info));
         Some(info)

@@ -5,8 +5,8 @@
 use std::io;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::task::Poll;
 use std::time::Duration;
 
 use corering_engine::runtime::LocalFuture;
@@ -57,7 +57,7 @@ impl Session {
 
     /// What it was told without having asked reaches the client before whatever is written next.
     pub fn hear(&mut self) {
-        self.connection.info.mailbox.take(self.desk.output.buffer(), usize::MAX);
+        self.take_messages(usize::MAX);
     }
 
     /// Bytes that one reply may have.
@@ -210,14 +210,10 @@ impl Session {
 
     /// Send what the connection is told without having asked.
     pub async fn deliver(&mut self) {
-        if !self.follow_users() {
-            return;
-        }
         loop {
-            let info = Arc::clone(&self.connection.info);
-            let all = info.mailbox.take(self.desk.output.buffer(), SEND_BYTES_MAX);
+            let all = self.take_messages(SEND_BYTES_MAX);
             self.send().await;
-            if all || self.gone || info.is_killed() {
+            if all || self.gone || self.info().is_killed() {
                 return;
             }
         }
@@ -236,20 +232,32 @@ impl Session {
     }
 
     /// Wait for an answer that may take long, with an eye on the peer. `None`: the peer has gone, or the connection is to end;
-    /// nobody will be told.
+    /// nobody will be told. Or the user has lost the permission for the request: the caller writes no reply then either.
     pub async fn wait_watching<F: Future + Unpin>(&mut self, answer: &mut F) -> Option<F::Output> {
         self.send().await;
         let connection = Rc::clone(&self.connection);
         let blocked = &Rc::clone(&self.server).shared.blocked;
         blocked.fetch_add(1, Ordering::Relaxed);
         connection.info.set(ClientFlags::BLOCKED, true);
+        let mut is_interrupted = false;
         let answered = loop {
             connection.enter(Phase::Blocked, self.server.now_ms());
+            let was_revoked = connection.info.rights.is_wait_revoked();
+            if was_revoked && self.interrupt_revoked_wait() {
+                is_interrupted = true;
+                break None;
+            }
             if self.is_closing() || connection.info.is_killed() || self.server.shared.hub.is_stopping() {
                 break None;
             }
             let has_room = self.early.len() < EARLY_BYTES_MAX;
-            let answered = async { Seen::Answer((&mut *answer).await) };
+            // A revocation goes before an answer that came after it.
+            let answered = future::poll_fn(|context| {
+                if !was_revoked && connection.info.rights.is_wait_revoked() {
+                    return Poll::Ready(Seen::Mail);
+                }
+                Pin::new(&mut *answer).poll(context).map(Seen::Answer)
+            });
             let received = async {
                 if !has_room {
                     return future::pending().await;
@@ -271,7 +279,7 @@ impl Session {
         connection.enter(Phase::Working, 0);
         connection.info.set(ClientFlags::BLOCKED, false);
         blocked.fetch_sub(1, Ordering::Relaxed);
-        self.gone |= answered.is_none();
+        self.gone |= answered.is_none() && !is_interrupted;
         answered
     }
 }

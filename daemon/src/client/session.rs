@@ -102,6 +102,7 @@ impl Session {
         let hub = Arc::clone(&server.shared.hub);
         let (settings_changes, settings) = (hub.settings_changes(), Arc::clone(&hub.settings()));
         let login = Login::new(&server.shared.accounts);
+        connection.info.rights.set_user(&server.shared.accounts, login.user());
         Session {
             limits: settings.request_limits(login.is_authenticated()),
             settings_changes,

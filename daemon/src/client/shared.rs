@@ -10,6 +10,7 @@ use parking_lot::{Condvar, Mutex};
 
 use super::control::{Control, Event};
 use super::lockers::Lockers;
+use super::migrations::Migrations;
 use super::monitors::Monitors;
 use super::names::CommandNames;
 use super::nodes::Cluster;
@@ -96,6 +97,7 @@ pub struct Shared {
     pub tracking: Arc<Tracking>,
     pub pauses: Pauses,
     pub monitors: Monitors,
+    pub migrations: Migrations,
     pub transactions: OpenTransactions,
     /// Connections that wait, for a lock or an element.
     pub blocked: AtomicUsize,
@@ -131,6 +133,7 @@ impl Shared {
             hub,
             pauses: Pauses::default(),
             monitors: Monitors::default(),
+            migrations: Migrations::default(),
             accounts,
             engine,
             shard_count,

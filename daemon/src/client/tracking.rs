@@ -18,6 +18,7 @@ use hashbrown::DefaultHashBuilder;
 use parking_lot::{Mutex, RwLock};
 
 use super::registry::{ClientFlags, ClientInfo, Registry};
+use crate::acl::{Need, Wanted};
 use crate::config::DATABASES;
 use crate::resp::{Protocol, Reply};
 use crate::step::events::{Expiries, survey};
@@ -238,7 +239,21 @@ impl Tracking {
     }
 
     /// Put a message into the mailbox of the client, or of the one that it named. No keys: all that there are.
+    /// Keys that its user has no permission for are left out.
     pub fn tell(&self, tracker: &Tracker, prefix: Option<&[u8]>, keys: &[&[u8]]) {
+        let Some(user) = tracker.client.rights.user() else { return };
+        let permitted: Vec<&[u8]>;
+        let keys = if user.is_unbounded() || keys.is_empty() {
+            keys
+        } else {
+            // Without BCAST the client has named the key itself, perhaps to EXISTS, for which any permission is enough.
+            let need = if tracker.mode.broadcasts { Need::READ } else { Need::default() };
+            permitted = keys.iter().copied().filter(|key| user.may_touch(&Wanted::key(0, key, need))).collect();
+            if permitted.is_empty() {
+                return;
+            }
+            &permitted
+        };
         let redirect = tracker.mode.redirect;
         let other = (redirect != 0).then(|| self.registry.find(redirect));
         let to = match &other {

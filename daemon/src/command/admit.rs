@@ -55,7 +55,7 @@ fn admit_one(client: &Session, entry: &Entry, request: Request<'_>, way: Way) ->
         return Err(CommandError::NO_AUTH);
     }
     if let Way::Script { reads_only } = way {
-        admit_to_script(entry, request, reads_only)?;
+        admit_to_script(entry, reads_only)?;
     }
     if !client.login().is_unbounded() {
         rights::admit(client, entry, request, way)?;
@@ -70,7 +70,7 @@ fn admit_one(client: &Session, entry: &Entry, request: Request<'_>, way: Way) ->
     Ok(())
 }
 
-fn admit_to_script(entry: &Entry, request: Request<'_>, reads_only: bool) -> Outcome {
+fn admit_to_script(entry: &Entry, reads_only: bool) -> Outcome {
     if !may_be_called(entry) {
         return Err(CommandError::fixed("ERR This Redis command is not allowed from script"));
     }
@@ -78,17 +78,7 @@ fn admit_to_script(entry: &Entry, request: Request<'_>, reads_only: bool) -> Out
     if reads_only && changes {
         return Err(CommandError::fixed("ERR Write commands are not allowed from read-only scripts."));
     }
-    if entry.command.name.starts_with("xread") && waits(request) {
-        let name = entry.command.name;
-        return Err(CommandError::text(format!("ERR {name} command is not allowed with BLOCK option from scripts")));
-    }
     Ok(())
-}
-
-/// Whether a read of streams says BLOCK.
-fn waits(request: Request<'_>) -> bool {
-    let mut options = request.iter().skip(1).take_while(|word| !word.eq_ignore_ascii_case(b"streams"));
-    options.any(|word| word.eq_ignore_ascii_case(b"block"))
 }
 
 /// All that Redis lets scripts call; and of our own, what does something to the keys that it names.

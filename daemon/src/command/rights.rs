@@ -2,16 +2,21 @@
 //!
 //! Guards: whatever of the database a command reads or writes by name is told here, also where the name is no key: of locks, of what a watch
 //! tells, of ranges. Commands that only list names, as KEYS does, want none; who may run them sees all names.
+//! Keys that depend on options come from the parser that the handler uses; `key_audit.rs` checks that.
 
+use std::ops::Range;
 use std::sync::{Arc, LazyLock};
 
 use super::admit::Way;
+use super::foreign;
 use super::lock::guard;
 use super::spec::{Access, Categories, Flags, Keys};
+use super::stream::streams::ReadOptions;
+use super::string::options::StringOptions;
 use super::table::{self, Entry};
-use crate::acl::{Attempt, Catalog, Channel, Context, Need, Reason, Refusal, Refused, Row, Target, User, Wanted};
+use crate::acl::{Attempt, Catalog, Channel, Context, Need, Reason, Refusal, Refused, Row, User, WaitKind, Wanted};
 use crate::client::session::Session;
-use crate::resp::Request;
+use crate::resp::{KeptRequest, Request};
 use crate::step::errors::{CommandError, Outcome};
 
 /// A command with its arguments.
@@ -21,44 +26,21 @@ struct Asked<'a> {
     request: Request<'a>,
 }
 
-impl<'a> Asked<'a> {
-    /// What it names that has no row in the table: there are keys, and here is what is like them.
-    fn others(&self) -> Vec<Wanted<'a>> {
-        let request = self.request;
-        let key = |place: usize, need: Need| Wanted { place, target: Target::Key(request.arg(place)), need };
-        let word = |from: usize, word: &str| {
-            (from..request.len()).find(|at| request.arg(*at).eq_ignore_ascii_case(word.as_bytes()))
-        };
-        match self.entry.full_name.as_str() {
-            "lock.acquire" | "lock.release" | "lock.renew" | "lock.downgrade" => vec![key(1, Need::WRITE)],
-            "lock.info" => vec![key(1, Need::READ)],
-            "tx.guard" => vec![key(2, Need::READ)],
-            "guard" => {
-                let is_guard = |at: &usize| request.arg(*at).eq_ignore_ascii_case(b"guard");
-                (0..request.len()).step_by(3).take_while(is_guard).map(|at| key(at + 1, Need::READ)).collect()
-            }
-            "key.watch" if word(2, "prefix").is_some() => {
-                vec![Wanted { place: 1, target: Target::Prefix(request.arg(1)), need: Need::READ }]
-            }
-            "key.watch" => vec![key(1, Need::READ)],
-            "key.seq" => vec![Wanted { place: 1, target: Target::Prefix(request.arg(1)), need: Need::WRITE }],
-            "tx.scan" => {
-                let place = word(2, "prefix").map_or(0, |at| at + 1);
-                let prefix = if place == 0 { b"".as_slice() } else { request.arg(place) };
-                vec![Wanted { place, target: Target::Prefix(prefix), need: Need::READ }]
-            }
-            "sort" | "sort_ro" => {
-                let others = |word: &[u8], pattern: &[u8]| {
-                    word.eq_ignore_ascii_case(b"by") && pattern.contains(&b'*')
-                        || word.eq_ignore_ascii_case(b"get") && pattern != b"#"
-                };
-                let place = (2..request.len()).find(|at| others(request.arg(*at), request.arg(at + 1)));
-                let all = |place| Wanted { place, target: Target::Prefix(b""), need: Need::READ };
-                place.map(|at| all(at + 1)).into_iter().collect()
-            }
-            _ => Vec::new(),
-        }
-    }
+/// All keys, lock names and key prefixes that a request needs permission for.
+pub(super) fn wanted<'a>(entry: &Entry, request: Request<'a>) -> impl Iterator<Item = Wanted<'a>> {
+    let rows = entry.command.keys.iter().filter(|keys| !keys.access.has(Access::NOT_KEY));
+    let keys = rows.flat_map(move |keys| {
+        let need = need(access(entry, keys, request));
+        keys.positions(request).map(move |place| Wanted::key(place, request.arg(place), need))
+    });
+    keys.chain(entry.command.extra_keys.into_iter().flat_map(move |extra_keys| extra_keys(request)))
+}
+
+/// The positions of the streams of XREAD and XREADGROUP. A group or a consumer may be called `STREAMS`.
+pub(super) fn stream_keys(request: Request<'_>) -> Option<Range<usize>> {
+    let is_group = request.arg(0).eq_ignore_ascii_case(b"xreadgroup");
+    let count = ReadOptions::parse(request, is_group).ok()?.keys.len();
+    Some(request.len() - 2 * count..request.len() - count)
 }
 
 impl Attempt for Asked<'_> {
@@ -71,13 +53,7 @@ impl Attempt for Asked<'_> {
     }
 
     fn keys(&self) -> impl Iterator<Item = Wanted<'_>> {
-        let keys = self.entry.command.keys.iter().filter(|keys| !keys.access.has(Access::NOT_KEY));
-        let rows = keys.flat_map(|keys| {
-            let need = need(access(self.entry, keys, self.request));
-            keys.positions(self.request).map(move |place| (place, need))
-        });
-        let keys = rows.map(|(place, need)| Wanted { place, target: Target::Key(self.request.arg(place)), need });
-        keys.chain(self.others())
+        wanted(self.entry, self.request)
     }
 
     fn channels(&self) -> impl Iterator<Item = Channel<'_>> {
@@ -100,20 +76,21 @@ pub(super) fn access(entry: &Entry, keys: &Keys, whole: Request<'_>) -> Access {
     if !keys.access.has(Access::VARIABLE) {
         return keys.access;
     }
-    let has = |from: usize, names: &[&str]| {
-        let is_one = |word: &[u8]| names.iter().any(|name| word.eq_ignore_ascii_case(name.as_bytes()));
-        whole.skip(from).iter().any(is_one)
+    let of_set = |request| match StringOptions::parse_set(request) {
+        Ok(options) if !options.get && !options.when.compares() => Access::OW.or(Access::UPDATE),
+        _ => Access::RW.or(Access::ACCESS).or(Access::UPDATE),
     };
+    let is_write = |word: &[u8]| word.eq_ignore_ascii_case(b"set") || word.eq_ignore_ascii_case(b"incrby");
     match entry.command.name {
-        "delex" if has(2, &["ifeq", "ifne"]) => Access::RW.or(Access::ACCESS).or(Access::DELETE),
+        "set" => of_set(whole),
+        "tx.set" => of_set(whole.skip(1)),
+        // Every option of DELEX is a comparison.
+        "delex" if whole.len() > 2 => Access::RW.or(Access::ACCESS).or(Access::DELETE),
         "delex" => Access::RM.or(Access::DELETE),
-        "bitfield" if !has(2, &["set", "incrby"]) => Access::RO.or(Access::ACCESS),
-        "bitfield" => Access::RW.or(Access::ACCESS).or(Access::UPDATE),
-        // Behind the value, which may be any word.
-        name if has(if name == "tx.set" { 4 } else { 3 }, &["get", "ifeq", "ifne"]) => {
-            Access::RW.or(Access::ACCESS).or(Access::UPDATE)
-        }
-        _ => Access::OW.or(Access::UPDATE),
+        // All values of BITFIELD are numbers, types or modes, so these words can only be operations.
+        "bitfield" if !whole.skip(2).iter().any(is_write) => Access::RO.or(Access::ACCESS),
+        // A command without a rule here needs the most.
+        _ => Access::RW.or(Access::ACCESS).or(Access::UPDATE),
     }
 }
 
@@ -129,9 +106,9 @@ pub fn catalog() -> Arc<Catalog> {
                 name,
             }
         };
-        let rows = (0..table::name_count() as u32).map(row).collect();
+        let rows = (0..table::name_count() as u32).map(row).chain(foreign::commands()).collect();
         let categories = Categories::all().map(|(name, bit)| (name.trim_start_matches('@'), bit.0));
-        Arc::new(Catalog::new(rows, categories.collect()))
+        Arc::new(Catalog::new(rows, categories.chain(foreign::categories()).collect()))
     });
     Arc::clone(&CATALOG)
 }
@@ -151,6 +128,16 @@ impl<'a> Denied<'a> {
             Refused::Key(at) | Refused::Channel(at) => self.request.arg(at),
         }
     }
+
+    /// The sentence that names the user and the object.
+    pub fn explain(&self, user: &[u8]) -> Vec<u8> {
+        let (verb, kind): (&[u8], &[u8]) = match self.refused {
+            Refused::Command => (b"run", b"command"),
+            Refused::Key(_) => (b"access", b"key"),
+            Refused::Channel(_) => (b"access", b"channel"),
+        };
+        [b"User ", user, b" has no permissions to ", verb, b" the '", self.object(), b"' ", kind].concat()
+    }
 }
 
 fn judge_one<'a>(user: &User, catalog: &Catalog, entry: &'a Entry, request: Request<'a>) -> Result<(), Denied<'a>> {
@@ -167,24 +154,59 @@ pub fn judge<'a>(user: &User, catalog: &Catalog, entry: &'a Entry, request: Requ
 #[cold]
 pub fn admit(client: &Session, entry: &Entry, request: Request<'_>, way: Way) -> Outcome {
     let login = client.login();
-    judge_one(login.user(), login.catalog(), entry, request).map_err(|denied| {
-        let reason = match denied.refused {
-            Refused::Command => Reason::Command,
-            Refused::Key(_) => Reason::Key,
-            Refused::Channel(_) => Reason::Channel,
-        };
-        let context = match way {
-            Way::Request => context(client),
-            Way::Queued => Context::Multi,
-            Way::Script { .. } => Context::Lua,
-        };
-        note(client, reason, context, denied.object(), login.user().name());
-        match way {
-            Way::Request => refusal(&denied),
-            Way::Queued => refusal_in_exec(&denied),
-            Way::Script { .. } => refusal_in_script(&denied),
-        }
-    })
+    judge_one(login.user(), login.catalog(), entry, request).map_err(|denied| refuse(client, &denied, way))
+}
+
+/// Checks a request again that was admitted and then held back, for example by CLIENT PAUSE.
+pub fn admit_again(client: &Session, entry: &Entry, request: Request<'_>) -> Outcome {
+    let login = client.login();
+    judge(login.user(), login.catalog(), entry, request).map_err(|denied| refuse(client, &denied, Way::Request))
+}
+
+/// Registers a request that may block, so that a change of its user is checked against it. Returns false for other requests.
+pub fn begin_wait(client: &Session, entry: &Entry, request: Request<'_>) -> bool {
+    let kind = match entry.command.name {
+        "lock.acquire" | "tx.getforupdate" | "migrate" => WaitKind::Other,
+        _ if entry.command.flags.has(Flags::BLOCKING) && entry.command.handler.wants().is_some() => WaitKind::Element,
+        _ => return false,
+    };
+    let Some(entry) = table::find_whole(request) else { return false };
+    let kept = KeptRequest::new(request);
+    let check = move |user: &User, catalog: &Catalog| user.may(catalog, &Asked { entry, request: kept.request() });
+    client.info().rights.begin_wait(client.accounts(), kind, Box::new(check));
+    true
+}
+
+/// Ends what [`begin_wait`] began. Fails if the wait was interrupted because the user lost the permission.
+pub fn end_wait(client: &Session, entry: &Entry, request: Request<'_>) -> Outcome {
+    let refused = client.info().rights.end_wait();
+    refused.map_or(Ok(()), |refused| Err(refuse(client, &Denied { entry, request, refused }, Way::Request)))
+}
+
+/// Records a refusal in ACL LOG and returns its error, in Redis's words.
+fn refuse(client: &Session, denied: &Denied<'_>, way: Way) -> CommandError {
+    let reason = match denied.refused {
+        Refused::Command => Reason::Command,
+        Refused::Key(_) => Reason::Key,
+        Refused::Channel(_) => Reason::Channel,
+    };
+    let context = match way {
+        Way::Request => context(client),
+        Way::Queued => Context::Multi,
+        Way::Script { .. } => Context::Lua,
+    };
+    let user = client.login().user().name();
+    note(client, reason, context, denied.object(), user);
+    let why = match denied.refused {
+        Refused::Command => denied.explain(user),
+        Refused::Key(_) => b"No permissions to access a key".to_vec(),
+        Refused::Channel(_) => b"No permissions to access a channel".to_vec(),
+    };
+    match way {
+        Way::Request => CommandError::bytes([b"NOPERM ", why.as_slice()].concat()),
+        Way::Queued => refusal_in_exec(denied),
+        Way::Script { .. } => CommandError::bytes([b"ERR ACL failure in script: ", why.as_slice()].concat()),
+    }
 }
 
 /// Keep a refusal for ACL LOG.
@@ -198,35 +220,6 @@ pub fn note(session: &Session, reason: Reason, context: Context, object: &[u8], 
 /// Whether a client's request comes between MULTI and EXEC.
 pub fn context(session: &Session) -> Context {
     if session.is_queueing() { Context::Multi } else { Context::TopLevel }
-}
-
-/// What a client is told, in Redis's words.
-fn refusal(denied: &Denied<'_>) -> CommandError {
-    match denied.refused {
-        Refused::Command => CommandError::text(format!(
-            "NOPERM this user has no permissions to run the '{}' command",
-            denied.entry.full_name
-        )),
-        Refused::Key(_) => {
-            CommandError::fixed("NOPERM this user has no permissions to access one of the keys used as arguments")
-        }
-        Refused::Channel(_) => {
-            CommandError::fixed("NOPERM this user has no permissions to access one of the channels used as arguments")
-        }
-    }
-}
-
-/// What a script is told.
-fn refusal_in_script(denied: &Denied<'_>) -> CommandError {
-    CommandError::fixed(match denied.refused {
-        Refused::Command => "ERR The user executing the script can't run this command or subcommand",
-        Refused::Key(_) => {
-            "ERR The user executing the script can't access at least one of the keys mentioned in the command arguments"
-        }
-        Refused::Channel(_) => {
-            "ERR The user executing the script can't publish to the channel mentioned in the command"
-        }
-    })
 }
 
 /// What EXEC tells of a command that was allowed when it was queued.

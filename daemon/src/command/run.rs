@@ -2,6 +2,8 @@
 
 use std::sync::atomic::Ordering;
 
+use super::key_audit::audit;
+use super::rights;
 use super::secrets::{REDACTED, secrets};
 use super::spec::{Flags, Handler};
 use super::table::{self, Entry};
@@ -36,6 +38,7 @@ pub fn start<'a>(session: &mut Session, entry: &Entry, request: Request<'a>) -> 
     let began_ns = begin(session);
     // It stays where the handler has put it: to move it costs as much as to look at it.
     let mut wanted = wants(session.asker(), request);
+    audit(entry, request, &mut wanted);
     let Ok(work) = &mut wanted else {
         let busy = end(session, began_ns);
         count(session, entry, request, busy, true);
@@ -64,6 +67,15 @@ fn waits<'a>(wanted: Wanted<'a>, left: impl FnOnce(Box<Work<'a>>) -> Left<'a>) -
 
 /// Do what is left of a request.
 pub async fn finish(session: &mut Session, entry: &Entry, request: Request<'_>, left: Left<'_>) -> Outcome {
+    let may_block = rights::begin_wait(session, entry, request);
+    let outcome = run_rest(session, entry, request, left).await;
+    if may_block {
+        rights::end_wait(session, entry, request)?;
+    }
+    outcome
+}
+
+async fn run_rest(session: &mut Session, entry: &Entry, request: Request<'_>, left: Left<'_>) -> Outcome {
     let (rest, busy) = match left {
         Left::All => {
             session.come_behind_joined(None).await;
@@ -143,7 +155,9 @@ pub async fn run_here(session: &mut Session, entry: &Entry, request: Request<'_>
 pub async fn program_of(session: &mut Session, entry: &Entry, request: Request<'_>) -> Result<Program, CommandError> {
     if let Some(wants) = entry.command.handler.wants() {
         let began_ns = begin(session);
-        let program = wants(session.asker(), request).map(|work| work.into_program(session.asker()));
+        let mut wanted = wants(session.asker(), request);
+        audit(entry, request, &mut wanted);
+        let program = wanted.map(|work| work.into_program(session.asker()));
         if let Some(stats) = session.shard_stats() {
             let busy = stats.commands_by_name.end(began_ns);
             count(session, entry, request, busy, program.is_err());

@@ -1,5 +1,7 @@
 //! What a command is, as data: dispatch, arity errors and all of COMMAND come from these rows.
 
+use std::ops::Range;
+
 use crate::step::asker::Asker;
 use crate::step::errors::Outcome;
 use crate::step::work::Wanted;
@@ -153,14 +155,22 @@ pub struct Keys {
     pub behind: Option<&'static str>,
     /// Of those behind a word only the first half are keys.
     pub halved: bool,
-    /// The word is looked for from the end backwards, beginning at this distance from it; zero: from the first argument on.
+    /// Clients are told to search for the word backwards, from this distance to the end; zero: forwards.
     pub from_end: usize,
     /// Clients are told that they cannot find them by rules.
     pub unknown: bool,
     /// Finds the one key that the command takes, where options may come in any order and more than once, or none is named there. With a word, it
     /// counts if it stands behind that.
     pub find: Option<fn(Request<'_>) -> Option<usize>>,
+    /// The command's own parser, for a run of keys behind options. A search for the word could stop at an option's value.
+    pub parser: Option<KeyParser>,
 }
+
+/// Returns the positions of a run of keys, or `None` if the command rejects the request.
+pub type KeyParser = fn(Request<'_>) -> Option<Range<usize>>;
+
+/// Returns what a request needs permission for beside its keys: lock names and key prefixes.
+pub type ExtraKeys = for<'a> fn(Request<'a>) -> Vec<crate::acl::Wanted<'a>>;
 
 impl Keys {
     pub const fn one(first: usize, access: Access) -> Keys {
@@ -176,51 +186,29 @@ impl Keys {
             from_end: 0,
             unknown: false,
             find: None,
+            parser: None,
         }
     }
 
     /// All arguments from the first on, or each `step`th.
     pub const fn all(step: usize, access: Access) -> Keys {
-        Keys {
-            access,
-            first: 1,
-            last: -1,
-            step,
-            notes: None,
-            counted: false,
-            behind: None,
-            halved: false,
-            from_end: 0,
-            unknown: false,
-            find: None,
-        }
+        Keys { last: -1, step, ..Keys::one(1, access) }
     }
 
     /// As many as the argument `count` says, behind it.
     pub const fn counted(count: usize, access: Access) -> Keys {
-        Keys {
-            access,
-            first: count,
-            last: 0,
-            step: 1,
-            notes: None,
-            counted: true,
-            behind: None,
-            halved: false,
-            from_end: 0,
-            unknown: false,
-            find: None,
-        }
+        Keys { counted: true, ..Keys::one(count, access) }
     }
 
-    /// The first half of what stands behind a word.
+    /// The first half of what stands behind a word: the streams of XREAD and XREADGROUP.
     pub const fn behind(word: &'static str, from: usize, access: Access) -> Keys {
         Keys { behind: Some(word), last: -1, halved: true, ..Keys::one(from, access) }
+            .parsed_by(super::rights::stream_keys)
     }
 
-    /// All that stand behind a word, which is the last of its kind.
-    pub const fn last_behind(word: &'static str, from_end: usize, access: Access) -> Keys {
-        Keys { behind: Some(word), last: -1, from_end, ..Keys::one(1, access) }
+    /// All that stand behind a word, as the command's parser finds them.
+    pub const fn last_behind(word: &'static str, from_end: usize, access: Access, parser: KeyParser) -> Keys {
+        Keys { behind: Some(word), last: -1, from_end, ..Keys::one(1, access) }.parsed_by(parser)
     }
 
     /// The one behind a word, if that comes at `from` or later.
@@ -231,6 +219,11 @@ impl Keys {
     /// Keys that the command finds in its own way; none that the request names.
     pub const fn unknown(access: Access) -> Keys {
         Keys { unknown: true, ..Keys::one(0, access) }
+    }
+
+    pub const fn parsed_by(mut self, parser: KeyParser) -> Keys {
+        self.parser = Some(parser);
+        self
     }
 
     pub const fn found_by(mut self, find: fn(Request<'_>) -> Option<usize>) -> Keys {
@@ -246,23 +239,21 @@ impl Keys {
     /// The places of the keys among a command's arguments.
     pub fn positions(&self, whole: Request<'_>) -> impl Iterator<Item = usize> + use<> {
         let argc = whole.len();
-        let (first, end) = if let Some(find) = self.find {
+        let (first, end) = if let Some(parsed) = self.parser.and_then(|parser| parser(whole)) {
+            (parsed.start, parsed.end)
+        } else if let Some(find) = self.find {
             let is_behind =
                 |at: &usize| self.behind.is_none_or(|word| whole.arg(at - 1).eq_ignore_ascii_case(word.as_bytes()));
             find(whole).filter(is_behind).map_or((0, 0), |at| (at, at + 1))
         } else if let Some(word) = self.behind {
             let is_word = |at: &usize| whole.arg(*at).eq_ignore_ascii_case(word.as_bytes());
-            let found = match self.from_end {
-                0 => (self.first..argc).find(is_word),
-                from_end => (self.first..=argc.saturating_sub(from_end)).rfind(is_word),
-            };
-            let first = found.map_or(argc, |at| at + 1);
+            let first = (self.first..argc).find(is_word).map_or(argc, |at| at + 1);
             let behind = if self.halved { (argc - first) / 2 } else { argc - first };
             (first, if self.last < 0 { first + behind } else { argc.min(first + 1) })
         } else if self.unknown {
             (0, 0)
         } else if self.counted {
-            (self.first + 1, (self.first + 1).saturating_add(self.count(whole).unwrap_or(0)).min(argc))
+            (self.first + 1, (self.first + 1).saturating_add(self.counted_args(whole).unwrap_or(0)).min(argc))
         } else if self.last >= 0 {
             (self.first, self.first + self.last as usize + 1)
         } else {
@@ -271,13 +262,15 @@ impl Keys {
         (first..end).step_by(self.step)
     }
 
-    fn count(&self, whole: Request<'_>) -> Option<usize> {
-        std::str::from_utf8(whole.arg(self.first)).ok()?.parse().ok()
+    /// The number of arguments that the counted keys take, with their values.
+    fn counted_args(&self, whole: Request<'_>) -> Option<usize> {
+        let count: usize = std::str::from_utf8(whole.arg(self.first)).ok()?.parse().ok()?;
+        Some(count.saturating_mul(self.step))
     }
 
     /// Whether the request counts more keys than it has, or by what is no number.
     pub fn lack_some(&self, whole: Request<'_>) -> bool {
-        self.counted && self.count(whole).is_none_or(|count| count >= whole.len().saturating_sub(self.first))
+        self.counted && self.counted_args(whole).is_none_or(|count| count >= whole.len().saturating_sub(self.first))
     }
 }
 
@@ -324,6 +317,9 @@ impl Group {
     }
 }
 
+/// The tips of a command that clients send to every node.
+pub const ALL_NODES: &[&str] = &["request_policy:all_nodes", "response_policy:all_succeeded"];
+
 /// One command or subcommand.
 pub struct Command {
     pub name: &'static str,
@@ -333,6 +329,8 @@ pub struct Command {
     /// Beyond those that the flags imply.
     pub categories: Categories,
     pub keys: &'static [Keys],
+    /// Must use the parser that the handler uses.
+    pub extra_keys: Option<ExtraKeys>,
     pub group: Group,
     pub since: &'static str,
     pub summary: &'static str,
@@ -356,6 +354,7 @@ impl Command {
             flags: Flags::NONE,
             categories: Categories::NONE,
             keys: &[],
+            extra_keys: None,
             group,
             since,
             summary: "",
@@ -381,6 +380,11 @@ impl Command {
 
     pub const fn keys(mut self, keys: &'static [Keys]) -> Command {
         self.keys = keys;
+        self
+    }
+
+    pub const fn extra_keys(mut self, extra_keys: ExtraKeys) -> Command {
+        self.extra_keys = Some(extra_keys);
         self
     }
 

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 use toml::de::{DeTable, DeValue};
 
-use super::redis;
 use super::settings::Settings;
 use super::table::{self, Change, SETTINGS, Setting, find};
+use super::{file_errors, redis};
 
 /// Environment variables of settings begin so.
 const PREFIX: &str = "CORERING_";
@@ -114,13 +114,16 @@ pub fn load(
     if let Some(path) = file {
         apply(&mut settings, file_layer(&path)?, &Source::File(path))?;
     }
-    let (mut layer, warnings) = environment_layer(variables);
+    let (mut layer, mut warnings) = environment_layer(variables);
     // What a flag says need not make sense in the environment, which others fill, too.
     layer.retain(|(setting, ..)| flags.iter().all(|(flag, _)| flag.name != setting.name));
     no_setting_twice(&layer, &Source::Environment)?;
     apply(&mut settings, layer, &Source::Environment)?;
     let flags = flags.into_iter().map(|(setting, values)| (setting, setting.name.to_owned(), values)).collect();
     apply(&mut settings, flags, &Source::Flag)?;
+    if settings.maxmemory_policy != "noeviction" {
+        warnings.push(format!("`maxmemory-policy` has no effect: {}", super::NO_EVICTION));
+    }
     Ok(Loaded { settings, warnings })
 }
 
@@ -141,7 +144,7 @@ fn apply(settings: &mut Settings, layer: Layer, source: &Source) -> Result<(), C
                 name: name.clone(),
                 source: source.clone(),
                 // A password does not belong in a message.
-                value: if matches!(setting.name, "requirepass" | "user") { "…".to_owned() } else { value },
+                value: if file_errors::is_secret(setting.name) { "…".to_owned() } else { value },
                 why: why.0,
             })?;
         }
@@ -150,13 +153,18 @@ fn apply(settings: &mut Settings, layer: Layer, source: &Source) -> Result<(), C
 }
 
 fn file_layer(path: &Path) -> Result<Layer, ConfigError> {
-    let text = std::fs::read_to_string(path)
+    let bytes = std::fs::read(path)
         .map_err(|why| ConfigError::CannotRead { path: path.to_path_buf(), why: why.to_string() })?;
     let source = Source::File(path.to_path_buf());
-    let table = DeTable::parse(&text).map_err(|mut why| {
-        why.set_input(Some(&text));
-        ConfigError::NotToml { path: path.to_path_buf(), why: why.to_string() }
+    let not_toml = |why| ConfigError::NotToml { path: path.to_path_buf(), why };
+    // Syntax first: it tells more about a redis.conf than its encoding does.
+    let text = String::from_utf8_lossy(&bytes);
+    let table = DeTable::parse(&text).map_err(|why| {
+        not_toml(file_errors::syntax_error(&text, why.span().map_or(0, |span| span.start), why.message()))
     })?;
+    if let Err(why) = std::str::from_utf8(&bytes) {
+        return Err(not_toml(file_errors::encoding_error(&bytes[..why.valid_up_to()])));
+    }
     let mut layer = Vec::new();
     for (name, value) in table.get_ref() {
         let name = name.get_ref().to_string();

@@ -4,16 +4,19 @@
 //! names too, it is a warning.
 
 mod events;
+mod file_errors;
 mod layers;
 mod password;
 mod redis;
+mod redis_flags;
 mod settings;
 mod table;
 mod values;
 
 pub use self::layers::{ConfigError, Loaded, Source, load};
 pub use self::password::PasswordHash;
-pub use self::settings::{DebugCommand, LogFormat, LogLevel, OutputLimit, Settings, TlsMode};
+pub use self::redis_flags::redis_flags;
+pub use self::settings::{DebugCommand, DefaultChannels, LogFormat, LogLevel, OutputLimit, Settings, TlsMode};
 pub use self::table::{Change, SETTINGS, Setting, find};
 pub use self::values::BadValue;
 
@@ -28,6 +31,10 @@ pub const IMMUTABLE: &str = "can't set immutable config";
 /// What to do for want of a `maxmemory`.
 pub const NO_EVICTION: &str = "there is no eviction: data is kept on disk, not only in memory, and keys go when they are deleted or expire. \
     Leave maxmemory at 0, and give the keys of a cache a time to live (SET ... EX)";
+
+/// What to do for want of `min-replicas-to-write`.
+const NO_REPLICAS: &str = "there are no replicas of Redis's kind, so only 0 is accepted. \
+    In a cluster (`corering cluster`) a write is acknowledged once a quorum has it";
 
 /// A setting that CONFIG knows, of ours or of Redis's.
 #[derive(Clone, Copy)]

@@ -17,6 +17,8 @@ enum Kind {
     OneOf(&'static [&'static str]),
     /// Pairs of seconds and changes, or nothing.
     SavePoints,
+    /// Has a syntax of its own; the function returns the value as Redis shows it.
+    Parsed(fn(&str) -> Result<String, BadValue>),
     /// Redis refuses to change it, too.
     Fixed,
 }
@@ -31,17 +33,16 @@ const fn row(name: &'static str, default: &'static str, kind: Kind) -> RedisSett
     RedisSetting { name, default, kind }
 }
 
-use Kind::{Bytes, Fixed, Number, OneOf, SavePoints, Text, YesNo};
+use Kind::{Bytes, Fixed, Number, OneOf, Parsed, SavePoints, Text, YesNo};
 
 const INT: Kind = Number(0, i32::MAX as i64);
 const ANY_INT: Kind = Number(i32::MIN as i64, i32::MAX as i64);
 const LONG: Kind = Number(0, i64::MAX);
 const PORT: Kind = Number(0, 65_535);
 
-/// The settings of Redis 7.0 without those of `table.rs`.
+/// The settings of Redis 7.4 without those of `table.rs`.
 #[rustfmt::skip]
 pub static REDIS_SETTINGS: &[RedisSetting] = &[
-    row("acl-pubsub-default", "resetchannels", OneOf(&["resetchannels"])),
     row("active-defrag-cycle-max", "25", Number(1, 99)),
     row("active-defrag-cycle-min", "1", Number(1, 99)),
     row("active-defrag-ignore-bytes", "104857600", Bytes),
@@ -93,6 +94,7 @@ pub static REDIS_SETTINGS: &[RedisSetting] = &[
     row("enable-protected-configs", "no", Fixed),
     row("hash-max-listpack-entries", "512", LONG),
     row("hash-max-listpack-value", "64", LONG),
+    row("hide-user-data-from-log", "no", YesNo),
     row("hll-sparse-max-bytes", "3000", LONG),
     row("hz", "10", INT),
     row("ignore-warnings", "", Text),
@@ -100,7 +102,7 @@ pub static REDIS_SETTINGS: &[RedisSetting] = &[
     row("io-threads-do-reads", "no", Fixed),
     row("jemalloc-bg-thread", "yes", YesNo),
     row("latency-tracking", "yes", YesNo),
-    row("latency-tracking-info-percentiles", "50 99 99.9", Text),
+    row("latency-tracking-info-percentiles", "50 99 99.9", Parsed(percentiles)),
     row("lazyfree-lazy-eviction", "no", YesNo),
     row("lazyfree-lazy-expire", "no", YesNo),
     row("lazyfree-lazy-server-del", "no", YesNo),
@@ -114,17 +116,15 @@ pub static REDIS_SETTINGS: &[RedisSetting] = &[
     row("logfile", "", Fixed),
     row("masterauth", "", Text),
     row("masteruser", "", Text),
-    row("maxmemory-clients", "0", Text),
+    row("max-new-connections-per-cycle", "10", Number(1, 1000)),
+    row("max-new-tls-connections-per-cycle", "1", Number(1, 1000)),
+    row("maxmemory-clients", "0", Parsed(bytes_or_percent)),
     row("maxmemory-eviction-tenacity", "10", Number(0, 100)),
-    // Without a `maxmemory` none of them does anything in Redis either.
-    row("maxmemory-policy", "noeviction", OneOf(&["volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl",
-        "allkeys-lru", "allkeys-lfu", "allkeys-random", "noeviction"])),
     row("maxmemory-samples", "5", Number(1, 64)),
     row("min-replicas-max-lag", "10", INT),
-    row("min-replicas-to-write", "0", INT),
     row("no-appendfsync-on-rewrite", "no", YesNo),
     row("oom-score-adj", "no", OneOf(&["no", "yes", "relative", "absolute"])),
-    row("oom-score-adj-values", "0 200 800", Text),
+    row("oom-score-adj-values", "0 200 800", Parsed(oom_scores)),
     row("pidfile", "", Fixed),
     row("proc-title-template", "{title} {listen-addr} {server-mode}", Text),
     row("propagation-error-behavior", "ignore", OneOf(&["ignore", "panic", "panic-on-replicas"])),
@@ -158,8 +158,8 @@ pub static REDIS_SETTINGS: &[RedisSetting] = &[
     row("set-max-listpack-entries", "128", LONG),
     row("set-max-listpack-value", "64", LONG),
     row("set-proc-title", "yes", Fixed),
-    row("shutdown-on-sigint", "default", Text),
-    row("shutdown-on-sigterm", "default", Text),
+    row("shutdown-on-sigint", "default", Parsed(shutdown_flags)),
+    row("shutdown-on-sigterm", "default", Parsed(shutdown_flags)),
     row("socket-mark-id", "0", Fixed),
     row("stop-writes-on-bgsave-error", "yes", YesNo),
     row("stream-node-max-bytes", "4096", Bytes),
@@ -192,6 +192,9 @@ pub static REDIS_SETTINGS: &[RedisSetting] = &[
 /// Other names that Redis has for some of its settings.
 #[rustfmt::skip]
 pub static OTHER_NAMES: &[(&str, &str)] = &[
+    ("aof-rewrite-cpulist", "aof_rewrite_cpulist"),
+    ("bgsave-cpulist", "bgsave_cpulist"),
+    ("bio-cpulist", "bio_cpulist"),
     ("cluster-slave-no-failover", "cluster-replica-no-failover"),
     ("cluster-slave-validity-factor", "cluster-replica-validity-factor"),
     ("hash-max-ziplist-entries", "hash-max-listpack-entries"),
@@ -201,6 +204,7 @@ pub static OTHER_NAMES: &[(&str, &str)] = &[
     ("min-slaves-max-lag", "min-replicas-max-lag"),
     ("min-slaves-to-write", "min-replicas-to-write"),
     ("repl-ping-slave-period", "repl-ping-replica-period"),
+    ("server-cpulist", "server_cpulist"),
     ("slave-announce-ip", "replica-announce-ip"),
     ("slave-announce-port", "replica-announce-port"),
     ("slave-ignore-maxmemory", "replica-ignore-maxmemory"),
@@ -234,11 +238,8 @@ impl RedisSetting {
             Number(min, max) => values::signed(value, min, max).map(|n| n.to_string()),
             Bytes => values::bytes(value, 0, u64::MAX).map(|n| n.to_string()),
             Text => Ok(value.to_owned()),
-            OneOf(names) => {
-                let found = names.iter().find(|name| name.eq_ignore_ascii_case(value));
-                let wrong = || BadValue(format!("argument(s) must be one of the following: {}", names.join(", ")));
-                found.map(|name| (*name).to_owned()).ok_or_else(wrong)
-            }
+            OneOf(names) => values::one_of(value, names).map(str::to_owned),
+            Parsed(parse) => parse(value),
             SavePoints => {
                 let words: Vec<&str> = value.split_ascii_whitespace().collect();
                 let are_numbers = words.iter().all(|word| word.parse::<u32>().is_ok());
@@ -253,6 +254,51 @@ impl RedisSetting {
     }
 }
 
+fn refused(why: &str) -> Result<String, BadValue> {
+    Err(BadValue(why.to_owned()))
+}
+
+fn percentiles(value: &str) -> Result<String, BadValue> {
+    let mut shown = Vec::new();
+    for word in value.split(' ').filter(|_| !value.is_empty()) {
+        match word.parse::<f64>() {
+            Ok(percentile) if (0.0..=100.0).contains(&percentile) => shown.push(percentile.to_string()),
+            Ok(_) => return refused("latency-tracking-info-percentiles parameters should sit between [0.0,100.0]"),
+            Err(_) => return refused("Invalid latency-tracking-info-percentiles parameters"),
+        }
+    }
+    Ok(shown.join(" "))
+}
+
+fn bytes_or_percent(value: &str) -> Result<String, BadValue> {
+    match (value.strip_suffix('%').map(str::parse::<u64>), values::bytes(value, 0, u64::MAX)) {
+        (Some(Ok(percent @ ..=100)), _) => Ok(format!("{percent}%")),
+        (Some(Ok(_)), _) => refused("percentage argument must be less or equal to 100"),
+        (_, Ok(bytes)) => Ok(bytes.to_string()),
+        (_, Err(_)) => refused("argument must be a memory or percent value"),
+    }
+}
+
+fn oom_scores(value: &str) -> Result<String, BadValue> {
+    if value.split(' ').count() != 3 {
+        return refused("wrong number of arguments");
+    }
+    if value.split(' ').any(|word| values::signed(word, -2000, 2000).is_err()) {
+        return refused("Invalid oom-score-adj-values, elements must be between -2000 and 2000.");
+    }
+    Ok(value.to_owned())
+}
+
+fn shutdown_flags(value: &str) -> Result<String, BadValue> {
+    const FLAGS: [&str; 5] = ["default", "save", "nosave", "now", "force"];
+    let given = value.split(' ').map(|word| values::one_of(word, &FLAGS)).collect::<Result<Vec<_>, _>>()?;
+    if given.contains(&"save") && given.contains(&"nosave") {
+        return refused("shutdown options SAVE and NOSAVE can't be used simultaneously");
+    }
+    let shown: Vec<&str> = FLAGS.into_iter().skip(1).filter(|flag| given.contains(flag)).collect();
+    Ok(if shown.is_empty() { "default".to_owned() } else { shown.join(" ") })
+}
+
 /// What somebody who brings a line of `redis.conf` should write here instead. `None`: Redis has no such setting either.
 pub fn hint(name: &str) -> Option<&'static str> {
     let name = name.to_ascii_lowercase().replace('_', "-");
@@ -261,7 +307,8 @@ pub fn hint(name: &str) -> Option<&'static str> {
             "that is `durability` here: \"sync\" for always, \"interval:1000\" for everysec, \"none\" for no"
         }
         "loglevel" => "that is `log-level` here: error, warn, info, debug or trace",
-        "maxmemory" | "maxmemory-policy" => super::NO_EVICTION,
+        "maxmemory" => super::NO_EVICTION,
+        "min-replicas-to-write" | "min-slaves-to-write" => super::NO_REPLICAS,
         "save" | "appendonly" | "dbfilename" | "appendfilename" | "appenddirname" => {
             "leave it out: every write is in the log, and `durability` says when it is answered"
         }
@@ -308,7 +355,7 @@ mod tests {
         assert_eq!(set("save", "900 1  300 10"), Ok("900 1 300 10".to_owned()));
         assert_eq!(set("list-max-listpack-size", "-5"), Ok("-5".to_owned()));
         assert!(set("save", "900").is_err() && set("activerehashing", "maybe").is_err() && set("hz", "x").is_err());
-        assert!(set("maxmemory-policy", "any").unwrap_err().contains("noeviction"));
+        assert!(set("oom-score-adj", "any").unwrap_err().contains("relative"));
         assert!(set("daemonize", "yes").is_err());
     }
 }

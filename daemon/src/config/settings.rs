@@ -30,6 +30,13 @@ pub enum DebugCommand {
     Yes,
 }
 
+/// The channels that a new user or selector may use.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DefaultChannels {
+    None,
+    All,
+}
+
 /// Whether TCP clients speak TLS.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TlsMode {
@@ -81,6 +88,8 @@ pub struct Settings {
     pub durability: Durability,
     /// For all shards; `None`: half of what is granted.
     pub memory: Option<u64>,
+    /// Only shown: nothing is evicted.
+    pub maxmemory_policy: &'static str,
     /// `None`: as `memory` allows.
     pub memtable_bytes: Option<u64>,
     pub segment_bytes: u64,
@@ -118,6 +127,7 @@ pub struct Settings {
     pub users: Vec<String>,
     /// The file that has the users instead.
     pub aclfile: Option<PathBuf>,
+    pub default_channels: DefaultChannels,
     /// Refusals kept for ACL LOG.
     pub acllog_max_len: u64,
     /// The common name of a client's certificate is its user.
@@ -177,6 +187,7 @@ impl Default for Settings {
             shards: None,
             durability: Durability::Sync,
             memory: None,
+            maxmemory_policy: "noeviction",
             memtable_bytes: None,
             segment_bytes: engine.segment_bytes,
             history_bytes: engine.history_bytes,
@@ -201,6 +212,7 @@ impl Default for Settings {
             requirepass: String::new(),
             users: Vec::new(),
             aclfile: None,
+            default_channels: DefaultChannels::None,
             acllog_max_len: 128,
             users_by_certificate: false,
             protected_mode: true,
@@ -210,7 +222,7 @@ impl Default for Settings {
             debug_command: DebugCommand::No,
             tracking_table_max_keys: 1_000_000,
             redis: BTreeMap::new(),
-            redis_version: "7.2.4".to_owned(),
+            redis_version: "7.4.0".to_owned(),
             server_name: "corering".to_owned(),
             server_version: env!("CARGO_PKG_VERSION").to_owned(),
             shutdown_timeout: Duration::from_secs(10),

@@ -54,6 +54,10 @@ const MIB: u64 = 1 << 20;
 /// The largest count that Redis takes for these.
 const INT_MAX: u64 = i32::MAX as u64;
 
+#[rustfmt::skip]
+const EVICTION_POLICIES: &[&str] =
+    &["volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl", "allkeys-lru", "allkeys-lfu", "allkeys-random", "noeviction"];
+
 const fn row(
     name: &'static str,
     value_name: &'static str,
@@ -101,6 +105,8 @@ pub static SETTINGS: &[Setting] = &[
         |s, v| { s.durability = values::durability(v)?; Ok(()) }, |s| values::print_durability(s.durability)),
     row("memory", "BYTES", "Memory for all shards; writers wait when it is full [default: half of what the machine or the control group grants]", AtStart,
         |s, v| { s.memory = Some(values::bytes(v, MEMORY_MIN, 1 << 50)?); Ok(()) }, |s| s.memory.map(|n| n.to_string()).unwrap_or_default()),
+    row("maxmemory-policy", "POLICY", "Accepted and shown to Redis's clients; it has no effect, because nothing is evicted [default: noeviction]", AtRuntime,
+        |s, v| { s.maxmemory_policy = values::one_of(v, EVICTION_POLICIES)?; Ok(()) }, |s| s.maxmemory_policy.to_owned()),
     row("memtable-bytes", "BYTES", "Memory per shard before it is written as a sorted table; six times as much may be in use [default: 64mb, or less if `memory` wants it]", AtStart,
         |s, v| { s.memtable_bytes = Some(values::bytes(v, 64 << 10, 1 << 40)?); Ok(()) },
         |s| s.memtable_bytes.unwrap_or(MEMTABLE_BYTES).to_string()),
@@ -154,6 +160,8 @@ pub static SETTINGS: &[Setting] = &[
         |s, v| { s.users.extend(v.lines().map(values::user)); Ok(()) }, |s| s.users.join("\n")) },
     row("aclfile", "FILE", "Read the users from there, and let ACL SAVE write them", AtStart,
         |s, v| { s.aclfile = values::optional_path(v)?; Ok(()) }, |s| values::print_optional_path(&s.aclfile)),
+    row("acl-pubsub-default", "CHANNELS", "Channels of a new user: resetchannels for none, or allchannels [default: resetchannels]", AtRuntime,
+        |s, v| { s.default_channels = values::default_channels(v)?; Ok(()) }, |s| values::print_default_channels(s.default_channels)),
     row("acllog-max-len", "N", "Keep so many refusals for ACL LOG [default: 128]", AtRuntime,
         |s, v| { s.acllog_max_len = values::integer(v, 0, INT_MAX)?; Ok(()) }, |s| s.acllog_max_len.to_string()),
     row("tls-auth-clients-user", "CN|off", "Make a client the user that its certificate's common name says [default: off]", AtRuntime,
@@ -171,7 +179,7 @@ pub static SETTINGS: &[Setting] = &[
         |s, v| { s.tracking_table_max_keys = values::integer(v, 0, i64::MAX as u64)?; Ok(()) }, |s| s.tracking_table_max_keys.to_string()),
     row("latency-monitor-threshold", "MS", "Have LATENCY tell of commands that took longer; 0 for none [default: 0]", AtRuntime,
         |s, v| { s.latency_monitor_threshold_ms = values::integer(v, 0, i64::MAX as u64)?; Ok(()) }, |s| s.latency_monitor_threshold_ms.to_string()),
-    row("redis-version", "VERSION", "The version of Redis that clients are told [default: 7.2.4]", AtStart,
+    row("redis-version", "VERSION", "The version of Redis that clients are told [default: 7.4.0]", AtStart,
         |s, v| { s.redis_version = values::word(v)?; Ok(()) }, |s| s.redis_version.clone()),
     row("server-name", "NAME", "Our own name in INFO [default: corering]", AtStart,
         |s, v| { s.server_name = values::word(v)?; Ok(()) }, |s| s.server_name.clone()),
@@ -209,6 +217,9 @@ pub static SETTINGS: &[Setting] = &[
         |_| "yes".to_owned()),
     row("maxmemory", "", "", Alias,
         |_, v| if values::bytes(v, 0, u64::MAX)? == 0 { Ok(()) } else { Err(BadValue(super::NO_EVICTION.to_owned())) },
+        |_| "0".to_owned()),
+    row("min-replicas-to-write", "", "", Alias,
+        |_, v| if values::integer(v, 0, INT_MAX)? == 0 { Ok(()) } else { Err(BadValue(super::NO_REPLICAS.to_owned())) },
         |_| "0".to_owned()),
     row("databases", "", "", Fixed,
         |_, _| Err(BadValue(super::IMMUTABLE.to_owned())), |_| super::DATABASES.to_string()),

@@ -9,7 +9,7 @@ use corering_engine::{Compression, Durability};
 
 use super::events::EventClasses;
 use super::password::PasswordHash;
-use super::settings::{DebugCommand, LogFormat, LogLevel, OutputLimit, TlsMode};
+use super::settings::{DebugCommand, DefaultChannels, LogFormat, LogLevel, OutputLimit, TlsMode};
 use crate::resp::number::parse_bytes;
 
 /// Why a text is no value of a setting.
@@ -84,7 +84,25 @@ pub(super) fn user(line: &str) -> String {
         Some(("<", password)) => format!("!{}", PasswordHash::of(password.as_bytes())),
         _ => word.to_owned(),
     };
-    line.trim().split(' ').map(hidden).collect::<Vec<_>>().join(" ")
+    line.trim().split([' ', '\t']).map(hidden).collect::<Vec<_>>().join(" ")
+}
+
+pub(super) fn one_of(text: &str, names: &[&'static str]) -> Result<&'static str, BadValue> {
+    let found = names.iter().copied().find(|name| name.eq_ignore_ascii_case(text));
+    found.ok_or_else(|| BadValue(format!("argument(s) must be one of the following: {}", names.join(", "))))
+}
+
+pub(super) fn default_channels(text: &str) -> Result<DefaultChannels, BadValue> {
+    let name = one_of(text, &["allchannels", "resetchannels"])?;
+    Ok(if name == "allchannels" { DefaultChannels::All } else { DefaultChannels::None })
+}
+
+pub(super) fn print_default_channels(channels: DefaultChannels) -> String {
+    match channels {
+        DefaultChannels::All => "allchannels",
+        DefaultChannels::None => "resetchannels",
+    }
+    .to_owned()
 }
 
 pub(super) fn users_by_certificate(text: &str) -> Result<bool, BadValue> {
@@ -286,7 +304,9 @@ pub(super) fn loglevel(text: &str) -> Result<LogLevel, BadValue> {
         "verbose" => Ok(LogLevel::Debug),
         "notice" => Ok(LogLevel::Info),
         "warning" => Ok(LogLevel::Warn),
-        _ => bad("argument(s) must be one of the following: debug, verbose, notice, warning"),
+        // Errors are always logged.
+        "nothing" => Ok(LogLevel::Error),
+        _ => bad("argument(s) must be one of the following: debug, verbose, notice, warning, nothing"),
     }
 }
 

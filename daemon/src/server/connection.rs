@@ -17,6 +17,7 @@ use crate::client::session::{Carried, Session};
 use crate::command::admin::{monitor, pauses};
 use crate::command::admit::{Way, admit};
 use crate::command::dispatch::{Resolved, resolve};
+use crate::command::rights;
 use crate::command::run::{self, Left, Started};
 use crate::command::spec::Flags;
 use crate::command::table::{Entry, LastCommand};
@@ -125,7 +126,7 @@ async fn receive(server: &ShardServer, connection: &Connection, session: &mut Se
         }
         Ok(bytes) => {
             decoder.restore(buffer, bytes);
-            if connection.info.mailbox.is_rung() && session.follow_users() {
+            if connection.info.mailbox.is_rung() {
                 // What was there before the requests came is heard before their answers.
                 session.hear();
             }
@@ -318,6 +319,12 @@ async fn run_later(
             session.settle().await;
             room.available().await;
         }
+        if !is_still_admitted(session, entry, request) {
+            if waited {
+                room.pass_on();
+            }
+            return;
+        }
         run::start(session, entry, request)
     };
     let outcome = match started {
@@ -328,6 +335,13 @@ async fn run_later(
     if waited {
         room.pass_on();
     }
+}
+
+/// Whether a request may run after it was held back: its user may have changed meanwhile. Any other is answered here.
+fn is_still_admitted(session: &mut Session, entry: &Entry, request: Request<'_>) -> bool {
+    session.follow_users()
+        && !session.is_closing()
+        && rights::admit_again(session, entry, request).map_err(|error| multi::reject(session, request, error)).is_ok()
 }
 
 #[inline(always)]

@@ -384,7 +384,7 @@ fn info_counts() {
     client.ok("SET c 1");
     let info = client.text("INFO");
     for line in [
-        "redis_version:7.2.4",
+        "redis_version:7.4.0",
         "corering_name:corering",
         "connected_clients:1",
         "keyspace_hits:1",
@@ -672,4 +672,17 @@ fn long_strings_are_kept_and_changed() {
     assert_eq!(client.integer("EXISTS other"), 0);
     let refused = client.text(&format!("SETRANGE k {} x", 512 << 20));
     assert!(refused.contains("proto-max-bulk-len"), "the limit is named: {refused}");
+}
+
+#[test]
+fn clients_are_killed_by_age_and_show_their_watched_keys() {
+    let server = Server::start(&["--shards", "1"]);
+    let (mut old, mut admin) = (server.client(), server.client());
+    old.ok("WATCH a b");
+    assert!(old.text("CLIENT INFO").contains(" multi=-1 watch=2 "));
+    old.ok("UNWATCH");
+    assert!(old.text("CLIENT INFO").contains(" watch=0 "));
+    assert_eq!(admin.integer("CLIENT KILL MAXAGE 3600"), 0);
+    crate::common::until("it is a second old", || admin.integer("CLIENT KILL MAXAGE 1") == 1);
+    assert_eq!(old.read_to_end().unwrap(), b"");
 }

@@ -1,10 +1,11 @@
 //! MIGRATE moves keys between servers, ours and Redis's, and loses nothing on the way.
 
 use std::io::{Read, Write};
-use std::net::TcpListener;
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::mpsc;
 
 use crate::common::redis::Redis;
-use crate::common::{Client, Server};
+use crate::common::{Client, Server, until};
 use corering_daemon::resp::Value;
 
 const FILL: &[&str] = &[
@@ -126,4 +127,55 @@ fn a_key_stays_if_the_other_server_dies() {
     dies.join().unwrap();
     assert!(client.text(&format!("MIGRATE 127.0.0.1 {port} k 0 200")).starts_with("IOERR"), "nobody is there");
     assert_eq!(client.text("GET k"), "v");
+}
+
+/// Forwards one connection after the other to `target`. The first is held back until the returned sender is dropped; the receiver
+/// tells when it has arrived.
+fn slow_link(target: u16, connections: usize) -> (u16, mpsc::Receiver<()>, mpsc::Sender<()>) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
+    let ((arrive, arrived), (release, released)) = (mpsc::channel(), mpsc::channel());
+    std::thread::spawn(move || {
+        for near in listener.incoming().take(connections) {
+            let _ = arrive.send(());
+            let _ = released.recv();
+            let (near, far) = (near.unwrap(), TcpStream::connect(("127.0.0.1", target)).unwrap());
+            std::thread::scope(|scope| {
+                scope.spawn(|| std::io::copy(&mut &far, &mut &near));
+                let _ = std::io::copy(&mut &near, &mut &far);
+                let _ = far.shutdown(Shutdown::Both);
+            });
+        }
+    });
+    (port, arrived, release)
+}
+
+#[test]
+fn a_key_that_is_deleted_on_its_way_does_not_live_on() {
+    let (one, other) = (Server::start(&["--shards", "1"]), Server::start(&["--shards", "1"]));
+    let (port, arrived, release) = slow_link(other.port, 2);
+    let (mut mover, mut worker) = (one.client(), one.client());
+    worker.integer("RPUSH q job");
+    mover.send(&["MIGRATE", "127.0.0.1", &port.to_string(), "q", "0", "60000"]).unwrap();
+    arrived.recv().unwrap();
+    assert_eq!(worker.text("LPOP q"), "job");
+    drop(release);
+    assert_eq!(mover.raw_reply().unwrap(), b"+NOKEY\r\n");
+    assert_eq!(other.client().integer("EXISTS q"), 0);
+}
+
+#[test]
+fn a_key_that_is_migrated_twice_at_once_arrives() {
+    let (one, other) = (Server::start(&["--shards", "1"]), Server::start(&["--shards", "1"]));
+    let (port, arrived, release) = slow_link(other.port, 1);
+    let [mut first, mut second, mut admin] = [0; 3].map(|_| one.client());
+    admin.ok("SET k v");
+    first.send(&["MIGRATE", "127.0.0.1", &port.to_string(), "", "0", "60000", "REPLACE", "KEYS", "k", "k"]).unwrap();
+    arrived.recv().unwrap();
+    second.send(&["MIGRATE", "127.0.0.1", &other.port.to_string(), "k", "0", "60000", "REPLACE"]).unwrap();
+    until("both wait", || admin.text("INFO clients").contains("blocked_clients:2"));
+    drop(release);
+    assert_eq!(first.raw_reply().unwrap(), b"+OK\r\n");
+    assert_eq!(second.raw_reply().unwrap(), b"+NOKEY\r\n");
+    assert_eq!(other.client().text("GET k"), "v");
 }

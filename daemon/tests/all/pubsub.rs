@@ -420,3 +420,14 @@ fn hear_of_old_keys(ms: u64) -> Option<Vec<String>> {
     told.sort();
     Some(told)
 }
+
+#[test]
+fn a_publisher_hears_its_own_message_after_the_reply() {
+    let server = Server::start(&["--shards", "1"]);
+    let mut client = server.client();
+    client.words("HELLO 3");
+    client.words("SUBSCRIBE c");
+    client.send_raw(b"PUBLISH c m\r\nPING\r\n").unwrap();
+    let kinds = [0; 3].map(|_| client.raw_reply().unwrap()[0]);
+    assert_eq!(&kinds, b":>+");
+}

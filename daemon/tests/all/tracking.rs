@@ -321,3 +321,33 @@ fn what_is_remembered_is_bounded_and_counted() {
     drop(a);
     until("nobody tracks", || stat(&mut z, "tracking_clients") == 0 && stat(&mut z, "tracking_total_keys") == 0);
 }
+
+/// The invalidations that a client gets when it runs `lines` and another then writes the keys `a`, `b` and `c`.
+fn invalidated(server: &Server, lines: &[&str]) -> Vec<String> {
+    let (mut client, mut writer) = (server.client(), server.client());
+    client.words("HELLO 3");
+    lines.iter().for_each(|line| assert!(!client.words(line).is_error(), "{line}"));
+    ["a", "b", "c"].iter().for_each(|key| writer.ok(&format!("SET {key} 1")));
+    client.send(&["PING"]).unwrap();
+    let mut keys = Vec::new();
+    while let Value::Push(push) = client.reply().unwrap() {
+        let named = push[1].as_array().map(|keys| String::from_utf8(bytes(&keys[0])).unwrap());
+        keys.push(named.unwrap_or_else(|| "all".to_owned()));
+    }
+    keys
+}
+
+#[test]
+fn caching_inside_a_transaction_holds_for_the_rest_of_it() {
+    let server = Server::start(&["--shards", "2", "--durability", "none"]);
+    let lines = |mode, caching| [mode, "MULTI", "GET a", caching, "GET b", "EXEC", "GET c"];
+    assert_eq!(invalidated(&server, &lines("CLIENT TRACKING ON OPTIN", "CLIENT CACHING YES")), ["b"]);
+    assert_eq!(invalidated(&server, &lines("CLIENT TRACKING ON OPTOUT", "CLIENT CACHING NO")), ["a", "c"]);
+    assert_eq!(invalidated(&server, &["MULTI", "CLIENT TRACKING ON", "GET a", "EXEC"]), ["all"]);
+}
+
+#[test]
+fn a_script_tracks_only_what_it_reads() {
+    let server = Server::start(&["--shards", "2", "--durability", "none"]);
+    assert_eq!(invalidated(&server, &["CLIENT TRACKING ON", "EVAL_RO return(redis.call('get','b')) 1 a"]), ["b"]);
+}

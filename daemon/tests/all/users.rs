@@ -150,6 +150,11 @@ const ATTEMPTS: &[(&str, &str, bool)] = &[
     ("+georadius %R~g %W~a", "GEORADIUS g 1 1 1 km STORE a STORE b", false),
     ("+georadius %R~g %W~a", "GEORADIUS g 1 1 1 km STOREDIST a STORE b", false),
     ("+georadiusbymember %R~g %W~a", "GEORADIUSBYMEMBER g m 1 km STORE a STOREDIST b", false),
+    // A group or a consumer may be called like the option.
+    ("+xreadgroup ~STREAMS", "XREADGROUP COUNT 1 GROUP g streams STREAMS s >", false),
+    ("+sort ~l", "SORT l GET by BY nosort", true),
+    ("+set %W~k", "SET k get", true),
+    ("+set %W~k", "SET k v IFEQ old", false),
     ("+publish &news*", "PUBLISH news.1 x", true),
     ("+publish &news*", "PUBLISH other x", false),
     ("+select|0", "SELECT 0", true),
@@ -188,6 +193,13 @@ const ALONE: &[(&str, &str, bool)] = &[
     ("+key.watch %W~a", "KEY.WATCH a", false),
     ("+key.seq %W~q*", "KEY.SEQ q v", true),
     ("+key.seq %W~q", "KEY.SEQ q v", false),
+    ("+@all -@read ~*", "KEY.WATCH a", false),
+    ("+@all -@read ~*", "LOCK.LIST", false),
+    ("+@all -@write ~*", "LOCK.ACQUIRE l", false),
+    ("+@all -@write ~*", "LOCK.RELEASE l", false),
+    ("+@all -@write ~*", "SESSION.KILL 0000000000000001", false),
+    ("+@all -@write ~*", "LOCK.INFO l", true),
+    ("+@read ~*", "KEY.WATCH a", true),
     ("+watch ~a", "WATCH a", true),
     ("+watch ~a", "WATCH b", false),
     ("+eval ~a", "EVAL return{} 1 b", false),
@@ -223,9 +235,13 @@ fn try_every_way_in(tried: &mut Tried) {
                 None => *allowed,
                 Some(why) => {
                     let expected = match way {
-                        Way::Direct | Way::Exec => why.starts_with("NOPERM this user has no permissions to "),
+                        Way::Direct | Way::Exec => {
+                            ["NOPERM User u has no permissions to run the '", "NOPERM No permissions to access a "]
+                                .iter()
+                                .any(|start| why.starts_with(start))
+                        }
                         Way::Late => why.starts_with("NOPERM ACLs rules changed between "),
-                        Way::Eval | Way::Fcall => why.starts_with("ERR The user executing the script can't "),
+                        Way::Eval | Way::Fcall => why.starts_with("ERR ACL failure in script: "),
                         Way::Check | Way::DryRun => true,
                     };
                     !*allowed && expected
@@ -262,6 +278,8 @@ fn try_steps_of_a_transaction(tried: &mut Tried) {
         ("TX.SCAN ID PREFIX r", true),
         ("TX.SCAN ID PREFIX w", false),
         ("TX.SCAN ID", false),
+        ("TX.SCAN ID FROM prefix REVERSE", false),
+        ("TX.SCAN ID FROM prefix PREFIX r", true),
         ("TX.GUARD ID g 1", false),
     ] {
         let refusal = error(&client.words(&step.replace("ID", &id)));
@@ -307,7 +325,7 @@ fn connections_end_or_stay_as_their_users_change() {
     until("it waits", || tried.admin.text("INFO clients").contains("blocked_clients:1"));
     tried.admin.ok("ACL SETUSER u >another");
     tried.admin.ok("ACL SETUSER u resetkeys");
-    assert_eq!(waiting.read_to_end().unwrap(), b"");
+    assert_eq!(waiting.raw_reply().unwrap(), b"-NOPERM No permissions to access a key\r\n");
     assert_eq!(tried.admin.integer("RPUSH list 1"), 1);
     assert_eq!(tried.admin.integer("LLEN list"), 1);
     // One that deletes itself has its answer, and runs nothing behind it.
@@ -336,7 +354,10 @@ fn a_file_of_users_is_read_written_and_refused_whole() {
     assert!(!saved.contains("secret") && !saved.contains("word") && saved.lines().count() == 3, "{saved}");
     std::fs::write(&file, format!("{saved}user carl +nosuch\n")).unwrap();
     let why = client.text("ACL LOAD");
-    assert!(why.contains(":4: Unknown command or category name in ACL. WARNING"), "{why}");
+    assert!(
+        why.contains(":4: Error in applying operation '+nosuch': Unknown command or category name in ACL. WARNING"),
+        "{why}"
+    );
     assert_eq!(client.words("ACL USERS").as_array().map(<[Value]>::len), Some(3));
     std::fs::write(&file, saved.replace("user bob", "user carl")).unwrap();
     let mut bob = server.client();
@@ -465,6 +486,8 @@ fn generated_rules_mean_what_they_mean_to_redis() {
     let Some(redis) = Redis::start(&[]) else { return };
     let server = Server::start(&["--shards", "1", "--durability", "none"]);
     let (mut theirs, mut ours) = (redis.client(), server.client());
+    // Redis 7.2 changed the texts of refusals, the default of `sanitize-payload`, and the categories of WAIT.
+    let is_old = theirs.text("INFO server").contains("redis_version:7.0.");
     let categories: Vec<String> = texts(&theirs.words("ACL CAT"));
     // What both have, with the same members in each category.
     let members = |client: &mut Client| -> Vec<Vec<String>> {
@@ -475,6 +498,7 @@ fn generated_rules_mean_what_they_mean_to_redis() {
     let mut common: Vec<String> = our_members.concat().into_iter().filter(|name| all.contains(name)).collect();
     common.sort();
     common.dedup();
+    common.retain(|name| !(is_old && name == "wait"));
     assert!(common.len() > 200, "{}", common.len());
     for name in &common {
         for ((category, theirs), ours) in categories.iter().zip(&their_members).zip(&our_members) {
@@ -491,8 +515,9 @@ fn generated_rules_mean_what_they_mean_to_redis() {
         let replies = [theirs.call_raw(&words), ours.call_raw(&words)].map(|reply| String::from_utf8(reply).unwrap());
         assert_eq!(replies[0], replies[1], "{shown}");
         let [their_list, our_list] = [&mut theirs, &mut ours].map(|client| texts(&client.words("ACL LIST")));
-        let [a, b] =
-            [&their_list, &our_list].map(|list| list.iter().map(|line| without_commands(line)).collect::<Vec<_>>());
+        let comparable =
+            |line: &String| if is_old { without_commands(line).replace(" sanitize-payload", "") } else { line.clone() };
+        let [a, b] = [&their_list, &our_list].map(|list| list.iter().map(comparable).collect::<Vec<_>>());
         assert_eq!(a, b, "{shown}");
         let Some(line) = our_list.iter().find(|line| line.starts_with(&format!("user {} ", words[2]))) else {
             continue;
@@ -507,10 +532,12 @@ fn generated_rules_mean_what_they_mean_to_redis() {
             arguments.extend((0..random.usize(0..4)).map(|_| random.choice(["a1", "b", "1", "0"]).unwrap().to_owned()));
             let ask = |client: &mut Client, user: &str| {
                 let words = ["ACL", "DRYRUN", user].map(str::to_owned);
-                String::from_utf8(client.call_raw(&[&words[..], &arguments].concat())).unwrap()
+                let reply = client.call(&[&words[..], &arguments].concat());
+                let text = String::from_utf8_lossy(reply.as_bytes().unwrap());
+                text.replace(&format!("User {user} "), "This user ")
             };
             let expected = ask(&mut theirs, &words[2]);
-            if expected.starts_with("-ERR wrong number of arguments") {
+            if expected.starts_with("ERR wrong number of arguments") {
                 // Later versions take more of them.
                 continue;
             }

@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use corering_engine::runtime::LocalFuture;
 
-use crate::acl::{self, Refused, Selector};
+use crate::acl::{self, Selector};
 use crate::client::session::Session;
 use crate::command::args::integer;
 use crate::command::help::reply_help;
-use crate::command::spec::{Command, Flags, Group, Handler};
+use crate::command::spec::{ALL_NODES, Command, Flags, Group, Handler};
 use crate::command::{rights, table};
 use crate::resp::{Reply, Request};
 use crate::step::errors::{CommandError, Outcome};
@@ -39,6 +39,7 @@ const SUBCOMMANDS: &[Command] = &[
         .complexity("O(1) since the categories and commands are a fixed set.")
         .summary("Return the categories of commands, or the commands of one.").differs("Commands that Redis lacks have categories of their own."),
     sub("deluser", -3, "6.0.0", ADMIN, Handler::Now(deluser))
+        .tips(ALL_NODES)
         .usage("<username> [<username> ...]")
         .complexity("O(1) amortized time considering the typical user.")
         .summary("Delete users and end their connections."),
@@ -52,21 +53,20 @@ const SUBCOMMANDS: &[Command] = &[
     sub("getuser", 3, "6.0.0", ADMIN, Handler::Now(getuser))
         .usage("<username>")
         .complexity("O(N). Where N is the number of password, command and pattern rules that the user has.")
-        .summary("Return the rights of a user.")
-        .differs("As `ACL LIST`."),
+        .summary("Return the rights of a user."),
     sub("help", 2, "6.0.0", Flags::LOADING.or(Flags::STALE), Handler::Now(help)).summary("Print this help."),
     sub("list", 2, "6.0.0", ADMIN, Handler::Now(list))
         .complexity(PER_USER)
-        .summary("Return all users as lines of a file of users.")
-        .differs("Rules about commands stand as they were set, as in Redis 7.2; 7.0 works them out anew."),
+        .summary("Return all users as lines of a file of users."),
     sub("load", 2, "6.0.0", ADMIN, Handler::Later(load)).complexity(PER_USER).summary("Read the file of users again.")
-        .differs("A file without the user `default` leaves that user as `requirepass` says; Redis opens the server to everybody."),
+        .differs("If the file gives the user `default` no password, `requirepass` holds; Redis opens the server to everybody."),
     sub("log", -2, "6.0.0", ADMIN, Handler::Now(log))
         .usage("[<count> | RESET]")
         .complexity("O(N) with N being the number of entries shown.")
         .summary("Return what was refused of late, or forget it."),
-    sub("save", 2, "6.0.0", ADMIN, Handler::Later(save)).complexity(PER_USER).summary("Write the users to their file."),
+    sub("save", 2, "6.0.0", ADMIN, Handler::Later(save)).tips(ALL_NODES).complexity(PER_USER).summary("Write the users to their file."),
     sub("setuser", -3, "6.0.0", ADMIN, Handler::Now(setuser))
+        .tips(ALL_NODES)
         .usage("<username> [<rule> ...]")
         .complexity("O(N). Where N is the number of rules provided.")
         .summary("Make a user, or change its rights."),
@@ -216,17 +216,7 @@ fn dryrun(session: &mut Session, request: Request<'_>) -> Outcome {
     }
     match rights::judge(user, users.catalog(), entry, whole) {
         Ok(()) => session.reply().ok(),
-        Err(denied) => {
-            let (verb, kind) = match denied.refused {
-                Refused::Command => ("run", "command"),
-                Refused::Key(_) => ("access", "key"),
-                Refused::Channel(_) => ("access", "channel"),
-            };
-            let mut text = format!("This user has no permissions to {verb} the '").into_bytes();
-            text.extend_from_slice(denied.object());
-            text.extend_from_slice(format!("' {kind}").as_bytes());
-            session.reply().bulk(&text);
-        }
+        Err(denied) => session.reply().bulk(&denied.explain(name)),
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use crate::client::session::{ReplyMode, Session};
 use crate::command::admin::{pauses, tracking};
 use crate::command::args::{integer, valid_name};
 use crate::command::help::reply_help;
-use crate::command::spec::{Categories, Command, Flags, Group, Handler};
+use crate::command::spec::{ALL_NODES, Categories, Command, Flags, Group, Handler};
 use crate::resp::{Request, parse_i64};
 use crate::step::cell::Answer;
 use crate::step::errors::{CommandError, Outcome};
@@ -37,18 +37,16 @@ const SUBCOMMANDS: &[Command] = &[
         .tips(&["nondeterministic_output"])
         .summary("Return information about the current connection."),
     sub("kill", -3, "2.4.0", ADMIN, Handler::Now(kill))
-        .usage("[<ip:port>] [ID <client-id>] [TYPE <type>] [USER <username>] [ADDR <ip:port>] [LADDR <ip:port>] [SKIPME <yes-or-no>]")
+        .usage("[<ip:port>] [ID <client-id>] [TYPE <type>] [USER <username>] [ADDR <ip:port>] [LADDR <ip:port>] [SKIPME <yes-or-no>] [MAXAGE <seconds>]")
         .complexity("O(N) where N is the number of connections")
         .summary(
-            "End connections, by ID, ADDR, LADDR, TYPE or USER; SKIPME (YES|NO) says whether one's own is spared.",
+            "End connections, by ID, ADDR, LADDR, TYPE, USER or age; SKIPME (YES|NO) says whether one's own is spared.",
         ),
     sub("list", -2, "2.4.0", ADMIN, Handler::Now(list))
         .usage("[TYPE (NORMAL|MASTER|REPLICA|PUBSUB)] [ID <id> ...]")
         .tips(&["nondeterministic_output"])
         .complexity("O(N) where N is the number of connections")
         .summary("Return information about connections."),
-    sub("maint_notifications", -2, "7.2.0", OWN, Handler::Now(maint_notifications))
-        .summary("Not supported: this server sends no notice of maintenance."),
     sub("no-evict", 3, "7.0.0", ADMIN, Handler::Now(no_evict))
         .usage("(ON|OFF)")
         .summary("Accepted and shown; connections are not evicted for their memory."),
@@ -63,15 +61,16 @@ const SUBCOMMANDS: &[Command] = &[
         .summary("Control the replies sent to the current connection."),
     sub("setinfo", 4, "7.2.0", OWN, Handler::Now(setinfo))
         .usage("(LIB-NAME|LIB-VER) <value>")
-        .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
+        .tips(ALL_NODES)
         .summary("Tell which library the client uses."),
     sub("setname", 3, "2.6.9", OWN, Handler::Now(setname))
         .usage("<name>")
+        .tips(ALL_NODES)
         .summary("Give the current connection a name."),
     sub("tracking", -3, "6.0.0", OWN, Handler::Later(tracking::tracking))
         .usage("(ON|OFF) [REDIRECT <client-id>] [PREFIX <prefix> ...] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]")
         .complexity("O(1). Some options may introduce additional complexity.")
-        .differs("redis-py keeps a cache only of servers that call themselves 7.4 or later: set `redis-version`.")
+        .differs("Only keys that the user may read are reported.")
         .summary("Have the client told when keys change that it has read, for a cache of its own."),
     sub("trackinginfo", 2, "6.2.0", OWN, Handler::Now(tracking::trackinginfo))
         .summary("Return how the current connection is told of changes."),
@@ -118,21 +117,17 @@ fn setinfo(session: &mut Session, request: Request<'_>) -> Outcome {
     let option = option.to_ascii_lowercase();
     match option.as_slice() {
         b"lib-name" => {
-            valid_name("lib-name", value)?;
+            valid_name(&String::from_utf8_lossy(request.arg(2)), value)?;
             session.info().set_lib_name(value);
         }
         b"lib-ver" => {
-            valid_name("lib-ver", value)?;
+            valid_name(&String::from_utf8_lossy(request.arg(2)), value)?;
             session.info().set_lib_version(value);
         }
         _ => return Err(CommandError::bytes([b"ERR Unrecognized option '", request.arg(2), b"'"].concat())),
     }
     session.reply().ok();
     Ok(())
-}
-
-fn maint_notifications(_: &mut Session, _: Request<'_>) -> Outcome {
-    Err(CommandError::fixed("ERR CLIENT MAINT_NOTIFICATIONS is not supported by this server"))
 }
 
 fn on_off(word: &[u8]) -> Result<bool, CommandError> {
@@ -263,16 +258,18 @@ struct Victims<'a> {
     laddr: Option<&'a [u8]>,
     class: Option<Class>,
     user: Option<&'a [u8]>,
+    age_ms_min: u64,
     spare_self: bool,
 }
 
 impl Victims<'_> {
-    fn include(&self, client: &ClientInfo, own: u64) -> bool {
+    fn include(&self, client: &ClientInfo, own: u64, now_ms: u64) -> bool {
         self.id.is_none_or(|id| id == client.id)
             && self.addr.is_none_or(|addr| addr == client.addr.as_bytes())
             && self.laddr.is_none_or(|laddr| laddr == client.laddr.as_bytes())
             && self.class.is_none_or(|class| class.includes(client))
             && self.user.is_none_or(|user| user == client.user())
+            && client.age_ms(now_ms) >= self.age_ms_min
             && !(self.spare_self && client.id == own)
     }
 }
@@ -302,6 +299,11 @@ fn victims<'a>(session: &Session, request: Request<'a>) -> Result<Victims<'a>, C
                 Some(id @ 1..) => victims.id = Some(id as u64),
                 _ => return Err(CommandError::fixed("ERR client-id should be greater than 0")),
             },
+            b"maxage" => match parse_i64(value) {
+                Some(seconds @ 1..) => victims.age_ms_min = seconds.cast_unsigned().saturating_mul(1000),
+                Some(_) => return Err(CommandError::fixed("ERR maxage should be greater than 0")),
+                None => return Err(CommandError::fixed("ERR maxage is not an integer or out of range")),
+            },
             b"type" => victims.class = Some(class(value)?),
             b"addr" => victims.addr = Some(value),
             b"laddr" => victims.laddr = Some(value),
@@ -319,10 +321,10 @@ fn victims<'a>(session: &Session, request: Request<'a>) -> Result<Victims<'a>, C
 }
 
 fn end_all(session: &mut Session, victims: &Victims<'_>) -> i64 {
-    let own = session.info().id;
+    let (own, now_ms) = (session.info().id, session.monotonic_ms());
     let mut count = 0;
     for client in session.registry().all() {
-        if !victims.include(&client, own) {
+        if !victims.include(&client, own, now_ms) {
             continue;
         }
         count += 1;

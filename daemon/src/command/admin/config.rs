@@ -3,7 +3,7 @@
 use crate::client::session::Session;
 use crate::client::tls::Tls;
 use crate::command::help::reply_help;
-use crate::command::spec::{Categories, Command, Flags, Group, Handler};
+use crate::command::spec::{ALL_NODES, Categories, Command, Flags, Group, Handler};
 use crate::config::Known;
 use crate::resp::Request;
 use crate::step::errors::{CommandError, Outcome};
@@ -27,16 +27,17 @@ const SUBCOMMANDS: &[Command] = &[
         .summary("Return the settings that match a pattern.")
         .differs("`requirepass` is told as the password's SHA-256, which `CONFIG SET` takes, too."),
     sub("help", 2, "5.0.0", Flags::LOADING.or(Flags::STALE), Handler::Now(help)).summary("Print this help."),
-    sub("resetstat", 2, "2.0.0", ADMIN, Handler::Now(resetstat)).summary("Set the counters of INFO to zero."),
+    sub("resetstat", 2, "2.0.0", ADMIN, Handler::Now(resetstat)).tips(ALL_NODES).summary("Set the counters of INFO to zero."),
     sub("rewrite", 2, "2.8.0", ADMIN, Handler::Now(rewrite))
+        .tips(ALL_NODES)
         .summary("Not supported: the file is its owner's.")
         .differs("An error: change the file of settings itself."),
     sub("set", -4, "2.0.0", ADMIN, Handler::Now(set))
         .usage("<setting> <value> [<setting> <value> ...]")
-        .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
+        .tips(ALL_NODES)
         .complexity("O(N) where N is the number of settings")
         .summary("Change settings: all of those given, or none.")
-        .differs("A `maxmemory` above 0 is refused: there is no eviction. Setting one of the `tls-…-file` reads all three files again. Some can only \
+        .differs("A `maxmemory` above 0 is refused: there is no eviction. So is a `min-replicas-to-write` above 0. Setting one of the `tls-…-file` reads all three files again. Some can only \
             be set [at the start](settings.md)."),
 ];
 
@@ -105,6 +106,12 @@ fn set(session: &mut Session, request: Request<'_>) -> Outcome {
         let password = settings.default_password();
         session.change_users(|users| {
             users.set_default_password(password);
+            Ok(())
+        })?;
+    }
+    if settings.default_channels != session.settings().default_channels {
+        session.change_users(|users| {
+            users.set_default_channels(settings.default_channels);
             Ok(())
         })?;
     }

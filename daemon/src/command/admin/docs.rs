@@ -4,7 +4,7 @@ use super::arguments;
 use crate::client::session::Session;
 use crate::command::help::reply_help;
 use crate::command::rights::access;
-use crate::command::spec::{Categories, Command, Flags, Group, Handler, Keys};
+use crate::command::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
 use crate::command::table::Entry;
 use crate::command::{families, table};
 use crate::glob;
@@ -33,11 +33,11 @@ const SUBCOMMANDS: &[Command] = &[
         .tips(UNORDERED)
         .complexity(PER_NAME)
         .summary("Return what commands do, all or those named."),
-    sub("getkeys", -4, "2.8.13", Handler::Now(getkeys))
+    sub("getkeys", -3, "2.8.13", Handler::Now(getkeys))
         .usage("<full-command>")
         .complexity(PER_ARGUMENT)
         .summary("Return the keys of a full command."),
-    sub("getkeysandflags", -4, "7.0.0", Handler::Now(getkeysandflags))
+    sub("getkeysandflags", -3, "7.0.0", Handler::Now(getkeysandflags))
         .usage("<full-command>")
         .complexity(PER_ARGUMENT)
         .summary("Return the keys of a full command, and what it does with them."),
@@ -287,37 +287,42 @@ fn whole_command<'a>(request: Request<'a>) -> Result<(&'static Entry, Request<'a
     if !entry.subcommands.is_empty() && whole.len() > 1 {
         entry = table::find_sub(entry, whole.arg(1)).ok_or(UNKNOWN)?;
     }
-    if entry.command.keys.is_empty() {
+    if entry.command.keys.iter().all(|keys| keys.access.has(Access::NOT_KEY)) {
         return Err(CommandError::fixed("ERR The command has no key arguments"));
     }
     if !entry.command.takes(whole.len()) {
         return Err(CommandError::fixed("ERR Invalid number of arguments specified for command"));
     }
-    if !entry.command.flags.has(Flags::NO_MANDATORY_KEYS) && entry.command.keys.iter().any(|keys| keys.lack_some(whole))
-    {
-        return Err(CommandError::fixed("ERR Invalid arguments specified for command"));
-    }
     Ok((entry, whole))
 }
 
-fn getkeys(session: &mut Session, request: Request<'_>) -> Outcome {
+/// The keys of the command that the arguments from the third on would run, and what it does with each.
+fn keys_of(request: Request<'_>) -> Result<Vec<(&[u8], Access)>, CommandError> {
     let (entry, whole) = whole_command(request)?;
-    let places: Vec<usize> = entry.command.keys.iter().flat_map(|keys| keys.positions(whole)).collect();
-    let mut reply = session.reply();
-    reply.array(places.len());
-    for place in places {
-        reply.bulk(whole.arg(place));
+    let mut found = Vec::new();
+    if !entry.command.keys.iter().any(|keys| keys.lack_some(whole)) {
+        for keys in entry.command.keys {
+            // The flag describes the rule, not the key.
+            let access = Access(access(entry, keys, whole).0 & !Access::INCOMPLETE.0);
+            found.extend(keys.positions(whole).map(|place| (whole.arg(place), access)));
+        }
     }
+    if found.is_empty() && !entry.command.flags.has(Flags::NO_MANDATORY_KEYS) {
+        return Err(CommandError::fixed("ERR Invalid arguments specified for command"));
+    }
+    Ok(found)
+}
+
+fn getkeys(session: &mut Session, request: Request<'_>) -> Outcome {
+    let found = keys_of(request)?;
+    let mut reply = session.reply();
+    reply.array(found.len());
+    found.iter().for_each(|(key, _)| reply.bulk(key));
     Ok(())
 }
 
 fn getkeysandflags(session: &mut Session, request: Request<'_>) -> Outcome {
-    let (entry, whole) = whole_command(request)?;
-    let mut found = Vec::new();
-    for keys in entry.command.keys {
-        let access = access(entry, keys, whole);
-        found.extend(keys.positions(whole).map(|place| (whole.arg(place), access)));
-    }
+    let found = keys_of(request)?;
     let mut reply = session.reply();
     reply.array(found.len());
     for (key, access) in found {

@@ -159,11 +159,11 @@ fn spublish(session: &mut Session, request: Request<'_>) -> Outcome {
 
 fn publish_to(session: &mut Session, to: Audience, request: Request<'_>) -> Outcome {
     let count = session.publish(to, request.arg(1), request.arg(2));
-    // Who listens itself hears the message first. Among the replies of an EXEC there is no place for it.
+    session.reply().integer(count as i64);
+    // Who listens itself hears the message right after the reply. Among the replies of an EXEC there is no place for it.
     if session.info().runs("publish") || session.info().runs("spublish") {
         session.hear();
     }
-    session.reply().integer(count as i64);
     Ok(())
 }
 

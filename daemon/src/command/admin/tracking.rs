@@ -20,7 +20,9 @@ pub fn note_reads(client: &Session, entry: &Entry, request: Request<'_>, way: Wa
         caching.go_on(is_queued);
     }
     // Transactions of several requests read the state of another moment.
-    let reads = entry.command.flags.has(Flags::READONLY) && entry.command.group != Group::Transactions;
+    // A script's reads are noted one by one.
+    let reads = entry.command.flags.has(Flags::READONLY)
+        && !matches!(entry.command.group, Group::Transactions | Group::Scripting);
     if is_queued || !reads || !caching.notes() {
         return;
     }
@@ -134,10 +136,10 @@ pub fn caching(session: &mut Session, request: Request<'_>) -> Outcome {
             "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled",
         ));
     };
-    let mode = &caching.tracker.mode;
+    let (mode, is_in_exec) = (&caching.tracker.mode, session.info().runs("exec"));
     match request.arg(2).to_ascii_lowercase().as_slice() {
-        b"yes" if mode.opt_in => caching.say(),
-        b"no" if mode.opt_out => caching.say(),
+        b"yes" if mode.opt_in => caching.say(is_in_exec),
+        b"no" if mode.opt_out => caching.say(is_in_exec),
         b"yes" => {
             return Err(CommandError::fixed(
                 "ERR CLIENT CACHING YES is only valid when tracking is enabled in OPTIN mode.",

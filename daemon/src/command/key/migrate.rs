@@ -2,10 +2,13 @@
 //!
 //! Guards: a key is deleted here only after the other server has confirmed it, and only if it is still what was sent; what was changed in
 //! between is sent again. So whoever dies, and whenever, a key is here or there, or in both places, with all that was written to it.
+//! A key that is deleted here while it is on its way is deleted there, too.
 //! Does not: hold up anybody. The exchange has a thread of its own.
 
+use std::collections::HashSet;
 use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use corering_engine::runtime::LocalFuture;
@@ -13,6 +16,7 @@ use corering_engine::{Expiry, Keys as Held, Keyspace, Tx};
 use futures_channel::oneshot;
 
 use super::portable;
+use crate::client::migrations::Reservation;
 use crate::client::session::Session;
 use crate::command::args::integer;
 use crate::command::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
@@ -26,14 +30,14 @@ const MOVED: Access = Access::RW.or(Access::ACCESS).or(Access::DELETE);
 pub const COMMANDS: &[Command] = &[Command::new("migrate", -6, Group::Generic, "2.6.0", Handler::Later(migrate))
     .flags(Flags::WRITE.or(Flags::MOVABLEKEYS))
     .categories(Categories::KEYSPACE.or(Categories::DANGEROUS))
-    .keys(&[Keys::one(3, MOVED).found_by(|request| (!request.arg(3).is_empty()).then_some(3)), Keys::last_behind("KEYS", 2, MOVED.or(Access::INCOMPLETE))])
+    .keys(&[Keys::one(3, MOVED).parsed_by(single_key), Keys::last_behind("KEYS", 2, MOVED.or(Access::INCOMPLETE), listed_keys)])
     .tips(&["nondeterministic_output"])
     .usage(
         "<host> <port> <key | \"\"> <destination-db> <timeout> [COPY] [REPLACE] [AUTH <password> | AUTH2 <username> <password>] \
          [KEYS <key> [<key> ...]]",
     )
     .complexity("O(N) where N is the size of the values")
-    .differs("Neither between `MULTI` and `EXEC` nor in scripts. Others are served meanwhile; a key that they change is sent again, and in the end they wait.")
+    .differs("Neither between `MULTI` and `EXEC` nor in scripts. Others are served meanwhile; a key that they change is sent again, and in the end they wait. A key that they delete is deleted at the target, too.")
     .summary("Moves keys to another server.")];
 
 /// How often keys are sent that others change.
@@ -42,6 +46,10 @@ const TRIES: usize = 16;
 const TRIES_BESIDE_OTHERS: usize = 3;
 /// If a client names none.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The position of the key, unless the option KEYS is given.
+const SINGLE_KEY: Range<usize> = 3..4;
+/// How long to wait before looking again whether another MIGRATE is done with a key.
+const RESERVATION_PAUSE: Duration = Duration::from_millis(5);
 
 #[derive(Clone, Default)]
 struct Target {
@@ -58,11 +66,21 @@ struct Options {
     to: Target,
     copy: bool,
     replace: bool,
-    keys: Vec<Vec<u8>>,
+    /// The positions of the keys among the arguments.
+    keys: Range<usize>,
 }
 
-fn parse(request: Request<'_>) -> Result<Options, CommandError> {
-    let mut options = Options { keys: vec![request.arg(3).to_vec()], ..Options::default() };
+fn single_key(request: Request<'_>) -> Option<Range<usize>> {
+    parse_options(request).ok().map(|options| if options.keys == SINGLE_KEY { options.keys } else { 0..0 })
+}
+
+fn listed_keys(request: Request<'_>) -> Option<Range<usize>> {
+    parse_options(request).ok().map(|options| if options.keys == SINGLE_KEY { 0..0 } else { options.keys })
+}
+
+/// Parses what follows the timeout.
+fn parse_options(request: Request<'_>) -> Result<Options, CommandError> {
+    let mut options = Options { keys: SINGLE_KEY, ..Options::default() };
     let mut words = request.skip(6).iter();
     while let Some(word) = words.next() {
         let mut next = || words.next().map(<[u8]>::to_vec).ok_or(CommandError::SYNTAX);
@@ -77,14 +95,20 @@ fn parse(request: Request<'_>) -> Result<Options, CommandError> {
                 ));
             }
             b"keys" => {
-                options.keys = words.by_ref().map(<[u8]>::to_vec).collect();
+                options.keys = request.len() - words.len()..request.len();
                 if options.keys.is_empty() {
                     return Err(CommandError::SYNTAX);
                 }
+                break;
             }
             _ => return Err(CommandError::SYNTAX),
         }
     }
+    Ok(options)
+}
+
+fn parse(request: Request<'_>) -> Result<Options, CommandError> {
+    let mut options = parse_options(request)?;
     let timeout_ms = integer(request.arg(5))?;
     options.to.database = integer(request.arg(4))?;
     options.to.timeout = match u64::try_from(timeout_ms) {
@@ -149,25 +173,43 @@ async fn delete(session: &Session, sent: Vec<Sent>) -> Result<Vec<Vec<u8>>, Comm
     Ok(session.client().run_over(Held::Of(&named), Vec::new(), options, delete).await?)
 }
 
+/// Waits until no other MIGRATE is moving one of the keys. `None`: the wait was interrupted.
+async fn reserve(session: &mut Session, keys: &[Vec<u8>]) -> Option<Reservation> {
+    loop {
+        if let Some(reservation) = session.shared().migrations.reserve(session.keyspace(), keys) {
+            return Some(reservation);
+        }
+        let mut pause = session.sleeper(Some(RESERVATION_PAUSE));
+        session.wait_watching(&mut pause).await?;
+    }
+}
+
 fn migrate<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
     Box::pin(async move {
-        let Options { to, copy, mut replace, mut keys } = parse(request)?;
-        let (mut any, mut refusal) = (false, None);
+        let Options { to, copy, mut replace, keys } = parse(request)?;
+        let mut seen = HashSet::new();
+        let mut keys: Vec<Vec<u8>> =
+            keys.map(|place| request.arg(place)).filter(|key| seen.insert(*key)).map(<[u8]>::to_vec).collect();
+        let Some(_reservation) = reserve(session, &keys).await else { return Ok(()) };
+        let (mut moved, mut refusal) = (false, None);
         let mut alone = None;
         for tried in 0..TRIES {
             if tried == TRIES_BESIDE_OTHERS {
                 alone.insert(session.scripts().busy.begin(None)).be_alone();
             }
             let sent = look_at(session, &keys).await?;
-            if sent.is_empty() {
+            // After the first try, the target has an older value of each key that is left.
+            let present: HashSet<&[u8]> = sent.iter().map(|sent| sent.key.as_slice()).collect();
+            let deleted: Vec<Vec<u8>> =
+                keys.drain(..).filter(|key| tried > 0 && !present.contains(key.as_slice())).collect();
+            if sent.is_empty() && deleted.is_empty() {
                 break;
             }
-            any = true;
             let (sender, mut answered) = oneshot::channel();
             let (to, going) = (to.clone(), sent.clone());
             let exchange = move || {
                 // Nobody waits for it any more if the client has gone: then nothing is deleted.
-                let _ = sender.send(exchange(&to, &going, replace));
+                let _ = sender.send(exchange(&to, &deleted, &going, replace));
             };
             std::thread::Builder::new().name("migrate".to_owned()).spawn(exchange).map_err(failed("starting"))?;
             let Some(answered) = session.wait_watching(&mut answered).await else { return Ok(()) };
@@ -179,11 +221,11 @@ fn migrate<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a
                     Err(error) => refusal = refusal.or(Some(error)),
                 }
             }
-            if copy {
-                keys.clear();
-                break;
+            let count = confirmed.len();
+            if !copy {
+                keys = delete(session, confirmed).await?;
             }
-            keys = delete(session, confirmed).await?;
+            moved |= count > keys.len();
             // What stands there is what we have sent.
             replace = true;
             if keys.is_empty() {
@@ -192,13 +234,13 @@ fn migrate<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a
         }
         match refusal {
             Some(refusal) => return Err(refusal),
-            None if !any => session.reply().simple("NOKEY"),
-            None if !keys.is_empty() && !look_at(session, &keys).await?.is_empty() => {
+            None if !keys.is_empty() => {
                 return Err(CommandError::fixed(
                     "TRYAGAIN others change the keys all the time: they are here still, and an older state of them is there",
                 ));
             }
-            None => session.reply().ok(),
+            None if moved => session.reply().ok(),
+            None => session.reply().simple("NOKEY"),
         }
         Ok(())
     })
@@ -274,8 +316,8 @@ impl Link {
     }
 }
 
-/// Have the other server take keys. Whatever it does not confirm counts as not taken.
-fn exchange(to: &Target, keys: &[Sent], replace: bool) -> Result<Answers, CommandError> {
+/// Have the other server drop the `deleted` keys and take `keys`. Whatever it does not confirm counts as not taken.
+fn exchange(to: &Target, deleted: &[Vec<u8>], keys: &[Sent], replace: bool) -> Result<Answers, CommandError> {
     let mut link = Link::open(to)?;
     if !to.login.is_empty() {
         let mut words: Vec<&[u8]> = vec![b"AUTH"];
@@ -285,6 +327,11 @@ fn exchange(to: &Target, keys: &[Sent], replace: bool) -> Result<Answers, Comman
     }
     link.send(&[b"SELECT", to.database.to_string().as_bytes()])?;
     link.answer()??;
+    for key in deleted {
+        link.send(&[b"DEL", key])?;
+        link.until = Instant::now() + to.timeout;
+        link.answer()??;
+    }
     let mut answers = Vec::new();
     for sent in keys {
         let ttl = sent.ttl_ms.to_string();

@@ -7,6 +7,7 @@ use corering_engine::Guard;
 
 use super::locks::parse_token;
 use super::sessions::row;
+use crate::acl::{self, Need};
 use crate::command::spec::{Command, Flags, Handler};
 use crate::command::table;
 use crate::command::table::Entry;
@@ -19,6 +20,7 @@ use crate::step::work::{Kind, Wanted, Work};
 const GUARDS_MAX: usize = 16;
 
 pub const COMMANDS: &[Command] = &[row("guard", -3, Flags::WRITE.or(Flags::DENYOOM), Handler::Keys(guard))
+    .extra_keys(lock_names)
     .usage("<name> <token> [GUARD <name> <token> ...] <write command>, or <name> <token> after MULTI")
     .complexity("that of the command")
     .summary("Runs a command that writes keys, only if the token holds its lock at the moment at which the write takes effect.")
@@ -37,6 +39,11 @@ fn guard<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
         return Err(NOT_A_WRITE);
     }
     Ok(Work { guards, ..work })
+}
+
+fn lock_names(request: Request<'_>) -> Vec<acl::Wanted<'_>> {
+    let count = parse(request).map_or(0, |(guards, _)| guards.len());
+    (1..3 * count).step_by(3).map(|place| acl::Wanted::key(place, request.arg(place), Need::READ)).collect()
 }
 
 /// The command behind the guards of a request, if it is such a request and there is one.

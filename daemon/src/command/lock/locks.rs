@@ -14,7 +14,8 @@ use corering_engine::{
 };
 
 use super::sessions;
-use super::sessions::{milliseconds, row};
+use super::sessions::{milliseconds, reading, writing};
+use crate::acl::{Need, Wanted};
 use crate::client::session::Session;
 use crate::command::args::integer;
 use crate::command::spec::{Command, Flags, Handler};
@@ -32,8 +33,13 @@ const SCAN_MAX: usize = 1000;
 /// Holders and waiters that it shows of each.
 const SCAN_SHOWN: usize = 100;
 
+/// A command that changes the lock which its first argument names.
+const fn changing(name: &'static str, arity: i32, flags: Flags, handler: Handler) -> Command {
+    writing(name, arity, flags, handler).extra_keys(|request| vec![Wanted::key(1, request.arg(1), Need::WRITE)])
+}
+
 pub const COMMANDS: &[Command] = &[
-    row("lock.acquire", -2, Flags::NOSCRIPT, Handler::Later(acquire))
+    changing("lock.acquire", -2, Flags::NOSCRIPT, Handler::Later(acquire))
         .usage("<name> [SHARED | PERMITS n [UNITS k]] [WAIT ms | BLOCK] [LEASE ms] [SESSION id secret] [SYNC | NONE]")
         .summary("Takes a lock, at once or in its turn; returns its fencing token and how often the session holds it.")
         .details("Without `WAIT` and `BLOCK` it is a try, and answers `LOCKED` if others hold the lock. `WAIT`: in line for at most so \
@@ -41,35 +47,36 @@ pub const COMMANDS: &[Command] = &[
             `PERMITS n`: a semaphore with n permits, of which this takes `UNITS`, 1 unless given. `LEASE`: the lock ends by itself \
             after so long; without it, with the session. `SESSION`: for another session than the connection's. `NONE`: answer \
             before the lock is on disk."),
-    row("lock.release", -2, FAST, Handler::Later(release))
+    changing("lock.release", -2, FAST, Handler::Later(release))
         .usage("<name> [TOKEN t] [SESSION id secret] [SYNC | NONE]")
         .summary(
             "Lets a lock go; returns how often the session still holds it, or -1 if its lease had run out before.",
         )
         .details("A lock that was taken several times is released as often. With `TOKEN` only the hold with that token is released, else \
             `WRONGTOKEN`."),
-    row("lock.renew", -2, FAST, Handler::Later(renew))
+    changing("lock.renew", -2, FAST, Handler::Later(renew))
         .usage("<name> [TOKEN t] [SESSION id secret]")
         .summary("Begins a lock's lease anew; returns its token.")
         .details("Answers `LEASEEXPIRED` if the lease is over: no lock comes back to life."),
-    row("lock.downgrade", -2, FAST, Handler::Later(downgrade))
+    changing("lock.downgrade", -2, FAST, Handler::Later(downgrade))
         .usage("<name> [TOKEN t] [SESSION id secret] [SYNC | NONE]")
         .summary("Makes an exclusive hold a shared one, without letting go; returns its token and count.")
         .details("Other shared holders in line get the lock at once."),
-    row("lock.info", 2, FAST, Handler::Later(info))
+    reading("lock.info", 2, FAST, Handler::Later(info))
+        .extra_keys(|request| vec![Wanted::key(1, request.arg(1), Need::READ)])
         .usage("<name>")
         .complexity("O(N) where N is the number of holders and waiters shown")
         .summary("Tells who holds a lock and who waits for it; nothing if nobody does.")
         .details("Holders with session, label, mode, token, count, age and the lease left; waiters with session, label, mode and how \
             long they have waited. A thousand of each at most, and how many there are. A crash may take back a grant that was seen \
             here before it was on disk."),
-    row("lock.list", -1, Flags::NOSCRIPT, Handler::Later(list))
+    reading("lock.list", -1, Flags::NOSCRIPT, Handler::Later(list))
         .usage("[COUNT n] [MATCH glob]")
         .complexity("O(N) where N is the number of locks held or wanted")
         .tips(&["nondeterministic_output"])
         .summary("Tells about the locks that are held or waited for, the first by name.")
         .details("1000 locks unless `COUNT` says otherwise; each as in `LOCK.INFO`."),
-    row("lock.scan", -2, Flags::NOSCRIPT, Handler::Later(scan))
+    reading("lock.scan", -2, Flags::NOSCRIPT, Handler::Later(scan))
         .usage("<cursor> [MATCH glob] [COUNT n]")
         .complexity("O(1) for each call, with a bound of some thousands of locks looked at")
         .tips(&["nondeterministic_output"])

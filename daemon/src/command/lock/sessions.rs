@@ -22,8 +22,18 @@ pub const fn row(name: &'static str, arity: i32, flags: Flags, handler: Handler)
     Command::new(name, arity, Group::Lock, "0.1.0", handler).flags(flags).categories(Categories::LOCK)
 }
 
+/// A command that changes locks or sessions. It is in `@write`, without the flag: CLIENT PAUSE WRITE must not let leases run out.
+pub const fn writing(name: &'static str, arity: i32, flags: Flags, handler: Handler) -> Command {
+    row(name, arity, flags, handler).categories(Categories::LOCK.or(Categories::WRITE))
+}
+
+/// A command that shows locks or sessions.
+pub const fn reading(name: &'static str, arity: i32, flags: Flags, handler: Handler) -> Command {
+    row(name, arity, flags, handler).categories(Categories::LOCK.or(Categories::READ))
+}
+
 pub const COMMANDS: &[Command] = &[
-    row("session.open", -1, FAST, Handler::Later(open)).usage("[TTL ms] [LABEL text] [BIND grace-ms]").summary(
+    writing("session.open", -1, FAST, Handler::Later(open)).usage("[TTL ms] [LABEL text] [BIND grace-ms]").summary(
         "Makes a session, which may hold locks, and uses it on this connection; returns its id and its secret.",
     )
         .details("Answers the id (16 hexadecimal digits) and the secret (32); whoever knows both may act for the session. `TTL`: it ends \
@@ -31,27 +41,27 @@ pub const COMMANDS: &[Command] = &[
             `BIND`: the server keeps it alive while this connection lives, and ends it so long after the connection closed, unless \
             `SESSION.USE` or `SESSION.KEEPALIVE` came before. A bound session has a TTL of 2 s or more, which counts again after a \
             restart of the server."),
-    row("session.use", -3, FAST, Handler::Later(use_session))
+    writing("session.use", -3, FAST, Handler::Later(use_session))
         .usage("<id> <secret> [BIND grace-ms]")
         .summary("Keeps a session alive and makes the lock commands of this connection be about it.")
         .details("For a connection that goes on with a session of another one, after a break for instance. `BIND` as in `SESSION.OPEN`."),
-    row("session.keepalive", 3, FAST, Handler::Later(keepalive))
+    writing("session.keepalive", 3, FAST, Handler::Later(keepalive))
         .usage("<id> <secret>")
         .summary("Begins a session's time to live anew.")
         .details("Needed within each TTL, unless the session is bound to a connection."),
-    row("session.close", 3, FAST, Handler::Later(close))
+    writing("session.close", 3, FAST, Handler::Later(close))
         .usage("<id> <secret>")
         .complexity("O(N) where N is the number of its locks and waits")
         .summary("Ends a session, with all its locks and waits.")
         .details("The next in line get its locks, and its keys (`KEY.PUT`) are deleted."),
-    row("session.kill", 2, Flags::ADMIN.or(Flags::NOSCRIPT), Handler::Later(kill))
+    writing("session.kill", 2, Flags::ADMIN.or(Flags::NOSCRIPT), Handler::Later(kill))
         .usage("<id>")
         .complexity("O(N) where N is the number of its locks and waits")
         .summary("Ends somebody's session, with all its locks and waits.")
         .details("As `SESSION.CLOSE`, without the secret: for operators."),
-    row("session.info", 2, FAST, Handler::Later(info)).usage("<id>").summary("Tells about a session that lives.")
+    reading("session.info", 2, FAST, Handler::Later(info)).usage("<id>").summary("Tells about a session that lives.")
         .details("Its id, label, TTL and the time left, in milliseconds."),
-    row("session.list", 1, Flags::NOSCRIPT, Handler::Later(list))
+    reading("session.list", 1, Flags::NOSCRIPT, Handler::Later(list))
         .complexity("O(N) where N is the number of sessions")
         .tips(&["nondeterministic_output"])
         .summary("Tells about all sessions that live.")

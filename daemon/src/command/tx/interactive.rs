@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use corering_engine::runtime::LocalFuture;
 use corering_engine::{
-    Error, Expiry, Fate, Guard, Isolation, Kind, Pending, Savepoint, ScanRange, TransactionId, TransactionOptions,
-    Value,
+    Error, Expiry, Fate, Guard, Isolation, Keyspace, Kind, Pending, Savepoint, ScanRange, TransactionId,
+    TransactionOptions, Value,
 };
 
+use crate::acl::{Need, Wanted};
 use crate::client::session::Session;
 use crate::client::transactions::{Interactive, Standing};
 use crate::command::args::{integer, string};
@@ -60,6 +61,7 @@ pub const COMMANDS: &[Command] = &[
         .details("The latest value, not that of the first read. No other transaction changes or keeps the key until this one ends; a \
             single write may, and then this one cannot commit."),
     row("tx.scan", -2, ANY.or(Flags::READONLY), Handler::Later(scan))
+        .extra_keys(scanned_prefix)
         .usage("<id> [PREFIX p] [FROM key | AFTER key] [TO key | BEFORE key] [REVERSE] [LIMIT n]")
         .complexity("O(N) where N is the number of keys returned")
         .summary("Returns keys and their strings in order, as the transaction sees them.")
@@ -76,6 +78,7 @@ pub const COMMANDS: &[Command] = &[
         .complexity("O(N) where N is the number of keys given")
         .summary("Deletes keys when the transaction commits; returns how many it sees."),
     row("tx.guard", 4, FAST, Handler::Now(guard))
+        .extra_keys(|request| vec![Wanted::key(2, request.arg(2), Need::READ)])
         .usage("<id> <name> <token>")
         .summary("Makes the commit take effect only if the token holds its lock at that moment.")
         .details("`TX.COMMIT` answers `FENCED` otherwise, and nothing is written."),
@@ -224,16 +227,30 @@ fn get_for_update<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFu
 struct ScanOptions {
     range: ScanRange,
     limit: usize,
+    /// The position of the prefix among the arguments.
+    prefix: Option<usize>,
 }
 
-fn scan_options(session: &Session, request: Request<'_>) -> Result<ScanOptions, CommandError> {
+/// Without a prefix a scan may read any key, whatever its bounds are.
+fn scanned_prefix(request: Request<'_>) -> Vec<Wanted<'_>> {
+    match scan_options(Keyspace::DEFAULT, request).map(|options| options.prefix) {
+        Ok(Some(place)) => vec![Wanted::prefix(place, request.arg(place), Need::READ)],
+        Ok(None) => vec![Wanted::prefix(0, b"", Need::READ)],
+        Err(_) => Vec::new(),
+    }
+}
+
+fn scan_options(keyspace: Keyspace, request: Request<'_>) -> Result<ScanOptions, CommandError> {
     let mut prefix = None;
     let (mut lower, mut upper, mut reverse, mut limit) = (None, None, false, SCAN_DEFAULT);
     let mut words = request.skip(2).iter();
     while let Some(word) = words.next() {
         let mut value = || words.next().ok_or(CommandError::SYNTAX);
         let twice = match word.to_ascii_lowercase().as_slice() {
-            b"prefix" => prefix.replace(value()?).is_some(),
+            b"prefix" => {
+                value()?;
+                prefix.replace(request.len() - words.len() - 1).is_some()
+            }
             b"from" => lower.replace(Bound::Included(value()?.to_vec())).is_some(),
             b"after" => lower.replace(Bound::Excluded(value()?.to_vec())).is_some(),
             b"to" => upper.replace(Bound::Included(value()?.to_vec())).is_some(),
@@ -252,8 +269,7 @@ fn scan_options(session: &Session, request: Request<'_>) -> Result<ScanOptions, 
             return Err(CommandError::SYNTAX);
         }
     }
-    let keyspace = session.keyspace();
-    let mut range = prefix.map_or(ScanRange::all(keyspace), |prefix| ScanRange::prefix(keyspace, prefix));
+    let mut range = prefix.map_or(ScanRange::all(keyspace), |place| ScanRange::prefix(keyspace, request.arg(place)));
     range.reverse = reverse;
     if let Some(lower) = lower.filter(|lower| place(lower) >= place(&range.lower)) {
         range.lower = lower;
@@ -264,7 +280,7 @@ fn scan_options(session: &Session, request: Request<'_>) -> Result<ScanOptions, 
     }) {
         range.upper = upper;
     }
-    Ok(ScanOptions { range, limit })
+    Ok(ScanOptions { range, limit, prefix })
 }
 
 fn place(bound: &Bound<Vec<u8>>) -> Option<&[u8]> {
@@ -276,7 +292,7 @@ fn place(bound: &Bound<Vec<u8>>) -> Option<&[u8]> {
 
 fn scan<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
     Box::pin(async move {
-        let ScanOptions { range, limit } = scan_options(session, request)?;
+        let ScanOptions { range, limit, .. } = scan_options(session.keyspace(), request)?;
         let mut own = session.transactions().take(id(request.arg(1))?)?;
         let scanned = scan_in(session, &mut own, range, limit).await;
         session.transactions().put_back(own);

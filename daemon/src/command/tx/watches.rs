@@ -6,6 +6,7 @@ use crate::client::session::Session;
 use corering_engine::runtime::LocalFuture;
 use corering_engine::{CommitTs, Expiry, SessionKey, WatchKeys, WatchOptions};
 
+use crate::acl::{self, Need};
 use crate::client::watches::number as watch_number;
 use crate::command::lock::sessions;
 use crate::command::lock::sessions::milliseconds;
@@ -26,6 +27,10 @@ const fn row(name: &'static str, arity: i32, flags: Flags, handler: Handler) -> 
     Command::new(name, arity, Group::Generic, "0.1.0", handler).flags(flags).categories(Categories::KEYSPACE)
 }
 
+const fn listening(name: &'static str, arity: i32, flags: Flags, handler: Handler) -> Command {
+    row(name, arity, flags, handler).categories(Categories::KEYSPACE.or(Categories::READ))
+}
+
 pub const COMMANDS: &[Command] = &[
     row("key.put", -3, WRITES, Handler::Keys(put))
         .keys(&[Keys::one(1, Access::OW.or(Access::UPDATE))])
@@ -34,6 +39,7 @@ pub const COMMANDS: &[Command] = &[
         .details("`PX`: the key also ends after so long. `SET` makes it an ordinary key again; `INCR`, `APPEND` and `EXPIRE` leave it \
             the session's. `GUARD` may stand before it."),
     row("key.seq", -3, WRITES, Handler::Later(seq))
+        .extra_keys(|request| vec![acl::Wanted::prefix(1, request.arg(1), Need::WRITE)])
         .usage("<prefix> <value> [EPHEMERAL] [PX ms] [SESSION id secret]")
         .summary("Sets a string under a new key, the prefix and 20 digits that grow; returns the key and its version.")
         .details("No number is given twice, and a later key has the larger one; there are gaps. `EPHEMERAL` or `SESSION`: the key goes \
@@ -42,7 +48,8 @@ pub const COMMANDS: &[Command] = &[
         .keys(&[Keys::one(1, Access::RO)])
         .usage("<key>")
         .summary("Tells the session that a key goes with; nothing if it stays."),
-    row("key.watch", -2, LISTENS, Handler::Now(watch))
+    listening("key.watch", -2, LISTENS, Handler::Now(watch))
+        .extra_keys(watched)
         .usage("<key> [PREFIX] [FROM version] [LIMIT bytes]")
         .summary("Tells every change of a key, or of the keys with a prefix, from now on or after a version.")
         .details("Answers the watch's number on this connection and the version after which it begins. Each commit is one push (in RESP2 \
@@ -50,10 +57,10 @@ pub const COMMANDS: &[Command] = &[
             `FROM`: everything after that version first, as far as the log has it. `LIMIT`: so much may wait for a slow client; \
             then the watch ends with `key-watch-end`, the watch, `LAGGED` or another reason, the version to go on from, and a \
             text."),
-    row("key.unwatch", -1, LISTENS, Handler::Now(unwatch))
+    listening("key.unwatch", -1, LISTENS, Handler::Now(unwatch))
         .usage("[<watch> ...]")
         .summary("Ends watches of this connection, those given or all; returns how many."),
-    row("key.progress", 2, LISTENS.or(Flags::FAST), Handler::Now(progress))
+    listening("key.progress", 2, LISTENS.or(Flags::FAST), Handler::Now(progress))
         .usage("<watch>")
         .summary("Tells the version up to which a watch has told everything.")
         .details("For a client that wants to keep its place while nothing changes."),
@@ -141,7 +148,8 @@ fn positive(what: &str, text: &[u8]) -> Result<u64, CommandError> {
     }
 }
 
-fn watch(session: &mut Session, request: Request<'_>) -> Outcome {
+/// The options of KEY.WATCH, and whether its key is a prefix.
+fn watch_options(request: Request<'_>) -> Result<(WatchOptions, bool), CommandError> {
     let mut options = WatchOptions::default();
     let mut prefix = false;
     let mut words = request.skip(2).iter();
@@ -154,6 +162,18 @@ fn watch(session: &mut Session, request: Request<'_>) -> Outcome {
             _ => return Err(CommandError::SYNTAX),
         }
     }
+    Ok((options, prefix))
+}
+
+fn watched(request: Request<'_>) -> Vec<acl::Wanted<'_>> {
+    match watch_options(request) {
+        Ok((_, true)) => vec![acl::Wanted::prefix(1, request.arg(1), Need::READ)],
+        _ => vec![acl::Wanted::key(1, request.arg(1), Need::READ)],
+    }
+}
+
+fn watch(session: &mut Session, request: Request<'_>) -> Outcome {
+    let (options, prefix) = watch_options(request)?;
     if session.watches().len() >= WATCHES_MAX {
         return Err(CommandError::text(format!("ERR a connection has at most {WATCHES_MAX} watches")));
     }

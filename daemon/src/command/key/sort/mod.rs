@@ -9,6 +9,7 @@ use std::ops::Range;
 use corering_engine::{Direction, Keyspace, Tx};
 
 use self::order::{Pattern, Weighed, Weight, limited, sort as in_order};
+use crate::acl::{self, Need};
 use crate::command::args::integer;
 use crate::command::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
 use crate::command::zset::sorted_sets;
@@ -27,6 +28,16 @@ const fn row(name: &'static str, since: &'static str, flags: Flags, handler: Han
         .flags(flags.or(Flags::MOVABLEKEYS))
         .categories(Categories::SET.or(Categories::SORTED_SET).or(Categories::LIST).or(Categories::DANGEROUS))
         .complexity("O(N+M log(M)) where N is the number of elements and M that of those returned")
+        .extra_keys(pattern_keys)
+}
+
+/// A pattern of BY or GET may name any key.
+fn pattern_keys(request: Request<'_>) -> Vec<acl::Wanted<'_>> {
+    if !Options::parse(request, true).is_ok_and(|options| options.looks_elsewhere()) {
+        return Vec::new();
+    }
+    let place = (2..request.len()).find(|at| request.arg(*at).contains(&b'*'));
+    vec![acl::Wanted::prefix(place.unwrap_or(0), b"", Need::READ)]
 }
 
 const GET: Access = Access::RO.or(Access::ACCESS);

@@ -1,0 +1,59 @@
+//! In debug builds, compares the keys that a handler is about to use with those that the permission check saw.
+//!
+//! Guards: a command whose row misses a key fails in every test that runs it, for every user.
+//! Does not: see handlers that return no [`Work`]. `tests/all/permissions/generated.rs` tries those, too.
+
+use std::collections::HashSet;
+
+use super::lock::guard;
+use super::rights;
+use super::table::Entry;
+use crate::acl::Target;
+use crate::resp::Request;
+use crate::step::errors::CommandError;
+use crate::step::work::{Named, Wanted, Work};
+
+/// Commands on whole databases. As in Redis, the permission to run them is enough.
+const WHOLE_DATABASE: [&str; 7] = ["keys", "scan", "randomkey", "dbsize", "flushdb", "flushall", "swapdb"];
+
+/// Replaces the work by an error if it uses a key that was not checked.
+#[inline(always)]
+pub fn audit(entry: &Entry, request: Request<'_>, wanted: &mut Wanted<'_>) {
+    if cfg!(debug_assertions) && wanted.as_ref().is_ok_and(|work| !is_covered(entry, request, work)) {
+        let name = &entry.full_name;
+        *wanted =
+            Err(CommandError::text(format!("ERR internal: '{name}' uses a key that the permission check did not see")));
+    }
+}
+
+fn is_covered(entry: &Entry, request: Request<'_>, work: &Work<'_>) -> bool {
+    let inner = guard::guarded_by(entry, request).into_iter().flat_map(|(inner, rest)| rights::wanted(inner, rest));
+    let (mut keys, mut all_keys) = (HashSet::new(), false);
+    for wanted in rights::wanted(entry, request).chain(inner) {
+        match wanted.target {
+            Target::Key(key) => _ = keys.insert(key),
+            Target::Prefix(prefix) => all_keys |= prefix.is_empty(),
+        }
+    }
+    let are_keys_covered = match &work.keys {
+        Named::All => all_keys || WHOLE_DATABASE.contains(&entry.full_name.as_str()),
+        named => named.all().iter().all(|key| keys.contains(key)),
+    };
+    are_keys_covered && work.guards.iter().all(|guard| keys.contains(guard.name.as_slice()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::table;
+    use crate::resp::KeptRequest;
+
+    #[test]
+    fn work_on_an_unchecked_key_is_found() {
+        let kept = KeptRequest::of(&["set", "key", "value"].map(|word| word.as_bytes().to_vec()));
+        let (entry, request) = (table::find(b"set").unwrap(), kept.request());
+        assert!(is_covered(entry, request, &Work::delete(request.arg(1)).unwrap()));
+        assert!(!is_covered(entry, request, &Work::delete(request.arg(2)).unwrap()));
+        assert!(!is_covered(entry, request, &Work::flush(None).unwrap()));
+    }
+}

@@ -1,0 +1,34 @@
+//! The flags of redis-server that are no settings here. Each is refused with advice, where clap would suggest an unrelated flag.
+//!
+//! Guards: the message does not repeat the value, which may be a password.
+
+use std::ffi::OsStr;
+
+use clap::builder::TypedValueParser;
+use clap::error::ErrorKind;
+use clap::{Arg, Command};
+
+use super::{Change, ConfigError, Source, find, known_names, redis};
+
+/// Hidden arguments for `corering serve`.
+pub fn redis_flags() -> impl Iterator<Item = Arg> {
+    let is_ours =
+        |name: &str| find(name).is_some_and(|setting| matches!(setting.change, Change::AtStart | Change::AtRuntime));
+    known_names().filter(move |name| !is_ours(name)).filter_map(|name| {
+        let refusal =
+            Refusal(ConfigError::OfRedis { name: name.to_owned(), source: Source::Flag, hint: redis::hint(name)? });
+        let argument = Arg::new(name).long(name).hide(true).num_args(0..).default_missing_value("");
+        Some(argument.allow_hyphen_values(true).value_parser(refusal))
+    })
+}
+
+#[derive(Clone)]
+struct Refusal(ConfigError);
+
+impl TypedValueParser for Refusal {
+    type Value = String;
+
+    fn parse_ref(&self, _: &Command, _: Option<&Arg>, _: &OsStr) -> Result<String, clap::Error> {
+        Err(clap::Error::raw(ErrorKind::UnknownArgument, format!("{}\n", self.0)))
+    }
+}
