@@ -486,8 +486,8 @@ fn generated_rules_mean_what_they_mean_to_redis() {
     let Some(redis) = Redis::start(&[]) else { return };
     let server = Server::start(&["--shards", "1", "--durability", "none"]);
     let (mut theirs, mut ours) = (redis.client(), server.client());
-    // Redis 7.2 changed the texts of refusals, the default of `sanitize-payload`, and the categories of WAIT.
-    let is_old = theirs.text("INFO server").contains("redis_version:7.0.");
+    // Redis 7.2 changed the texts of refusals, and the default of `sanitize-payload`.
+    let is_old = !redis.since("7.2", "the exact lines of ACL LIST");
     let categories: Vec<String> = texts(&theirs.words("ACL CAT"));
     // What both have, with the same members in each category.
     let members = |client: &mut Client| -> Vec<Vec<String>> {
@@ -498,7 +498,9 @@ fn generated_rules_mean_what_they_mean_to_redis() {
     let mut common: Vec<String> = our_members.concat().into_iter().filter(|name| all.contains(name)).collect();
     common.sort();
     common.dedup();
-    common.retain(|name| !(is_old && name == "wait"));
+    if !redis.since("7.4", "the categories of WAIT") {
+        common.retain(|name| !name.starts_with("wait"));
+    }
     assert!(common.len() > 200, "{}", common.len());
     for name in &common {
         for ((category, theirs), ours) in categories.iter().zip(&their_members).zip(&our_members) {

@@ -7,8 +7,12 @@ use corering_daemon::resp::Value;
 
 use super::{log_in, start, text};
 use crate::common::Client;
+use crate::common::client::encode;
 
-const REQUESTS_PER_COMMAND: usize = 120;
+/// Requests in one pipeline.
+const BATCH: usize = 50;
+/// Batches for a command whose keys are found behind options or counts.
+const BATCHES_FOR_MOVABLE_KEYS: usize = 40;
 const SECRET: &str = "classified";
 /// Commands on whole databases, which need no permission for keys.
 const WHOLE_DATABASE: [&str; 3] = ["flushall", "flushdb", "swapdb"];
@@ -56,31 +60,38 @@ fn tokens(argument: &Value) -> Vec<String> {
     field(argument, "token").map(text).into_iter().chain(children(argument).iter().flat_map(tokens)).collect()
 }
 
-struct Generator {
-    random: fastrand::Rng,
-    tokens: Vec<String>,
-    transaction: String,
+/// Generates one request.
+struct Generator<'a> {
+    random: &'a mut fastrand::Rng,
+    /// The option word that stands in for values.
+    decoy: Option<&'a String>,
+    /// How often a repeatable argument comes. It is the same for all, as keys and their IDs need it.
+    repeats: usize,
+    /// The type of the keys that the command works on, if it has one.
+    key_type: Option<&'static str>,
+    transaction: Option<&'a str>,
 }
 
-impl Generator {
+impl Generator<'_> {
     fn key(&mut self) -> String {
-        let kind = if self.random.u8(..8) == 0 { "new" } else { TYPES[self.random.usize(..TYPES.len())] };
-        format!("{}:{kind}", if self.random.u8(..3) == 0 { "x" } else { "own" })
+        let kind = self.key_type.unwrap_or_else(|| self.random.choice(TYPES).unwrap());
+        let kind = if self.random.u8(..6) == 0 { "new" } else { kind };
+        format!("{}:{kind}", if self.random.bool() { "x" } else { "own" })
     }
 
     fn value(&mut self, name: &str, kind: &str) -> String {
-        let plain = match name {
-            "id" if !self.transaction.is_empty() => return self.transaction.clone(),
-            "numkeys" => return self.random.u8(1..3).to_string(),
-            "id" => self.random.choice(["0", ">"]).unwrap(),
-            "group" => "g",
-            "pattern" => self.random.choice(["x:*", "*", "nosort"]).unwrap(),
+        let plain = match (name, self.transaction) {
+            ("id", Some(transaction)) => return transaction.to_owned(),
+            ("numkeys", _) => return self.repeats.to_string(),
+            ("id", None) => ">",
+            ("group", _) => "g",
+            ("pattern", _) => self.random.choice(["x:*", "*", "nosort"]).unwrap(),
             _ => "1",
         };
-        match self.random.u8(..8) {
+        match (self.random.u8(..8), self.decoy) {
             _ if matches!(kind, "integer" | "double") => plain.to_owned(),
-            0..2 if !self.tokens.is_empty() => self.tokens[self.random.usize(..self.tokens.len())].clone(),
-            2 => self.key(),
+            (0..3, Some(decoy)) => decoy.clone(),
+            (3, _) => self.key(),
             _ if kind == "key" => self.key(),
             _ => plain.to_owned(),
         }
@@ -104,11 +115,21 @@ impl Generator {
     fn sequence(&mut self, arguments: &[Value]) -> Vec<String> {
         let mut parts: Vec<(bool, Vec<String>)> = Vec::new();
         for argument in arguments {
-            let is_option = has_flag(argument, "optional") || field(argument, "token").is_some();
-            let least = usize::from(!has_flag(argument, "optional"));
-            let most = if has_flag(argument, "multiple") || is_option && self.random.u8(..4) == 0 { 2 } else { 1 };
-            for _ in 0..self.random.usize(least..=most) {
-                parts.push((is_option, self.once(argument)));
+            let (is_optional, has_token) = (has_flag(argument, "optional"), field(argument, "token").is_some());
+            let is_option = is_optional || has_token;
+            let times = match self.random.u8(..6) {
+                0..3 if is_optional => 0,
+                _ if has_flag(argument, "multiple") => self.repeats,
+                3 if is_option => 2,
+                _ => 1,
+            };
+            for _ in 0..times {
+                let words = self.once(argument);
+                match parts.last_mut() {
+                    // The further values of an option move with it.
+                    Some((_, last)) if !is_option => last.extend(words),
+                    _ => parts.push((is_option, words)),
+                }
             }
         }
         for at in 1..parts.len() {
@@ -138,39 +159,48 @@ fn no_command_reaches_a_forbidden_key() {
     // MIGRATE would connect to whatever is generated, and has a test of its own. Locks and sessions have no keys.
     names.retain(|name| name != "migrate" && !WHOLE_DATABASE.contains(&name.as_str()));
     names.retain(|name| !["lock.", "session.", "key.watch", "function|"].iter().any(|family| name.starts_with(family)));
-    let blocking = admin.words("ACL CAT blocking");
     let (mut refused, mut succeeded) = (0, 0);
     for (seed, name) in (0..).zip(&names) {
         let docs = admin.call(&["COMMAND", "DOCS", name]).as_array().unwrap()[1].clone();
-        let mut generator =
-            Generator { random: fastrand::Rng::with_seed(seed), tokens: tokens(&docs), transaction: String::new() };
-        // Inside MULTI nothing blocks.
-        let blocks = blocking.as_array().unwrap().iter().any(|other| text(other) == *name);
-        fill(&mut admin, "own", "1");
-        let mut sent = Vec::new();
-        // Without options there is little to vary.
-        for _ in 0..REQUESTS_PER_COMMAND.min(20 * (1 + generator.tokens.len())) {
-            if name.starts_with("tx.") {
-                generator.transaction = user.text("TX.BEGIN");
+        let (mut random, tokens) = (fastrand::Rng::with_seed(seed), tokens(&docs));
+        let key_type = match text(field(&docs, "group").unwrap()).as_str() {
+            "sorted-set" | "geo" => Some("zset"),
+            "bitmap" => Some("string"),
+            group => TYPES.into_iter().find(|kind| *kind == group),
+        };
+        let info = String::from_utf8(admin.call_raw(&["COMMAND", "INFO", name])).unwrap();
+        let has_movable_keys = info.contains("movablekeys") || name.contains('.') && !tokens.is_empty();
+        for _ in 0..if has_movable_keys { BATCHES_FOR_MOVABLE_KEYS.min(8 * tokens.len() + 1) } else { 1 } {
+            fill(&mut admin, "own", "1");
+            let transaction = name.starts_with("tx.").then(|| user.text("TX.BEGIN"));
+            let mut generate = || {
+                let (decoy, repeats) = (random.choice(&tokens), random.usize(1..3));
+                let mut generator =
+                    Generator { random: &mut random, decoy, repeats, key_type, transaction: transaction.as_deref() };
+                name.split('|').map(str::to_owned).chain(generator.sequence(children(&docs))).collect()
+            };
+            let requests: Vec<Vec<String>> = (0..BATCH).map(|_| generate()).collect();
+            for (request, reply) in requests.iter().zip(run(&mut user, &requests, info.contains("+blocking"))) {
+                assert!(!reply.contains(SECRET) && !reply.contains("ERR internal"), "{request:?}: {reply}");
+                refused += usize::from(reply.starts_with("-NOPERM"));
+                succeeded += usize::from(!reply.contains("-ERR") && !reply.starts_with('-'));
             }
-            let words: Vec<String> =
-                name.split('|').map(str::to_owned).chain(generator.sequence(children(&docs))).collect();
-            if blocks {
-                user.ok("MULTI");
+            if let Some(transaction) = transaction {
+                user.words(&format!("TX.COMMIT {transaction}"));
             }
-            let mut reply = user.call_raw(&words);
-            if blocks {
-                reply.extend(user.call_raw(&["EXEC"]));
-            } else if name.starts_with("tx.") {
-                user.words(&format!("TX.COMMIT {}", generator.transaction));
-            }
-            let reply = String::from_utf8_lossy(&reply);
-            assert!(!reply.contains(SECRET) && !reply.contains("ERR internal"), "{words:?}: {reply}");
-            refused += usize::from(reply.starts_with("-NOPERM"));
-            succeeded += usize::from(!reply.starts_with('-'));
-            sent.push(words.join(" "));
+            assert_eq!(forbidden_state(&mut admin), before, "one of {requests:?}");
         }
-        assert_eq!(forbidden_state(&mut admin), before, "one of {sent:#?}");
     }
     assert!(refused > 1000 && succeeded > 1000, "{refused} were refused and {succeeded} succeeded");
+}
+
+/// The replies to a pipeline. A command that may block is wrapped in MULTI, where it does not.
+fn run(client: &mut Client, requests: &[Vec<String>], may_block: bool) -> Vec<String> {
+    let wrapped = |request: &Vec<String>| match may_block {
+        true => [encode(&["MULTI"]), encode(request), encode(&["EXEC"])].concat(),
+        false => encode(request),
+    };
+    client.send_raw(&requests.iter().flat_map(wrapped).collect::<Vec<u8>>()).unwrap();
+    let mut next = || String::from_utf8_lossy(&client.raw_reply().unwrap()).into_owned();
+    requests.iter().map(|_| if may_block { [next(), next(), next()][1..].concat() } else { next() }).collect()
 }
