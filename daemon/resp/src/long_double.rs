@@ -38,6 +38,22 @@ impl LongDouble {
         matches!(self.kind, Kind::Finite { .. })
     }
 
+    pub fn negated(self) -> LongDouble {
+        LongDouble { negative: !self.negative, ..self }
+    }
+
+    /// Whether it is less than `other`. The two zeros are equal.
+    pub fn is_below(self, other: LongDouble) -> bool {
+        match (self.kind, other.kind) {
+            (Kind::Infinite, _) => self.negative && self != other,
+            (_, Kind::Infinite) => !other.negative,
+            _ => {
+                let difference = self.plus(other.negated());
+                difference.negative && !matches!(difference.kind, Kind::Finite { mantissa: 0, .. })
+            }
+        }
+    }
+
     /// As C's `strtold` over all of the text; neither NaN nor what overflows or vanishes is a number.
     pub fn parse(text: &[u8]) -> Option<LongDouble> {
         if text.is_empty() || text.len() > TEXT_LEN_MAX {

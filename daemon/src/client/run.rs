@@ -167,7 +167,7 @@ impl Session {
 
     /// Run `pop` until it takes something, or until the time is over.
     async fn wait(&mut self, all: &[&[u8]], wait: Wait) -> Outcome {
-        let Wait { of, others, is_consumer, until, mut pop, .. } = wait;
+        let Wait { of, others, consumer, until, mut pop, .. } = wait;
         let (keys, others) = all.split_at(all.len() - others);
         // One that was killed waits for nothing.
         let client = self.registry().find(self.info().id).filter(|_| until != Until::Now);
@@ -179,7 +179,7 @@ impl Session {
                 keyspace: self.keyspace(),
                 keys: own(keys),
                 others: own(others),
-                is_consumer,
+                consumer,
                 take: Box::new(move |tx, key| pop.pop(tx, Some(key))),
             };
             self.asker().hub.poppers.wish(client, wish)
@@ -187,7 +187,6 @@ impl Session {
         let place = line.as_ref().map(|line| line.place.clone());
         let look = move |tx: &mut Tx<'_>| {
             let found = pop.pop(tx, None);
-            let found = found.map(|found| found.map_or((None, Vec::new()), |(answer, told)| (Some(answer), told)));
             let found = found.or_else(|error| whole(Err(error)).map(|(answer, told)| (Some(answer), told)))?;
             if let (None, Some(place)) = (&found.0, &place) {
                 place.join(tx);

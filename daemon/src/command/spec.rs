@@ -262,7 +262,8 @@ impl Keys {
         } else if self.unknown {
             (0, 0)
         } else if self.counted {
-            (self.first + 1, (self.first + 1).saturating_add(self.count(whole).unwrap_or(0)).min(argc))
+            let words = self.count(whole).unwrap_or(0).saturating_mul(self.step);
+            (self.first + 1, (self.first + 1).saturating_add(words).min(argc))
         } else if self.last >= 0 {
             (self.first, self.first + self.last as usize + 1)
         } else {
