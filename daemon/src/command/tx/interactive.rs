@@ -343,7 +343,7 @@ fn set<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Ou
             if options.get || options.when.compares() {
                 found.as_ref().map(Value::lend).map(string).transpose()?;
             }
-            let allowed = options.when.allows(found.as_ref().map(|value| &value.bytes[..]));
+            let allowed = options.when.allows(found.as_ref().map(|value| &value.bytes[..]))?;
             if allowed {
                 let kept = found.as_ref().filter(|_| options.keep_ttl).map_or(Expiry::NEVER, |value| value.expiry);
                 own.put(keyspace, key, value, expiry.unwrap_or(kept), tells)?;
