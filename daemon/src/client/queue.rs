@@ -1,6 +1,7 @@
 //! What a client keeps for EXEC: commands since MULTI, and keys that must not change.
 
 use super::session::Session;
+use crate::command::stream::identity;
 use crate::resp::{KeptRequest, Request};
 use crate::step::errors::{CommandError, Outcome};
 use crate::step::watched::Watched;
@@ -69,7 +70,7 @@ impl Session {
         let is_new = |key: &&[u8]| !self.watched.iter().any(|watched| watched.is_of(keyspace, key));
         let keys: Vec<&[u8]> = request.iter().skip(1).filter(is_new).collect();
         if !keys.is_empty() {
-            let looked = self.asker().look_at(&keys).await?;
+            let looked = self.asker().look_at(&keys, identity::summary).await?;
             self.watched.extend(looked);
         }
         Ok(())

@@ -6,7 +6,7 @@ use crate::config::DATABASES;
 use crate::glob;
 use crate::resp::{Request, parse_i64};
 use crate::step::errors::{CommandError, Outcome};
-use crate::step::found::type_name;
+use crate::step::found::{HASH, SORTED_SET, Type, type_name};
 
 pub fn integer(text: &[u8]) -> Result<i64, CommandError> {
     parse_i64(text).ok_or(CommandError::NOT_AN_INTEGER)
@@ -37,17 +37,15 @@ pub fn valid_name(what: &str, name: &[u8]) -> Outcome {
     Err(CommandError::text(format!("ERR {what} cannot contain spaces, newlines or special characters.")))
 }
 
-/// `LIMIT n`, where 0 is none.
+/// `LIMIT n`, where 0 is none. Of several the last one counts.
 pub fn limit(rest: Request<'_>) -> Result<u64, CommandError> {
-    match rest.len() {
-        0 => Ok(u64::MAX),
-        2 if rest.arg(0).eq_ignore_ascii_case(b"limit") => {
-            let limit = integer(rest.arg(1)).ok().and_then(|limit| u64::try_from(limit).ok());
-            let limit = limit.ok_or(CommandError::fixed("ERR LIMIT can't be negative"))?;
-            Ok(if limit == 0 { u64::MAX } else { limit })
-        }
-        _ => Err(CommandError::SYNTAX),
+    let (mut limit, mut words) = (0, rest.iter());
+    while let Some(word) = words.next() {
+        let text = words.next().filter(|_| word.eq_ignore_ascii_case(b"limit")).ok_or(CommandError::SYNTAX)?;
+        let given = integer(text).ok().and_then(|limit| u64::try_from(limit).ok());
+        limit = given.ok_or(CommandError::fixed("ERR LIMIT can't be negative"))?;
     }
+    Ok(if limit == 0 { u64::MAX } else { limit })
 }
 
 /// The keys behind their number, and the rest.
@@ -67,6 +65,8 @@ pub struct ScanOptions {
     pub pattern: Option<Vec<u8>>,
     pub count: usize,
     type_name: Option<Vec<u8>>,
+    /// NOVALUES or NOSCORES.
+    pub names_only: bool,
 }
 
 impl ScanOptions {
@@ -76,19 +76,22 @@ impl ScanOptions {
         matched && self.type_name.as_ref().is_none_or(|wanted| wanted.eq_ignore_ascii_case(name))
     }
 
-    /// Of SCAN, or, if there is no key in what is walked over, of its kin.
-    pub fn parse(words: Request<'_>, of_keys: bool) -> Result<ScanOptions, CommandError> {
-        let mut options = ScanOptions { pattern: None, count: 10, type_name: None };
+    /// The options for scanning a collection of a type, or, without one, the keys.
+    pub fn parse(words: Request<'_>, of: Option<Type>) -> Result<ScanOptions, CommandError> {
+        let mut options = ScanOptions { pattern: None, count: 10, type_name: None, names_only: false };
         let mut words = words.iter();
         while let Some(word) = words.next() {
-            let value = words.next().ok_or(CommandError::SYNTAX)?;
-            match word.to_ascii_lowercase().as_slice() {
-                b"count" => match integer(value)? {
+            let mut value = || words.next().ok_or(CommandError::SYNTAX);
+            match (word.to_ascii_lowercase().as_slice(), of) {
+                (b"count", _) => match integer(value()?)? {
                     count @ 1.. => options.count = count.min(COUNT_MAX) as usize,
                     _ => return Err(CommandError::SYNTAX),
                 },
-                b"match" => options.pattern = Some(value.to_vec()),
-                b"type" if of_keys => options.type_name = Some(value.to_vec()),
+                (b"match", _) => options.pattern = Some(value()?.to_vec()),
+                (b"type", None) => options.type_name = Some(value()?.to_vec()),
+                (b"novalues", Some(HASH)) | (b"noscores", Some(SORTED_SET)) => options.names_only = true,
+                (b"novalues", _) => return Err(CommandError::fixed("ERR NOVALUES option can only be used in HSCAN")),
+                (b"noscores", _) => return Err(CommandError::fixed("ERR NOSCORES option can only be used in ZSCAN")),
                 _ => return Err(CommandError::SYNTAX),
             }
         }

@@ -13,7 +13,7 @@ use crate::step::asker::Asker;
 use crate::step::cell::{Answer, Cell};
 use crate::step::errors::CommandError;
 use crate::step::found::{STREAM, Type};
-use crate::step::wait::{Of, Pop, Popped, Until, Wait};
+use crate::step::wait::{Consumer, Of, Pop, Popped, Until, Wait};
 use crate::step::work::{Wanted, Work};
 
 /// When to stop waiting; never, if the text says 0.
@@ -27,7 +27,12 @@ pub fn deadline(asker: &Asker, seconds: &[u8]) -> Result<Until, CommandError> {
     if ms > i64::MAX as f64 / 2.0 {
         return Err(CommandError::fixed("ERR timeout is out of range"));
     }
-    Ok(if ms > 0.0 { Until::At(asker.monotonic_ms().saturating_add(ms as u64)) } else { Until::Ever })
+    Ok(if ms > 0.0 { after(asker, ms as u64) } else { Until::Ever })
+}
+
+/// No less than `ms` from now. The clock is rounded down, so the current millisecond does not count.
+fn after(asker: &Asker, ms: u64) -> Until {
+    Until::At((asker.monotonic_ms() + 1).saturating_add(ms))
 }
 
 /// The answer to who asked for an array, and gets none.
@@ -83,9 +88,9 @@ fn take_first<E: End>(
             let taken = end.take(&mut cell, count)?;
             let mut bytes = Vec::new();
             answer(&mut Reply::new(&mut bytes, form), key, &taken);
-            return Ok(Some((Answer::Raw(bytes), cell.into_told().into_iter().collect())));
+            return Ok((Some(Answer::Raw(bytes)), cell.into_told().into_iter().collect()));
         }
-        Ok(None)
+        Ok((None, Vec::new()))
     }
 }
 
@@ -100,7 +105,7 @@ pub fn take_one<'a, E: End>(asker: &Asker, request: Request<'a>, end: E) -> Want
 /// Waits for one of its keys alone, for an array.
 fn wait(asker: &Asker, of: Type, until: Until, pop: impl Pop + 'static) -> Wait {
     let nothing = no_array(asker.form());
-    Wait { of, others: 0, is_consumer: false, until, nothing, pop: Box::new(pop) }
+    Wait { of, others: 0, consumer: None, until, nothing, pop: Box::new(pop) }
 }
 
 /// Keys, end and count of LMPOP and its kin, whose arguments begin with the number of keys.
@@ -130,14 +135,14 @@ pub fn take_many_later<'a, E: End>(asker: &Asker, request: Request<'a>) -> Wante
 pub fn read<'a>(
     asker: &Asker,
     keys: Vec<&'a [u8]>,
-    is_consumer: bool,
+    consumer: Option<Consumer>,
     block_ms: Option<u64>,
     read: impl Pop + 'static,
 ) -> Wanted<'a> {
     let until = match block_ms {
         None => Until::Now,
         Some(0) => Until::Ever,
-        Some(ms) => Until::At(asker.monotonic_ms().saturating_add(ms)),
+        Some(ms) => after(asker, ms),
     };
-    Work::wait(keys, Wait { is_consumer, ..wait(asker, STREAM, until, read) })
+    Work::wait(keys, Wait { consumer, ..wait(asker, STREAM, until, read) })
 }

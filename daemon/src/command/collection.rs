@@ -13,7 +13,7 @@ use crate::step::cursors::{Cursors, Place};
 use crate::step::errors::{CommandError, Outcome};
 use crate::step::work::{Wanted, Work};
 
-/// HSCAN, SSCAN and ZSCAN: entries of the first tree from a cursor on. A small collection comes as a whole.
+/// HSCAN, SSCAN and ZSCAN: entries of the first tree from a cursor on. A collection that Redis keeps compact comes as a whole.
 pub fn scan<'a>(
     asker: &Asker,
     request: Request<'a>,
@@ -22,14 +22,17 @@ pub fn scan<'a>(
 ) -> Wanted<'a> {
     let cursor = cursor(request.arg(2)).ok_or(CommandError::INVALID_CURSOR)?;
     // Redis reads them once it has found the key.
-    let options = ScanOptions::parse(request.skip(3), false);
+    let options = ScanOptions::parse(request.skip(3), Some(of));
     let place = asker.cursors().place(cursor);
     let (hub, random) = (std::sync::Arc::clone(asker.hub()), asker.random());
     Work::look(request.arg(1), move |found, reply| {
         let (next, elements, bytes) = found.with(of, |collection| match &options {
             _ if found.value.is_none() => Ok((0, 0, Vec::new())),
             Err(error) => Err(error.clone()),
-            Ok(options) => scan_from(collection, &place, options, &hub.cursors, random, reply.form(), entry),
+            Ok(options) => {
+                let entry = if options.names_only { name_only } else { entry };
+                scan_from((of, collection), &place, options, &hub.cursors, random, reply.form(), entry)
+            }
         })?;
         reply.array(2);
         reply.bulk(itoa::Buffer::new().format(next).as_bytes());
@@ -39,8 +42,14 @@ pub fn scan<'a>(
     })
 }
 
+/// Replies an entry of a scan without its value.
+pub fn name_only(reply: &mut Reply<'_>, name: &[u8], _: &[u8]) -> usize {
+    reply.bulk(name);
+    1
+}
+
 fn scan_from(
-    collection: &Collection<'_>,
+    (of, collection): (Type, &Collection<'_>),
     place: &Place,
     options: &ScanOptions,
     cursors: &Cursors,
@@ -57,7 +66,8 @@ fn scan_from(
         }
         Place::From(key) => tree.rank(key)?.0,
     };
-    let count = if tree.is_small() { u64::MAX } else { options.count as u64 };
+    let is_whole = tree.is_small() || matches!(place, Place::Start) && compact_encoding(of, collection)?.is_some();
+    let count = if is_whole { u64::MAX } else { options.count as u64 };
     let end = tree.len().min(from.saturating_add(count));
     let (mut bytes, mut elements, mut last) = (Vec::new(), 0, Vec::new());
     tree.walk(from..end, Direction::Forward, |key, value| {
@@ -105,14 +115,46 @@ pub fn choose(len: u64, count: i64) -> Vec<u64> {
     order
 }
 
-/// Up to so many integers Redis keeps in one piece, and up to so many other entries if none is longer.
+/// Redis's default limits for its compact encodings.
 const INTSET_ENTRIES_MAX: u64 = 512;
+const HASH_LISTPACK_ENTRIES_MAX: u64 = 512;
 const LISTPACK_ENTRIES_MAX: u64 = 128;
 const LISTPACK_VALUE_MAX: usize = 64;
+const LIST_LISTPACK_BYTES_MAX: u64 = 8192;
 
-/// What Redis would call the way in which the collection is kept, by its default settings.
-pub fn encoding(of: Type, tree: &Tree<'_>) -> Result<&'static str, CommandError> {
-    let all = |max: u64, suits: &dyn Fn(&[u8], &[u8]) -> bool| {
+/// The header and the end mark of a listpack.
+pub const LISTPACK_EMPTY_BYTES: u64 = 7;
+
+/// The bytes that an integer takes in a listpack.
+pub fn listpack_integer_bytes(number: i64) -> u64 {
+    match number {
+        0..0x80 => 2,
+        -0x1000..0x1000 => 3,
+        -0x8000..0x8000 => 4,
+        -0x80_0000..0x80_0000 => 5,
+        -0x8000_0000..0x8000_0000 => 6,
+        _ => 10,
+    }
+}
+
+/// The bytes that a string takes in a listpack: a header, the string, and the length of both at seven bits a byte.
+pub fn listpack_bytes(text: &[u8]) -> u64 {
+    if let Some(number) = parse_i64(text) {
+        return listpack_integer_bytes(number);
+    }
+    let header = match text.len() {
+        0..0x40 => 1,
+        0x40..0x1000 => 2,
+        _ => 5,
+    };
+    let len = header + text.len() as u64;
+    len + u64::from(len.ilog2() / 7 + 1)
+}
+
+/// The compact encoding that Redis would use for the collection by its default settings, if any.
+fn compact_encoding(of: Type, collection: &Collection<'_>) -> Result<Option<&'static str>, CommandError> {
+    let tree = collection.tree(0)?;
+    let all = |max: u64, suits: &mut dyn FnMut(&[u8], &[u8]) -> bool| {
         let mut suit = tree.len() <= max;
         if suit {
             tree.walk(0..tree.len(), Direction::Forward, |key, value| {
@@ -122,15 +164,36 @@ pub fn encoding(of: Type, tree: &Tree<'_>) -> Result<&'static str, CommandError>
         }
         Ok::<_, CommandError>(suit)
     };
-    let is_short = |key: &[u8], value: &[u8]| key.len() <= LISTPACK_VALUE_MAX && value.len() <= LISTPACK_VALUE_MAX;
-    Ok(match of {
+    let mut is_short = |key: &[u8], value: &[u8]| key.len() <= LISTPACK_VALUE_MAX && value.len() <= LISTPACK_VALUE_MAX;
+    let mut bytes = LISTPACK_EMPTY_BYTES;
+    let mut fits = |_: &[u8], element: &[u8]| {
+        bytes += listpack_bytes(element);
+        bytes <= LIST_LISTPACK_BYTES_MAX
+    };
+    Ok(Some(match of {
+        LIST if all(LIST_LISTPACK_BYTES_MAX, &mut fits)? => "listpack",
+        SET if all(INTSET_ENTRIES_MAX, &mut |member, _| parse_i64(member).is_some())? => "intset",
+        SET | SORTED_SET if all(LISTPACK_ENTRIES_MAX, &mut is_short)? => "listpack",
+        // A hash has a second tree once a field of it had an expiry.
+        HASH if all(HASH_LISTPACK_ENTRIES_MAX, &mut is_short)? => {
+            if collection.trees() > HASH.trees {
+                "listpackex"
+            } else {
+                "listpack"
+            }
+        }
+        _ => return Ok(None),
+    }))
+}
+
+/// What Redis would call the way in which the collection is kept, by its default settings.
+pub fn encoding(of: Type, collection: &Collection<'_>) -> Result<&'static str, CommandError> {
+    Ok(compact_encoding(of, collection)?.unwrap_or(match of {
         LIST => "quicklist",
         STREAM => "stream",
-        SET if all(INTSET_ENTRIES_MAX, &|member, _| parse_i64(member).is_some())? => "intset",
-        HASH | SORTED_SET if all(LISTPACK_ENTRIES_MAX, &is_short)? => "listpack",
         SORTED_SET => "skiplist",
         _ => "hashtable",
-    })
+    }))
 }
 
 /// Bytes of all its entries, by so many of them; by all if that is 0.

@@ -5,11 +5,11 @@
 //! A consumer of a stream's group is also told when the stream or the group is gone, whatever removed it.
 //! Does not: hold shards. A waiter that needs one which the step does not hold is woken, and looks in a step of its own.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::fmt;
 use std::hash::BuildHasher;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
 use corering_engine::pending::{Completer, pending};
 use corering_engine::{Keyspace, Kind, Pending, Tx};
@@ -18,8 +18,9 @@ use parking_lot::Mutex;
 
 use super::cell::Answer;
 use super::errors::CommandError;
-use super::found::{STREAM, Type};
-use super::steps::{Done, Told};
+use super::found::{Found, STREAM, Type};
+use super::steps::Told;
+use super::wait::{Consumer, Popped};
 
 type Key = (Keyspace, Box<[u8]>);
 
@@ -27,7 +28,7 @@ type Key = (Keyspace, Box<[u8]>);
 const COUNTS: usize = 1024;
 
 /// Takes something of a key for a waiter, in the step that put it there.
-pub type Take = Box<dyn FnMut(&mut Tx<'_>, &[u8]) -> Result<Option<Done>, CommandError> + Send>;
+pub type Take = Box<dyn FnMut(&mut Tx<'_>, &[u8]) -> Result<Popped, CommandError> + Send>;
 
 /// Who waits.
 pub trait Waiter: Send + Sync {
@@ -44,8 +45,8 @@ pub struct Wish {
     pub keys: Vec<Box<[u8]>>,
     /// Keys that `take` uses, too.
     pub others: Vec<Box<[u8]>>,
-    /// It is also served when a key is gone, or holds something else.
-    pub is_consumer: bool,
+    /// A consumer is also served when a key is gone, or holds something else.
+    pub consumer: Option<Consumer>,
     pub take: Take,
 }
 
@@ -71,8 +72,10 @@ struct State {
     stage: Stage,
     /// It is to look in a step of its own.
     is_woken: bool,
-    /// When the first of a consumer's keys expires, as far as is known.
+    /// When a consumer has to look again: one of its keys expires, or has an entry to claim.
     ends_ms: Option<u64>,
+    /// The consumers behind it rely on its timer. When it leaves, the next one looks, and sets its own.
+    keeps_timer: bool,
     sleeps: Option<Completer<()>>,
 }
 
@@ -81,7 +84,9 @@ struct Popper {
     keyspace: Keyspace,
     keys: Vec<Box<[u8]>>,
     others: Vec<Box<[u8]>>,
-    is_consumer: bool,
+    consumer: Option<Consumer>,
+    /// Its number in the order of arrival.
+    ticket: u64,
     client: Arc<dyn Waiter>,
     /// Held by whoever serves it or takes it out of the line, so that it gets one thing. Taken before all other locks here.
     take: Mutex<Take>,
@@ -109,25 +114,72 @@ impl Popper {
         }
     }
 
-    /// One of a consumer's keys expires then.
-    fn note_end(&self, at_ms: Option<u64>) {
-        let Some(at_ms) = at_ms else { return };
+    /// Have a consumer look again when `key` expires, or has an entry to claim.
+    fn set_timer(&self, tx: &Tx<'_>, key: &[u8]) {
+        let (Some(consumer), Ok(found)) = (&self.consumer, Found::of(tx, self.keyspace, key)) else { return };
+        let expiry_ms = found.value.and_then(|value| value.expiry.unix_ms());
+        let Some(at_ms) = expiry_ms.into_iter().chain((consumer.claimable_ms)(&found, consumer)).min() else { return };
         if self.state.lock().ends_ms.is_none_or(|known| at_ms < known) {
-            self.change(|state| state.ends_ms = Some(at_ms));
+            self.change(|state| (state.ends_ms, state.keeps_timer) = (Some(at_ms), true));
         }
+    }
+
+    fn group_line(&self) -> Option<GroupLine> {
+        self.consumer.as_ref().map(|consumer| (consumer.group.clone(), consumer.claim_ms))
     }
 }
 
+type Line = VecDeque<Arc<Popper>>;
+/// What the consumers of one line have in common: their group and their `claim_ms`.
+type GroupLine = (Box<[u8]>, Option<u64>);
+
 #[derive(Default)]
 struct Lines {
-    of_keys: HashMap<Key, VecDeque<Arc<Popper>>>,
+    /// All waiters but consumers.
+    of_keys: HashMap<Key, Line>,
+    of_groups: HashMap<Key, BTreeMap<GroupLine, Line>>,
     of_clients: HashMap<u64, Arc<Popper>>,
+}
+
+impl Lines {
+    /// The line in which `popper` waits for a key.
+    fn line_of(&self, popper: &Popper, place: &Key) -> Option<&Line> {
+        match popper.group_line() {
+            None => self.of_keys.get(place),
+            Some(name) => self.of_groups.get(place)?.get(&name),
+        }
+    }
+
+    fn enter(&mut self, popper: &Popper, place: Key) -> &mut Line {
+        match popper.group_line() {
+            None => self.of_keys.entry(place).or_default(),
+            Some(name) => self.of_groups.entry(place).or_default().entry(name).or_default(),
+        }
+    }
+
+    fn leave(&mut self, popper: &Arc<Popper>, place: &Key) {
+        let line = self.enter(popper, place.clone());
+        if let Some(at) = line.iter().position(|other| Arc::ptr_eq(other, popper)) {
+            line.remove(at);
+        }
+        if !line.is_empty() {
+            return;
+        }
+        let Some(name) = popper.group_line() else { return drop(self.of_keys.remove(place)) };
+        if let Some(groups) = self.of_groups.get_mut(place) {
+            groups.remove(&name);
+            if groups.is_empty() {
+                self.of_groups.remove(place);
+            }
+        }
+    }
 }
 
 pub struct Poppers {
     lines: Mutex<Lines>,
     /// Places in all lines.
     awaited: AtomicUsize,
+    tickets: AtomicU64,
     counts: Box<[AtomicU32]>,
     hasher: DefaultHashBuilder,
 }
@@ -137,6 +189,7 @@ impl Default for Poppers {
         Poppers {
             lines: Mutex::default(),
             awaited: AtomicUsize::new(0),
+            tickets: AtomicU64::new(0),
             counts: (0..COUNTS).map(|_| AtomicU32::new(0)).collect(),
             hasher: DefaultHashBuilder::default(),
         }
@@ -234,8 +287,7 @@ impl Poppers {
         own: Option<&Arc<Popper>>,
         told: &mut Vec<Told>,
     ) {
-        let found = tx.stored(keyspace, key).map(|value| value.map(|value| (value.kind, value.expiry)));
-        let kind = found.as_ref().ok().and_then(|found| found.map(|(kind, _)| kind));
+        let kind = tx.stored(keyspace, key).ok().flatten().map(|value| value.kind);
         if kind.is_some_and(|kind| kind != STREAM.kind) {
             while let Some(popper) = self.first(keyspace, key, |popper| Some(popper.of) == kind) {
                 match self.serve_one(tx, &popper, key, own, told) {
@@ -244,27 +296,40 @@ impl Poppers {
                 }
             }
         }
-        // An entry is there for everybody.
-        let is_concerned =
-            |popper: &&Arc<Popper>| popper.of == STREAM.kind && (kind == Some(STREAM.kind) || popper.is_consumer);
-        let readers: Vec<Arc<Popper>> = match own {
-            Some(own) => Some(own).filter(is_concerned).cloned().into_iter().collect(),
-            None => {
-                let lines = self.lines.lock();
-                lines
-                    .of_keys
-                    .get(&(keyspace, Box::from(key)))
-                    .into_iter()
-                    .flatten()
-                    .filter(is_concerned)
-                    .cloned()
-                    .collect()
+        let place = (keyspace, Box::from(key));
+        // An entry is there for every reader.
+        if kind == Some(STREAM.kind) {
+            let is_reader = |popper: &&Arc<Popper>| popper.of == STREAM.kind && popper.consumer.is_none();
+            let readers: Vec<Arc<Popper>> = match own {
+                Some(own) => Some(own).filter(is_reader).cloned().into_iter().collect(),
+                None => {
+                    self.lines.lock().of_keys.get(&place).into_iter().flatten().filter(is_reader).cloned().collect()
+                }
+            };
+            for popper in readers {
+                self.serve_one(tx, &popper, key, own, told);
             }
-        };
-        for popper in readers {
-            if matches!(self.serve_one(tx, &popper, key, own, told), Served::No) && popper.is_consumer {
-                let expiry = found.as_ref().ok().and_then(|found| found.map(|(_, expiry)| expiry));
-                popper.note_end(expiry.and_then(|expiry| expiry.unix_ms()));
+        }
+        self.serve_consumers(tx, &place, own, told);
+    }
+
+    /// Serves a key's consumers in the order of their arrival. A line is done once its first consumer finds nothing.
+    fn serve_consumers(
+        self: &Arc<Self>,
+        tx: &mut Tx<'_>,
+        place: &Key,
+        own: Option<&Arc<Popper>>,
+        told: &mut Vec<Told>,
+    ) {
+        let head =
+            |line: &Line| line.iter().find(|popper| popper.is_waiting()).map(|head| (head.ticket, Arc::clone(head)));
+        let mut heads: BTreeMap<u64, Arc<Popper>> =
+            self.lines.lock().of_groups.get(place).into_iter().flat_map(BTreeMap::values).filter_map(head).collect();
+        while let Some((_, popper)) = heads.pop_first() {
+            match self.serve_one(tx, &popper, &place.1, own, told) {
+                Served::Yes | Served::Gone => heads.extend(self.lines.lock().line_of(&popper, place).and_then(head)),
+                Served::No => popper.set_timer(tx, &place.1),
+                Served::Later => {}
             }
         }
     }
@@ -295,8 +360,8 @@ impl Poppers {
             draft
         });
         let answer = match take(tx, key) {
-            Ok(None) => return Served::No,
-            Ok(Some((answer, more))) => {
+            Ok((None, _)) => return Served::No,
+            Ok((Some(answer), more)) => {
                 told.extend(more);
                 answer
             }
@@ -323,15 +388,20 @@ impl Poppers {
     pub fn look_at(&self, keyspace: Keyspace, key: &[u8]) {
         if self.is_awaited(keyspace, key) {
             let lines = self.lines.lock();
-            let line = lines.of_keys.get(&(keyspace, Box::from(key)));
-            line.into_iter().flatten().filter(|popper| popper.is_consumer).for_each(|popper| popper.wake());
+            let groups = lines.of_groups.get(&(keyspace, Box::from(key)));
+            groups.into_iter().flat_map(BTreeMap::values).flatten().for_each(|popper| popper.wake());
         }
     }
 
     /// As [`Poppers::look_at`], for all keys.
     pub fn look_at_all(&self) {
         if self.are_waiting() {
-            self.lines.lock().of_clients.values().filter(|popper| popper.is_consumer).for_each(|popper| popper.wake());
+            self.lines
+                .lock()
+                .of_clients
+                .values()
+                .filter(|popper| popper.consumer.is_some())
+                .for_each(|popper| popper.wake());
         }
     }
 
@@ -350,16 +420,17 @@ impl Poppers {
 
     /// To wait for something. It is in no line yet.
     pub fn wish(self: &Arc<Self>, client: Arc<dyn Waiter>, wish: Wish) -> InLine {
-        let Wish { of, keyspace, mut keys, others, is_consumer, take } = wish;
+        let Wish { of, keyspace, mut keys, others, consumer, take } = wish;
         keys.sort_unstable();
         keys.dedup();
-        let state = State { stage: Stage::Waiting, is_woken: false, ends_ms: None, sleeps: None };
+        let state = State { stage: Stage::Waiting, is_woken: false, ends_ms: None, keeps_timer: false, sleeps: None };
         let popper = Popper {
             of: of.kind,
             keyspace,
             keys,
             others,
-            is_consumer,
+            consumer,
+            ticket: self.tickets.fetch_add(1, Ordering::Relaxed),
             client,
             take: Mutex::new(take),
             state: Mutex::new(state),
@@ -373,7 +444,7 @@ impl Poppers {
             return;
         }
         for key in &popper.keys {
-            let line = lines.of_keys.entry((popper.keyspace, key.clone())).or_default();
+            let line = lines.enter(popper, (popper.keyspace, key.clone()));
             if is_first {
                 line.push_front(Arc::clone(popper))
             } else {
@@ -389,15 +460,18 @@ impl Poppers {
         if lines.of_clients.remove(&popper.client.id()).is_none() {
             return;
         }
+        let hands_over = popper.consumer.is_some() && {
+            let state = popper.state.lock();
+            state.keeps_timer || state.is_woken
+        };
         for key in &popper.keys {
             let place = (popper.keyspace, key.clone());
-            if let Some(line) = lines.of_keys.get_mut(&place) {
-                if let Some(at) = line.iter().position(|other| Arc::ptr_eq(other, popper)) {
-                    line.remove(at);
-                }
-                if line.is_empty() {
-                    lines.of_keys.remove(&place);
-                }
+            lines.leave(popper, &place);
+            if hands_over
+                && let Some(next) =
+                    lines.line_of(popper, &place).and_then(|line| line.iter().find(|next| next.is_waiting()))
+            {
+                next.change(|state| (state.is_woken, state.keeps_timer) = (true, true));
             }
             self.count_of(popper.keyspace, key).fetch_sub(1, Ordering::SeqCst);
         }
@@ -454,12 +528,7 @@ impl Place {
     /// Come into line, in the step that found nothing.
     pub fn join(&self, tx: &Tx<'_>) {
         self.poppers.add(&self.popper, false);
-        if self.popper.is_consumer {
-            for key in &self.popper.keys {
-                let expiry = tx.stored(self.popper.keyspace, key).ok().flatten().map(|value| value.expiry);
-                self.popper.note_end(expiry.and_then(|expiry| expiry.unix_ms()));
-            }
-        }
+        self.popper.keys.iter().for_each(|key| self.popper.set_timer(tx, key));
     }
 
     /// Look at all its keys, in a step that holds their shards. Those behind it in line are served, too, if there is more.

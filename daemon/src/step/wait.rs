@@ -4,11 +4,25 @@ use corering_engine::Tx;
 
 use super::cell::Answer;
 use super::errors::CommandError;
-use super::found::Type;
-use super::steps::{Done, Step, whole};
+use super::found::{Found, Type};
+use super::steps::{Done, Step, Told, whole};
 
-/// What a look found, if anything.
-pub type Popped = Option<Done>;
+/// What a look found, if anything, and its events. A look that finds nothing may still create a consumer.
+pub type Popped = (Option<Answer>, Vec<Told>);
+
+/// For a look that changes nothing unless it finds something.
+pub fn popped(done: Option<Done>) -> Popped {
+    done.map_or((None, Vec::new()), |(answer, told)| (Some(answer), told))
+}
+
+/// A waiter in a stream's consumer group. If one finds nothing, so do all with the same `group` and `claim_ms`.
+pub struct Consumer {
+    pub group: Box<[u8]>,
+    /// It also takes pending entries that have been idle for so long.
+    pub claim_ms: Option<u64>,
+    /// When the stream will have such an entry, by the wall clock.
+    pub claimable_ms: fn(&Found<'_>, &Consumer) -> Option<u64>,
+}
 
 /// What a look is about: all keys of the command, or the one that has something for who waits.
 pub type Of<'k> = Option<&'k [u8]>;
@@ -43,8 +57,8 @@ pub struct Wait {
     pub of: Type,
     /// Of the keys that are named, the last so many are not waited for, but may be changed, too.
     pub others: usize,
-    /// It waits for each of the keys to be there, too.
-    pub is_consumer: bool,
+    /// A consumer's wait also ends when one of its keys is gone.
+    pub consumer: Option<Consumer>,
     pub until: Until,
     /// The answer in a step, where nobody waits, as it is written.
     pub nothing: Vec<u8>,
@@ -56,7 +70,7 @@ impl Wait {
     pub fn into_step(mut self) -> Step {
         Box::new(move |tx| {
             let found = self.pop.pop(tx, None);
-            whole(found.map(|done| done.unwrap_or_else(|| (Answer::Raw(self.nothing.clone()), Vec::new()))))
+            whole(found.map(|(answer, told)| (answer.unwrap_or_else(|| Answer::Raw(self.nothing.clone())), told)))
         })
     }
 }

@@ -4,6 +4,10 @@ use corering_engine::{CommitTs, Error, Expiry, Keys, Keyspace, Tx};
 
 use super::asker::Asker;
 use super::errors::CommandError;
+use super::found::Found;
+
+/// Gives what must stay the same of a value to which some writes do not count as changes; `None` for any other value.
+pub type Summarize = fn(&Found<'_>) -> Option<Vec<u8>>;
 
 /// A key that must not have changed.
 #[derive(Clone, Debug)]
@@ -13,6 +17,7 @@ pub struct Watched {
     /// Its value's version; it had none if it was not there, or had expired.
     version: Option<CommitTs>,
     last_change: CommitTs,
+    summary: Option<(Summarize, Vec<u8>)>,
 }
 
 impl Watched {
@@ -27,22 +32,32 @@ impl Watched {
     pub fn look(tx: &Tx<'_>, keyspace: Keyspace, key: Vec<u8>) -> Result<Watched, Error> {
         let version = tx.stored(keyspace, &key)?.map(|value| value.version);
         let last_change = tx.last_change(keyspace, &key)?;
-        Ok(Watched { keyspace, key, version, last_change })
+        Ok(Watched { keyspace, key, version, last_change, summary: None })
     }
 
     /// A key that was not there, was set and is gone again has changed too, unless all trace of that is gone from the tables.
     pub fn has_changed(&self, tx: &Tx<'_>) -> Result<bool, Error> {
         let version = tx.stored(self.keyspace, &self.key)?.map(|value| value.version);
-        Ok(version != self.version || tx.last_change(self.keyspace, &self.key)? > self.last_change)
+        let is_written = version != self.version || tx.last_change(self.keyspace, &self.key)? > self.last_change;
+        Ok(match &self.summary {
+            Some((summarize, before)) if is_written => {
+                summarize(&Found::of(tx, self.keyspace, &self.key)?).as_ref() != Some(before)
+            }
+            _ => is_written,
+        })
     }
 }
 
 impl Asker {
     /// The state of keys as they are now.
-    pub async fn look_at(&self, keys: &[&[u8]]) -> Result<Vec<Watched>, CommandError> {
+    pub async fn look_at(&self, keys: &[&[u8]], summarize: Summarize) -> Result<Vec<Watched>, CommandError> {
         let (keyspace, own) = (self.keyspace, keys.iter().map(|key| key.to_vec()).collect::<Vec<_>>());
         let look = move |tx: &mut Tx<'_>| {
-            own.iter().map(|key| Watched::look(tx, keyspace, key.clone())).collect::<Result<Vec<_>, _>>()
+            let one = |key: &Vec<u8>| {
+                let summary = summarize(&Found::of(tx, keyspace, key)?).map(|summary| (summarize, summary));
+                Ok(Watched { summary, ..Watched::look(tx, keyspace, key.clone())? })
+            };
+            own.iter().map(one).collect::<Result<Vec<_>, Error>>()
         };
         Ok(self.client.run_over(Keys::Of(keys), Vec::new(), self.write_options(Expiry::NEVER), look).await?)
     }

@@ -223,6 +223,32 @@ fn compare(name: &str, templates: &[Template]) {
     findings.done(name);
 }
 
+/// Programs rely on it: what Redis keeps in a listpack or an intset comes whole from the first call of a scan.
+#[test]
+fn a_compact_collection_is_scanned_in_one_call() {
+    let (ours, redis) = (Server::start(&["--durability", "none"]), Redis::start(&[]));
+    let redis = redis.filter(|redis| redis.since("7.2", "scans of sets that are listpacks"));
+    for port in redis.iter().map(|redis| redis.port).chain([ours.port]) {
+        let mut client = crate::common::Client::connect(port);
+        for (add, scan, most) in [
+            ("HSET k NAME NAME", "HSCAN", 512),
+            ("ZADD k 1 NAME", "ZSCAN", 128),
+            ("SADD k NAME", "SSCAN", 128),
+            ("SADD k N", "SSCAN", 512),
+        ] {
+            client.ok("FLUSHALL");
+            for n in 1..=most + 1 {
+                client.integer(&add.replace("NAME", &format!("{n:x>64}")).replace('N', &n.to_string()));
+                if n >= most {
+                    let reply = client.words(&format!("{scan} k 0"));
+                    let is_whole = reply.as_array().unwrap()[0].as_bytes() == Some(b"0");
+                    assert_eq!(is_whole, n == most, "{add}, {n} times, ours: {}", port == ours.port);
+                }
+            }
+        }
+    }
+}
+
 #[test]
 fn random_bits() {
     compare("bits", BITS);

@@ -56,7 +56,7 @@ struct Line {
 }
 
 /// Split a line as an inline command is split: by our own parser, which has its own tests.
-fn split(text: &str) -> Vec<Vec<u8>> {
+pub fn split(text: &str) -> Vec<Vec<u8>> {
     let limits = Limits { authenticated: true, bulk_len: 1 << 20, kept_bulk_len: 1 << 20, kept_request_len: 1 << 20 };
     let mut decoder = Decoder::new();
     decoder.feed(text.as_bytes());
@@ -124,29 +124,8 @@ fn agree(compare: &Compare, redis: &[u8], ours: &[u8]) -> bool {
         Compare::Bytes => redis == ours,
         Compare::Sorted if redis == ours => true,
         Compare::Sorted => redis.first() == ours.first() && sorted(value(redis)) == sorted(value(ours)),
-        Compare::Near(by) => near(&as_of_7_0(value(redis)), &as_of_7_0(value(ours)), *by),
+        Compare::Near(by) => near(&value(redis), &value(ours), *by),
         Compare::Differs(_) => redis != ours,
-    }
-}
-
-/// Without the field that Redis 7.2 added to the consumers of `XINFO STREAM`.
-fn as_of_7_0(reply: Value) -> Value {
-    let is_later = |name: &Value| name.as_bytes() == Some(b"active-time");
-    match reply {
-        Value::Array(mut items) => {
-            if let Some(at) = items.iter().position(is_later) {
-                items.drain(at..at + 2);
-            }
-            Value::Array(items.into_iter().map(as_of_7_0).collect())
-        }
-        Value::Map(pairs) => Value::Map(
-            pairs
-                .into_iter()
-                .filter(|(name, _)| !is_later(name))
-                .map(|(name, value)| (name, as_of_7_0(value)))
-                .collect(),
-        ),
-        other => other,
     }
 }
 
@@ -635,26 +614,10 @@ fn command_tables() {
     let Some(redis) = Redis::start(&[]) else { return };
     let server = Server::start(&["--durability", "none"]);
     let mut findings = Findings::default();
-    // Commands of ours, those of Redis 7.2, 8.4 and Valkey 9, and what takes an argument more since 7.2.
+    // Commands of ours, and those of Redis 8 and Valkey 9.
     let own = [
-        "guard",
-        "delex",
-        "delifeq",
-        "waitaof",
-        "zrank",
-        "zrevrank",
-        "hexpire",
-        "hpexpire",
-        "hexpireat",
-        "hpexpireat",
-        "httl",
-        "hpttl",
-        "hexpiretime",
-        "hpexpiretime",
-        "hpersist",
-        "hgetdel",
-        "hgetex",
-        "hsetex",
+        "guard", "delex", "delifeq", "digest", "increx", "msetex", "xackdel", "xcfgset", "xdelex", "xnack", "hgetdel",
+        "hgetex", "hsetex",
     ];
     let newer = [
         "cluster|myshardid",

@@ -1,7 +1,9 @@
 //! Streams, by thousands of generated commands to redis-server and to us, wrong ones among them: the same replies, and the same events.
 
 use crate::common::redis::Redis;
-use crate::common::{Client, Server};
+use crate::common::{Client, Server, until};
+use crate::compat::split;
+use crate::newer_commands::{show, waiter};
 
 /// Words in capitals stand for one of [`choices`]; what stands between bars is one of these, or nothing.
 const COMMANDS: &[&str] = &[
@@ -101,8 +103,8 @@ impl Random {
         }
     }
 
-    fn command(&mut self) -> String {
-        let template = self.one_of(COMMANDS);
+    fn command(&mut self, templates: &[&str]) -> String {
+        let template = self.one_of(templates);
         template.split(' ').map(|word| self.words(word)).collect::<Vec<_>>().join(" ")
     }
 }
@@ -123,6 +125,11 @@ fn events(listener: &mut Client) -> Vec<String> {
 fn generated_commands_on_streams_are_answered_as_by_redis() {
     let Some(redis) = Redis::start(&[]) else { return };
     let ours = Server::start(&["--shards", "2", "--durability", "none"]);
+    // Redis 7.2 and 7.4 changed when consumers are created, how a group's lag is counted, and what `+` means to a reader.
+    let is_recent = redis.since("7.4", "generated commands that read streams or claim entries");
+    let is_compared =
+        |template: &&str| is_recent || !["XREAD", "CLAIM", "XINFO"].iter().any(|word| template.contains(word));
+    let templates: Vec<&str> = COMMANDS.iter().copied().filter(is_compared).collect();
     for seed in 0..4 {
         let mut clients = [redis.client(), ours.client()];
         let mut listeners = [redis.client(), ours.client()];
@@ -134,7 +141,7 @@ fn generated_commands_on_streams_are_answered_as_by_redis() {
         }
         let mut random = Random { state: seed, clock: 1 };
         for nth in 0..1500 {
-            let command = random.command();
+            let command = random.command(&templates);
             let words: Vec<&str> = command.split(' ').collect();
             let [expected, got] = clients.each_mut().map(|client| client.call_raw(&words));
             let [expected, got] = [expected, got].map(|reply| reply.escape_ascii().to_string());
@@ -148,5 +155,134 @@ fn generated_commands_on_streams_are_answered_as_by_redis() {
             assert_eq!(got, expected, "seed {seed}, event {nth}");
         }
         assert_eq!(expected.len(), got.len());
+    }
+}
+
+#[test]
+fn approximate_trimming_keeps_as_many_entries_as_redis() {
+    let Some(redis) = Redis::start(&[]) else { return };
+    let ours = Server::start(&["--durability", "none"]);
+    let mut clients = [redis.client(), ours.client()];
+    for (seed, (entries, bytes)) in [(100, 4096), (100, 4096), (7, 4096), (0, 600), (30, 0)].into_iter().enumerate() {
+        let mut random = Random { state: seed as u64, clock: 1 };
+        let settings = format!("CONFIG SET stream-node-max-entries {entries} stream-node-max-bytes {bytes}");
+        let mut commands = vec!["FLUSHALL".to_owned(), settings];
+        for _ in 0..700 {
+            random.clock += [0, 1, 200, 70_000][random.below(4) as usize];
+            let len = [1, 1, 20, 63, 64, 100, 130, 900][random.below(if seed == 0 { 3 } else { 8 }) as usize];
+            let fields =
+                random.one_of(&["a V", "a V", "b 1", "a 70000 b V", "c -5000000000"]).replace('V', &"v".repeat(len));
+            let trim = random.one_of(&["", "", "", "MAXLEN ~ 120", "MAXLEN ~ 40 LIMIT 50"]);
+            commands.extend([format!("XADD s {trim} {}-* {fields}", random.clock), "XLEN s".to_owned()]);
+        }
+        commands.extend([format!("XTRIM s MINID ~ {}", random.clock - 200_000), "XTRIM s MAXLEN ~ 0".to_owned()]);
+        for (nth, command) in commands.iter().enumerate() {
+            let [expected, got] = clients.each_mut().map(|client| client.call(&split(command)));
+            assert_eq!(got, expected, "seed {seed}, {nth}: {command}");
+        }
+    }
+}
+
+/// The number after `name` in a reply.
+fn field(client: &mut Client, command: &str, name: &str) -> i64 {
+    let reply = show(&client.words(command));
+    let number = reply.split_once(&format!(" {name} :")).unwrap_or_else(|| panic!("no {name} in {reply}")).1;
+    number.split([' ', ']']).next().unwrap().parse().unwrap()
+}
+
+#[test]
+fn a_consumer_that_polls_is_inactive_but_not_idle() {
+    let server = Server::start(&["--durability", "none"]);
+    let mut client = server.client();
+    let (poll, info) = ("XREADGROUP GROUP g w STREAMS s >", "XINFO CONSUMERS s g");
+    client.ok("XGROUP CREATE s g 0 MKSTREAM");
+    client.words(poll);
+    assert_eq!(field(&mut client, info, "inactive"), -1);
+    client.text("XADD s 1 f v");
+    client.words(poll);
+    client.integer("XACK s g 1");
+    let full = "XINFO STREAM s FULL";
+    let received_ms = field(&mut client, full, "active-time");
+    assert_eq!(field(&mut client, full, "seen-time"), received_ms);
+    for _ in 0..2 {
+        let seen_ms = field(&mut client, full, "seen-time");
+        until("it is idle", || field(&mut client, info, "idle") >= 100);
+        assert_eq!(show(&client.words(poll)), "nil");
+        assert!(field(&mut client, full, "seen-time") >= seen_ms + 100);
+        assert_eq!(field(&mut client, full, "active-time"), received_ms);
+    }
+    assert!(field(&mut client, info, "inactive") >= 200);
+}
+
+#[test]
+fn the_lag_of_a_group_returns_to_zero_after_a_trim_has_passed_it() {
+    let server = Server::start(&["--durability", "none"]);
+    let mut client = server.client();
+    (1..=350).for_each(|id| drop(client.text(&format!("XADD s {id} f v"))));
+    client.ok("XGROUP CREATE s g 0");
+    client.words("XREADGROUP GROUP g w COUNT 10 STREAMS s >");
+    client.text("XADD s MAXLEN ~ 100 400 f v");
+    assert_eq!(field(&mut client, "XINFO GROUPS s", "lag"), 151);
+    client.words("XREADGROUP GROUP g w STREAMS s >");
+    assert_eq!(["entries-read", "lag"].map(|name| field(&mut client, "XINFO GROUPS s", name)), [351, 0]);
+}
+
+#[test]
+fn watch_ignores_the_groups_of_a_stream_and_sees_all_other_changes() {
+    let (ours, redis) = (Server::start(&["--shards", "2", "--durability", "none"]), Redis::start(&[]));
+    let ignored = [
+        "XREADGROUP GROUP g w STREAMS s >",
+        "XREADGROUP GROUP g new STREAMS s 0",
+        "XACK s g 1",
+        "XAUTOCLAIM s g other 0 0",
+        "XGROUP CREATE s h 0",
+        "XGROUP DESTROY s g",
+        "XTRIM s MAXLEN ~ 1",
+        "LTRIM none 0 -1",
+    ];
+    let seen = [
+        "XADD s MAXLEN 2 3 f v",
+        "XDEL s 2",
+        "XTRIM s MAXLEN 1",
+        "EXPIRE s 500",
+        "DEL s",
+        "DEL s | XADD s 1 f other | XADD s 2 f v",
+        "COPY twin s REPLACE",
+        "RENAME twin s",
+        "LTRIM l 0 -1",
+    ];
+    let before = "FLUSHALL | RPUSH l a | XADD s 1 f v | XGROUP CREATE s g 0 | XREADGROUP GROUP g w STREAMS s > | COPY s twin \
+                  | XADD s 2 f v | XADD twin 2 f other | XREADGROUP GROUP g w STREAMS twin >";
+    for port in redis.iter().map(|redis| redis.port).chain([ours.port]) {
+        let (mut watcher, mut other) = (Client::connect(port), Client::connect(port));
+        let mut run = |commands: &str| commands.split('|').for_each(|one| assert!(!other.call(&split(one)).is_error()));
+        for change in ignored.iter().chain(&seen) {
+            for queued in ["XLEN s", "EVAL return(2) 0"] {
+                run(before);
+                watcher.ok("WATCH s l none");
+                run(change);
+                watcher.ok("MULTI");
+                watcher.words(queued);
+                let expected = if ignored.contains(change) { "[:2]" } else { "nil" };
+                assert_eq!(show(&watcher.words("EXEC")), expected, "{change}, {queued}, ours: {}", port == ours.port);
+            }
+        }
+    }
+}
+
+/// Consumers of a group are served in the order of their arrival, whatever else their requests say.
+#[test]
+fn waiting_consumers_are_served_in_order() {
+    let server = Server::start(&["--durability", "none"]);
+    let mut client = server.client();
+    client.ok("XGROUP CREATE s g $ MKSTREAM");
+    let options = ["", "CLAIM 900000", "NOACK", "CLAIM 800000"].repeat(3);
+    let wait = |options| waiter(&server, &format!("XREADGROUP GROUP g w COUNT 1 BLOCK 0 {options} STREAMS s >"));
+    let mut waiters: Vec<Client> = options.into_iter().map(wait).collect();
+    client.call(&["EVAL", "for id = 1, 7 do redis.call('xadd', 's', id, 'f', 'v') end", "0"]);
+    (8..=12).for_each(|id| drop(client.text(&format!("XADD s {id} f v"))));
+    for (waiter, id) in waiters.iter_mut().zip(1..) {
+        let reply = show(&waiter.reply().unwrap());
+        assert!(reply.starts_with(&format!("[[s [[{id}-0 ")), "{id}: {reply}");
     }
 }

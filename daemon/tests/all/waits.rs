@@ -88,6 +88,19 @@ const SCENES: &[&str] = &[
      a <
      b <
      c <",
+    // Each group gets each entry, and consumers that wait can be seen.
+    "d XGROUP CREATE s g $ MKSTREAM | XGROUP CREATE s h $
+     a > XREADGROUP GROUP h one COUNT 1 BLOCK 0 STREAMS s >
+     b > XREADGROUP GROUP g two COUNT 1 BLOCK 0 STREAMS s >
+     c > XREADGROUP GROUP h three COUNT 1 BLOCK 0 STREAMS s >
+     e > XREADGROUP GROUP h four COUNT 1 BLOCK 0 STREAMS s >
+     f > XREADGROUP GROUP h five COUNT 1 BLOCK 0 STREAMS s >
+     d XINFO GROUPS s | MULTI | XADD s 1-1 f 1 | XADD s 1-2 f 2 | EXEC | PEXPIRE s 30
+     a <
+     b <
+     c <
+     e <
+     f <",
     // Somebody else ends a wait.
     "a > BLPOP q 0
      b CLIENT UNBLOCK ID(a)
@@ -192,8 +205,23 @@ fn who_waits_hears_what_redis_says() {
         format!("b XADD s 1-1 f v | XGROUP CREATE s g $\na > XREADGROUP GROUP g me BLOCK 0 STREAMS s >\nb {end}\na <")
     });
     for scene in SCENES.iter().map(|scene| (*scene).to_owned()).chain(ends) {
+        // In each of these a consumer's stream goes away, for which Redis 7.0 has other errors.
+        if scene.contains("XREADGROUP") && !redis.since("7.2", &scene.replace('\n', ";")) {
+            continue;
+        }
         let expected = Stage::play(&|| redis.client(), &scene);
         assert_eq!(Stage::play(&|| ours.client(), &scene), expected, "{scene}");
+    }
+}
+
+#[test]
+fn a_wait_never_ends_before_its_time() {
+    let server = Server::start(&["--durability", "none"]);
+    let mut client = server.client();
+    for command in ["BLPOP q 0.002", "XREAD BLOCK 2 STREAMS s $"].repeat(150) {
+        let began = std::time::Instant::now();
+        assert_eq!(client.words(command), Value::Null);
+        assert!(began.elapsed() >= Duration::from_millis(2), "{command}: {:?}", began.elapsed());
     }
 }
 

@@ -96,9 +96,11 @@ class Grammar:
             flags, token = argument.get("flags", []), [argument["token"]] if "token" in argument else []
             if "optional" in flags and self.random.random() < 0.6:
                 continue
-            for nth in range(times if "multiple" in flags else 1):
-                words += token if nth == 0 or "multiple_token" in flags else []
-                words += [times] if argument["name"] == "numkeys" else self.value(argument)
+            # An option may be repeated.
+            for _ in range(2 if "optional" in flags and self.random.random() < 0.1 else 1):
+                for nth in range(times if "multiple" in flags else 1):
+                    words += token if nth == 0 or "multiple_token" in flags else []
+                    words += [times] if argument["name"] in ("numkeys", "numfields") else self.value(argument)
         return words
 
     def value(self, argument):

@@ -18,6 +18,7 @@ from wire import Wire, plain
 
 FLAGS = ["--durability", "none", "--notify-keyspace-events", "EAn"]
 REQUESTS = int(os.environ.get("CORERING_TEST_REQUESTS", "10"))
+REDIS = os.environ.get("CORERING_TEST_REDIS", "redis-server")
 SEED = os.environ.get("CORERING_TEST_SEED", "")
 REFERENCE = (Path(__file__).parents[3] / "docs/commands.md").read_text()
 
@@ -162,7 +163,7 @@ class Side:
 @pytest.fixture
 def redis_port(tmp_path):
     def command(port):
-        return ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", "", "--hz", "500", *FLAGS[2:]]
+        return [REDIS, "--bind", "127.0.0.1", "--port", str(port), "--save", "", "--hz", "500", *FLAGS[2:]]
 
     with listening(command, tmp_path) as port:
         yield port

@@ -24,7 +24,7 @@ const USAGES: &[(&str, &str)] = &[
     ("hello", "[<protover> [AUTH <username> <password>] [SETNAME <clientname>]]"), ("hexists", "<key> <field>"), ("hget", "<key> <field>"),
     ("hgetall", "<key>"), ("hincrby", "<key> <field> <increment>"), ("hincrbyfloat", "<key> <field> <increment>"), ("hkeys", "<key>"),
     ("hlen", "<key>"), ("hmget", "<key> <field> [<field> ...]"), ("hmset", "<key> <field> <value> [<field> <value> ...]"),
-    ("hscan", "<key> <cursor> [MATCH <pattern>] [COUNT <count>]"), ("hset", "<key> <field> <value> [<field> <value> ...]"),
+    ("hscan", "<key> <cursor> [MATCH <pattern>] [COUNT <count>] [NOVALUES]"), ("hset", "<key> <field> <value> [<field> <value> ...]"),
     ("hsetnx", "<key> <field> <value>"), ("hstrlen", "<key> <field>"), ("hvals", "<key>"), ("incr", "<key>"), ("incrby", "<key> <increment>"),
     ("incrbyfloat", "<key> <increment>"), ("info", "[<section> ...]"), ("keys", "<pattern>"), ("lindex", "<key> <index>"),
     ("linsert", "<key> BEFORE | AFTER <pivot> <element>"), ("llen", "<key>"), ("lmove", "<source> <destination> LEFT | RIGHT LEFT | RIGHT"),
@@ -51,7 +51,7 @@ const USAGES: &[(&str, &str)] = &[
     ("zincrby", "<key> <increment> <member>"), ("zlexcount", "<key> <min> <max>"), ("zmscore", "<key> <member> [<member> ...]"),
     ("zrank", "<key> <member> [WITHSCORE]"), ("zrem", "<key> <member> [<member> ...]"), ("zremrangebylex", "<key> <min> <max>"),
     ("zremrangebyrank", "<key> <start> <stop>"), ("zremrangebyscore", "<key> <min> <max>"), ("zrevrank", "<key> <member> [WITHSCORE]"),
-    ("zscan", "<key> <cursor> [MATCH <pattern>] [COUNT <count>]"), ("zscore", "<key> <member>"),
+    ("zscan", "<key> <cursor> [MATCH <pattern>] [COUNT <count>] [NOSCORES]"), ("zscore", "<key> <member>"),
 ];
 
 /// What stands behind the command's name.
@@ -205,7 +205,9 @@ fn type_of(name: &str) -> &'static str {
         "key" | "source" | "destination" | "newkey" | "destkey" | "sourcekey" => "key",
         "pattern" => "pattern",
         "timeout" | "min" | "max" | "score" => "double",
-        "count" | "offset" | "numkeys" | "index" | "seconds" | "milliseconds" | "cursor" | "decrement" => "integer",
+        "count" | "offset" | "numkeys" | "numids" | "index" | "seconds" | "milliseconds" | "cursor" | "decrement" => {
+            "integer"
+        }
         name if name.starts_with("unix-time") => "unix-time",
         _ => "string",
     }

@@ -71,7 +71,7 @@ fn encoding<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
 /// What Redis would call the encoding of a value that is there.
 pub fn encoding_of(found: &Found<'_>) -> Result<&'static str, CommandError> {
     if let Some(of) = found.collection_type() {
-        return found.with(of, |collection| collection::encoding(of, &collection.tree(0)?));
+        return found.with(of, |collection| collection::encoding(of, collection));
     }
     Ok(match &*found.string()?.read(0..EMBSTR_LEN_MAX + 1)? {
         bytes if parse_i64(bytes).is_some() => "int",

@@ -129,7 +129,7 @@ impl Walk for Next {
 
 pub fn scan<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     let cursor = cursor(request.arg(1)).ok_or(CommandError::INVALID_CURSOR)?;
-    let options = ScanOptions::parse(request.skip(2), true)?;
+    let options = ScanOptions::parse(request.skip(2), None)?;
     let prefix = options.pattern.as_deref().map(glob::literal_prefix).unwrap_or_default();
     Work::walk(Next {
         range: range(asker.keyspace(), &prefix, asker.cursors().place(cursor)),

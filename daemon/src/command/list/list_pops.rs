@@ -1,7 +1,7 @@
 //! Commands that take elements from lists, to return them or to put them elsewhere; those that wait for some among them.
 
-use crate::step::steps::{Told, whole};
-use crate::step::wait::{Of, Popped, Wait};
+use crate::step::steps::{Done, Told, whole};
+use crate::step::wait::{Of, Wait, popped};
 use std::sync::Arc;
 
 use corering_engine::{Keyspace, Tx};
@@ -133,7 +133,7 @@ impl Move {
         keyspace: Keyspace,
         [source, target]: [&[u8]; 2],
         tells: bool,
-    ) -> Result<Popped, CommandError> {
+    ) -> Result<Option<Done>, CommandError> {
         let from = Found::of(tx, keyspace, source)?;
         // Where there is nothing to take, nobody minds the other.
         if from.value.is_none() {
@@ -156,7 +156,7 @@ impl Move {
     }
 
     /// Within one list, which stays what it is, with its expiry, also if it has no other element.
-    fn turn(self, tx: &mut Tx<'_>, keyspace: Keyspace, key: &[u8], tells: bool) -> Result<Popped, CommandError> {
+    fn turn(self, tx: &mut Tx<'_>, keyspace: Keyspace, key: &[u8], tells: bool) -> Result<Option<Done>, CommandError> {
         let mut cell = Cell::new(tx, keyspace, key, tells);
         let element = cell.edit(LIST, self.to.pushed(), |list| {
             let element = self.from.pop(list)?.unwrap_or_default();
@@ -191,10 +191,10 @@ fn move_later<'a>(asker: &Asker, request: Request<'a>, ends: Move, timeout: &[u8
     let until = blocking::deadline(asker, timeout)?;
     let (keyspace, hub) = (asker.keyspace(), Arc::clone(asker.hub()));
     let own = [request.arg(1).to_vec(), request.arg(2).to_vec()];
-    let pop = move |tx: &mut Tx<'_>, _: Of<'_>| ends.run(tx, keyspace, [&own[0], &own[1]], hub.tells());
+    let pop = move |tx: &mut Tx<'_>, _: Of<'_>| ends.run(tx, keyspace, [&own[0], &own[1]], hub.tells()).map(popped);
     let mut nothing = Vec::new();
     Reply::new(&mut nothing, asker.form()).null();
-    let wait = Wait { of: LIST, others: 1, is_consumer: false, until, nothing, pop: Box::new(pop) };
+    let wait = Wait { of: LIST, others: 1, consumer: None, until, nothing, pop: Box::new(pop) };
     Work::wait(vec![request.arg(1), request.arg(2)], wait)
 }
 

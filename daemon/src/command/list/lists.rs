@@ -245,8 +245,15 @@ fn linsert<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     })
 }
 
+/// An integer whose sign is a direction, so that its opposite must be one too.
+fn directed(text: &[u8]) -> Result<i64, CommandError> {
+    const OUT_OF_RANGE: &str =
+        "ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807";
+    Some(integer(text)?).filter(|number| *number != i64::MIN).ok_or(CommandError::fixed(OUT_OF_RANGE))
+}
+
 fn lrem<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
-    integer(request.arg(2))?;
+    directed(request.arg(2))?;
     Work::change(request, |cell, request| {
         cell.edit(LIST, "lrem", |list| {
             let count = integer(request.arg(2))?;
@@ -271,18 +278,18 @@ fn ltrim<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     integer(request.arg(2))?;
     integer(request.arg(3))?;
     Work::change(request, |cell, request| {
-        let len = cell.edit(LIST, "ltrim", |list| {
+        cell.edit(LIST, "ltrim", |list| {
             let len = list.tree(0).len();
             let kept = places(integer(request.arg(2))?, integer(request.arg(3))?, len);
             list.remove_range(0, kept.end..len)?;
             list.remove_range(0, 0..kept.start)?;
-            Ok(len - (kept.end - kept.start))
-        })?;
-        // As Redis does, it tells also that there was nothing to remove.
-        if len == 0 && cell.get()?.is_some() {
-            cell.tell_of(LIST, "ltrim");
-        }
-        Ok(Answer::Ok)
+            // In Redis it counts as a change, for WATCH and for events, even if it removes nothing.
+            if len > 0 && !list.is_changed() {
+                list.insert_at(0, len, &[])?;
+                list.remove_at(0, len)?;
+            }
+            Ok(Answer::Ok)
+        })
     })
 }
 
@@ -290,18 +297,15 @@ fn lpos<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     let (mut rank, mut count, mut looked_at) = (1, None, 0);
     let mut words = request.skip(3).iter();
     while let Some(word) = words.next() {
-        let number = integer(words.next().ok_or(CommandError::SYNTAX)?);
+        let text = words.next().ok_or(CommandError::SYNTAX)?;
+        let number = integer(text);
         match word.to_ascii_lowercase().as_slice() {
             b"rank" => {
-                rank = number?;
+                rank = directed(text)?;
                 if rank == 0 {
                     return Err(CommandError::fixed(
                         "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use negative to start from the end of the list",
                     ));
-                }
-                // Its opposite is no number; Redis takes it for the last match.
-                if rank == i64::MIN {
-                    rank = -1;
                 }
             }
             b"count" => {

@@ -234,10 +234,7 @@ fn srandmember<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
 }
 
 fn sscan<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    collection::scan(asker, request, SET, |reply, member, _| {
-        reply.bulk(member);
-        1
-    })
+    collection::scan(asker, request, SET, collection::name_only)
 }
 
 fn smove<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {

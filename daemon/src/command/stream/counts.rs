@@ -73,7 +73,7 @@ impl Counts {
             return Some(added);
         }
         match id.cmp(&self.first) {
-            _ if id > last => None,
+            _ if id > last || id != StreamId::MIN && id < self.state.deleted => None,
             _ if id == last => Some(added),
             _ if self.has_gap() => None,
             Ordering::Less => added.checked_sub(self.len),
@@ -89,13 +89,14 @@ impl Counts {
 
     /// Whether some were from this name on.
     fn has_gap_from(&self, id: StreamId) -> bool {
-        self.has_gap() && id <= self.state.deleted
+        self.len > 0 && self.state.deleted != StreamId::MIN && id <= self.state.deleted
     }
 
     /// A group that is given its next entry.
     pub fn advance(&self, group: Progress, id: StreamId) -> Progress {
         let read = match group.read {
-            Some(read) if !self.has_gap_from(id) => Some(read + 1),
+            // A trim may have removed entries that the group has not counted.
+            Some(read) if group.last >= self.first && !self.has_gap_from(group.last) => Some(read + 1),
             _ if self.state.added > 0 => self.up_to(id),
             read => read,
         };
@@ -106,7 +107,8 @@ impl Counts {
     pub fn lag(&self, group: Progress) -> Option<i64> {
         let added = self.state.added;
         let read = match group.read {
-            _ if added == 0 => return Some(0),
+            _ if added == 0 || self.len == 0 => return Some(0),
+            _ if group.last < self.first && self.state.deleted < self.first => return Some(self.len as i64),
             Some(read) if !self.has_gap_from(group.last) => read,
             _ => self.up_to(group.last)?,
         };

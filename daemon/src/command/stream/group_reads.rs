@@ -1,14 +1,17 @@
 //! Reading a stream as one of a group's consumers: what is given to one is open until it says that it was dealt with.
 
-use crate::step::wait::Of;
+use crate::step::wait::{Consumer, Of};
 use std::sync::Arc;
 
-use corering_engine::{Collection, Direction, Edit, Keyspace, Tree, Tx};
+use corering_engine::{Collection, Direction, Edit, Error, Keyspace, Tree, Tx};
 
 use super::counts::{Counts, Progress};
-use super::groups::{NEW_CONSUMER, Open, PENDING, all_open, each_open, open, open_key, progress, saw, set_progress};
+use super::groups::{
+    NEW_CONSUMER, Open, PENDING, all_open, each_open, open, progress, record_attempt, remove_open, set_progress,
+};
 use super::id::StreamId;
-use super::streams::{ENTRIES, FACTS, ReadOptions, places, reply_entry, reply_streams, row};
+use super::streams::{ENTRIES, FACTS, ReadOptions, reply_entry, reply_id_and_fields, reply_streams, row};
+use super::{delivery_order, nack, references};
 use crate::command::args::integer;
 use crate::command::blocking;
 use crate::command::spec::{Access, Categories, Command, Flags, Handler, Keys};
@@ -30,13 +33,23 @@ pub const COMMANDS: &[Command] = &[
     row("xreadgroup", -7, "5.0.0", Flags::WRITE.or(Flags::BLOCKING).or(Flags::MOVABLEKEYS), Handler::Keys(xreadgroup))
         .keys(&[Keys::behind("STREAMS", 4, Access::RO.or(Access::ACCESS))])
         .categories(Categories::STREAM.or(Categories::BLOCKING))
-        .usage("GROUP <group> <consumer> [COUNT <count>] [BLOCK <milliseconds>] [NOACK] STREAMS <key> [<key> ...] <id> [<id> ...]")
+        .usage("GROUP <group> <consumer> [COUNT <count>] [BLOCK <milliseconds>] [CLAIM <min-idle-ms>] [NOACK] STREAMS <key> [<key> ...] <id> [<id> ...]")
         .complexity("O(M log(N)) where M is the number of entries returned and N that of entries")
         .summary("Gives a consumer entries that its group has not had, or those that it has not acknowledged; waits for some."),
     row("xack", -4, "5.0.0", FAST, Handler::Short(xack))
         .keys(CHANGE)
         .complexity(PER_NAME)
         .summary("Says that entries were dealt with; answers how many of them were open."),
+    row("xackdel", -6, "8.2.0", FAST, Handler::Keys(references::xackdel))
+        .keys(&[Keys::one(1, Access::RW.or(Access::UPDATE).or(Access::DELETE))])
+        .usage("<key> <group> [KEEPREF | DELREF | ACKED] IDS <numids> <id> [<id> ...]")
+        .complexity("O(M G log(N)) where M is the number of IDs, G that of groups and N that of entries")
+        .summary("Acknowledges pending entries and deletes them as XDELEX does."),
+    row("xnack", -7, "8.8.0", FAST, Handler::Keys(nack::xnack))
+        .keys(CHANGE)
+        .usage("<key> <group> SILENT | FAIL | FATAL IDS <numids> <id> [<id> ...] [RETRYCOUNT <count>] [FORCE]")
+        .complexity(PER_NAME)
+        .summary("Takes pending entries from their consumers, so that others can claim them at once."),
     row("xpending", -3, "5.0.0", Flags::READONLY, Handler::Keys(xpending))
         .keys(GET)
         .tips(ANY)
@@ -65,9 +78,10 @@ fn xreadgroup<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
         // None: what nobody has had yet. What is wrong with a name is told where its stream's turn comes.
         let behind = match *id {
             b">" => Ok(None),
-            b"$" => Err(CommandError::fixed(
-                "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by specifying a proper ID, or use the > ID to get new messages. The $ ID would just return an empty result set.",
-            )),
+            [sign @ (b'$' | b'+')] => Err(CommandError::text(format!(
+                "ERR The {0} ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by specifying a proper ID, or use the > ID to get new messages. The {0} ID would just return an empty result set.",
+                char::from(*sign)
+            ))),
             id => StreamId::parse(id, 0).map(Some),
         };
         wanted.push((key.to_vec(), behind));
@@ -78,29 +92,29 @@ fn xreadgroup<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
         consumer: consumer.to_vec(),
         count: options.count,
         no_ack: options.no_ack,
+        claim_ms: options.claim_ms,
         form,
     };
     let read = move |tx: &mut Tx<'_>, of: Of<'_>| {
-        match of {
-            None => wanted.iter().try_for_each(|(key, behind)| {
-                given.check(tx, keyspace, key)?;
-                behind.clone().map(drop)
-            })?,
-            Some(key) => given.check_again(tx, keyspace, key)?,
+        let wanted = wanted.iter().filter(|(key, _)| of.is_none_or(|of| of == key));
+        for (key, behind) in wanted.clone() {
+            given.check(tx, keyspace, key)?;
+            behind.clone()?;
         }
         let (mut streams, mut told) = (Vec::new(), Vec::new());
-        for (key, behind) in wanted.iter().filter(|(key, _)| of.is_none_or(|of| of == key)) {
+        for (key, behind) in wanted {
             let mut cell = Cell::new(tx, keyspace, key, hub.tells());
             let entries = match behind.clone()? {
-                None => given.new_entries(&mut cell)?,
+                None => given.new_entries(&mut cell, of.is_some())?,
                 Some(behind) => Some(given.own_entries(&mut cell, behind)?),
             };
             streams.extend(entries.map(|entries| (key.clone(), entries)));
             told.extend(cell.into_told());
         }
-        Ok((!streams.is_empty()).then(|| (reply_streams(&streams, form), told)))
+        Ok(((!streams.is_empty()).then(|| reply_streams(&streams, form)), told))
     };
-    blocking::read(asker, options.keys, true, options.block_ms, read)
+    let consumer = Consumer { group: group.into(), claim_ms: options.claim_ms, claimable_ms };
+    blocking::read(asker, options.keys, Some(consumer), options.block_ms, read)
 }
 
 /// To whom entries are given.
@@ -110,6 +124,7 @@ struct Given {
     consumer: Vec<u8>,
     count: u64,
     no_ack: bool,
+    claim_ms: Option<u64>,
     form: Form,
 }
 
@@ -130,56 +145,73 @@ impl Given {
         last.map(drop).ok_or_else(missing)
     }
 
-    /// While it waits for a stream, which was there.
-    fn check_again(&self, tx: &Tx<'_>, keyspace: Keyspace, key: &[u8]) -> Outcome {
-        let found = Found::of(tx, keyspace, key)?;
-        if found.value.is_none() || found.is_another(STREAM) {
-            return Err(CommandError::fixed("UNBLOCKED the stream key no longer exists"));
+    /// Delivers pending entries that are due to be claimed, and then new ones. `None` if there are neither.
+    fn new_entries(&self, cell: &mut Cell<'_, '_>, is_waiting: bool) -> Result<Option<Vec<u8>>, CommandError> {
+        let now_ms = cell.now_ms();
+        let mut entries = Vec::new();
+        let ((claimed, new), _) = cell.edit_quietly(STREAM, |stream| {
+            let mut reply = Reply::new(&mut entries, self.form);
+            let claimed = self.claim_idle(stream, now_ms, &mut reply)?;
+            Ok((claimed, self.deliver_new(stream, self.count - claimed, now_ms, &mut reply)?))
+        })?;
+        if claimed + new > 0 || !is_waiting {
+            record(cell, &self.group, &self.consumer, claimed > 0 || new > 0 && !self.no_ack)?;
         }
-        let last = found.with(STREAM, |stream| Ok(progress(&stream.tree(FACTS)?, &self.group)?))?;
-        let gone = "NOGROUP the consumer group this client was blocked on no longer exists";
-        last.map(drop).ok_or(CommandError::fixed(gone))
+        Ok((claimed + new > 0).then(|| {
+            let mut bytes = Vec::new();
+            Reply::new(&mut bytes, self.form).array((claimed + new) as usize);
+            bytes.append(&mut entries);
+            bytes
+        }))
     }
 
-    /// Entries that nobody of the group has had; none if there are none.
-    fn new_entries(&self, cell: &mut Cell<'_, '_>) -> Result<Option<Vec<u8>>, CommandError> {
-        let now_ms = cell.now_ms();
-        let (mut group, counts) = cell.found()?.with(STREAM, |stream| {
-            let (entries, facts) = (stream.tree(ENTRIES)?, stream.tree(FACTS)?);
-            let counts = Counts::of(&entries, &facts)?;
-            Ok((counts.settle(&entries, progress(&facts, &self.group)?.unwrap_or_default())?, counts))
-        })?;
-        let from = group.last.after();
-        let mut found: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
-        if let Some(from) = from {
-            cell.found()?.with(STREAM, |stream| {
-                let entries = stream.tree(ENTRIES)?;
-                let places = places(&entries, from, StreamId::MAX)?;
-                let end = places.end.min(places.start.saturating_add(self.count));
-                Ok(entries.walk(places.start..end, Direction::Forward, |id, value| {
-                    found.push((id.to_vec(), value.to_vec()));
-                    true
-                })?)
-            })?;
+    /// Returns the number of entries claimed.
+    fn claim_idle(&self, stream: &mut Edit<'_>, now_ms: u64, reply: &mut Reply<'_>) -> Result<u64, Error> {
+        let Some(latest_ms) = self.claim_ms.and_then(|idle_ms| now_ms.checked_sub(idle_ms)) else { return Ok(0) };
+        let idle = delivery_order::oldest(stream, &self.group, latest_ms.max(Open::RELEASED_END - 1), self.count)?;
+        for before in &idle {
+            let id = before.id.to_bytes();
+            let fields = stream.tree(ENTRIES).get(&id)?.unwrap_or_default();
+            self.reply_delivery(reply, &id, fields, now_ms.saturating_sub(before.delivered_ms()), before.count);
+            let after =
+                Open { since_ms: now_ms, count: before.count_after(1), consumer: self.consumer.clone(), ..*before };
+            after.save(stream, &self.group)?;
         }
-        if found.is_empty() {
-            return Ok(None);
-        }
-        found.iter().for_each(|(id, _)| group = counts.advance(group, StreamId::from_bytes(id)));
-        edit_as(cell, &self.group, &self.consumer, |stream| {
-            set_progress(stream, &self.group, group)?;
-            for (id, _) in found.iter().filter(|_| !self.no_ack) {
-                let id = StreamId::from_bytes(id);
-                let open = Open { id, since_ms: now_ms, count: 1, consumer: self.consumer.clone() };
-                open.save(stream, &self.group)?;
-            }
-            Ok(())
+        Ok(idle.len() as u64)
+    }
+
+    /// Delivers up to `count` entries that nobody in the group has had, and returns their number.
+    fn deliver_new(&self, stream: &mut Edit<'_>, count: u64, now_ms: u64, reply: &mut Reply<'_>) -> Result<u64, Error> {
+        let (entries, facts) = (stream.tree(ENTRIES), stream.tree(FACTS));
+        let group = progress(&facts, &self.group)?.unwrap_or_default();
+        let Some(from) = group.last.after() else { return Ok(0) };
+        let (start, mut ids) = (entries.rank(&from.to_bytes())?.0, Vec::new());
+        entries.walk(start..start.saturating_add(count), Direction::Forward, |id, fields| {
+            self.reply_delivery(reply, id, fields, 0, 0);
+            ids.push(StreamId::from_bytes(id));
+            true
         })?;
-        let mut bytes = Vec::new();
-        let mut reply = Reply::new(&mut bytes, self.form);
-        reply.array(found.len());
-        found.iter().for_each(|(id, value)| reply_entry(&mut reply, id, value));
-        Ok(Some(bytes))
+        if ids.is_empty() {
+            return Ok(0);
+        }
+        let counts = Counts::of(&entries, &facts)?;
+        let group = ids.iter().fold(counts.settle(&entries, group)?, |group, id| counts.advance(group, *id));
+        set_progress(stream, &self.group, group)?;
+        for id in ids.iter().filter(|_| !self.no_ack) {
+            Open { id: *id, since_ms: now_ms, count: 1, consumer: self.consumer.clone() }.save(stream, &self.group)?;
+        }
+        Ok(ids.len() as u64)
+    }
+
+    /// With CLAIM, an entry also has its idle time and the number of its earlier deliveries.
+    fn reply_delivery(&self, reply: &mut Reply<'_>, id: &[u8], fields: &[u8], idle_ms: u64, deliveries: u64) {
+        if self.claim_ms.is_none() {
+            return reply_entry(reply, id, fields);
+        }
+        reply.array(4);
+        reply_id_and_fields(reply, id, fields);
+        reply.integer(idle_ms as i64);
+        reply.integer(deliveries as i64);
     }
 
     /// What the consumer has had and not acknowledged, which it has once more now. Of an entry that is gone there is only its name.
@@ -189,16 +221,17 @@ impl Given {
         cell.found()?.with(STREAM, |stream| {
             let Some(from) = behind.after() else { return Ok(()) };
             Ok(each_open(&stream.tree(FACTS)?, &self.group, from, |open| {
-                if open.consumer == self.consumer {
+                if open.belongs_to(&self.consumer) {
                     own.push(open);
                 }
                 (own.len() as u64) < self.count
             })?)
         })?;
-        edit_as(cell, &self.group, &self.consumer, |stream| {
+        record(cell, &self.group, &self.consumer, false)?;
+        cell.edit_quietly(STREAM, |stream| {
             for open in &own {
                 if stream.tree(ENTRIES).get(&open.id.to_bytes())?.is_some() {
-                    let again = Open { since_ms: now_ms, count: open.count + 1, ..open.clone() };
+                    let again = Open { since_ms: now_ms, count: open.count_after(1), ..open.clone() };
                     again.save(stream, &self.group)?;
                 }
             }
@@ -226,20 +259,25 @@ fn reply_open(entries: &Tree<'_>, id: StreamId, reply: &mut Reply<'_>) -> Outcom
     Ok(())
 }
 
-/// Change a stream as one of a group's consumers, of whom others hear if it is a new one.
-fn edit_as<T>(
-    cell: &mut Cell<'_, '_>,
-    group: &[u8],
-    consumer: &[u8],
-    f: impl FnOnce(&mut Edit<'_>) -> Result<T, CommandError>,
-) -> Result<T, CommandError> {
+/// Records a consumer's attempt to read or claim, and publishes the event if that creates the consumer.
+fn record(cell: &mut Cell<'_, '_>, group: &[u8], consumer: &[u8], has_received: bool) -> Outcome {
     let now_ms = cell.now_ms();
-    let ((done, is_new), _) =
-        cell.edit_quietly(STREAM, |stream| Ok((f(stream)?, saw(stream, group, consumer, now_ms)?)))?;
+    let (is_new, _) =
+        cell.edit_quietly(STREAM, |stream| Ok(record_attempt(stream, group, consumer, now_ms, has_received)?))?;
     if is_new {
         cell.tell_of(STREAM, NEW_CONSUMER);
     }
-    Ok(done)
+    Ok(())
+}
+
+/// When a waiting consumer can claim the group's oldest pending entry.
+fn claimable_ms(stream: &Found<'_>, consumer: &Consumer) -> Option<u64> {
+    let idle_ms = consumer.claim_ms?;
+    let oldest_ms = stream.with(STREAM, |stream| {
+        Ok(delivery_order::oldest_ms(&stream.tree(ENTRIES)?, &stream.tree(FACTS)?, &consumer.group)?)
+    });
+    // A stream that cannot be read has failed the consumer's read already.
+    oldest_ms.ok()??.checked_add(idle_ms)
 }
 
 fn xack<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
@@ -249,10 +287,9 @@ fn xack<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
             return Ok(Answer::Integer(0));
         }
         let (done, _) = cell.edit_quietly(STREAM, |stream| {
-            let ids = request.skip(3).iter().map(|id| StreamId::parse(id, 0)).collect::<Result<Vec<_>, _>>()?;
             let mut done = 0;
-            for id in ids {
-                done += i64::from(stream.remove(FACTS, &open_key(request.arg(2), id))?.is_some());
+            for id in StreamId::parse_all(request.skip(3).iter())? {
+                done += i64::from(remove_open(stream, request.arg(2), id)?);
             }
             Ok(done)
         })?;
@@ -311,8 +348,8 @@ fn xpending<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
                         if one.id > range.to || open.len() as u64 >= range.count {
                             return false;
                         }
-                        let is_own = range.consumer.as_ref().is_none_or(|consumer| *consumer == one.consumer);
-                        if is_own && now_ms.saturating_sub(one.since_ms) >= range.idle_ms {
+                        let is_own = range.consumer.as_ref().is_none_or(|consumer| one.belongs_to(consumer));
+                        if is_own && one.is_idle_for(range.idle_ms, now_ms) {
                             open.push(one);
                         }
                         true
@@ -322,7 +359,11 @@ fn xpending<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
                         reply.array(4);
                         reply.bulk(open.id.to_string().as_bytes());
                         reply.bulk(&open.consumer);
-                        reply.integer(now_ms.saturating_sub(open.since_ms) as i64);
+                        reply.integer(if open.is_released() {
+                            -1
+                        } else {
+                            now_ms.saturating_sub(open.since_ms) as i64
+                        });
                         reply.integer(open.count as i64);
                     }
                 }
@@ -343,7 +384,7 @@ fn summary(open: &[Open], reply: &mut Reply<'_>) {
     reply.bulk(first.id.to_string().as_bytes());
     reply.bulk(last.id.to_string().as_bytes());
     let mut counts = std::collections::BTreeMap::<&[u8], u64>::new();
-    open.iter().for_each(|open| *counts.entry(&open.consumer).or_default() += 1);
+    open.iter().filter(|open| !open.is_released()).for_each(|open| *counts.entry(&open.consumer).or_default() += 1);
     reply.array(counts.len());
     for (consumer, count) in counts {
         reply.array(2);
@@ -413,9 +454,8 @@ fn xclaim<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
         let (now_ms, own) = (cell.now_ms(), check_group(cell, key, group)?);
         let min_idle = min_idle(request, "XCLAIM")?;
         let claim = Claim::parse(request.skip(5), now_ms)?;
-        let ids: Vec<StreamId> =
-            request.skip(5).iter().take(claim.ids).map(|id| StreamId::parse(id, 0)).collect::<Result<_, _>>()?;
-        let ((claimed, is_new), _) = cell.edit_quietly(STREAM, |stream| {
+        let ids = StreamId::parse_all(request.skip(5).iter().take(claim.ids))?;
+        let (claimed, _) = cell.edit_quietly(STREAM, |stream| {
             if own.last < claim.last {
                 set_progress(stream, group, Progress { last: claim.last, ..own })?;
             }
@@ -424,27 +464,24 @@ fn xclaim<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
                 let before = open(&stream.tree(FACTS), group, id)?;
                 if stream.tree(ENTRIES).get(&id.to_bytes())?.is_none() {
                     // Nobody can deal with it any more.
-                    stream.remove(FACTS, &open_key(group, id))?;
+                    remove_open(stream, group, id)?;
                     continue;
                 }
-                let before = match before {
-                    Some(before) if now_ms.saturating_sub(before.since_ms) < min_idle => continue,
-                    Some(before) => before.count,
+                let count = match before {
+                    Some(before) if !before.is_idle_for(min_idle, now_ms) => continue,
+                    Some(before) => before.count_after(u64::from(!claim.just_id)),
                     // Of one that nobody had, Redis counts this as the second time.
-                    None if claim.force => 1,
+                    None if claim.force => 1 + u64::from(!claim.just_id),
                     None => continue,
                 };
-                let count = claim.count.unwrap_or(before + u64::from(!claim.just_id));
+                let count = claim.count.unwrap_or(count);
                 let since_ms = claim.since_ms.unwrap_or(now_ms);
                 Open { id, since_ms, count, consumer: consumer.to_vec() }.save(stream, group)?;
                 claimed.push(id);
             }
-            let is_new = !claimed.is_empty() && saw(stream, group, consumer, now_ms)?;
-            Ok((claimed, is_new))
+            Ok(claimed)
         })?;
-        if is_new {
-            cell.tell_of(STREAM, NEW_CONSUMER);
-        }
+        record(cell, group, consumer, !claimed.is_empty())?;
         let mut bytes = Vec::new();
         reply_claimed(cell, &claimed, claim.just_id, &mut Reply::new(&mut bytes, form))?;
         Ok(Answer::Raw(bytes))
@@ -457,7 +494,7 @@ fn min_idle(request: Request<'_>, name: &str) -> Result<u64, CommandError> {
     integer(request.arg(4)).map_err(invalid).map(|ms| ms.max(0) as u64)
 }
 
-fn check_group(cell: &Cell<'_, '_>, key: &[u8], group: &[u8]) -> Result<Progress, CommandError> {
+pub fn check_group(cell: &Cell<'_, '_>, key: &[u8], group: &[u8]) -> Result<Progress, CommandError> {
     let found = cell.found()?.with(STREAM, |stream| Ok(progress(&stream.tree(FACTS)?, group)?))?;
     let text = [b"NOGROUP No such key '", key, b"' or consumer group '", group, b"'"];
     found.ok_or_else(|| CommandError::bytes(text.concat()))
@@ -503,7 +540,7 @@ fn xautoclaim<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
         let (key, group, consumer) = (request.arg(1), request.arg(2), request.arg(3));
         let now_ms = cell.now_ms();
         check_group(cell, key, group)?;
-        let ((claimed, gone, next, is_new), _) = cell.edit_quietly(STREAM, |stream| {
+        let ((claimed, gone, next), _) = cell.edit_quietly(STREAM, |stream| {
             let (mut looked, mut chosen, mut next) = (0, Vec::new(), StreamId::MIN);
             let entries = stream.tree(ENTRIES);
             let mut failed = None;
@@ -514,7 +551,7 @@ fn xautoclaim<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
                 }
                 looked += 1;
                 match entries.get(&open.id.to_bytes()) {
-                    Ok(entry) if entry.is_none() || now_ms.saturating_sub(open.since_ms) >= min_idle => {
+                    Ok(entry) if entry.is_none() || open.is_idle_for(min_idle, now_ms) => {
                         chosen.push((open, entry.is_some()));
                     }
                     Ok(_) => {}
@@ -529,20 +566,17 @@ fn xautoclaim<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
             for (before, is_there) in chosen {
                 let id = before.id;
                 if is_there {
-                    let count = before.count + u64::from(!just_id);
+                    let count = before.count_after(u64::from(!just_id));
                     Open { id, since_ms: now_ms, count, consumer: consumer.to_vec() }.save(stream, group)?;
                     claimed.push(id);
                 } else {
-                    stream.remove(FACTS, &open_key(group, id))?;
+                    remove_open(stream, group, id)?;
                     gone.push(id);
                 }
             }
-            let is_new = !claimed.is_empty() && saw(stream, group, consumer, now_ms)?;
-            Ok((claimed, gone, next, is_new))
+            Ok((claimed, gone, next))
         })?;
-        if is_new {
-            cell.tell_of(STREAM, NEW_CONSUMER);
-        }
+        record(cell, group, consumer, !claimed.is_empty())?;
         let mut bytes = Vec::new();
         let mut reply = Reply::new(&mut bytes, form);
         reply.array(3);

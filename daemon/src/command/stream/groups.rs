@@ -1,21 +1,18 @@
 //! Groups of consumers, each of which gets every entry of a stream once, spread over its consumers.
 //!
-//! They are entries of the stream's second tree, in this order:
-//!
-//! ```text
-//!  | 1 | group |                                     last name given to it; how many entries there were up to it: 8
-//!  | 2 | length of the group's name: 2 | group | name |        an entry that a consumer has not acknowledged: when and how often it was given, the consumer
-//!  | 3 | length of the group's name: 2 | group | consumer |    when it was seen
-//! ```
+//! They are entries of the stream's second tree (`layout.rs`).
 
 use crate::client::session::Session;
-use std::ops::Range;
 
 use corering_engine::{Direction, Edit, Error, Tree};
 
 use super::counts::Progress;
 use super::id::StreamId;
+use super::layout::{
+    ACTIVE_TIMES, CONSUMERS, DELIVERY_ORDER, GROUPS, OPEN, beginning_with, numbers, prefix, put_numbers, remove_all,
+};
 use super::streams::{FACTS, State, row};
+use super::{delivery_order, identity};
 use crate::command::args::integer;
 use crate::command::help::reply_help;
 use crate::command::spec::{Access, Command, Flags, Group, Handler, Keys};
@@ -70,36 +67,15 @@ fn group_help(session: &mut Session, _: Request<'_>) -> Outcome {
 
 // -- How they are kept
 
-const GROUPS: u8 = 1;
-const OPEN: u8 = 2;
-const CONSUMERS: u8 = 3;
-
 fn group_key(group: &[u8]) -> Vec<u8> {
     [&[GROUPS][..], group].concat()
-}
-
-/// What the keys of a group's open entries, or of its consumers, begin with.
-fn prefix(what: u8, group: &[u8]) -> Vec<u8> {
-    [&[what][..], &(group.len() as u16).to_be_bytes(), group].concat()
-}
-
-/// Places of the keys with this beginning.
-fn beginning_with(facts: &Tree<'_>, prefix: &[u8]) -> Result<Range<u64>, Error> {
-    let end = match prefix.iter().rposition(|byte| *byte != u8::MAX) {
-        Some(last) => {
-            let mut end = prefix[..=last].to_vec();
-            end[last] += 1;
-            facts.rank(&end)?.0
-        }
-        None => facts.len(),
-    };
-    Ok(facts.rank(prefix)?.0..end)
 }
 
 /// An entry that a consumer has not acknowledged.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Open {
     pub id: StreamId,
+    /// The time of its last delivery; of a released entry, its rank among those.
     pub since_ms: u64,
     /// So often it was given.
     pub count: u64,
@@ -107,6 +83,34 @@ pub struct Open {
 }
 
 impl Open {
+    /// Ranks of released entries are below this, which as a time is in February 1970.
+    pub const RELEASED_END: u64 = 1 << 32;
+    pub const COUNT_MAX: u64 = i64::MAX as u64;
+
+    /// Whether `XNACK` has taken it from its consumer.
+    pub fn is_released(&self) -> bool {
+        self.consumer.is_empty() && self.since_ms < Open::RELEASED_END
+    }
+
+    pub fn belongs_to(&self, consumer: &[u8]) -> bool {
+        self.consumer == consumer && !self.is_released()
+    }
+
+    /// The time of its last delivery; 0 if it is released.
+    pub fn delivered_ms(&self) -> u64 {
+        if self.is_released() { 0 } else { self.since_ms }
+    }
+
+    /// A released entry has been idle for any time.
+    pub fn is_idle_for(&self, min_ms: u64, now_ms: u64) -> bool {
+        self.is_released() || now_ms.saturating_sub(self.since_ms) >= min_ms
+    }
+
+    /// Its delivery count after so many more deliveries.
+    pub fn count_after(&self, deliveries: u64) -> u64 {
+        self.count.saturating_add(deliveries).min(Open::COUNT_MAX)
+    }
+
     fn decode(id: StreamId, value: &[u8]) -> Open {
         let (numbers, consumer) = value.split_at(16.min(value.len()));
         let (since, count) = numbers.split_at(8.min(numbers.len()));
@@ -116,11 +120,19 @@ impl Open {
 
     pub fn save(&self, stream: &mut Edit<'_>, group: &[u8]) -> Result<(), Error> {
         let value = [&self.since_ms.to_le_bytes()[..], &self.count.to_le_bytes(), &self.consumer].concat();
-        stream.put(FACTS, &open_key(group, self.id), &value).map(drop)
+        let before_ms = stream.put(FACTS, &open_key(group, self.id), &value)?.map(|before| numbers::<1>(&before)[0]);
+        delivery_order::update(stream, group, self.id, before_ms, Some(self.since_ms))
     }
 }
 
-pub fn open_key(group: &[u8], id: StreamId) -> Vec<u8> {
+/// Returns whether the entry was pending.
+pub fn remove_open(stream: &mut Edit<'_>, group: &[u8], id: StreamId) -> Result<bool, Error> {
+    let before_ms = stream.remove(FACTS, &open_key(group, id))?.map(|before| numbers::<1>(&before)[0]);
+    delivery_order::update(stream, group, id, before_ms, None)?;
+    Ok(before_ms.is_some())
+}
+
+fn open_key(group: &[u8], id: StreamId) -> Vec<u8> {
     [&prefix(OPEN, group)[..], &id.to_bytes()].concat()
 }
 
@@ -167,6 +179,43 @@ pub fn saw(stream: &mut Edit<'_>, group: &[u8], consumer: &[u8], now_ms: u64) ->
     Ok(stream.put(FACTS, &consumer_key(group, consumer), &now_ms.to_le_bytes())?.is_none())
 }
 
+fn active_key(group: &[u8], consumer: &[u8]) -> Vec<u8> {
+    [&prefix(ACTIVE_TIMES, group)[..], consumer].concat()
+}
+
+/// Stored as the active time of a consumer that was never delivered an entry.
+const NEVER: u64 = u64::MAX;
+/// A consumer that polls in vain is recorded at most this often, since each time costs a commit.
+const SEEN_RESOLUTION_MS: u64 = 25;
+
+/// When a consumer, which was last seen at `seen_ms`, was last delivered a pending entry.
+pub fn active_ms(facts: &Tree<'_>, group: &[u8], consumer: &[u8], seen_ms: u64) -> Result<Option<u64>, Error> {
+    let [active_ms] = facts.get(&active_key(group, consumer))?.map_or([seen_ms], numbers);
+    Ok(Some(active_ms).filter(|active_ms| *active_ms != NEVER))
+}
+
+/// Records a consumer's attempt to read or claim, and creates the consumer if needed. Returns whether it is new.
+pub fn record_attempt(
+    stream: &mut Edit<'_>,
+    group: &[u8],
+    consumer: &[u8],
+    now_ms: u64,
+    has_received: bool,
+) -> Result<bool, Error> {
+    let active_key = active_key(group, consumer);
+    if has_received {
+        stream.remove(FACTS, &active_key)?;
+        return saw(stream, group, consumer, now_ms);
+    }
+    match stream.tree(FACTS).get(&consumer_key(group, consumer))?.map(numbers) {
+        Some([seen_ms]) if seen_ms.abs_diff(now_ms) < SEEN_RESOLUTION_MS => return Ok(false),
+        Some(seen_ms) if stream.tree(FACTS).get(&active_key)?.is_none() => put_numbers(stream, &active_key, seen_ms)?,
+        Some(_) => {}
+        None => put_numbers(stream, &active_key, [NEVER])?,
+    }
+    saw(stream, group, consumer, now_ms)
+}
+
 /// What is told of a new consumer, whatever made it.
 pub const NEW_CONSUMER: &str = "xgroup-createconsumer";
 
@@ -186,6 +235,7 @@ pub fn progress(facts: &Tree<'_>, group: &[u8]) -> Result<Option<Progress>, Erro
 }
 
 pub fn set_progress(stream: &mut Edit<'_>, group: &[u8], progress: Progress) -> Result<(), Error> {
+    identity::ensure(stream)?;
     stream.put(FACTS, &group_key(group), &progress.to_bytes()).map(drop)
 }
 
@@ -295,9 +345,8 @@ fn destroy<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
             if stream.remove(FACTS, &group_key(group))?.is_none() {
                 return Ok(Answer::Integer(0));
             }
-            for what in [OPEN, CONSUMERS] {
-                let all = beginning_with(&stream.tree(FACTS), &prefix(what, group))?;
-                stream.remove_range(FACTS, all)?;
+            for what in [OPEN, CONSUMERS, ACTIVE_TIMES, DELIVERY_ORDER] {
+                remove_all(stream, &prefix(what, group))?;
             }
             Ok(Answer::Integer(1))
         })
@@ -311,7 +360,7 @@ fn create_consumer<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
             let key = consumer_key(request.arg(3), request.arg(4));
             let is_new = stream.tree(FACTS).get(&key)?.is_none();
             if is_new {
-                saw(stream, request.arg(3), request.arg(4), now_ms)?;
+                record_attempt(stream, request.arg(3), request.arg(4), now_ms, false)?;
             }
             Ok(Answer::Integer(i64::from(is_new)))
         })
@@ -323,11 +372,12 @@ fn delete_consumer<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
         cell.edit(STREAM, "xgroup-delconsumer", |stream| {
             let (group, consumer) = (request.arg(3), request.arg(4));
             let open = all_open(&stream.tree(FACTS), group)?;
-            let own: Vec<_> = open.into_iter().filter(|open| open.consumer == consumer).collect();
+            let own: Vec<_> = open.into_iter().filter(|open| open.belongs_to(consumer)).collect();
             for open in &own {
-                stream.remove(FACTS, &open_key(group, open.id))?;
+                remove_open(stream, group, open.id)?;
             }
             stream.remove(FACTS, &consumer_key(group, consumer))?;
+            stream.remove(FACTS, &active_key(group, consumer))?;
             Ok(Answer::Integer(own.len() as i64))
         })
     })

@@ -62,6 +62,10 @@ impl StreamId {
         self::number(ms).zip(number).map(|(ms, number)| StreamId { ms, number }).ok_or(INVALID)
     }
 
+    pub fn parse_all<'a>(texts: impl IntoIterator<Item = &'a [u8]>) -> Result<Vec<StreamId>, CommandError> {
+        texts.into_iter().map(|text| StreamId::parse(text, 0)).collect()
+    }
+
     /// As [`StreamId::parse`]; `-` and `+` are the first and the last name of all.
     pub fn parse_any(text: &[u8], number: u64) -> Result<StreamId, CommandError> {
         match text {
@@ -95,7 +99,7 @@ impl StreamId {
         }
     }
 
-    fn before(self) -> Option<StreamId> {
+    pub fn before(self) -> Option<StreamId> {
         match self.number.checked_sub(1) {
             Some(number) => Some(StreamId { number, ..self }),
             None => self.ms.checked_sub(1).map(|ms| StreamId { ms, number: u64::MAX }),

@@ -4,8 +4,9 @@ use crate::client::session::Session;
 use corering_engine::{Direction, Tree};
 
 use super::counts::{Counts, Progress};
-use super::groups::{Open, PENDING, all_open, consumers, groups, no_group, progress};
+use super::groups::{Open, PENDING, active_ms, all_open, consumers, groups, no_group, progress};
 use super::id::StreamId;
+use super::idempotency;
 use super::streams::{ENTRIES, FACTS, State, reply_entry, row};
 use crate::command::args::integer;
 use crate::command::help::reply_help;
@@ -41,7 +42,8 @@ const XINFO: &[Command] = &[
         .keys(LOOK)
         .usage("<key> [FULL [COUNT <count>]]")
         .summary("Tells of a stream; in full also of its first entries, and of what its groups have not acknowledged.")
-        .differs("There are no radix trees; their numbers are 0."),
+        .differs("There are no radix trees; their numbers are 0. The fields about idempotent producers appear once the stream has used \
+            `IDMP` or `XCFGSET`, and `nacked-count` while it is not 0."),
 ];
 
 fn info_help(session: &mut Session, _: Request<'_>) -> Outcome {
@@ -52,8 +54,8 @@ fn info_help(session: &mut Session, _: Request<'_>) -> Outcome {
 /// Entries, and open ones of each group and consumer, that the long form tells of where nobody says how many.
 const TOLD_AT_MOST: u64 = 10;
 
-fn stream<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
-    let words = request.skip(3);
+fn stream<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let (words, now_ms) = (request.skip(3), asker.wall_ms());
     let is_full = words.arg(0).eq_ignore_ascii_case(b"full");
     let most = match words.len() {
         0 => None,
@@ -70,8 +72,10 @@ fn stream<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
         }
         found.with(STREAM, |stream| {
             let (entries, facts) = (stream.tree(ENTRIES)?, stream.tree(FACTS)?);
-            reply.map(if most.is_some() { 9 } else { 10 });
+            let producers = idempotency::info(&facts, now_ms)?;
+            reply.map(producers.len() + if most.is_some() { 9 } else { 10 });
             reply_facts(&entries, &State::of(&facts)?, reply)?;
+            producers.into_iter().for_each(|(name, number)| reply_number(name, number, reply));
             if let Some(most) = most {
                 reply.bulk(b"entries");
                 reply.array(entries.len().min(most) as usize);
@@ -115,6 +119,12 @@ fn reply_number(name: &str, number: u64, reply: &mut Reply<'_>) {
     reply.integer(number as i64);
 }
 
+/// Never is -1.
+fn reply_time(name: &str, ms: Option<u64>, reply: &mut Reply<'_>) {
+    reply.bulk(name.as_bytes());
+    reply.integer(ms.map_or(-1, |ms| ms as i64));
+}
+
 fn reply_id(name: &str, id: StreamId, reply: &mut Reply<'_>) {
     reply.bulk(name.as_bytes());
     reply.bulk(id.to_string().as_bytes());
@@ -137,11 +147,15 @@ fn reply_groups_in_full(entries: &Tree<'_>, facts: &Tree<'_>, most: u64, reply: 
     reply.array(groups.len());
     for (group, progress) in groups {
         let open = all_open(facts, &group)?;
-        reply.map(7);
+        let released = open.iter().filter(|open| open.is_released()).count();
+        reply.map(7 + usize::from(released > 0));
         reply.bulk(b"name");
         reply.bulk(&group);
         reply_progress(counts.settle(entries, progress)?, &counts, reply);
         reply_number("pel-count", open.len() as u64, reply);
+        if released > 0 {
+            reply_number("nacked-count", released as u64, reply);
+        }
         reply.bulk(b"pending");
         let told = &open[..open.len().min(most.try_into().unwrap_or(usize::MAX))];
         reply.array(told.len());
@@ -150,12 +164,12 @@ fn reply_groups_in_full(entries: &Tree<'_>, facts: &Tree<'_>, most: u64, reply: 
         reply.bulk(b"consumers");
         reply.array(consumers.len());
         for (consumer, seen_ms) in consumers {
-            let own: Vec<&Open> = open.iter().filter(|open| open.consumer == consumer).collect();
+            let own: Vec<&Open> = open.iter().filter(|open| open.belongs_to(&consumer)).collect();
             reply.map(5);
             reply.bulk(b"name");
             reply.bulk(&consumer);
             reply_number("seen-time", seen_ms, reply);
-            reply_number("active-time", active_ms(own.iter().copied(), seen_ms), reply);
+            reply_time("active-time", active_ms(facts, &group, &consumer, seen_ms)?, reply);
             reply_number("pel-count", own.len() as u64, reply);
             reply.bulk(b"pending");
             let told = &own[..own.len().min(most.try_into().unwrap_or(usize::MAX))];
@@ -166,18 +180,13 @@ fn reply_groups_in_full(entries: &Tree<'_>, facts: &Tree<'_>, most: u64, reply: 
     Ok(())
 }
 
-/// When a consumer was given entries last. That is known of those that it still has; else it is when it was seen.
-fn active_ms<'a>(own: impl Iterator<Item = &'a Open>, seen_ms: u64) -> u64 {
-    own.map(|open| open.since_ms).max().unwrap_or(seen_ms)
-}
-
 fn reply_open(open: &Open, with_consumer: bool, reply: &mut Reply<'_>) {
     reply.array(3 + usize::from(with_consumer));
     reply.bulk(open.id.to_string().as_bytes());
     if with_consumer {
         reply.bulk(&open.consumer);
     }
-    reply.integer(open.since_ms as i64);
+    reply.integer(open.delivered_ms() as i64);
     reply.integer(open.count as i64);
 }
 
@@ -218,10 +227,11 @@ fn info_consumers<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
                 reply.map(4);
                 reply.bulk(b"name");
                 reply.bulk(&consumer);
-                let own = open.iter().filter(|open| open.consumer == consumer);
-                reply_number("pending", own.clone().count() as u64, reply);
+                let own = open.iter().filter(|open| open.belongs_to(&consumer));
+                reply_number("pending", own.count() as u64, reply);
                 reply_number("idle", now_ms.saturating_sub(seen_ms), reply);
-                reply_number("inactive", now_ms.saturating_sub(active_ms(own, seen_ms)), reply);
+                let active_ms = active_ms(&facts, &group, &consumer, seen_ms)?;
+                reply_time("inactive", active_ms.map(|active_ms| now_ms.saturating_sub(active_ms)), reply);
             }
             Ok(())
         })

@@ -1,6 +1,6 @@
 //! Commands on streams: entries in the order of their names, each with fields and values, read by many.
 //!
-//! A stream is two trees: the first has the entries, the second what is known of the stream, and its groups (`groups.rs`).
+//! A stream is two trees: the first has the entries, the second what is known of the stream, and its groups (`layout.rs`).
 
 use crate::step::stretch::{Find, Shape, Stretch};
 use crate::step::wait::Of;
@@ -8,7 +8,9 @@ use corering_engine::{Collection, Direction, Edit, Error, Keyspace, Tree, Tx};
 use std::sync::{Arc, OnceLock};
 
 use super::id::{NewId, StreamId};
+use super::layout::STATE;
 use super::trim::Options;
+use super::{idempotency, identity, references};
 use crate::command::args::integer;
 use crate::command::blocking;
 use crate::command::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
@@ -39,9 +41,10 @@ pub const COMMANDS: &[Command] = &[
         .keys(&[Keys::one(1, Access::RW.or(Access::UPDATE))
             .noted("UPDATE instead of INSERT because of the optional trimming feature")])
         .tips(ANY)
-        .usage("<key> [NOMKSTREAM] [MAXLEN | MINID [= | ~] <threshold> [LIMIT <count>]] * | <id> <field> <value> [<field> <value> ...]")
+        .usage("<key> [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [IDMPAUTO <producer> | IDMP <producer> <message>] [MAXLEN | MINID [= | ~] <threshold> [LIMIT <count>]] * | <id> <field> <value> [<field> <value> ...]")
         .complexity("O(log(N)) where N is the number of entries")
-        .summary("Adds an entry to a stream; answers its name."),
+        .summary("Adds an entry to a stream; answers its name.")
+        .differs("`DUMP` and `MIGRATE` do not carry what `IDMP` has remembered."),
     row("xlen", 2, "5.0.0", READ.or(Flags::FAST), Handler::Short(xlen))
         .keys(LOOK)
         .summary("Returns the number of entries."),
@@ -59,10 +62,21 @@ pub const COMMANDS: &[Command] = &[
         .keys(REMOVE)
         .complexity("O(M log(N)) where M is the number of names given and N that of entries")
         .summary("Removes entries."),
+    row("xdelex", -5, "8.2.0", WRITE.or(Flags::FAST), Handler::Keys(references::xdelex))
+        .keys(REMOVE)
+        .usage("<key> [KEEPREF | DELREF | ACKED] IDS <numids> <id> [<id> ...]")
+        .complexity("O(M G log(N)) where M is the number of IDs, G that of groups and N that of entries")
+        .summary("Deletes entries, with their references in groups (DELREF) or only if all groups have acknowledged them (ACKED)."),
+    row("xcfgset", -2, "8.6.0", WRITE.or(Flags::FAST), Handler::Keys(idempotency::xcfgset))
+        .keys(PUT)
+        .usage("<key> [IDMP-DURATION <seconds>] [IDMP-MAXSIZE <count>]")
+        .summary("Sets for how long, and for how many messages of each producer, XADD detects duplicates.")
+        .differs("Both default to 100; there are no server settings for the defaults."),
     row("xtrim", -4, "5.0.0", WRITE, Handler::Keys(xtrim))
         .keys(REMOVE)
         .tips(ANY)
-        .usage("<key> MAXLEN | MINID [= | ~] <threshold> [LIMIT <count>]")
+        .usage("<key> MAXLEN | MINID [= | ~] <threshold> [LIMIT <count>] [KEEPREF | DELREF | ACKED]")
+        .differs("With `DELREF` or `ACKED`, `LIMIT` counts single entries, not whole nodes.")
         .complexity("O(N) where N is the number of entries removed")
         .summary("Removes the oldest entries, all but so many, or those before a name."),
     row("xsetid", -3, "5.0.0", WRITE_MORE.or(Flags::FAST), Handler::Keys(xsetid))
@@ -80,8 +94,6 @@ pub const COMMANDS: &[Command] = &[
 pub const ENTRIES: usize = 0;
 /// What is known of the stream, and its groups.
 pub const FACTS: usize = 1;
-/// The key of a [`State`] there.
-const STATE: &[u8] = &[0];
 
 /// What a stream remembers of entries that are gone.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -132,6 +144,10 @@ pub fn fields(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> + Clone {
 
 pub fn reply_entry(reply: &mut Reply<'_>, id: &[u8], value: &[u8]) {
     reply.array(2);
+    reply_id_and_fields(reply, id, value);
+}
+
+pub fn reply_id_and_fields(reply: &mut Reply<'_>, id: &[u8], value: &[u8]) {
     reply.bulk(StreamId::from_bytes(id).to_string().as_bytes());
     let fields = fields(value);
     reply.array(fields.clone().count());
@@ -163,8 +179,8 @@ fn new_id(wanted: NewId, last: StreamId, now_ms: u64) -> Result<StreamId, Comman
         .ok_or(CommandError::fixed("ERR The ID specified in XADD is equal or smaller than the target stream top item"))
 }
 
-fn xadd<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
-    let Options { trim, only_present, id } = Options::parse(request, true)?;
+fn xadd<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let Options { trim, only_present, message, id } = Options::parse(request, true, asker.settings())?;
     let fields = |at: usize| request.len() - at - 1;
     let Some((wanted, at)) = id.filter(|(_, at)| fields(*at) > 0 && fields(*at).is_multiple_of(2)) else {
         return Err(CommandError::arity("xadd"));
@@ -177,26 +193,49 @@ fn xadd<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
             return Ok(Answer::Null);
         }
         let now_ms = cell.now_ms();
+        if let Some(message) = message
+            && let (Some(id), _) = cell.edit_quietly(STREAM, |stream| Ok(message.find_duplicate(stream, now_ms)?))?
+        {
+            return Ok(Answer::Bulk(id.to_string().into_bytes()));
+        }
         let id = cell.edit(STREAM, "xadd", |stream| {
             let state = State::of(&stream.tree(FACTS))?;
             let id = new_id(wanted, state.last, now_ms)?;
             stream.put(ENTRIES, &id.to_bytes(), &encode(request.skip(at + 1).iter()))?;
             State { last: id, added: state.added + 1, ..state }.save(stream)?;
+            if state.added == 0 {
+                identity::ensure(stream)?;
+            }
+            if let Some(message) = message {
+                message.remember(stream, id, now_ms)?;
+            }
             Ok(id)
         })?;
         if let Some(trim) = trim {
-            cell.edit(STREAM, "xtrim", |stream| Ok(trim.run(stream)?))?;
+            trim.run(cell)?;
         }
         Ok(Answer::Bulk(id.to_string().into_bytes()))
     })
 }
 
-fn xtrim<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
-    let trim = Options::parse(request, false)?.trim;
+fn xtrim<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let trim = Options::parse(request, false, asker.settings())?.trim;
     Work::update_collection(request.arg(1), move |cell| {
         let (Some(trim), true) = (trim, cell.get()?.is_some()) else { return Ok(Answer::Integer(0)) };
-        cell.edit(STREAM, "xtrim", |stream| Ok(Answer::Integer(trim.run(stream)?)))
+        trim.run(cell).map(Answer::Integer)
     })
+}
+
+/// Returns whether the stream had the entry.
+pub fn delete_entry(stream: &mut Edit<'_>, id: StreamId) -> Result<bool, Error> {
+    if stream.remove(ENTRIES, &id.to_bytes())?.is_none() {
+        return Ok(false);
+    }
+    let state = State::of(&stream.tree(FACTS))?;
+    if id > state.deleted {
+        State { deleted: id, ..state }.save(stream)?;
+    }
+    Ok(true)
 }
 
 fn xdel<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
@@ -205,17 +244,9 @@ fn xdel<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
             return Ok(Answer::Integer(0));
         }
         cell.edit(STREAM, "xdel", |stream| {
-            let ids = request.skip(2).iter().map(|id| StreamId::parse(id, 0)).collect::<Result<Vec<_>, _>>()?;
-            let (mut gone, state) = (0, State::of(&stream.tree(FACTS))?);
-            let mut deleted = state.deleted;
-            for id in ids {
-                if stream.remove(ENTRIES, &id.to_bytes())?.is_some() {
-                    gone += 1;
-                    deleted = deleted.max(id);
-                }
-            }
-            if gone > 0 {
-                State { deleted, ..state }.save(stream)?;
+            let mut gone = 0;
+            for id in StreamId::parse_all(request.skip(2).iter())? {
+                gone += i64::from(delete_entry(stream, id)?);
             }
             Ok(Answer::Integer(gone))
         })
@@ -341,6 +372,8 @@ pub struct ReadOptions<'a> {
     /// Milliseconds to wait; 0: for ever.
     pub block_ms: Option<u64>,
     pub no_ack: bool,
+    /// Pending entries that have been idle for so long are claimed first.
+    pub claim_ms: Option<u64>,
     /// A group and its consumer.
     pub group: Option<(&'a [u8], &'a [u8])>,
     pub keys: Vec<&'a [u8]>,
@@ -355,7 +388,7 @@ impl<'a> ReadOptions<'a> {
             if is_group { Ok(()) } else { Err(CommandError::text(text)) }
         };
         let (count, keys, ids) = (u64::MAX, Vec::new(), Vec::new());
-        let mut options = ReadOptions { count, block_ms: None, no_ack: false, group: None, keys, ids };
+        let mut options = ReadOptions { count, block_ms: None, no_ack: false, claim_ms: None, group: None, keys, ids };
         let mut at = 1;
         while at < request.len() {
             let more = request.len() - at - 1;
@@ -363,9 +396,10 @@ impl<'a> ReadOptions<'a> {
                 b"streams" if more > 0 => {
                     let rest: Vec<&[u8]> = request.skip(at + 1).iter().collect();
                     if !rest.len().is_multiple_of(2) {
-                        return Err(CommandError::fixed(
-                            "ERR Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified.",
-                        ));
+                        let (name, sign) = if is_group { ("xreadgroup", '>') } else { ("xread", '$') };
+                        return Err(CommandError::text(format!(
+                            "ERR Unbalanced '{name}' list of streams: for each stream key an ID or '{sign}' must be specified."
+                        )));
                     }
                     options.keys = rest[..rest.len() / 2].to_vec();
                     options.ids = rest[rest.len() / 2..].to_vec();
@@ -381,6 +415,14 @@ impl<'a> ReadOptions<'a> {
                     let ms = integer(request.arg(at + 1)).map_err(|_| not_an_integer)?;
                     let ms = u64::try_from(ms).map_err(|_| CommandError::fixed("ERR timeout is negative"))?;
                     options.block_ms = Some(ms);
+                    at += 1;
+                }
+                b"claim" if more > 0 => {
+                    only_of_group("CLAIM")?;
+                    let not_an_integer = CommandError::fixed("ERR min-idle-time is not an integer or out of range");
+                    let ms = u64::try_from(integer(request.arg(at + 1)).map_err(|_| not_an_integer)?);
+                    let negative = CommandError::fixed("ERR min-idle-time must be a positive integer");
+                    options.claim_ms = Some(ms.map_err(|_| negative)?);
                     at += 1;
                 }
                 b"group" if more > 1 => {
@@ -428,19 +470,27 @@ enum Behind {
     Id(Result<StreamId, CommandError>),
     /// What was the last entry at the first look. Those who look later know it.
     Last(Arc<OnceLock<StreamId>>),
+    /// As `Last`, but just before the last entry that the stream still has, so that this one is read.
+    BeforeLast(Arc<OnceLock<StreamId>>),
 }
 
 impl Behind {
     fn of(&self, stream: &Collection<'_>) -> Result<StreamId, CommandError> {
         match self {
             Behind::Id(id) => id.clone(),
-            Behind::Last(last) => match last.get() {
-                Some(last) => Ok(*last),
-                None => {
-                    let now = State::of(&stream.tree(FACTS)?)?.last;
-                    Ok(*last.get_or_init(|| now))
+            Behind::Last(known) | Behind::BeforeLast(known) => {
+                if let Some(id) = known.get() {
+                    return Ok(*id);
                 }
-            },
+                let entries = stream.tree(ENTRIES)?;
+                let id = match (self, entries.len().checked_sub(1)) {
+                    (Behind::BeforeLast(_), Some(last)) => {
+                        entries.at(last)?.and_then(|(id, _)| StreamId::from_bytes(id).before()).unwrap_or_default()
+                    }
+                    _ => State::of(&stream.tree(FACTS)?)?.last,
+                };
+                Ok(*known.get_or_init(|| id))
+            }
         }
     }
 }
@@ -455,6 +505,7 @@ fn xread<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
                 "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.",
             ))),
             b"$" => Behind::Last(Arc::default()),
+            b"+" => Behind::BeforeLast(Arc::default()),
             id => Behind::Id(StreamId::parse(id, 0)),
         };
         wanted.push((key.to_vec(), behind));
@@ -471,9 +522,9 @@ fn xread<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
             let entries = read_behind(tx, keyspace, key, behind, count, form)?;
             streams.extend(entries.map(|entries| (key.clone(), entries)));
         }
-        Ok((!streams.is_empty()).then(|| (reply_streams(&streams, form), Vec::new())))
+        Ok(((!streams.is_empty()).then(|| reply_streams(&streams, form)), Vec::new()))
     };
-    blocking::read(asker, options.keys, false, options.block_ms, read)
+    blocking::read(asker, options.keys, None, options.block_ms, read)
 }
 
 /// The entries behind a name, as they are replied; none if there are none.

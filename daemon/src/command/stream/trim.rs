@@ -1,19 +1,18 @@
 //! What XADD and XTRIM say about old entries, and its execution.
 
-use corering_engine::{Edit, Error, Tree};
+use corering_engine::{Edit, Error};
 
 use super::id::{NewId, StreamId};
-use super::streams::{ENTRIES, FACTS, State};
+use super::idempotency::Message;
+use super::nodes::{self, NodeLimits};
+use super::references::{Policy, References};
+use super::streams::{ENTRIES, FACTS};
 use crate::command::args::integer;
+use crate::config::Settings;
 use crate::resp::Request;
+use crate::step::cell::Cell;
 use crate::step::errors::CommandError;
-
-/// Behind `~` entries go by whole nodes, of so many entries and about so many bytes as Redis has them: clients rely on
-/// that a few more than they asked for may stay, and on that it costs little.
-const NODE_ENTRIES: u64 = 100;
-const NODE_BYTES: u64 = 4096;
-/// So many entries go at most behind `~`, unless LIMIT says otherwise.
-const LIMIT: u64 = 100 * NODE_ENTRIES;
+use crate::step::found::STREAM;
 
 /// Which of the oldest entries go.
 #[derive(Clone, Copy, Debug)]
@@ -25,8 +24,11 @@ enum What {
 #[derive(Clone, Copy, Debug)]
 pub struct Trim {
     what: What,
-    /// By whole nodes, and no more than so many entries; 0: however many.
-    about: Option<u64>,
+    policy: Policy,
+    /// With `~`, only whole nodes are removed.
+    nodes: Option<NodeLimits>,
+    /// The most entries to remove.
+    limit: u64,
 }
 
 /// What stands before the fields of an XADD, or behind the key of an XTRIM.
@@ -34,14 +36,15 @@ pub struct Trim {
 pub struct Options {
     pub trim: Option<Trim>,
     pub only_present: bool,
+    pub message: Option<Message>,
     /// The name of the new entry, and where it stands.
     pub id: Option<(NewId, usize)>,
 }
 
 impl Options {
-    pub fn parse(request: Request<'_>, is_add: bool) -> Result<Options, CommandError> {
+    pub fn parse(request: Request<'_>, is_add: bool, settings: &Settings) -> Result<Options, CommandError> {
         let (mut options, mut what, mut is_about, mut limit) = (Options::default(), None, false, None);
-        let mut at = 2;
+        let (mut policy, mut producer, mut at) = (None, None, 2);
         while let Some(word) = request.get(at) {
             let has_more = at + 1 < request.len();
             match word.to_ascii_lowercase().as_slice() {
@@ -72,8 +75,25 @@ impl Options {
                     limit = Some(given.map_err(|_| CommandError::fixed("ERR The LIMIT argument must be >= 0."))?);
                 }
                 b"nomkstream" if is_add => options.only_present = true,
+                option @ (b"idmp" | b"idmpauto")
+                    if is_add && at + 1 + usize::from(option == b"idmp") < request.len() =>
+                {
+                    if producer.is_some() {
+                        return Err(CommandError::fixed("ERR syntax error, IDMP/IDMPAUTO specified multiple times"));
+                    }
+                    let (name, id) = (request.arg(at + 1), (option == b"idmp").then(|| request.arg(at + 2)));
+                    check_producer(name, id)?;
+                    producer = Some((name, id));
+                    at += 1 + usize::from(id.is_some());
+                }
+                _ if policy.is_none() && Policy::parse(word).is_some() => policy = Policy::parse(word),
                 _ if is_add => {
                     options.id = Some((NewId::parse(word)?, at));
+                    if producer.is_some() {
+                        return Err(CommandError::fixed(
+                            "ERR syntax error, IDMP/IDMPAUTO can be used only with auto-generated IDs",
+                        ));
+                    }
                     break;
                 }
                 _ => return Err(CommandError::SYNTAX),
@@ -91,38 +111,69 @@ impl Options {
         if limit.is_some() && !is_about {
             return Err(CommandError::fixed("ERR syntax error, LIMIT cannot be used without the special ~ option"));
         }
-        options.trim = what.map(|what| Trim { what, about: is_about.then(|| limit.unwrap_or(LIMIT)) });
+        let nodes = is_about.then(|| NodeLimits::of(settings));
+        let limit = limit.or(nodes.map(NodeLimits::default_trim_limit)).filter(|limit| *limit > 0).unwrap_or(u64::MAX);
+        options.trim = what.map(|what| Trim { what, policy: policy.unwrap_or_default(), nodes, limit });
+        options.message = producer.zip(options.id).map(|((producer, id), (_, at))| match id {
+            Some(id) => Message::named(producer, id),
+            None => Message::by_content(producer, request.skip(at + 1)),
+        });
         Ok(options)
     }
 }
 
+/// Checks the arguments of IDMP, which has an `id`, or of IDMPAUTO.
+fn check_producer(producer: &[u8], id: Option<&[u8]>) -> Result<(), CommandError> {
+    Err(CommandError::fixed(match (producer, id) {
+        ([], None) => "ERR syntax error, IDMPAUTO requires a non-empty producer ID",
+        ([], Some(_)) => "ERR syntax error, IDMP requires a non-empty producer ID",
+        (_, Some([])) => "ERR syntax error, IDMP requires a non-empty idempotent ID",
+        _ => return Ok(()),
+    }))
+}
+
 impl Trim {
-    /// So many of the oldest entries go.
-    fn gone(self, entries: &Tree<'_>, state: &State) -> Result<u64, Error> {
-        let gone = match self.what {
+    /// Returns the number of entries removed.
+    pub fn run(self, cell: &mut Cell<'_, '_>) -> Result<i64, CommandError> {
+        let (removed, _) = cell.edit_quietly(STREAM, |stream| Ok(self.remove(stream)?))?;
+        if removed > 0 {
+            cell.tell_of(STREAM, "xtrim");
+        }
+        Ok(removed as i64)
+    }
+
+    fn remove(self, stream: &mut Edit<'_>) -> Result<u64, Error> {
+        let entries = stream.tree(ENTRIES);
+        let excess = match self.what {
             What::ToLen(len) => entries.len().saturating_sub(len),
             What::Before(id) => entries.rank(&id.to_bytes())?.0,
         };
-        let (Some(limit), Some((_, first))) = (self.about, entries.at(0)?) else { return Ok(gone) };
-        let node = (NODE_BYTES / (first.len() as u64).max(1)).clamp(1, NODE_ENTRIES);
-        let limit = if limit == 0 { u64::MAX } else { limit };
-        // The first node ends where it would if nothing had been removed from its middle; the last one is not full.
-        let before = state.added.saturating_sub(entries.len());
-        let (mut whole, mut end) = (0, (node - before % node).min(entries.len()));
-        while end <= gone && end <= limit && end > whole {
-            whole = end;
-            end = (end + node).min(entries.len());
+        match (excess.min(self.limit), self.policy, self.nodes) {
+            (0, ..) => Ok(0),
+            (most, Policy::KeepRef, Some(limits)) => nodes::trim(stream, most, limits),
+            (most, Policy::KeepRef, None) => stream.remove_range(ENTRIES, 0..most).map(|()| most),
+            (most, Policy::DelRef | Policy::Acked, _) => self.remove_one_by_one(stream, most),
         }
-        Ok(whole)
     }
 
-    /// Says how many went.
-    pub fn run(self, stream: &mut Edit<'_>) -> Result<i64, Error> {
-        let state = State::of(&stream.tree(FACTS))?;
-        let gone = self.gone(&stream.tree(ENTRIES), &state)?;
-        if gone > 0 {
-            stream.remove_range(ENTRIES, 0..gone)?;
+    /// Removes up to `most` entries, and looks at the groups for each.
+    fn remove_one_by_one(self, stream: &mut Edit<'_>, most: u64) -> Result<u64, Error> {
+        let (references, mut kept, mut removed) = (References::of(&stream.tree(FACTS))?, 0, 0);
+        while removed < most {
+            let Some(id) = stream.tree(ENTRIES).at(kept)?.map(|(id, _)| StreamId::from_bytes(id)) else { break };
+            let is_undelivered = self.policy == Policy::Acked && id > references.delivered;
+            if is_undelivered || matches!(self.what, What::Before(end) if id >= end) {
+                break;
+            }
+            if self.policy == Policy::DelRef {
+                references.remove(stream, id)?;
+            } else if references.need(&stream.tree(FACTS), id)? {
+                kept += 1;
+                continue;
+            }
+            stream.remove_at(ENTRIES, kept)?;
+            removed += 1;
         }
-        Ok(gone as i64)
+        Ok(removed)
     }
 }

@@ -33,7 +33,8 @@ pub const COMMANDS: &[Command] = &[
     row("getbit", 3, "2.2.0", READ.or(Flags::FAST), Handler::Short(getbit)).keys(GET).summary("Returns a bit."),
     row("bitcount", -2, "2.6.0", READ, Handler::Keys(bitcount))
         .keys(GET)
-        .usage("<key> [<start> <end> [BYTE | BIT]]")
+        .usage("<key> [<start> [<end> [BYTE | BIT]]]")
+        .differs("`<end>` may be left out, as in Valkey.")
         .complexity(ALL)
         .summary("Counts the bits that are set."),
     row("bitpos", -3, "2.8.7", READ, Handler::Keys(bitpos))
@@ -46,7 +47,7 @@ pub const COMMANDS: &[Command] = &[
             Keys::one(2, Access::OW.or(Access::UPDATE)),
             Keys { first: 3, ..Keys::all(1, Access::RO.or(Access::ACCESS)) },
         ])
-        .usage("AND | OR | XOR | NOT <destkey> <key> [<key> ...]")
+        .usage("AND | OR | XOR | NOT | DIFF | DIFF1 | ANDOR | ONE <destkey> <key> [<key> ...]")
         .complexity("O(N) where N is the length of all strings")
         .summary("Puts into a key what the bits of others together are."),
     row("bitfield", -2, "3.2.0", WRITE, Handler::Keys(bitfield))
@@ -142,23 +143,38 @@ fn getbit<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     })
 }
 
-/// Bits between two places, both included, as BITCOUNT and BITPOS say them. Places are of bytes unless the last word says otherwise.
-fn stretch(words: Request<'_>, len: usize) -> Result<std::ops::Range<u64>, CommandError> {
-    let whole = len as u64 * 8;
-    if words.is_empty() {
-        return Ok(0..whole);
+/// A range as BITCOUNT and BITPOS take it: both ends are included, and count from the end of the string where negative.
+#[derive(Clone, Copy)]
+struct BitRange {
+    start: i64,
+    end: Option<i64>,
+    /// The bits that one position stands for.
+    unit: u64,
+}
+
+impl BitRange {
+    /// `[start [end [BYTE | BIT]]]`. BITPOS reports a wrong unit before a wrong end, BITCOUNT after it.
+    fn parse(words: Request<'_>, checks_unit_first: bool) -> Result<BitRange, CommandError> {
+        if words.len() > 3 {
+            return Err(CommandError::SYNTAX);
+        }
+        let start = words.get(0).map_or(Ok(0), integer)?;
+        let end = words.get(1).map(integer).transpose();
+        let unit = match words.get(2).map(<[u8]>::to_ascii_lowercase).as_deref() {
+            None | Some(b"byte") => 8,
+            Some(b"bit") => 1,
+            Some(_) => return Err(end.err().filter(|_| !checks_unit_first).unwrap_or(CommandError::SYNTAX)),
+        };
+        Ok(BitRange { start, end: end?, unit })
     }
-    let start = integer(words.arg(0))?;
-    let end = if words.len() > 1 { integer(words.arg(1))? } else { -1 };
-    let unit = match words.get(2).map(<[u8]>::to_ascii_lowercase).as_deref() {
-        None | Some(b"byte") => 8,
-        Some(b"bit") => 1,
-        Some(_) => return Err(CommandError::SYNTAX),
-    };
-    let count = (whole / unit) as i64;
-    let place = |at: i64| if at < 0 { at.saturating_add(count).max(0) } else { at };
-    let (start, end) = (place(start), place(end).min(count - 1));
-    if start > end { Ok(0..0) } else { Ok(start as u64 * unit..(end as u64 + 1) * unit) }
+
+    /// Its bits in a string of `len` bytes.
+    fn bits(self, len: usize) -> std::ops::Range<u64> {
+        let count = (len as u64 * 8 / self.unit) as i64;
+        let place = |at: i64| if at < 0 { at.saturating_add(count).max(0) } else { at };
+        let (start, end) = (place(self.start), place(self.end.unwrap_or(-1)).min(count - 1));
+        if start > end { 0..0 } else { start as u64 * self.unit..(end as u64 + 1) * self.unit }
+    }
 }
 
 /// The bytes that a stretch of bits touches; those of its first and last byte that do not belong to it are `outside`.
@@ -172,22 +188,12 @@ fn masked(bytes: &[u8], bits: &std::ops::Range<u64>, outside: u8) -> impl Iterat
 }
 
 fn bitcount<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
-    let kept = KeptRequest::new(request.skip(1));
+    let range = BitRange::parse(request.skip(2), false)?;
+    // Both counted from the end, and the wrong way round: nothing, also where they lie before the string, unlike for BITPOS.
+    let is_reversed = range.start < 0 && range.end.is_some_and(|end| end < range.start);
     Work::look(request.arg(1), move |found, reply| {
-        if found.value.is_none() {
-            reply.integer(0);
-            return Ok(());
-        }
-        let (bytes, words) = (found.string()?, kept.request().skip(1));
-        if words.len() == 1 || words.len() > 3 {
-            return Err(CommandError::SYNTAX);
-        }
-        // Both counted from the end, and the wrong way round: nothing, also where they lie before the string, unlike for BITPOS.
-        let reversed = !words.is_empty() && {
-            let (start, end) = (integer(words.arg(0))?, integer(words.arg(1))?);
-            start < 0 && end < 0 && start > end
-        };
-        let bits = if reversed { 0..0 } else { stretch(words, bytes.len())? };
+        let bytes = found.string()?;
+        let bits = if is_reversed { 0..0 } else { range.bits(bytes.len()) };
         let mut ones = 0;
         for part in parts(bits) {
             ones += masked(&bytes.read(bytes_of(&part))?, &part, 0).map(u8::count_ones).sum::<u32>() as i64;
@@ -203,18 +209,15 @@ fn bitpos<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
         1 => true,
         _ => return Err(CommandError::fixed("ERR The bit argument must be 1 or 0.")),
     };
-    let kept = KeptRequest::new(request.skip(1));
+    let range = BitRange::parse(request.skip(3), true)?;
     Work::look(request.arg(1), move |found, reply| {
         if found.value.is_none() {
             // As if it was zeros without end.
             reply.integer(if on { -1 } else { 0 });
             return Ok(());
         }
-        let (bytes, words) = (found.string()?, kept.request().skip(2));
-        if words.len() > 3 {
-            return Err(CommandError::SYNTAX);
-        }
-        let bits = stretch(words, bytes.len())?;
+        let bytes = found.string()?;
+        let bits = range.bits(bytes.len());
         let skipped = if on { 0 } else { 0xff };
         for part in parts(bits.clone()) {
             let read = bytes.read(bytes_of(&part))?;
@@ -225,7 +228,7 @@ fn bitpos<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
             }
         }
         // Behind a string whose end nobody named there are zeros.
-        reply.integer(if !on && words.len() < 2 && !bits.is_empty() { bytes.len() as i64 * 8 } else { -1 });
+        reply.integer(if !on && range.end.is_none() && !bits.is_empty() { bytes.len() as i64 * 8 } else { -1 });
         Ok(())
     })
 }
@@ -236,6 +239,56 @@ enum Together {
     Or,
     Xor,
     Not,
+    /// Set in the first source and in no other.
+    Diff,
+    /// Set in another source, but not in the first.
+    Diff1,
+    /// Set in the first source and in another.
+    AndOr,
+    /// Set in exactly one source.
+    One,
+}
+
+impl Together {
+    /// The result is as long as the longest source; the others are padded with zeros.
+    fn apply(self, first: &[u8], others: &[&[u8]]) -> Vec<u8> {
+        let len = others.iter().map(|source| source.len()).fold(first.len(), usize::max);
+        let merge = |into: &mut [u8], source: &[u8], f: fn(u8, u8) -> u8| {
+            let padded = source.iter().copied().chain(std::iter::repeat(0));
+            into.iter_mut().zip(padded).for_each(|(byte, other)| *byte = f(*byte, other));
+        };
+        let fold = |start: &[u8], f| {
+            let mut result = start.to_vec();
+            result.resize(len, 0);
+            others.iter().for_each(|source| merge(&mut result, source, f));
+            result
+        };
+        let with_any_other = |f| {
+            let mut result = fold(&[], |a, b| a | b);
+            merge(&mut result, first, f);
+            result
+        };
+        match self {
+            Together::And => fold(first, |a, b| a & b),
+            Together::Or => fold(first, |a, b| a | b),
+            Together::Xor => fold(first, |a, b| a ^ b),
+            Together::Not => first.iter().map(|byte| !byte).collect(),
+            Together::Diff => with_any_other(|other, first| first & !other),
+            Together::Diff1 => with_any_other(|other, first| other & !first),
+            Together::AndOr => with_any_other(|other, first| first & other),
+            Together::One => {
+                let (mut once, mut again) = (vec![0; len], vec![0; len]);
+                for source in others.iter().chain([&first]) {
+                    for ((once, again), byte) in once.iter_mut().zip(&mut again).zip(*source) {
+                        *again |= *once & byte;
+                        *once |= byte;
+                    }
+                }
+                merge(&mut once, &again, |once, again| once & !again);
+                once
+            }
+        }
+    }
 }
 
 fn bitop<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
@@ -244,10 +297,18 @@ fn bitop<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
         b"or" => Together::Or,
         b"xor" => Together::Xor,
         b"not" => Together::Not,
+        b"diff" => Together::Diff,
+        b"diff1" => Together::Diff1,
+        b"andor" => Together::AndOr,
+        b"one" => Together::One,
         _ => return Err(CommandError::SYNTAX),
     };
     if how == Together::Not && request.len() != 4 {
         return Err(CommandError::fixed("ERR BITOP NOT must be called with a single source key."));
+    }
+    if matches!(how, Together::Diff | Together::Diff1 | Together::AndOr) && request.len() < 5 {
+        let name = String::from_utf8_lossy(request.arg(1)).to_ascii_uppercase();
+        return Err(CommandError::text(format!("ERR BITOP {name} must be called with at least two source keys.")));
     }
     let (keyspace, kept) = (asker.keyspace(), KeptRequest::new(request));
     let keys: Vec<&[u8]> = request.skip(2).iter().collect();
@@ -263,20 +324,8 @@ fn bitop<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
                 found => sources.push(found.map_or(&[][..], |value| value.bytes)),
             }
         }
-        let len = sources.iter().map(|source| source.len()).max().unwrap_or(0);
-        let mut result = vec![0; len];
-        for (i, source) in sources.iter().enumerate() {
-            let padded = source.iter().copied().chain(std::iter::repeat(0));
-            for (byte, other) in result.iter_mut().zip(padded) {
-                *byte = match how {
-                    Together::Not => !other,
-                    _ if i == 0 => other,
-                    Together::And => *byte & other,
-                    Together::Or => *byte | other,
-                    Together::Xor => *byte ^ other,
-                };
-            }
-        }
+        let result = how.apply(sources[0], &sources[1..]);
+        let len = result.len();
         let told = if len > 0 {
             set_all(tx, keyspace, [(target, &result[..])], true)?
         } else if tx.stored(keyspace, target)?.is_some() {

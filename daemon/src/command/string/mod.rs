@@ -1,6 +1,7 @@
 //! Commands on strings, their bits and the sketches kept in them.
 
 pub mod bits;
+pub mod increx;
 pub mod lcs;
 pub mod multi_key;
 pub mod options;

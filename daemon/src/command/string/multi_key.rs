@@ -3,17 +3,19 @@
 //! Guards: each is one step over the shards of all its keys, or with others part of one, and its events are told after it; reads of many keys see
 //! one state.
 
-use corering_engine::{KEY_LEN_MAX, Kind, ValueRef};
+use corering_engine::{Expiry, KEY_LEN_MAX, Kind, ValueRef};
 
-use crate::command::args::database;
+use super::options::StringOptions;
+use crate::command::args::{database, integer};
 use crate::command::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
+use crate::command::stream::identity;
 use crate::resp::{KeptRequest, Reply, Request};
 use crate::step::asker::Asker;
-use crate::step::cell::Answer;
+use crate::step::cell::{Answer, Cell};
 use crate::step::errors::{CommandError, Outcome};
 use crate::step::events::{Event as KeyEvent, KeyEvents};
 use crate::step::found::Found;
-use crate::step::steps::Told;
+use crate::step::steps::{Told, whole};
 use crate::step::walk::Visit;
 use crate::step::work::{Wanted, Work, pairs, set_all};
 
@@ -39,6 +41,12 @@ pub const COMMANDS: &[Command] = &[
         .keys(&[Keys::all(2, Access::OW.or(Access::INSERT))])
         .tips(&["request_policy:multi_shard", "response_policy:agg_min"])
         .summary("Sets the strings of several keys if none of them exists."),
+    row("msetex", -4, "8.4.0", Flags::WRITE.or(Flags::DENYOOM).or(Flags::MOVABLEKEYS), Handler::Keys(msetex))
+        .keys(&[Keys { step: 2, ..Keys::counted(1, Access::OW.or(Access::UPDATE)) }])
+        .tips(&["request_policy:multi_shard", "response_policy:all_succeeded"])
+        .usage("<numkeys> <key> <value> [<key> <value> ...] [NX | XX] [EX <seconds> | PX <milliseconds> | EXAT <unix-time-seconds> | PXAT <unix-time-milliseconds> | KEEPTTL]")
+        .summary("Sets the strings of several keys with one expiry: always, if none exists (NX), or if all exist (XX).")
+        .differs("The event `set` comes before `expire`, as in Valkey."),
 ];
 
 fn keys(request: Request<'_>, step: usize) -> Vec<&[u8]> {
@@ -155,6 +163,38 @@ fn msetnx<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     })
 }
 
+fn msetex<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let count = integer(request.arg(1)).ok().filter(|count| (1..=i64::from(i32::MAX)).contains(count));
+    let count = count.ok_or(CommandError::fixed("ERR invalid numkeys value"))? as usize;
+    if count > (request.len() - 2) / 2 {
+        return Err(CommandError::fixed("ERR wrong number of key-value pairs"));
+    }
+    let options = StringOptions::parse_msetex(request.skip(2 + 2 * count))?;
+    let (expiry, options) = (options.expiry(asker.wall_ms(), "msetex")?, options.detached());
+    let (keyspace, tells, kept) = (asker.keyspace(), asker.tells(), KeptRequest::new(request));
+    let (keys, values): (Vec<&[u8]>, Vec<&[u8]>) = request.skip(2).pairs().take(count).unzip();
+    Work::step(keys, values.iter().map(|value| value.len()).sum(), move |tx| {
+        let pairs = kept.request().skip(2).pairs().take(count);
+        let mut set_all = || {
+            for (key, _) in pairs.clone() {
+                if !options.when.allows(tx.stored(keyspace, key)?.map(|value| value.bytes))? {
+                    return Ok((Answer::Integer(0), Vec::new()));
+                }
+            }
+            let mut told = Vec::new();
+            for (key, value) in pairs.clone() {
+                let mut cell = Cell::new(tx, keyspace, key, tells);
+                let kept = if options.keep_ttl { cell.get()?.map(|value| value.expiry) } else { None };
+                cell.put(value, expiry.or(kept).unwrap_or(Expiry::NEVER))?;
+                cell.tell_expire(expiry.unwrap_or(Expiry::NEVER));
+                told.extend(cell.into_told());
+            }
+            Ok((Answer::Integer(1), told))
+        };
+        whole(set_all())
+    })
+}
+
 pub fn rename<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     move_key(asker, request, false)
 }
@@ -207,6 +247,7 @@ pub fn copy<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
             return Ok((Answer::Integer(0), Vec::new()));
         }
         tx.copy((keyspace, &from), (into, &to))?;
+        identity::detach_copy(tx, into, &to)?;
         let events = KeyEvents { events: vec![KeyEvent::New, KeyEvent::CopyTo], expiry };
         let told = tells.then(|| Told::Changed(into, to.clone(), events));
         Ok((Answer::Integer(1), told.into_iter().chain([Told::grown(into, &to)]).collect()))

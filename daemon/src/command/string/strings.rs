@@ -3,7 +3,8 @@
 use crate::command::args::{integer, string};
 use corering_engine::{Expiry, ValueRef};
 
-use super::options::{StringOptions, When};
+use super::increx::increx;
+use super::options::{self, StringOptions, When};
 use crate::command::key::expiry;
 use crate::command::key::expiry::Unit;
 use crate::command::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
@@ -37,7 +38,7 @@ pub const COMMANDS: &[Command] = &[
     row("set", -3, "1.0.0", WRITE, Handler::Short(set))
         .keys(&[Keys::one(1, Access::RW.or(Access::ACCESS).or(Access::UPDATE).or(Access::VARIABLE))
             .noted("RW and ACCESS due to the optional `GET` argument")])
-        .usage("<key> <value> [NX | XX | IFEQ <value> | IFNE <value>] [GET] [EX s | PX ms | EXAT unix-s | PXAT unix-ms | KEEPTTL]")
+        .usage("<key> <value> [NX | XX | IFEQ <value> | IFNE <value> | IFDEQ <digest> | IFDNE <digest>] [GET] [EX s | PX ms | EXAT unix-s | PXAT unix-ms | KEEPTTL]")
         .summary("Sets the string of a key, whatever it held, with conditions and an expiry if asked for."),
     row("setnx", 3, "1.0.0", WRITE_FAST, Handler::Short(setnx))
         .keys(NEW_KEY)
@@ -60,8 +61,14 @@ pub const COMMANDS: &[Command] = &[
         .summary("Deletes a key if its string is the one given (as Valkey 9 does)."),
     row("delex", -2, "8.4.0", Flags::WRITE.or(Flags::FAST), Handler::Short(delex))
         .keys(&[Keys::one(1, Access::RW.or(Access::DELETE).or(Access::VARIABLE))])
-        .usage("<key> [IFEQ <value> | IFNE <value>]")
-        .summary("Deletes a key, if its string is (IFEQ) or is not (IFNE) the one given (as Redis 8.4 does)."),
+        .usage("<key> [IFEQ <value> | IFNE <value> | IFDEQ <digest> | IFDNE <digest>]")
+        .summary("Deletes a key, if its string or the string's digest is, or is not, the one given (as Redis 8.4 does).")
+        .differs("A condition on a key of another type is refused with `WRONGTYPE`."),
+    row("digest", 2, "8.4.0", READ_FAST, Handler::Keys(digest))
+        .keys(GET_KEY)
+        .usage("<key>")
+        .complexity("O(N) where N is the length of the string")
+        .summary("Returns the XXH3 hash of a key's string, for the conditions IFDEQ and IFDNE."),
     row("getex", -2, "6.2.0", Flags::WRITE.or(Flags::FAST), Handler::Keys(getex))
         .keys(&[Keys::one(1, Access::RW.or(Access::ACCESS).or(Access::UPDATE))
             .noted("RW and UPDATE because it changes the TTL")])
@@ -97,6 +104,10 @@ pub const COMMANDS: &[Command] = &[
     row("decrby", 3, "1.0.0", WRITE_FAST, Handler::Short(decrby))
         .keys(CHANGE_KEY)
         .summary("Subtracts from the integer of a key; none counts as 0."),
+    row("increx", -2, "8.8.0", WRITE_FAST, Handler::Short(increx))
+        .keys(CHANGE_KEY)
+        .usage("<key> [BYINT <integer> | BYFLOAT <float>] [LBOUND <lowerbound>] [UBOUND <upperbound>] [SATURATE] [EX <seconds> | PX <milliseconds> | EXAT <unix-time-seconds> | PXAT <unix-time-milliseconds> | PERSIST] [ENX]")
+        .summary("Adds to the number of a key within bounds, and sets its expiry; returns the number and the increment applied."),
     row("incrbyfloat", 3, "2.6.0", WRITE_FAST, Handler::Short(incrbyfloat))
         .keys(CHANGE_KEY)
         .summary("Adds to the number of a key; none counts as 0."),
@@ -170,7 +181,7 @@ fn set_if(
     if options.when.compares() {
         found.map(string).transpose()?;
     }
-    let refused = !options.when.allows(found.map(|value| value.bytes));
+    let refused = !options.when.allows(found.map(|value| value.bytes))?;
     if !refused {
         let kept = found.filter(|_| options.keep_ttl).map_or(Expiry::NEVER, |value| value.expiry);
         cell.put(value, expiry.unwrap_or(kept))?;
@@ -227,10 +238,10 @@ fn getdel<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
 }
 
 /// Delete a key if its string is as asked; answers whether it was.
-fn delete_if<'a>(_: &Asker, key: &'a [u8], when: When) -> Wanted<'a> {
+fn delete_if(key: &[u8], when: When) -> Wanted<'_> {
     Work::update(key, move |cell| {
         let Some(found) = cell.whole()? else { return Ok(Answer::Integer(0)) };
-        if !when.allows(Some(string(found)?.bytes)) {
+        if !when.allows(Some(string(found)?.bytes))? {
             return Ok(Answer::Integer(0));
         }
         cell.delete()?;
@@ -238,22 +249,28 @@ fn delete_if<'a>(_: &Asker, key: &'a [u8], when: When) -> Wanted<'a> {
     })
 }
 
-fn delifeq<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    delete_if(asker, request.arg(1), When::Equal(request.arg(2).to_vec()))
+fn delifeq<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
+    delete_if(request.arg(1), When::Equal(request.arg(2).to_vec()))
 }
 
-fn delex<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    let value = match request.len() {
+fn delex<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let when = match request.len() {
         2 => return Work::delete(request.arg(1)),
-        4 => request.arg(3).to_vec(),
+        4 => When::comparison(request.arg(2), request.arg(3)),
         _ => return Err(CommandError::arity("delex")),
     };
-    let when = match request.arg(2).to_ascii_lowercase().as_slice() {
-        b"ifeq" => When::Equal(value),
-        b"ifne" => When::Different(value),
-        _ => return Err(CommandError::fixed("ERR Invalid condition. Use IFEQ or IFNE")),
-    };
-    delete_if(asker, request.arg(1), when)
+    let when = when.ok_or(CommandError::fixed("ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE"))?;
+    delete_if(request.arg(1), when)
+}
+
+fn digest<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
+    Work::read(request.arg(1), |found, reply| {
+        match found {
+            Some(value) => reply.bulk(options::digest(string(value)?.bytes).as_bytes()),
+            None => reply.null(),
+        }
+        Ok(())
+    })
 }
 
 fn getex<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {

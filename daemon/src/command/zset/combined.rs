@@ -20,9 +20,10 @@ const WRITE: Flags = Flags::WRITE.or(Flags::DENYOOM).or(Flags::MOVABLEKEYS);
 const GET: &[Keys] = &[Keys::counted(1, Access::RO.or(Access::ACCESS))];
 const STORE: &[Keys] = &[Keys::one(1, Access::OW.or(Access::UPDATE)), Keys::counted(2, Access::RO.or(Access::ACCESS))];
 const ALL: &str = "O(N log(N)) where N is the number of members of all";
-const USAGE: &str = "<numkeys> <key> [<key> ...] [WEIGHTS <weight> ...] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]";
+const USAGE: &str =
+    "<numkeys> <key> [<key> ...] [WEIGHTS <weight> ...] [AGGREGATE SUM | MIN | MAX | COUNT] [WITHSCORES]";
 const STORE_USAGE: &str =
-    "<destination> <numkeys> <key> [<key> ...] [WEIGHTS <weight> ...] [AGGREGATE SUM | MIN | MAX]";
+    "<destination> <numkeys> <key> [<key> ...] [WEIGHTS <weight> ...] [AGGREGATE SUM | MIN | MAX | COUNT]";
 
 pub const COMMANDS: &[Command] = &[
     row("zunion", -3, "6.2.0", READ, Handler::Keys(zunion))
@@ -74,13 +75,20 @@ enum Aggregate {
     Sum,
     Min,
     Max,
+    /// The sum of the weights of the sets that have the member.
+    Count,
 }
 
 impl Aggregate {
+    /// What one set contributes to a member's score. Infinity times zero is NaN.
+    fn weighted(self, score: f64, weight: f64) -> f64 {
+        if self == Aggregate::Count { weight } else { score * weight }
+    }
+
     fn of(self, a: f64, b: f64) -> f64 {
         match self {
             // Infinities of both signs make nothing.
-            Aggregate::Sum => number(a + b),
+            Aggregate::Sum | Aggregate::Count => number(a + b),
             Aggregate::Min => a.min(b),
             Aggregate::Max => a.max(b),
         }
@@ -133,6 +141,7 @@ impl Combination {
                         b"sum" => Aggregate::Sum,
                         b"min" => Aggregate::Min,
                         b"max" => Aggregate::Max,
+                        b"count" => Aggregate::Count,
                         _ => return Err(CommandError::SYNTAX),
                     };
                 }
@@ -154,11 +163,19 @@ impl Combination {
         }
     }
 
+    /// The sets with their weights, the smallest first: Redis's order, on which rounding and sums of infinities depend.
+    fn by_size<'o, 'a>(&self, operands: &'o [Operand<'a>]) -> Vec<(&'o Operand<'a>, f64)> {
+        let mut all: Vec<_> = operands.iter().zip(self.weights.iter().copied()).collect();
+        all.sort_by_key(|(operand, _)| operand.len);
+        all
+    }
+
     fn union(&self, operands: &[Operand<'_>]) -> Result<Scored, CommandError> {
         let (mut all, mut merged) = (Scored::new(), 0);
-        for (nth, (operand, weight)) in operands.iter().zip(&self.weights).enumerate() {
-            all.extend(operand.members()?.into_iter().map(|(member, score)| (member, number(score * weight))));
-            // Not after each: there may be thousands. The sort keeps the scores of a member in the order of the keys.
+        for (nth, (operand, weight)) in self.by_size(operands).into_iter().enumerate() {
+            let weighted = |(member, score)| (member, number(self.aggregate.weighted(score, weight)));
+            all.extend(operand.members()?.into_iter().map(weighted));
+            // Not after each: there may be thousands. The sort keeps the scores of a member in the order of the sets.
             if all.len() > 2 * merged || nth + 1 == operands.len() {
                 all.sort_by(|a, b| a.0.cmp(&b.0));
                 all.dedup_by(|(later, score), (member, sum)| {
@@ -177,10 +194,10 @@ impl Combination {
     fn intersection(&self, operands: &[Operand<'_>]) -> Result<Scored, CommandError> {
         let Some(smallest) = operands.iter().min_by_key(|operand| operand.len) else { return Ok(Scored::new()) };
         let mut all = smallest.members()?;
-        for (nth, (operand, weight)) in operands.iter().zip(&self.weights).enumerate() {
+        for (nth, (operand, weight)) in self.by_size(operands).into_iter().enumerate() {
             operand.retain(&mut all, |sum, score| {
-                let Some(score) = score.map(|score| number(score * weight)) else { return false };
-                *sum = if nth == 0 { score } else { self.aggregate.of(*sum, score) };
+                let Some(score) = score.map(|score| self.aggregate.weighted(score, weight)) else { return false };
+                *sum = if nth == 0 { number(score) } else { self.aggregate.of(*sum, score) };
                 true
             })?;
         }

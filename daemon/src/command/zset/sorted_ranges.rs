@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use corering_engine::{Collection, Direction, Error, Keyspace, Tree, Tx};
 
-use super::sorted_sets::{IN_ORDER, SCORES, Scored, decode, fill, in_order, rank_of_score, remove};
+use super::sorted_sets::{IN_ORDER, Scored, fill, in_order, place_of, rank_of_score, remove};
 use crate::command::args::integer;
 use crate::command::collection::places;
 use crate::resp::{KeptRequest, Reply, Request, parse_bound};
@@ -56,15 +56,67 @@ fn name_bound(text: &[u8]) -> Result<NameBound<'_>, CommandError> {
     }
 }
 
-fn before_name(sorted: &Tree<'_>, bound: NameBound<'_>, upper: bool) -> Result<u64, Error> {
-    Ok(match bound {
-        NameBound::First => 0,
-        NameBound::Last => sorted.len(),
-        NameBound::At(name, included) => {
-            let (before, is_there) = sorted.rank(name)?;
-            before + u64::from(is_there && included == upper)
+impl NameBound<'_> {
+    /// Whether `name` comes before this end of a range: its lower end, or its upper one.
+    fn comes_after(self, name: &[u8], upper: bool) -> bool {
+        match self {
+            NameBound::First => false,
+            NameBound::Last => true,
+            NameBound::At(end, included) => name < end || name == end && included == upper,
         }
-    })
+    }
+}
+
+/// Up to this size, a sorted set with different scores is searched for names from one end, as Redis searches its listpack.
+const LINEAR_SEARCH_MAX: u64 = 128;
+
+/// The places between two names, in the order of the scores. Unless the names ascend in that order, as they do when all scores are
+/// equal, Redis leaves the result unspecified.
+fn between_names(
+    sorted: &Tree<'_>,
+    min: NameBound<'_>,
+    max: NameBound<'_>,
+    reverse: bool,
+) -> Result<Range<u64>, Error> {
+    let len = sorted.len();
+    let at = |place| sorted.at(place).map(|entry| in_order(entry.map_or(&[], |(key, _)| key)));
+    let ((first_score, first), (last_score, last)) = (at(0)?, at(len.saturating_sub(1))?);
+    if min.comes_after(last, false) || !max.comes_after(first, true) {
+        return Ok(0..0);
+    }
+    if first_score != last_score && len <= LINEAR_SEARCH_MAX {
+        // Members are skipped until one is past the near end, and then taken until one is past the far end.
+        let (direction, mut skipped, mut taken) = (if reverse { Direction::Reverse } else { Direction::Forward }, 0, 0);
+        sorted.walk(0..len, direction, |key, _| {
+            let name = in_order(key).1;
+            let (is_below, is_above) = (min.comes_after(name, false), !max.comes_after(name, true));
+            let (is_early, is_late) = if reverse { (is_above, is_below) } else { (is_below, is_above) };
+            if taken == 0 && is_early {
+                skipped += 1;
+                return true;
+            }
+            taken += u64::from(!is_late);
+            !is_late
+        })?;
+        return Ok(if reverse { len - skipped - taken..len - skipped } else { skipped..skipped + taken });
+    }
+    let before = |bound: NameBound<'_>, upper: bool| match bound {
+        NameBound::At(name, included) if first_score == last_score => {
+            let (before, is_there) = sorted.rank(&place_of(first_score, name))?;
+            Ok(before + u64::from(is_there && included == upper))
+        }
+        NameBound::At(..) => {
+            let (mut low, mut high) = (0, len);
+            while low < high {
+                let middle = low.midpoint(high);
+                if bound.comes_after(at(middle)?.1, upper) { low = middle + 1 } else { high = middle }
+            }
+            Ok(low)
+        }
+        NameBound::First => Ok::<u64, Error>(0),
+        NameBound::Last => Ok(len),
+    };
+    Ok(before(min, false)?..before(max, true)?)
 }
 
 /// Which members a command is about.
@@ -96,11 +148,11 @@ impl<'a> Span<'a> {
     }
 
     fn find(&self, sorted: &Collection<'_>) -> Result<Stretch, CommandError> {
-        let (tree, [mut min, mut max]) = (if self.by == By::Name { SCORES } else { IN_ORDER }, self.ends);
+        let [mut min, mut max] = self.ends;
         if self.reverse && self.by != By::Place {
             (min, max) = (max, min);
         }
-        let entries = sorted.tree(tree)?;
+        let entries = sorted.tree(IN_ORDER)?;
         let len = entries.len();
         let range = match self.by {
             By::Place => {
@@ -110,10 +162,10 @@ impl<'a> Span<'a> {
             By::Score => {
                 before_score(&entries, score_bound(min)?, false)?..before_score(&entries, score_bound(max)?, true)?
             }
-            By::Name => before_name(&entries, name_bound(min)?, false)?..before_name(&entries, name_bound(max)?, true)?,
+            By::Name => between_names(&entries, name_bound(min)?, name_bound(max)?, self.reverse)?,
         };
         let direction = if self.reverse { Direction::Reverse } else { Direction::Forward };
-        Ok(Stretch { tree, places: self.limited(range), direction })
+        Ok(Stretch { tree: IN_ORDER, places: self.limited(range), direction })
     }
 
     fn limited(&self, Range { start, end }: Range<u64>) -> Range<u64> {
@@ -212,12 +264,8 @@ macro_rules! range_commands {
     ($($name:ident: $by:expr, $reverse:expr;)*) => {
         $(pub fn $name<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
             const FIXED: Fixed = Fixed { by: $by, reverse: $reverse, replies: true };
-            let (span, with_scores) = parse_range(request.skip(2), FIXED)?;
-            let shape = match (span.by, with_scores) {
-                (By::Name, _) => Shape::KEYS,
-                (_, false) => MEMBERS,
-                (_, true) => WITH_SCORES,
-            };
+            let (_, with_scores) = parse_range(request.skip(2), FIXED)?;
+            let shape = if with_scores { WITH_SCORES } else { MEMBERS };
             Work::stretch(request, SORTED_SET, |sorted, request| parse_range(request.skip(2), FIXED)?.0.find(sorted), shape)
         })*
     };
@@ -255,13 +303,9 @@ pub fn zlexcount<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
 /// The members of a stretch, with their scores.
 fn members_of(sorted: &Collection<'_>, stretch: &Stretch) -> Result<Scored, Error> {
     let mut members = Scored::new();
-    sorted.tree(stretch.tree)?.walk(stretch.places.clone(), stretch.direction, |key, value| {
-        members.push(if stretch.tree == SCORES {
-            (key.to_vec(), decode(value))
-        } else {
-            let (score, member) = in_order(key);
-            (member.to_vec(), score)
-        });
+    sorted.tree(stretch.tree)?.walk(stretch.places.clone(), stretch.direction, |key, _| {
+        let (score, member) = in_order(key);
+        members.push((member.to_vec(), score));
         true
     })?;
     Ok(members)

@@ -37,11 +37,22 @@ impl Redis {
         Some(Redis::start_program(&program, flags))
     }
 
-    /// The server that an environment variable names, if it is set: `CORERING_TEST_REDIS_8` or `CORERING_TEST_VALKEY`.
+    /// Redis 8.8, if `CORERING_TEST_REDIS_8` names it.
+    pub fn redis_8() -> Option<Redis> {
+        Redis::named_by("CORERING_TEST_REDIS_8", &[])
+    }
+
+    /// Valkey 9.1, if `CORERING_TEST_VALKEY` names it.
+    pub fn valkey() -> Option<Redis> {
+        Redis::named_by("CORERING_TEST_VALKEY", &[])
+    }
+
+    /// The server that one of those two variables names, if it is set.
     pub fn named_by(variable: &str, flags: &[&str]) -> Option<Redis> {
         let program = std::env::var(variable).ok().filter(|program| !program.is_empty());
         if program.is_none() {
-            println!("left out: the comparison with the server that {variable} would name");
+            let name = if variable == "CORERING_TEST_VALKEY" { "valkey-9.1" } else { "redis-8.8" };
+            corering_proof::disk::say_skipped(name, &format!("{variable} is not set"));
         }
         program.map(|program| Redis::start_program(&program, flags))
     }
