@@ -71,6 +71,8 @@ pub(crate) fn lock(fs: &Arc<dyn Fs>) -> Result<Box<dyn Any + Send + Sync>> {
     let io = |op, e| Error::io(op, &root, e);
     let names = fs.list(Path::new("")).map_err(|e| io("list", e))?;
     if !names.iter().any(|name| name == SUPERBLOCK_FILE || parse_shard_dir(name).is_some()) {
+        // A backup, or an interrupted restore, is named as that.
+        crate::backup::check_opening(fs, false)?;
         return Err(Error::invalid(format!("{} holds no database", root.display())));
     }
     fs.lock_to_read(Path::new(LOCK_FILE)).map_err(|e| match e {

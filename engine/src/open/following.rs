@@ -91,7 +91,7 @@ pub(super) fn check_kind(fs: &Arc<dyn Fs>, superblock: &Superblock, as_copy: boo
     let path = fs.root();
     match (superblock.is_copy_of_group, as_copy) {
         (true, false) => Err(Error::invalid(format!(
-            "{} is a copy of a group: alone it lacks what only the group's log has",
+            "{} belongs to a node of a cluster, whose latest writes are only in the cluster's log; `corering cluster alone` makes a standalone database of it",
             path.display()
         ))),
         (false, true) => Err(Error::invalid(format!("{} is no copy of a group", path.display()))),

@@ -113,7 +113,7 @@ async fn next_limits(tasks: &ShardTasks, looked_ns: &mut u64) -> Limits {
 impl ShardTasks {
     async fn is_much_hidden(&self, is_full: bool) -> bool {
         let (state, _) = self.handle.view.at(crate::ids::CommitTs::MAX);
-        let (snapshots, now) = (self.keeper.snapshots(), self.clock.now());
+        let (snapshots, now) = (self.keeper.snapshots(), self.keeper.expiry_horizon());
         let looked: Result<Worth> = off_core(&*self.executor, move || worth_of(&state, &snapshots, &now)).await;
         let Ok(Worth { bytes, hidden }) = looked else { return false };
         if is_full { hidden > bytes / PARTS_WHEN_FULL } else { hidden > bytes / 2 && hidden >= HIDDEN_MIN }

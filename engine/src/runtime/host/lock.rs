@@ -101,7 +101,8 @@ fn lock_files(dir: BorrowedFd<'_>, name: &Path, claim: Claim) -> Result<Locked, 
         Claim::Alone => FlockOperation::NonBlockingLockExclusive,
         Claim::ToRead => FlockOperation::NonBlockingLockShared,
     };
-    let held = || LockError::Held { pid: open(dir, name, OFlags::RDONLY).ok().and_then(|file| holder(&file)) };
+    let writer = || open(dir, name, OFlags::RDONLY).ok().and_then(|file| holder(&file));
+    let held = || LockError::Held { pid: writer().or_else(|| is_locked_here(dir).then(process::id)) };
     let itself = open(dir, Path::new("."), OFlags::RDONLY | OFlags::DIRECTORY).map_err(LockError::Io)?;
     let itself = match is_given(|| flock(&itself, kind)) {
         Ok(true) => Some(itself),
@@ -196,6 +197,20 @@ fn holder(file: &File) -> Option<u32> {
         Ok(Some(held)) => held.pid.and_then(|pid| u32::try_from(pid.as_raw_nonzero().get()).ok()),
         Ok(None) | Err(_) => named_holder(file),
     }
+}
+
+/// Whether this process has a lock on the directory. Readers take no record lock, so [`holder`] does not find them. The lock is in the
+/// descriptor table of one thread.
+fn is_locked_here(dir: BorrowedFd<'_>) -> bool {
+    let Ok(ours) = rustix::fs::fstat(dir) else { return false };
+    let entries = |path: &Path| std::fs::read_dir(path).into_iter().flatten().flatten();
+    entries(Path::new("/proc/self/task")).any(|task| {
+        entries(&task.path().join("fd")).any(|fd| {
+            let info = || std::fs::read_to_string(task.path().join("fdinfo").join(fd.file_name()));
+            rustix::fs::stat(fd.path()).is_ok_and(|file| (file.st_dev, file.st_ino) == (ours.st_dev, ours.st_ino))
+                && info().is_ok_and(|info| info.contains("FLOCK"))
+        })
+    })
 }
 
 /// The process named in the file, by a build that has no record lock; only if it has the file open. Else it may be one that has ended, or

@@ -226,7 +226,7 @@ impl Keeper {
         let snapshots = serving.snapshots.list(self.shard);
         let retention = Retention {
             snapshots: &snapshots,
-            now: serving.clock.now(),
+            now: serving.snapshots.expiry_horizon(serving.clock.now()),
             // With no table below, nothing is hidden by a delete.
             bottom: self.state.borrow().tables.is_empty(),
             keep: None,
@@ -288,7 +288,7 @@ impl Keeper {
         let snapshots = serving.snapshots.list(self.shard);
         let keeps = Keeps {
             snapshots: &snapshots,
-            now: serving.clock.now(),
+            now: serving.snapshots.expiry_horizon(serving.clock.now()),
             ring: &serving.ring,
             ring_version: serving.ring_version,
         };

@@ -81,7 +81,7 @@ impl Keeper {
         let keep = |keyspace: Keyspace, key: &[u8]| {
             serving.ring.owner_of_key(placed_by(keyspace, key)) == self.shard && pages.keeps(keyspace, key)
         };
-        let now = serving.clock.now();
+        let now = self.expiry_horizon();
         let retention = Retention { snapshots: &snapshots, bottom: parts.bottom, now, keep: Some(&keep) };
         let progress = Progress::of_runs(&parts.runs, tell);
         let order = RunOrder {
@@ -107,6 +107,12 @@ impl Keeper {
         self.state.borrow_mut().retired.extend(ended.into_iter().filter(|run| !run.tables().is_empty()));
         let is_left = next.up_to.is_some();
         Ok((tables, is_left.then_some(next)))
+    }
+
+    /// What has expired by this time has expired for every reader.
+    pub fn expiry_horizon(&self) -> crate::now::Now {
+        let serving = self.serving();
+        serving.snapshots.expiry_horizon(serving.clock.now())
     }
 
     /// The moments of this shard that somebody still reads.
