@@ -21,12 +21,12 @@
 /**
  * Grows with every addition. A program needs a library of at least the minor version it was compiled for.
  */
-#define CORERING_ABI_MINOR 2
+#define CORERING_ABI_MINOR 3
 
 /**
  * What a program passes to `corering_open`: the ABI it was compiled for, major * 65536 + minor.
  */
-#define CORERING_ABI_VERSION 2
+#define CORERING_ABI_VERSION 3
 
 /**
  * The longest key, in bytes.
@@ -245,7 +245,8 @@ enum corering_status
      */
     CORERING_ERROR_NO_SAVEPOINT = -44,
     /**
-     * A write in a transaction that was begun to read only; it is still open.
+     * A write in a read-only transaction, which is still open; or a write, session or compaction in a database that was opened with
+     * CORERING_OPEN_READ_ONLY.
      */
     CORERING_ERROR_READ_ONLY = -45,
 };
@@ -352,6 +353,19 @@ enum corering_scan_flags
      * Take in the key that equals `upper`.
      */
     CORERING_SCAN_UPPER_INCLUSIVE = 4,
+    /**
+     * Leave out the collections of Redis clients (see `corering_key_type`); they do not count towards `limit`. Implies
+     * CORERING_SCAN_SHORT_FILLS.
+     */
+    CORERING_SCAN_STRINGS_ONLY = 8,
+    /**
+     * Give every entry an empty value. Implies CORERING_SCAN_SHORT_FILLS.
+     */
+    CORERING_SCAN_KEYS_ONLY = 16,
+    /**
+     * `corering_iterator_fill` stops once it has read about 1 MiB, which bounds the iterator's memory. Only END then tells the end.
+     */
+    CORERING_SCAN_SHORT_FILLS = 32,
 };
 #ifndef __cplusplus
 #if __STDC_VERSION__ >= 202311L
@@ -593,6 +607,56 @@ enum corering_tx_flags
 typedef enum corering_tx_flags corering_tx_flags;
 #else
 typedef uint32_t corering_tx_flags;
+#endif // __STDC_VERSION__ >= 202311L
+#endif // __cplusplus
+
+/**
+ * Flags of `corering_session_options`.
+ */
+enum corering_session_flags
+#if defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+  : uint32_t
+#endif // defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+ {
+    /**
+     * The session does not outlive this opening of the database: after a close or a crash, the next opening frees its locks and deletes
+     * its ephemeral keys at once. For sessions whose key never leaves the process. `corering_session_persist` undoes it.
+     */
+    CORERING_SESSION_TRANSIENT = 1,
+};
+#ifndef __cplusplus
+#if __STDC_VERSION__ >= 202311L
+typedef enum corering_session_flags corering_session_flags;
+#else
+typedef uint32_t corering_session_flags;
+#endif // __STDC_VERSION__ >= 202311L
+#endif // __cplusplus
+
+/**
+ * What a key holds. Programs write strings. Of any other type, gets, scans and watches give internal bytes that are not the collection:
+ * a put of these bytes replaces it with a string.
+ */
+enum corering_type
+#if defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+  : uint32_t
+#endif // defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+ {
+    CORERING_TYPE_STRING = 1,
+    CORERING_TYPE_HASH = 2,
+    CORERING_TYPE_LIST = 3,
+    CORERING_TYPE_SET = 4,
+    CORERING_TYPE_SORTED_SET = 5,
+    CORERING_TYPE_STREAM = 6,
+    /**
+     * A collection that this version has no name for.
+     */
+    CORERING_TYPE_OTHER = 7,
+};
+#ifndef __cplusplus
+#if __STDC_VERSION__ >= 202311L
+typedef enum corering_type corering_type;
+#else
+typedef uint32_t corering_type;
 #endif // __STDC_VERSION__ >= 202311L
 #endif // __cplusplus
 
@@ -900,7 +964,8 @@ typedef struct corering_result {
      */
     uint64_t version;
     /**
-     * INCR: the new number. DELETE: 1 if the key was there. ACQUIRE: how often the session holds the lock.
+     * INCR: the new number. DELETE: 1 if the key was there. ACQUIRE: how often the session holds the lock. An error: the number that
+     * `corering_error_errno` would give.
      */
     int64_t integer;
     /**
@@ -989,6 +1054,14 @@ typedef struct corering_session_options {
      */
     const void *label;
     size_t label_len;
+    /**
+     * Any of `corering_session_flags`.
+     */
+    uint32_t flags;
+    /**
+     * Zero.
+     */
+    uint32_t reserved;
 } corering_session_options;
 
 /**
@@ -1406,7 +1479,8 @@ typedef struct corering_stats {
 } corering_stats;
 
 /**
- * What is watched.
+ * What is watched. Unlike other options, a zeroed struct is not the default: it watches only the empty key. The default, all keys, has
+ * CORERING_WATCH_PREFIX in `flags`.
  */
 typedef struct corering_watch_options {
     /**
@@ -1422,7 +1496,8 @@ typedef struct corering_watch_options {
      */
     uint32_t flags;
     /**
-     * One key; with CORERING_WATCH_PREFIX, what keys begin with.
+     * One key; with CORERING_WATCH_PREFIX, what keys begin with. `corering_watch_options_init` sets that flag, so "user:1" then also
+     * matches "user:12": clear the flag to watch one key.
      */
     const void *key;
     size_t key_len;
@@ -1537,6 +1612,18 @@ bool corering_status_may_have_committed(int32_t status);
 corering_status corering_error_message(char *buffer,
                                        size_t capacity,
                                        size_t *len);
+
+/**
+ * The operating system's error number (errno) behind the last call of this thread that failed with IO or NO_SPACE; 0 if the last failure
+ * has none. Successful calls leave it alone.
+ *
+ * Owns: nothing.
+ * Writes: nothing.
+ * Threads: any; each has its own number.
+ * Status: none.
+ * Safety: no pointers.
+ */
+int32_t corering_error_errno(void);
 
 /**
  * Fills `options` with the defaults: one shard for each processor, at most 4, durability sync.
@@ -1854,6 +1941,21 @@ corering_status corering_incr(struct corering_db *db,
                               int64_t *result);
 
 /**
+ * The type of a key, as a `corering_type`. The value is not copied. `options` may be null.
+ *
+ * Owns: the caller keeps the key.
+ * Writes: `key_type`, 0 if there is no such key.
+ * Threads: any; runs in the calling thread, without waiting for a write.
+ * Status: OK; NOT_FOUND; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; CORRUPT; IO.
+ * Safety: `key` has `key_len` bytes; `options` is null or begins with its size; `key_type` is writable.
+ */
+corering_status corering_key_type(struct corering_db *db,
+                                  const void *key,
+                                  size_t key_len,
+                                  const struct corering_read_options *options,
+                                  uint32_t *key_type);
+
+/**
  * Makes an empty batch for a database.
  *
  * Owns: the caller owns the batch; `corering_batch_free` ends it.
@@ -1876,8 +1978,8 @@ corering_status corering_batch_new(struct corering_db *db, struct corering_batch
 corering_status corering_batch_free(struct corering_batch *batch);
 
 /**
- * Adds: store a value under a key. Of `options`, which may be null, it heeds the keyspace and the expiry; a `ttl_ms`
- * counts from here.
+ * Adds: store a value under a key. Of `options`, which may be null, it heeds the keyspace, the expiry and the session; a `ttl_ms`
+ * counts from here. The commit is at least as durable as `options` asks for. Guards are refused.
  *
  * Owns: the caller keeps key and value; they are copied.
  * Writes: nothing.
@@ -1893,7 +1995,7 @@ corering_status corering_batch_put(struct corering_batch *batch,
                                    const struct corering_write_options *options);
 
 /**
- * Adds: remove a key. Of `options`, which may be null, it heeds the keyspace.
+ * Adds: remove a key. Of `options`, which may be null, it heeds the keyspace, and the durability as `corering_batch_put` does.
  *
  * Owns: the caller keeps the key; it is copied.
  * Writes: nothing.
@@ -1930,12 +2032,14 @@ corering_status corering_batch_len(struct corering_batch *batch, size_t *count);
 
 /**
  * Does all writes of a batch at once. The batch keeps them, so that a commit that was refused can be tried again;
- * `corering_batch_clear` empties it. Of `options`, which may be null, it heeds the durability and the guards.
+ * `corering_batch_clear` empties it. Of `options`, which may be null, it heeds the durability, the guards, and the session, for
+ * the puts that name none. The keyspace and the expiry are each write's own, and are refused in `options` if no write has them.
  *
  * Owns: the caller keeps the batch.
  * Writes: the commit to `version`, if given.
  * Threads: one at a time for a batch; blocks until the writes are as durable as asked for.
- * Status: OK; BATCH_TOO_LARGE; FENCED; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; BUSY; NO_SPACE; POISONED.
+ * Status: OK; BATCH_TOO_LARGE; FENCED; NO_SESSION; WRONG_SECRET; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; BUSY; NO_SPACE;
+ *   POISONED.
  * Safety: `options` is null or begins with its size; `version` is null or writable.
  */
 corering_status corering_batch_commit(struct corering_batch *batch,
@@ -1945,8 +2049,9 @@ corering_status corering_batch_commit(struct corering_batch *batch,
 /**
  * Does many independent operations: one hop for each shard that they write to, one wait for all. Those of one shard
  * take effect in their order, and a get sees the writes before it. They are not atomic together: each has its own
- * outcome, and one that fails leaves the others alone. Of `options`, which may be null, it heeds the durability and the
- * guards, on which then each operation depends, also a get; the other settings are each operation's own.
+ * outcome, and one that fails leaves the others alone. Of `options`, which may be null, it heeds the durability, the session and the
+ * guards, on which then each operation depends, also a get. The keyspace and the expiry are each operation's own, and are refused in
+ * `options` if no operation has them.
  *
  * Owns: the caller keeps the operations and what they lead to; it owns the values of the results, each to be freed
  *   with `corering_value_free`.
@@ -2065,6 +2170,8 @@ corering_status corering_iterator_free(struct corering_iterator *iterator);
 
 /**
  * Makes a completion queue for a database, for at most `capacity` (1 to 1048576) operations under way or not reaped.
+ * Waits for others (a lock, a key, a turn, a change, a loss) count only once they have ended, so they cannot keep writes out. A queue
+ * may have 1048576 of them.
  *
  * Owns: the caller owns the queue; `corering_queue_free` ends it.
  * Writes: the handle to `queue`, null on failure.
@@ -2091,7 +2198,8 @@ corering_status corering_queue_fd(struct corering_queue *queue,
 /**
  * Submits operations without waiting for them. Those of one shard take effect in the order in which one thread submits
  * them, and a get sees the writes submitted before it. Of `options`, which may be null, it heeds the durability, the session and the
- * guards, on which then each operation depends; the other settings are each operation's own. An operation that makes no sense is accepted and fails in its completion.
+ * guards, on which then each operation depends; the keyspace and the expiry are each operation's own, and are refused in
+ * `options` if no operation has them. An operation that makes no sense is accepted and fails in its completion.
  * Completions come as operations end, in any order: `user_data` says whose each is.
  *
  * Owns: the caller keeps the operations and what they lead to; they are copied.
@@ -2135,7 +2243,7 @@ corering_status corering_queue_submit_and_wait(struct corering_queue *queue,
 
 /**
  * Submits an atomic batch without waiting for it. The batch keeps its writes and may be changed or freed at once. Of
- * `options`, which may be null, it heeds the durability and the guards.
+ * `options`, which may be null, it heeds what `corering_batch_commit` does.
  *
  * Owns: the caller keeps the batch; its writes are copied.
  * Writes: nothing.
@@ -2190,17 +2298,31 @@ corering_status corering_session_options_init(struct corering_session_options *o
 
 /**
  * Makes a session, durably. It lives until `corering_session_end` or `corering_session_kill`, or until it was not kept
- * alive for its time to live; not only as long as this process. `options` may be null.
+ * alive for its time to live; not only as long as this process, unless it has CORERING_SESSION_TRANSIENT. Each opening of the database
+ * begins its time to live and its leases anew. `options` may be null.
  *
  * Owns: the caller keeps the session, which needs no freeing.
  * Writes: `session`.
- * Threads: any; blocks until the session is durable.
+ * Threads: any; blocks until the session is durable; a transient one does not wait.
  * Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; BUSY; NO_SPACE; POISONED.
  * Safety: `options` is null or begins with its size, and its `label` has `label_len` bytes; `session` is writable.
  */
 corering_status corering_session_open(struct corering_db *db,
                                       const struct corering_session_options *options,
                                       struct corering_session *session);
+
+/**
+ * Makes a session that was opened with CORERING_SESSION_TRANSIENT outlive restarts, with all that it holds. Call it before the session
+ * is handed to a later process. Any other session stays as it is.
+ *
+ * Owns: the caller keeps the session.
+ * Writes: nothing.
+ * Threads: any; blocks until the session is durable.
+ * Status: OK; NO_SESSION; WRONG_SECRET; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; BUSY; NO_SPACE; POISONED.
+ * Safety: `session` is null or a session.
+ */
+corering_status corering_session_persist(struct corering_db *db,
+                                         const struct corering_session *session);
 
 /**
  * Begins a session's time to live anew. Every third of it is often enough.
@@ -2277,7 +2399,7 @@ corering_status corering_session_lost(struct corering_db *db,
  * Owns: the caller keeps queue and session.
  * Writes: nothing.
  * Threads: any; does not wait.
- * Status: OK; BUSY if the queue is full; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED. NO_SESSION and WRONG_SECRET are in the
+ * Status: OK; BUSY if the queue has too many waits; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED. NO_SESSION and WRONG_SECRET are in the
  *   completion.
  * Safety: `session` is null or a session.
  */
@@ -2318,7 +2440,8 @@ corering_status corering_lock_acquire(struct corering_db *db,
 
 /**
  * Gives a lock back, or one of the times that the session has taken it. `token` is the hold's, or 0 for whatever the session
- * holds by this name. Of `options`, which may be null, it heeds the durability.
+ * holds by this name. Of `options`, which may be null, it heeds the durability. A hold whose lease has run out is removed a little
+ * later (1 % of the lease, at least 50 ms): until then the answer is OK with `expired`, afterwards NOT_HELD. Both mean that it was lost.
  *
  * Owns: the caller keeps session and name.
  * Writes: how often the session still holds it to `count`, and to `expired` whether the lease had run out before, so that
@@ -2418,7 +2541,7 @@ corering_status corering_lock_scan(struct corering_db *db,
  * Owns: the caller keeps session and name; they are copied.
  * Writes: nothing.
  * Threads: any; does not wait.
- * Status: OK; BUSY if the queue is full; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED. The others of
+ * Status: OK; BUSY if the queue has too many waits; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED. The others of
  *   `corering_lock_acquire` are in the completion.
  * Safety: `session` is null or a session; `name` has `name_len` bytes; `options` is null or begins with its size.
  */
@@ -2668,7 +2791,7 @@ corering_status corering_tx_wait_turn(struct corering_tx *tx);
  * Owns: the caller keeps the handle.
  * Writes: nothing.
  * Threads: one at a time for a transaction; does not wait.
- * Status: OK; BUSY if the queue is full; CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; INVALID_ARGUMENT for the transaction
+ * Status: OK; BUSY if the queue has too many waits; CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; INVALID_ARGUMENT for the transaction
  *   of another database; INVALID_HANDLE; CLOSED; FORKED.
  * Safety: no pointers but the handles.
  */
@@ -2727,7 +2850,8 @@ corering_status corering_tx_get_for_update(struct corering_tx *tx,
                                            struct corering_value *value);
 
 /**
- * Stores a value under a key when the transaction commits. Of `options`, which may be null, it heeds the keyspace and the expiry.
+ * Stores a value under a key when the transaction commits. Of `options`, which may be null, it heeds the keyspace, the expiry and the
+ * session. If that session has ended, this call or the commit answers NO_SESSION.
  *
  * Owns: the caller keeps key and value; they are copied.
  * Writes: nothing.
@@ -2761,7 +2885,7 @@ corering_status corering_tx_delete(struct corering_tx *tx,
 
 /**
  * Stores a value under a key when the transaction commits, if `condition` holds for what the transaction sees there; that is then a
- * part of what must still hold at the commit. Of `options`, which may be null, it heeds the keyspace and the expiry.
+ * part of what must still hold at the commit. Of `options`, which may be null, it heeds what `corering_tx_put` does.
  *
  * Owns: the caller keeps key, value and condition; they are copied.
  * Writes: nothing.
@@ -2803,7 +2927,7 @@ corering_status corering_tx_scan(struct corering_tx *tx,
  * Owns: the caller keeps the key; it is copied.
  * Writes: nothing.
  * Threads: one at a time for a transaction; does not wait.
- * Status: OK; BUSY if the queue is full; CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; READ_ONLY; INVALID_ARGUMENT, also for
+ * Status: OK; BUSY if the queue has too many waits; CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; READ_ONLY; INVALID_ARGUMENT, also for
  *   the transaction of another database; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE.
  * Safety: `key` has `key_len` bytes; `options` is null or begins with its size.
  */
@@ -2829,7 +2953,8 @@ corering_status corering_get_stats(struct corering_db *db,
                                    struct corering_stats *stats);
 
 /**
- * Fills `options` with the defaults: all keys of keyspace 0, from now on.
+ * Fills `options` with the defaults: all keys of keyspace 0, from now on. That is CORERING_WATCH_PREFIX with an empty `key`, so a `key`
+ * that is set afterwards is a prefix until the flag is cleared.
  *
  * Owns: the caller keeps the struct.
  * Writes: `struct_size` bytes at `options`.
@@ -2892,7 +3017,7 @@ corering_status corering_watch_progress(struct corering_watch *watch,
  * Owns: the caller keeps queue and watch.
  * Writes: nothing.
  * Threads: any; does not wait.
- * Status: OK; BUSY if the queue is full; INVALID_ARGUMENT for a watch of another database; INVALID_HANDLE; CLOSED; FORKED.
+ * Status: OK; BUSY if the queue has too many waits; INVALID_ARGUMENT for a watch of another database; INVALID_HANDLE; CLOSED; FORKED.
  * Safety: no pointers but the handles.
  */
 corering_status corering_queue_watch(struct corering_queue *queue,

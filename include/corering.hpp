@@ -20,6 +20,7 @@
 
 #include "corering.h"
 
+#include <algorithm>
 #include <chrono>
 #include <cstddef>
 #include <cstdint>
@@ -62,6 +63,8 @@ using status = corering_status;
 struct failure {
     status code = CORERING_OK;
     std::string message;
+    /// The operating system's errno behind CORERING_ERROR_IO and CORERING_ERROR_NO_SPACE, else 0.
+    int os_error = 0;
 
     /// Nothing was done, and the same call may succeed later.
     bool retryable() const noexcept { return corering_status_is_retryable(code); }
@@ -79,7 +82,7 @@ struct failure {
             (void)corering_error_message(&text[0], text.size(), &len);
         }
         text.resize(len < text.size() ? len : text.size());
-        return failure{code, std::move(text)};
+        return failure{code, std::move(text), corering_error_errno()};
     }
 };
 
@@ -90,6 +93,7 @@ public:
     explicit error(failure what) : what_(std::move(what)) {}
     const char *what() const noexcept override { return what_.message.c_str(); }
     status code() const noexcept { return what_.code; }
+    int os_error() const noexcept { return what_.os_error; }
     bool retryable() const noexcept { return what_.retryable(); }
     bool lost_a_race() const noexcept { return what_.lost_a_race(); }
     bool may_have_committed() const noexcept { return what_.may_have_committed(); }
@@ -181,6 +185,11 @@ inline bytes view(const std::uint8_t *data, std::size_t len) noexcept {
     return bytes(reinterpret_cast<const char *>(data), len);
 }
 
+/// Sizes a string that a get is to fill. Growing writes zeroes, so it grows by what the last value suggests, not to all of its capacity.
+inline void make_room(std::string &into) {
+    into.resize(std::min(into.capacity(), std::max<std::size_t>(2 * into.size(), 4096)));
+}
+
 } // namespace detail
 
 /* ---- settings ---- */
@@ -225,24 +234,19 @@ struct open_options {
     corering::compression compression = corering::compression::lz4;
 };
 
-/// How long something lasts; without a value, as long as the option's comment says. One that is given is above zero: what is over, such
-/// as `deadline - now` behind the deadline, is refused with CORERING_ERROR_INVALID_ARGUMENT.
+/// How long something lasts; zero: as long as the option's comment says. A span below zero, such as `deadline - now` behind the deadline,
+/// is refused with CORERING_ERROR_INVALID_ARGUMENT.
 class lifetime : public milliseconds {
 public:
     constexpr lifetime() noexcept : milliseconds(0) {}
-    /// Rounded up to milliseconds.
+    /// Rounded away from zero to milliseconds, so that no other span becomes zero.
     template <class Rep, class Period>
     constexpr lifetime(const std::chrono::duration<Rep, Period> &span)
-        : milliseconds(std::chrono::ceil<milliseconds>(span)), given_(true) {}
+        : milliseconds(span < span.zero() ? std::chrono::floor<milliseconds>(span) : std::chrono::ceil<milliseconds>(span)) {}
 
-    constexpr bool given() const noexcept { return given_ || count() != 0; }
+    constexpr bool given() const noexcept { return count() != 0; }
     /// As the options of corering.h have it, where 0 is not given and no span is half an eternity.
-    constexpr std::uint64_t raw() const noexcept {
-        return !given() ? 0 : count() > 0 ? static_cast<std::uint64_t>(count()) : UINT64_MAX;
-    }
-
-private:
-    bool given_ = false;
+    constexpr std::uint64_t raw() const noexcept { return count() >= 0 ? static_cast<std::uint64_t>(count()) : UINT64_MAX; }
 };
 
 /// Bytes of its own, made of whatever has some.
@@ -252,13 +256,18 @@ public:
     owned_bytes(std::string from) noexcept : std::string(std::move(from)) {}
     owned_bytes(bytes from) : std::string(from) {}
     owned_bytes(const char *from) : std::string(from) {}
+    owned_bytes(const char *from, std::size_t len) : std::string(bytes(from, len)) {}
+
+    /// As those of `bytes`.
+    void remove_prefix(std::size_t len) { erase(0, len); }
+    void remove_suffix(std::size_t len) { erase(size() - len); }
 };
 
 /// How a write is done.
 struct write_options {
     std::uint32_t keyspace = 0;
     corering::durability durability{};
-    /// The value ceases to exist so long from now; not given: never.
+    /// The value ceases to exist so long from now; zero: never.
     lifetime ttl{};
     /// The value ceases to exist then. Not together with ttl.
     std::optional<std::chrono::system_clock::time_point> expires_at{};
@@ -308,6 +317,10 @@ struct range {
     /// At most so many entries; 0: all.
     std::uint64_t limit = 0;
     const corering::snapshot *snapshot = nullptr;
+    /// Leaves out the collections of Redis clients; see `db::type`.
+    bool strings_only = false;
+    /// Every value is empty.
+    bool keys_only = false;
 
     /// It borrows the bounds.
     inline corering_scan_options raw() const;
@@ -365,6 +378,17 @@ private:
     corering_value raw_;
 };
 
+/// What a key holds; see corering_type.
+enum class key_type : std::uint32_t {
+    string = CORERING_TYPE_STRING,
+    hash = CORERING_TYPE_HASH,
+    list = CORERING_TYPE_LIST,
+    set = CORERING_TYPE_SET,
+    sorted_set = CORERING_TYPE_SORTED_SET,
+    stream = CORERING_TYPE_STREAM,
+    other = CORERING_TYPE_OTHER,
+};
+
 /// What became of a conditional write: the commit, or what stands in its way (0: nothing is there).
 struct put_if_outcome {
     bool done;
@@ -393,7 +417,7 @@ public:
     /// Of a get that found something. Memory of this object.
     bytes value() const noexcept CORERING_LENDS { return ok() ? value_.view() : bytes(); }
     /// Only if not ok().
-    failure error() const { return failure{raw_.status, value_.str()}; }
+    failure error() const { return failure{raw_.status, value_.str(), static_cast<int>(raw_.integer)}; }
 
 private:
     corering_result raw_;

@@ -11,6 +11,8 @@ use crate::txn::TxError;
 
 pub type Result<T> = std::result::Result<T, Error>;
 
+const READ_ONLY: &str = "the database was opened to be read only";
+
 /// Where a shard was when it could not go on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Stage {
@@ -129,7 +131,12 @@ impl Error {
     }
 
     pub(crate) fn read_only() -> Error {
-        Error::invalid("the database was opened to be read only")
+        Error::invalid(READ_ONLY)
+    }
+
+    /// A write was refused because the database was opened to be read only.
+    pub fn is_read_only(&self) -> bool {
+        matches!(self, Error::InvalidArgument { what } if what == READ_ONLY)
     }
 
     pub fn io(op: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Error {

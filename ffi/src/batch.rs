@@ -2,11 +2,12 @@
 
 #![allow(unsafe_code)] // exports only; pointers are raw.rs's
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::c_void;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use crate::db::{Db, corering_db};
-use crate::engine::{BATCH_BYTES_MAX, CommitTs, Error, Kind, Pending, WriteBatch};
+use crate::engine::{BATCH_BYTES_MAX, CommitTs, Durability, Error, Keyspace, Kind, Pending, SessionKey, WriteBatch};
 use crate::failure::Failure;
 use crate::guard::guarded;
 use crate::object::{self, HandleKind, Object, using};
@@ -23,6 +24,40 @@ pub(crate) struct Batch {
     pub writes: WriteBatch,
     /// Bytes of keys and values in `writes`.
     bytes: usize,
+    given: Given,
+}
+
+/// What the options of a batch's writes said.
+#[derive(Default)]
+struct Given {
+    has_puts: bool,
+    has_expiry: bool,
+    /// Other than the default one.
+    keyspaces: BTreeSet<Keyspace>,
+    /// The strictest level.
+    durability: Option<Durability>,
+    /// Of the ephemeral keys, by the position of their puts.
+    sessions: BTreeMap<usize, SessionKey>,
+}
+
+impl Given {
+    #[inline]
+    fn note(&mut self, write: &Write) {
+        if write.keyspace != Keyspace::DEFAULT {
+            self.keyspaces.insert(write.keyspace);
+        }
+        if let Some(level) = write.options.durability {
+            self.durability = Some(stricter(level, self.durability.unwrap_or(level)));
+        }
+    }
+}
+
+fn stricter(one: Durability, other: Durability) -> Durability {
+    match (one, other) {
+        (Durability::Sync, _) | (_, Durability::Sync) => Durability::Sync,
+        (Durability::Interval(one), Durability::Interval(other)) => Durability::Interval(one.min(other)),
+        (level, Durability::None) | (Durability::None, level) => level,
+    }
 }
 
 impl Batch {
@@ -36,8 +71,25 @@ impl Batch {
         Ok(())
     }
 
+    /// The options of a commit, checked against those of the writes, and at least as durable as any of these asked for.
+    pub(crate) fn commit_options(&self, mut write: Write) -> Result<Write, Failure> {
+        let given = &self.given;
+        write.check_applied(
+            |keyspace| !self.writes.is_empty() && !given.keyspaces.contains(&keyspace),
+            || given.has_puts && !given.has_expiry,
+        )?;
+        if let Some(level) = given.durability {
+            let own = write.options.durability.unwrap_or(self.db.client.default_durability());
+            write.options.durability = Some(stricter(own, level));
+        }
+        Ok(write)
+    }
+
     pub(crate) fn commit(&self, write: Write) -> Pending<CommitTs> {
         let (client, writes) = (&self.db.client, self.writes.clone());
+        if !self.given.sessions.is_empty() {
+            return client.write_batch_with_sessions(writes, self.given.sessions.clone(), write.guards, write.options);
+        }
         if write.is_guarded() {
             return client.write_batch_guarded(writes, write.guards, write.options);
         }
@@ -62,7 +114,7 @@ pub unsafe extern "C" fn corering_batch_new(db: *mut corering_db, batch: *mut *m
     guarded!(|c| {
         let out = c.out(batch).required("batch")?;
         let db = Arc::clone(&*using::<Arc<Db>, _>(db)?);
-        let new = Batch { db, writes: WriteBatch::new(), bytes: 0 };
+        let new = Batch { db, writes: WriteBatch::new(), bytes: 0, given: Given::default() };
         out.set(object::publish(Object::Batch(Box::new(Mutex::new(new))))?);
         Ok(CORERING_OK)
     })
@@ -85,8 +137,8 @@ pub unsafe extern "C" fn corering_batch_free(batch: *mut corering_batch) -> core
     })
 }
 
-/// Adds: store a value under a key. Of `options`, which may be null, it heeds the keyspace and the expiry; a `ttl_ms`
-/// counts from here.
+/// Adds: store a value under a key. Of `options`, which may be null, it heeds the keyspace, the expiry and the session; a `ttl_ms`
+/// counts from here. The commit is at least as durable as `options` asks for. Guards are refused.
 ///
 /// Owns: the caller keeps key and value; they are copied.
 /// Writes: nothing.
@@ -108,12 +160,19 @@ pub unsafe extern "C" fn corering_batch_put(
         let (key, value) = (c.key(key, key_len)?, c.value(value, value_len)?);
         let write = options::write(c, options, &batch.db)?.without_guards()?;
         batch.grow(key.len() + value.len())?;
+        batch.given.note(&write);
+        batch.given.has_puts = true;
+        batch.given.has_expiry |= !write.options.expiry.is_never();
+        if let Some(session) = write.options.session {
+            let at = batch.writes.len();
+            batch.given.sessions.insert(at, session);
+        }
         batch.writes.put_full(write.keyspace, key, value, Kind::BYTES, write.options.expiry);
         Ok(CORERING_OK)
     })
 }
 
-/// Adds: remove a key. Of `options`, which may be null, it heeds the keyspace.
+/// Adds: remove a key. Of `options`, which may be null, it heeds the keyspace, and the durability as `corering_batch_put` does.
 ///
 /// Owns: the caller keeps the key; it is copied.
 /// Writes: nothing.
@@ -133,6 +192,7 @@ pub unsafe extern "C" fn corering_batch_delete(
         let key = c.key(key, key_len)?;
         let write = options::write(c, options, &batch.db)?.without_guards()?;
         batch.grow(key.len())?;
+        batch.given.note(&write);
         batch.writes.delete(write.keyspace, key);
         Ok(CORERING_OK)
     })
@@ -152,6 +212,7 @@ pub unsafe extern "C" fn corering_batch_clear(batch: *mut corering_batch) -> cor
         let mut batch = lock(&batch)?;
         batch.writes.clear();
         batch.bytes = 0;
+        batch.given = Given::default();
         Ok(CORERING_OK)
     })
 }
@@ -173,12 +234,14 @@ pub unsafe extern "C" fn corering_batch_len(batch: *mut corering_batch, count: *
 }
 
 /// Does all writes of a batch at once. The batch keeps them, so that a commit that was refused can be tried again;
-/// `corering_batch_clear` empties it. Of `options`, which may be null, it heeds the durability and the guards.
+/// `corering_batch_clear` empties it. Of `options`, which may be null, it heeds the durability, the guards, and the session, for
+/// the puts that name none. The keyspace and the expiry are each write's own, and are refused in `options` if no write has them.
 ///
 /// Owns: the caller keeps the batch.
 /// Writes: the commit to `version`, if given.
 /// Threads: one at a time for a batch; blocks until the writes are as durable as asked for.
-/// Status: OK; BATCH_TOO_LARGE; FENCED; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; BUSY; NO_SPACE; POISONED.
+/// Status: OK; BATCH_TOO_LARGE; FENCED; NO_SESSION; WRONG_SECRET; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; BUSY; NO_SPACE;
+///   POISONED.
 /// Safety: `options` is null or begins with its size; `version` is null or writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_batch_commit(
@@ -190,7 +253,7 @@ pub unsafe extern "C" fn corering_batch_commit(
         let out = c.out(version);
         let batch = using::<Mutex<Batch>, _>(batch)?;
         let batch = lock(&batch)?;
-        let write = options::write(c, options, &batch.db)?;
+        let write = batch.commit_options(options::write(c, options, &batch.db)?)?;
         out.set(batch.commit(write).wait()?.0);
         Ok(CORERING_OK)
     })

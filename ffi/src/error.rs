@@ -70,3 +70,16 @@ pub unsafe extern "C" fn corering_error_message(
         Ok(if text.len() < capacity { CORERING_OK } else { CORERING_BUFFER_TOO_SMALL })
     })
 }
+
+/// The operating system's error number (errno) behind the last call of this thread that failed with IO or NO_SPACE; 0 if the last failure
+/// has none. Successful calls leave it alone.
+///
+/// Owns: nothing.
+/// Writes: nothing.
+/// Threads: any; each has its own number.
+/// Status: none.
+/// Safety: no pointers.
+#[unsafe(no_mangle)]
+pub extern "C" fn corering_error_errno() -> i32 {
+    failure::of_last(failure::Failure::errno)
+}

@@ -93,8 +93,9 @@ fn deliver(answers: Vec<Option<Answer>>, ops: &[corering_op], results: &Outs<'_,
 
 /// Does many independent operations: one hop for each shard that they write to, one wait for all. Those of one shard
 /// take effect in their order, and a get sees the writes before it. They are not atomic together: each has its own
-/// outcome, and one that fails leaves the others alone. Of `options`, which may be null, it heeds the durability and the
-/// guards, on which then each operation depends, also a get; the other settings are each operation's own.
+/// outcome, and one that fails leaves the others alone. Of `options`, which may be null, it heeds the durability, the session and the
+/// guards, on which then each operation depends, also a get. The keyspace and the expiry are each operation's own, and are refused in
+/// `options` if no operation has them.
 ///
 /// Owns: the caller keeps the operations and what they lead to; it owns the values of the results, each to be freed
 ///   with `corering_value_free`.
@@ -117,6 +118,7 @@ pub unsafe extern "C" fn corering_execute(
         let db = using::<Arc<Db>, _>(db)?;
         let given = c.array("ops", ops, count)?;
         let write = options::write(c, options, &db)?;
+        write.check_applied_to(given)?;
         let mut answers: Vec<Option<Answer>> = Vec::with_capacity(count);
         let mut good = Vec::with_capacity(count);
         for (place, op) in given.iter().enumerate() {

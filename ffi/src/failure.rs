@@ -37,6 +37,15 @@ impl Failure {
         self.status().is_lost_race()
     }
 
+    /// The operating system's error number, if the failure has one; else 0.
+    pub(crate) fn errno(&self) -> i32 {
+        match self {
+            Failure::Engine(Error::Io { source, .. }) => source.raw_os_error().unwrap_or(0),
+            Failure::Engine(Error::NoSpace { .. }) => rustix::io::Errno::NOSPC.raw_os_error(),
+            _ => 0,
+        }
+    }
+
     pub(crate) fn status(&self) -> corering_status {
         match self {
             Failure::Engine(error) => error.into(),
@@ -116,7 +125,12 @@ pub(crate) fn keep(failure: Failure) -> corering_status {
 
 /// The text of the calling thread's last failure.
 pub(crate) fn last_text() -> String {
-    LAST.try_with(|last| last.try_borrow().ok().and_then(|last| last.as_ref().map(Failure::to_string)))
+    of_last(Failure::to_string)
+}
+
+/// What `read` finds in the calling thread's last failure; the default if there is none.
+pub(crate) fn of_last<T: Default>(read: impl FnOnce(&Failure) -> T) -> T {
+    LAST.try_with(|last| last.try_borrow().ok().and_then(|last| last.as_ref().map(read)))
         .ok()
         .flatten()
         .unwrap_or_default()

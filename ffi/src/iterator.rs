@@ -8,9 +8,10 @@ use std::sync::{Arc, Mutex, Weak};
 
 use crate::batch::lock;
 use crate::db::{Db, corering_db};
-use crate::engine::{Entry, Scan, ScanRange, ValueRef};
+use crate::engine::{Entry, Kind, Scan, ScanRange, ValueRef};
 use crate::failure::{Failure, HandleFault};
 use crate::guard::guarded;
+use crate::key_type::corering_type;
 use crate::object::{self, HandleKind, Object, using};
 use crate::options::{self, corering_scan_flags::*};
 use crate::range::Limits;
@@ -22,6 +23,11 @@ use crate::transaction::Txn;
 /// Entries that a transaction's iterator reads at once: few at first, for those who look at few.
 const PAGE_FIRST: usize = 16;
 const PAGE_MAX: usize = 256;
+/// A transaction's page, and a short fill, end with the entry that reaches this many bytes.
+const FILL_BYTES: usize = 1 << 20;
+/// The flags with which a fill may be short.
+const SELECTING: u32 =
+    CORERING_SCAN_STRINGS_ONLY as u32 | CORERING_SCAN_KEYS_ONLY as u32 | CORERING_SCAN_SHORT_FILLS as u32;
 
 /// Walks over keys in order. For one thread at a time.
 #[allow(non_camel_case_types)]
@@ -101,8 +107,10 @@ impl corering_scan_options {
     };
 
     fn range(&self, caller: &Caller) -> Result<ScanRange, Failure> {
-        let known =
-            CORERING_SCAN_REVERSE as u32 | CORERING_SCAN_LOWER_EXCLUSIVE as u32 | CORERING_SCAN_UPPER_INCLUSIVE as u32;
+        let known = CORERING_SCAN_REVERSE as u32
+            | CORERING_SCAN_LOWER_EXCLUSIVE as u32
+            | CORERING_SCAN_UPPER_INCLUSIVE as u32
+            | SELECTING;
         options::check_flags("flags", self.flags, known)?;
         let has = |flag: options::corering_scan_flags| self.flags & flag as u32 != 0;
         let limits = Limits {
@@ -154,12 +162,12 @@ impl Pages {
         let txn = self.of.upgrade().ok_or(Failure::Handle(HandleFault::Closed { kind: HandleKind::Tx }))?;
         let Some(range) = self.rest.clone() else { return Ok(false) };
         let ask = self.ask.min(usize::try_from(most).unwrap_or(usize::MAX));
-        let page = txn.lock()?.scan(range, ask)?;
+        let (page, is_full) = txn.lock()?.scan_page(range, ask, FILL_BYTES)?;
         self.read.push(std::mem::replace(&mut self.page, page));
         self.at = 0;
         self.ask = PAGE_MAX.min(2 * self.ask);
         match (self.page.last(), &mut self.rest) {
-            (Some(last), Some(rest)) if self.page.len() == ask => {
+            (Some(last), Some(rest)) if is_full => {
                 let behind = Bound::Excluded(last.key.clone());
                 if rest.reverse { rest.upper = behind } else { rest.lower = behind }
             }
@@ -188,6 +196,50 @@ impl Source {
             }
         }
     }
+
+    /// As [`Source::fill`], with any of the flags [`SELECTING`].
+    #[inline(never)]
+    fn fill_selected(
+        &mut self,
+        flags: u32,
+        room: usize,
+        most: u64,
+        mut give: impl FnMut(usize, corering_entry),
+    ) -> (usize, End) {
+        let strings_only = flags & CORERING_SCAN_STRINGS_ONLY as u32 != 0;
+        let keys_only = flags & CORERING_SCAN_KEYS_ONLY as u32 != 0;
+        let (mut filled, mut bytes) = (0, 0);
+        while filled < room && bytes < FILL_BYTES {
+            if filled as u64 == most {
+                return (filled, End::Last);
+            }
+            let next = match self {
+                Source::Stored(scan) if keys_only => scan.next_stored_kept().map_err(Failure::from),
+                Source::Stored(scan) => scan.next_kept().map_err(Failure::from),
+                Source::Transaction(pages) => pages.next_ref(most - filled as u64),
+            };
+            let (key, value) = match next {
+                Ok(Some(row)) => row,
+                Ok(None) => return (filled, End::Last),
+                Err(failure) => return (filled, End::Failed(failure)),
+            };
+            // Also what is left out: the block that holds it stays in memory until the next call.
+            bytes += key.len() + value.bytes.len();
+            if !strings_only || is_string(value.kind) {
+                let entry = corering_entry::of((key, value));
+                give(filled, if keys_only { corering_entry { value_len: 0, ..entry } } else { entry });
+                filled += 1;
+            } else if filled == 0 {
+                self.forget();
+                bytes = 0;
+            }
+        }
+        (filled, End::Full)
+    }
+}
+
+fn is_string(kind: Kind) -> bool {
+    corering_type::of(kind) == corering_type::CORERING_TYPE_STRING
 }
 
 /// Why no more entries came.
@@ -224,6 +276,8 @@ pub(crate) struct Iter {
     db: Arc<Db>,
     scan: Source,
     left: u64,
+    /// Those of [`SELECTING`] that are set.
+    selecting: u32,
     /// Met after entries that the program got first.
     failed: Option<Failure>,
 }
@@ -235,7 +289,7 @@ impl Iter {
             Some(snapshot) => db.client.scan(&snapshot.view, range)?,
             None => db.client.scan(&db.client.view()?, range)?,
         };
-        Ok(Iter::new(db, Source::Stored(Box::new(scan)), options.limit))
+        Ok(Iter::new(db, Source::Stored(Box::new(scan)), options))
     }
 
     pub(crate) fn over_transaction(
@@ -250,12 +304,12 @@ impl Iter {
         let rest = Some(options.range(caller)?);
         txn.lock()?.check_open()?;
         let pages = Pages { of: Arc::downgrade(txn), rest, page: Vec::new(), at: 0, read: Vec::new(), ask: PAGE_FIRST };
-        Ok(Iter::new(&txn.db, Source::Transaction(pages), options.limit))
+        Ok(Iter::new(&txn.db, Source::Transaction(pages), &options))
     }
 
-    fn new(db: &Arc<Db>, scan: Source, limit: u64) -> Iter {
-        let left = if limit == 0 { u64::MAX } else { limit };
-        Iter { db: Arc::clone(db), scan, left, failed: None }
+    fn new(db: &Arc<Db>, scan: Source, options: &corering_scan_options) -> Iter {
+        let left = if options.limit == 0 { u64::MAX } else { options.limit };
+        Iter { db: Arc::clone(db), scan, left, selecting: options.flags & SELECTING, failed: None }
     }
 
     /// Before each call for entries.
@@ -267,7 +321,10 @@ impl Iter {
 
     /// Gives the next entries where they lie, as many as there is `room` for; says how many there were.
     fn fill(&mut self, room: usize, give: impl FnMut(usize, corering_entry)) -> Result<usize, Failure> {
-        let (filled, end) = self.scan.fill(room, self.left, give);
+        let (filled, end) = match self.selecting {
+            0 => self.scan.fill(room, self.left, give),
+            flags => self.scan.fill_selected(flags, room, self.left, give),
+        };
         self.left -= filled as u64;
         match end {
             End::Full => {}

@@ -22,6 +22,7 @@ mod execute;
 mod failure;
 mod guard;
 mod iterator;
+mod key_type;
 mod kv;
 mod lock;
 mod object;
@@ -53,6 +54,7 @@ pub use db::*;
 pub use error::*;
 pub use execute::*;
 pub use iterator::*;
+pub use key_type::*;
 pub use kv::*;
 pub use lock::*;
 pub use op::{

@@ -261,7 +261,8 @@ pub unsafe extern "C" fn corering_lock_acquire(
 }
 
 /// Gives a lock back, or one of the times that the session has taken it. `token` is the hold's, or 0 for whatever the session
-/// holds by this name. Of `options`, which may be null, it heeds the durability.
+/// holds by this name. Of `options`, which may be null, it heeds the durability. A hold whose lease has run out is removed a little
+/// later (1 % of the lease, at least 50 ms): until then the answer is OK with `expired`, afterwards NOT_HELD. Both mean that it was lost.
 ///
 /// Owns: the caller keeps session and name.
 /// Writes: how often the session still holds it to `count`, and to `expired` whether the lease had run out before, so that
@@ -465,7 +466,7 @@ fn part(session: u64, mode: Mode) -> corering_lock_part {
 /// Owns: the caller keeps session and name; they are copied.
 /// Writes: nothing.
 /// Threads: any; does not wait.
-/// Status: OK; BUSY if the queue is full; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED. The others of
+/// Status: OK; BUSY if the queue has too many waits; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED. The others of
 ///   `corering_lock_acquire` are in the completion.
 /// Safety: `session` is null or a session; `name` has `name_len` bytes; `options` is null or begins with its size.
 #[unsafe(no_mangle)]

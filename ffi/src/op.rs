@@ -129,7 +129,8 @@ pub struct corering_result {
     /// PUT, PUT_IF, BATCH and COMMIT: the commit; GET and GET_FOR_UPDATE: the commit that wrote the value; a PUT_IF that was refused: the commit that wrote what is there, 0 if
     /// nothing is; ACQUIRE: the fencing token.
     pub version: u64,
-    /// INCR: the new number. DELETE: 1 if the key was there. ACQUIRE: how often the session holds the lock.
+    /// INCR: the new number. DELETE: 1 if the key was there. ACQUIRE: how often the session holds the lock. An error: the number that
+    /// `corering_error_errno` would give.
     pub integer: i64,
     /// GET, GET_FOR_UPDATE: the value. An error: its text, in UTF-8. To be freed with `corering_value_free`.
     pub value: corering_value,
@@ -324,6 +325,7 @@ impl Answer {
             Answer::Later(ask) => return ask().into_c(user_data, kind),
             Answer::Failed(failure) => {
                 result.status = failure.status();
+                result.integer = failure.errno().into();
                 let text = failure.to_string().into_bytes();
                 result.value = corering_value::publish_bytes(text, 0, 0).unwrap_or(corering_value::NONE);
             }

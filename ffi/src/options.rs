@@ -68,6 +68,13 @@ pub enum corering_scan_flags {
     CORERING_SCAN_LOWER_EXCLUSIVE = 2,
     /// Take in the key that equals `upper`.
     CORERING_SCAN_UPPER_INCLUSIVE = 4,
+    /// Leave out the collections of Redis clients (see `corering_key_type`); they do not count towards `limit`. Implies
+    /// CORERING_SCAN_SHORT_FILLS.
+    CORERING_SCAN_STRINGS_ONLY = 8,
+    /// Give every entry an empty value. Implies CORERING_SCAN_SHORT_FILLS.
+    CORERING_SCAN_KEYS_ONLY = 16,
+    /// `corering_iterator_fill` stops once it has read about 1 MiB, which bounds the iterator's memory. Only END then tells the end.
+    CORERING_SCAN_SHORT_FILLS = 32,
 }
 
 /// How a database is opened.

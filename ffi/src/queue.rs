@@ -3,11 +3,14 @@
 //! Guards: at most `capacity` operations are under way or unreaped, so the queue of those that are done never overflows
 //! and its memory is bounded; the descriptor is readable whenever something can be reaped. An operation that was
 //! submitted is never taken back: freeing the queue only forgets its completion.
+//! A wait for others (a lock, a key, a change, a loss) takes a slot only once it has ended, so a full queue always drains by
+//! itself. If no slot is free then, its completion stays in the backlog and gets the next one.
 
 #![allow(unsafe_code)] // exports only; pointers are raw.rs's
 
+use std::collections::VecDeque;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -35,6 +38,11 @@ pub struct corering_queue(());
 /// Slots of the largest queue.
 const CAPACITY_MAX: u32 = 1 << 20;
 
+/// Waits that one queue may have beside its slots.
+const WAITS_MAX: u64 = 1 << 20;
+/// One wait in [`Shared::open`].
+const WAIT: u64 = 1 << 32;
+
 struct Done {
     user_data: u64,
     kind: u32,
@@ -44,8 +52,10 @@ struct Done {
 /// What the shards' threads see of a queue; outlives its handle while operations are under way.
 struct Shared {
     done: Completions<Done>,
-    /// Operations submitted and not yet reaped.
-    open: AtomicU32,
+    /// Operations submitted and not yet reaped: slots in the lower half, waits without a slot in the upper half.
+    open: AtomicU64,
+    /// Waits that have ended and have no slot yet.
+    backlog: Mutex<VecDeque<Done>>,
     capacity: u32,
     event: OwnedFd,
     /// The descriptor is readable, or about to be.
@@ -78,7 +88,8 @@ impl Shared {
             .map_err(|errno| Error::io("eventfd", "the completion queue", errno.into()))?;
         Ok(Shared {
             done: Completions::new(capacity as usize),
-            open: AtomicU32::new(0),
+            open: AtomicU64::new(0),
+            backlog: Mutex::default(),
             capacity,
             event,
             raised: AtomicBool::new(false),
@@ -90,14 +101,30 @@ impl Shared {
 
     /// Takes a slot for one more operation.
     fn reserve(&self) -> bool {
-        self.open
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |open| (open < self.capacity).then_some(open + 1))
-            .is_ok()
+        self.update(|open| ((open as u32) < self.capacity).then_some(open + 1))
     }
 
-    /// Of an operation that did not begin.
-    fn give_back(&self) {
-        self.open.fetch_sub(1, Ordering::Relaxed);
+    fn update(&self, change: impl FnMut(u64) -> Option<u64>) -> bool {
+        self.open.fetch_update(Ordering::Relaxed, Ordering::Relaxed, change).is_ok()
+    }
+
+    /// A wait has ended.
+    fn complete_wait(self: &Arc<Self>, done: Done, wakes: &mut Wakes) {
+        self.admit(Some(done), wakes);
+    }
+
+    /// Adds `ended` to the backlog, and gives the free slots to the backlog's oldest. Whoever frees a slot while there are waits comes
+    /// here afterwards, so nothing stays in the backlog beside a free slot.
+    #[cold]
+    fn admit(self: &Arc<Self>, ended: Option<Done>, wakes: &mut Wakes) {
+        let mut backlog = self.backlog.lock().unwrap_or_else(PoisonError::into_inner);
+        backlog.extend(ended);
+        while !backlog.is_empty()
+            && self.update(|open| ((open as u32) < self.capacity).then(|| open - WAIT + 1))
+            && let Some(done) = backlog.pop_front()
+        {
+            self.complete_among(done, wakes);
+        }
     }
 
     /// An operation with a reserved slot is done.
@@ -178,9 +205,11 @@ impl Shared {
         }
     }
 
-    fn reap(&self) -> Option<Done> {
+    fn reap(self: &Arc<Self>) -> Option<Done> {
         let done = self.done.pop()?;
-        self.give_back();
+        if self.open.fetch_sub(1, Ordering::Relaxed) >= WAIT {
+            self.admit(None, &mut Wakes::default());
+        }
         Some(done)
     }
 }
@@ -200,7 +229,7 @@ impl Awaited for Shared {
     }
 }
 
-/// A place for one completion, which comes in any case.
+/// A wait of a queue, whose completion comes in any case.
 pub(crate) struct Slot {
     shared: Arc<Shared>,
     user_data: u64,
@@ -215,7 +244,7 @@ impl Slot {
 
     fn give(&mut self, answer: Answer) {
         self.answered = true;
-        self.shared.complete(Done { user_data: self.user_data, kind: self.kind, answer });
+        self.shared.complete_wait(Done { user_data: self.user_data, kind: self.kind, answer }, &mut Wakes::default());
     }
 }
 
@@ -228,12 +257,18 @@ impl Drop for Slot {
 }
 
 impl Queue {
-    /// Takes a place for one completion.
-    pub(crate) fn slot(&self, user_data: u64, kind: u32) -> Result<Slot, Failure> {
+    /// Counts one more wait.
+    fn reserve_wait(&self) -> Result<(), Failure> {
         self.db.check_open()?;
-        if !self.shared.reserve() {
-            return Err(self.full());
+        if self.shared.update(|open| (open / WAIT < WAITS_MAX).then_some(open + WAIT)) {
+            return Ok(());
         }
+        Err(Error::Busy { queue: "list of a completion queue's waits", limit: WAITS_MAX }.into())
+    }
+
+    /// Begins a wait that the caller completes.
+    pub(crate) fn begin_wait(&self, user_data: u64, kind: u32) -> Result<Slot, Failure> {
+        self.reserve_wait()?;
         Ok(Slot { shared: Arc::clone(&self.shared), user_data, kind, answered: false })
     }
 
@@ -246,6 +281,7 @@ impl Queue {
         accepted: Out<'_, usize>,
     ) -> Result<usize, Failure> {
         let write = options::write(c, options, &self.db)?;
+        write.check_applied_to(ops)?;
         self.db.check_open()?;
         let mut taken = 0;
         for given in ops {
@@ -358,7 +394,7 @@ impl Queue {
         Ok(())
     }
 
-    /// As [`Queue::submit`], for what is refused at once or has an outcome that is asked for when it is reaped.
+    /// Begins a wait, unless `start` refuses it at once. Its outcome is asked for when it is reaped.
     pub(crate) fn submit_later<T: Send + 'static>(
         &self,
         user_data: u64,
@@ -366,25 +402,19 @@ impl Queue {
         start: impl FnOnce(&Db) -> Result<Pending<T>, Failure>,
         answer: impl FnOnce(Result<T, Error>) -> Result<Answer, Failure> + Send + 'static,
     ) -> Result<(), Failure> {
-        self.db.check_open()?;
-        if !self.shared.reserve() {
-            return Err(self.full());
-        }
-        let pending = start(&self.db).inspect_err(|_| self.shared.give_back())?;
+        self.reserve_wait()?;
+        let pending = start(&self.db).inspect_err(|_| _ = self.shared.open.fetch_sub(WAIT, Ordering::Relaxed))?;
         let shared = Arc::clone(&self.shared);
         pending.on_ready_among(move |outcome, wakes| {
             let later = move || answer(outcome).unwrap_or_else(Answer::Failed);
-            shared.complete_among(Done { user_data, kind, answer: Answer::Later(Box::new(later)) }, wakes);
+            shared.complete_wait(Done { user_data, kind, answer: Answer::Later(Box::new(later)) }, wakes);
         });
         Ok(())
     }
 
     /// Asks for a lock, so that [`Queue::cancel`] finds it.
     pub(crate) fn acquire(&self, user_data: u64, name: &[u8], acquire: Acquire) -> Result<(), Failure> {
-        self.db.check_open()?;
-        if !self.shared.reserve() {
-            return Err(self.full());
-        }
+        self.reserve_wait()?;
         let id = self.db.new_ask();
         let client = &self.db.client;
         let waits = &self.shared.waits;
@@ -394,8 +424,7 @@ impl Queue {
             shared.waits.remove(user_data, id);
             let granted = |grant: Grant| Answer::Granted { token: grant.token.0, count: grant.count };
             let answer = outcome.map_or_else(|error| Answer::Failed(error.into()), granted);
-            shared
-                .complete_among(Done { user_data, kind: corering_op_kind::CORERING_OP_ACQUIRE as u32, answer }, wakes);
+            shared.complete_wait(Done { user_data, kind: corering_op_kind::CORERING_OP_ACQUIRE as u32, answer }, wakes);
         });
         Ok(())
     }
@@ -431,6 +460,8 @@ impl Queue {
 }
 
 /// Makes a completion queue for a database, for at most `capacity` (1 to 1048576) operations under way or not reaped.
+/// Waits for others (a lock, a key, a turn, a change, a loss) count only once they have ended, so they cannot keep writes out. A queue
+/// may have 1048576 of them.
 ///
 /// Owns: the caller owns the queue; `corering_queue_free` ends it.
 /// Writes: the handle to `queue`, null on failure.
@@ -473,7 +504,8 @@ pub unsafe extern "C" fn corering_queue_fd(queue: *mut corering_queue, fd: *mut 
 
 /// Submits operations without waiting for them. Those of one shard take effect in the order in which one thread submits
 /// them, and a get sees the writes submitted before it. Of `options`, which may be null, it heeds the durability, the session and the
-/// guards, on which then each operation depends; the other settings are each operation's own. An operation that makes no sense is accepted and fails in its completion.
+/// guards, on which then each operation depends; the keyspace and the expiry are each operation's own, and are refused in
+/// `options` if no operation has them. An operation that makes no sense is accepted and fails in its completion.
 /// Completions come as operations end, in any order: `user_data` says whose each is.
 ///
 /// Owns: the caller keeps the operations and what they lead to; they are copied.
@@ -542,7 +574,7 @@ pub unsafe extern "C" fn corering_queue_submit_and_wait(
 }
 
 /// Submits an atomic batch without waiting for it. The batch keeps its writes and may be changed or freed at once. Of
-/// `options`, which may be null, it heeds the durability and the guards.
+/// `options`, which may be null, it heeds what `corering_batch_commit` does.
 ///
 /// Owns: the caller keeps the batch; its writes are copied.
 /// Writes: nothing.
@@ -564,7 +596,7 @@ pub unsafe extern "C" fn corering_queue_submit_batch(
         if !batch.db.is(&queue.db) {
             return Err(Failure::argument("the batch is one of another database"));
         }
-        let write = options::write(c, options, &queue.db)?;
+        let write = batch.commit_options(options::write(c, options, &queue.db)?)?;
         let kind = corering_op_kind::CORERING_OP_BATCH as u32;
         let written = |version: CommitTs| Answer::Written { version: version.0 };
         queue.submit(user_data, kind, written, |_| batch.commit(write))?;

@@ -13,6 +13,7 @@ use crate::guard::guarded;
 use crate::lock::CORERING_LOCK_NAME_MAX;
 use crate::object::using;
 use crate::op::{Answer, corering_op_kind};
+use crate::options::{check_flags, zero};
 use crate::queue::{Queue, corering_queue};
 use crate::raw::{Caller, c_struct};
 use crate::span;
@@ -34,6 +35,17 @@ pub struct corering_session {
     pub secret: [u64; 2],
 }
 
+/// Flags of `corering_session_options`.
+#[allow(non_camel_case_types, dead_code)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[repr(u32)]
+pub enum corering_session_flags {
+    /// The session does not outlive this opening of the database: after a close or a crash, the next opening frees its locks and deletes
+    /// its ephemeral keys at once. For sessions whose key never leaves the process. `corering_session_persist` undoes it.
+    CORERING_SESSION_TRANSIENT = 1,
+}
+use corering_session_flags::*;
+
 /// How a session is made.
 #[allow(non_camel_case_types)]
 #[repr(C)]
@@ -46,6 +58,10 @@ pub struct corering_session_options {
     /// For people who look at locks: at most CORERING_SESSION_LABEL_MAX bytes.
     pub label: *const c_void,
     pub label_len: usize,
+    /// Any of `corering_session_flags`.
+    pub flags: u32,
+    /// Zero.
+    pub reserved: u32,
 }
 
 /// A session, to look at.
@@ -99,6 +115,8 @@ impl corering_session_options {
         ttl_ms: 0,
         label: std::ptr::null(),
         label_len: 0,
+        flags: 0,
+        reserved: 0,
     };
 }
 
@@ -125,11 +143,12 @@ pub unsafe extern "C" fn corering_session_options_init(
 }
 
 /// Makes a session, durably. It lives until `corering_session_end` or `corering_session_kill`, or until it was not kept
-/// alive for its time to live; not only as long as this process. `options` may be null.
+/// alive for its time to live; not only as long as this process, unless it has CORERING_SESSION_TRANSIENT. Each opening of the database
+/// begins its time to live and its leases anew. `options` may be null.
 ///
 /// Owns: the caller keeps the session, which needs no freeing.
 /// Writes: `session`.
-/// Threads: any; blocks until the session is durable.
+/// Threads: any; blocks until the session is durable; a transient one does not wait.
 /// Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; BUSY; NO_SPACE; POISONED.
 /// Safety: `options` is null or begins with its size, and its `label` has `label_len` bytes; `session` is writable.
 #[unsafe(no_mangle)]
@@ -142,6 +161,8 @@ pub unsafe extern "C" fn corering_session_open(
         let out = c.out(session).required("session")?;
         let db = using::<Arc<Db>, _>(db)?;
         let options = c.options(options, corering_session_options::NEW)?;
+        check_flags("flags", options.flags, CORERING_SESSION_TRANSIENT as u32)?;
+        zero("reserved", options.reserved)?;
         if options.label_len > CORERING_SESSION_LABEL_MAX {
             return Err(Failure::argument(format!("a label has at most {CORERING_SESSION_LABEL_MAX} bytes")));
         }
@@ -151,7 +172,31 @@ pub unsafe extern "C" fn corering_session_open(
             given => given,
         };
         let new = NewSession { ttl: Duration::from_millis(ttl_ms), label };
-        out.set(corering_session::of(db.client.create_session(new).wait()?));
+        let key = match options.flags & CORERING_SESSION_TRANSIENT as u32 {
+            0 => db.client.create_session(new).wait()?,
+            _ => db.client.create_transient_session(new)?,
+        };
+        out.set(corering_session::of(key));
+        Ok(CORERING_OK)
+    })
+}
+
+/// Makes a session that was opened with CORERING_SESSION_TRANSIENT outlive restarts, with all that it holds. Call it before the session
+/// is handed to a later process. Any other session stays as it is.
+///
+/// Owns: the caller keeps the session.
+/// Writes: nothing.
+/// Threads: any; blocks until the session is durable.
+/// Status: OK; NO_SESSION; WRONG_SECRET; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; BUSY; NO_SPACE; POISONED.
+/// Safety: `session` is null or a session.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn corering_session_persist(
+    db: *mut corering_db,
+    session: *const corering_session,
+) -> corering_status {
+    guarded!(|c| {
+        let db = using::<Arc<Db>, _>(db)?;
+        db.client.persist_session(given(c, session)?).wait()?;
         Ok(CORERING_OK)
     })
 }
@@ -280,7 +325,7 @@ pub unsafe extern "C" fn corering_session_lost(
 /// Owns: the caller keeps queue and session.
 /// Writes: nothing.
 /// Threads: any; does not wait.
-/// Status: OK; BUSY if the queue is full; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED. NO_SESSION and WRONG_SECRET are in the
+/// Status: OK; BUSY if the queue has too many waits; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED. NO_SESSION and WRONG_SECRET are in the
 ///   completion.
 /// Safety: `session` is null or a session.
 #[unsafe(no_mangle)]
@@ -293,7 +338,12 @@ pub unsafe extern "C" fn corering_queue_lost(
         let queue = using::<Queue, _>(queue)?;
         let session = given(c, session)?;
         let kind = corering_op_kind::CORERING_OP_LOST as u32;
-        queue.submit(user_data, kind, |()| Answer::Done, |db| db.client.loss_ready(session))?;
+        queue.submit_later(
+            user_data,
+            kind,
+            |db| Ok(db.client.loss_ready(session)),
+            |lost| Ok(lost.map(|()| Answer::Done)?),
+        )?;
         Ok(CORERING_OK)
     })
 }

@@ -97,7 +97,8 @@ pub enum corering_status {
     CORERING_ERROR_TRANSACTION_TOO_LARGE = -43,
     /// The savepoint is not in this transaction, or was rolled back beyond; it is still open.
     CORERING_ERROR_NO_SAVEPOINT = -44,
-    /// A write in a transaction that was begun to read only; it is still open.
+    /// A write in a read-only transaction, which is still open; or a write, session or compaction in a database that was opened with
+    /// CORERING_OPEN_READ_ONLY.
     CORERING_ERROR_READ_ONLY = -45,
 }
 
@@ -241,6 +242,7 @@ impl corering_status {
 impl From<&Error> for corering_status {
     fn from(error: &Error) -> corering_status {
         match error {
+            Error::InvalidArgument { .. } if error.is_read_only() => CORERING_ERROR_READ_ONLY,
             Error::InvalidArgument { .. } => CORERING_ERROR_INVALID_ARGUMENT,
             Error::KeyTooLarge { .. } => CORERING_ERROR_KEY_TOO_LARGE,
             Error::ValueTooLarge { .. } => CORERING_ERROR_VALUE_TOO_LARGE,

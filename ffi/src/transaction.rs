@@ -621,7 +621,7 @@ pub unsafe extern "C" fn corering_tx_wait_turn(tx: *mut corering_tx) -> corering
 /// Owns: the caller keeps the handle.
 /// Writes: nothing.
 /// Threads: one at a time for a transaction; does not wait.
-/// Status: OK; BUSY if the queue is full; CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; INVALID_ARGUMENT for the transaction
+/// Status: OK; BUSY if the queue has too many waits; CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; INVALID_ARGUMENT for the transaction
 ///   of another database; INVALID_HANDLE; CLOSED; FORKED.
 /// Safety: no pointers but the handles.
 #[unsafe(no_mangle)]

@@ -5,7 +5,7 @@
 use std::ffi::c_void;
 use std::sync::{Arc, Mutex};
 
-use crate::engine::{Condition, Keyspace, Kind, Value};
+use crate::engine::{Condition, Keyspace, Kind, Pending, Transaction, Value};
 use crate::failure::{Failure, HandleFault};
 use crate::guard::guarded;
 use crate::iterator::{Iter, corering_iterator, corering_scan_options};
@@ -35,6 +35,13 @@ fn write(caller: &Caller, given: *const corering_write_options, txn: &Txn) -> Re
         None => Ok(write),
         Some(_) => Err(Failure::argument("the durability belongs to corering_tx_options")),
     }
+}
+
+fn put(tx: &mut Transaction, key: &[u8], value: &[u8], write: &Write) -> Result<(), Failure> {
+    Ok(match write.options.session {
+        None => tx.put_full(write.keyspace, key, value, Kind::BYTES, write.options.expiry),
+        Some(session) => tx.put_ephemeral(write.keyspace, key, value, write.options.expiry, session),
+    }?)
 }
 
 fn deliver(out: Out<'_, corering_value>, found: Option<Value>) -> Result<corering_status, Failure> {
@@ -97,7 +104,8 @@ pub unsafe extern "C" fn corering_tx_get_for_update(
     })
 }
 
-/// Stores a value under a key when the transaction commits. Of `options`, which may be null, it heeds the keyspace and the expiry.
+/// Stores a value under a key when the transaction commits. Of `options`, which may be null, it heeds the keyspace, the expiry and the
+/// session. If that session has ended, this call or the commit answers NO_SESSION.
 ///
 /// Owns: the caller keeps key and value; they are copied.
 /// Writes: nothing.
@@ -118,7 +126,7 @@ pub unsafe extern "C" fn corering_tx_put(
         let txn = using::<Arc<Txn>, _>(tx)?;
         let (key, value) = (c.key(key, key_len)?, c.value(value, value_len)?);
         let write = write(c, options, &txn)?;
-        txn.lock()?.put_full(write.keyspace, key, value, Kind::BYTES, write.options.expiry)?;
+        put(&mut *txn.lock()?, key, value, &write)?;
         Ok(CORERING_OK)
     })
 }
@@ -149,7 +157,7 @@ pub unsafe extern "C" fn corering_tx_delete(
 }
 
 /// Stores a value under a key when the transaction commits, if `condition` holds for what the transaction sees there; that is then a
-/// part of what must still hold at the commit. Of `options`, which may be null, it heeds the keyspace and the expiry.
+/// part of what must still hold at the commit. Of `options`, which may be null, it heeds what `corering_tx_put` does.
 ///
 /// Owns: the caller keeps key, value and condition; they are copied.
 /// Writes: nothing.
@@ -173,8 +181,12 @@ pub unsafe extern "C" fn corering_tx_put_if(
         let (key, value) = (c.key(key, key_len)?, c.value(value, value_len)?);
         let condition: Condition = c.one("the condition", condition)?.to_engine(c)?;
         let write = write(c, options, &txn)?;
-        let done = txn.lock()?.put_if_full(write.keyspace, key, value, &condition, write.options.expiry)?;
-        Ok(if done { CORERING_OK } else { CORERING_REFUSED })
+        let mut inner = txn.lock()?;
+        if !inner.may_put(write.keyspace, key, &condition)? {
+            return Ok(CORERING_REFUSED);
+        }
+        put(&mut inner, key, value, &write)?;
+        Ok(CORERING_OK)
     })
 }
 
@@ -210,7 +222,7 @@ pub unsafe extern "C" fn corering_tx_scan(
 /// Owns: the caller keeps the key; it is copied.
 /// Writes: nothing.
 /// Threads: one at a time for a transaction; does not wait.
-/// Status: OK; BUSY if the queue is full; CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; READ_ONLY; INVALID_ARGUMENT, also for
+/// Status: OK; BUSY if the queue has too many waits; CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; READ_ONLY; INVALID_ARGUMENT, also for
 ///   the transaction of another database; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE.
 /// Safety: `key` has `key_len` bytes; `options` is null or begins with its size.
 #[unsafe(no_mangle)]
@@ -231,7 +243,11 @@ pub unsafe extern "C" fn corering_queue_get_for_update(
         let of = Arc::downgrade(&txn);
         let key = key.to_vec();
         let kind = corering_op_kind::CORERING_OP_GET_FOR_UPDATE as u32;
-        queue.submit_later(user_data, kind, |_| Ok(inner.keep(keyspace, &key)?), {
+        inner.check_open()?;
+        // A key that it has is granted at once, however busy the shard is.
+        let is_kept = inner.is_keeping(keyspace, &key);
+        let keep = |_: &_| Ok(if is_kept { Pending::ready(Ok(())) } else { inner.keep(keyspace, &key)? });
+        queue.submit_later(user_data, kind, keep, {
             let key = key.clone();
             move |granted| {
                 // In the thread that reaps: a shard's thread must not wait for one that uses the transaction.

@@ -7,9 +7,9 @@ use std::ffi::c_char;
 /// The major version is in the soname; a program compiled for another one cannot use this library.
 pub const CORERING_ABI_MAJOR: u32 = 0;
 /// Grows with every addition. A program needs a library of at least the minor version it was compiled for.
-pub const CORERING_ABI_MINOR: u32 = 2;
+pub const CORERING_ABI_MINOR: u32 = 3;
 /// What a program passes to `corering_open`: the ABI it was compiled for, major * 65536 + minor.
-pub const CORERING_ABI_VERSION: u32 = 2;
+pub const CORERING_ABI_VERSION: u32 = 3;
 
 const _: () = assert!(CORERING_ABI_VERSION == CORERING_ABI_MAJOR << 16 | CORERING_ABI_MINOR);
 

@@ -49,7 +49,8 @@ pub enum corering_change_flags {
 }
 use corering_change_flags::*;
 
-/// What is watched.
+/// What is watched. Unlike other options, a zeroed struct is not the default: it watches only the empty key. The default, all keys, has
+/// CORERING_WATCH_PREFIX in `flags`.
 #[allow(non_camel_case_types)]
 #[repr(C)]
 #[derive(Clone, Copy)]
@@ -60,7 +61,8 @@ pub struct corering_watch_options {
     pub keyspace: u32,
     /// Any of `corering_watch_flags`.
     pub flags: u32,
-    /// One key; with CORERING_WATCH_PREFIX, what keys begin with.
+    /// One key; with CORERING_WATCH_PREFIX, what keys begin with. `corering_watch_options_init` sets that flag, so "user:1" then also
+    /// matches "user:12": clear the flag to watch one key.
     pub key: *const c_void,
     pub key_len: usize,
     /// With CORERING_WATCH_FROM: a version, or what `corering_watch_progress` told; 0: from the first commit on.
@@ -196,7 +198,8 @@ fn shown(at: CommitTs, change: &Change, more: bool) -> corering_change {
     }
 }
 
-/// Fills `options` with the defaults: all keys of keyspace 0, from now on.
+/// Fills `options` with the defaults: all keys of keyspace 0, from now on. That is CORERING_WATCH_PREFIX with an empty `key`, so a `key`
+/// that is set afterwards is a prefix until the flag is cleared.
 ///
 /// Owns: the caller keeps the struct.
 /// Writes: `struct_size` bytes at `options`.
@@ -288,7 +291,7 @@ pub unsafe extern "C" fn corering_watch_progress(watch: *mut corering_watch, ver
 /// Owns: the caller keeps queue and watch.
 /// Writes: nothing.
 /// Threads: any; does not wait.
-/// Status: OK; BUSY if the queue is full; INVALID_ARGUMENT for a watch of another database; INVALID_HANDLE; CLOSED; FORKED.
+/// Status: OK; BUSY if the queue has too many waits; INVALID_ARGUMENT for a watch of another database; INVALID_HANDLE; CLOSED; FORKED.
 /// Safety: no pointers but the handles.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_queue_watch(
@@ -302,7 +305,7 @@ pub unsafe extern "C" fn corering_queue_watch(
         if !watcher.db.is(queue.db()) {
             return Err(Failure::argument("the watch is one of another database"));
         }
-        let slot = queue.slot(user_data, corering_op_kind::CORERING_OP_WATCH as u32)?;
+        let slot = queue.begin_wait(user_data, corering_op_kind::CORERING_OP_WATCH as u32)?;
         watcher.watch.on_ready(notify_once(slot));
         Ok(CORERING_OK)
     })

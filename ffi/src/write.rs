@@ -3,7 +3,8 @@
 use crate::db::Db;
 use crate::engine::{Guard, Keys, Keyspace, Pending, Tx, WriteOptions};
 use crate::failure::Failure;
-use crate::op::{Action, Answer, Op};
+use crate::op::corering_op_kind::*;
+use crate::op::{Action, Answer, Op, corering_op};
 
 /// A call's `corering_write_options`, understood.
 pub(crate) struct Write {
@@ -23,6 +24,39 @@ impl Write {
             return Ok(self);
         }
         Err(Failure::argument("guards belong to what commits: corering_batch_commit, corering_tx_guard"))
+    }
+
+    /// For calls whose writes each have their own keyspace and expiry. Programs may use one struct for the writes and for the call, so
+    /// the call's keyspace or expiry is refused only if it reaches no write: it would be dropped without a word.
+    pub(crate) fn check_applied(
+        &self,
+        lacks_keyspace: impl FnOnce(Keyspace) -> bool,
+        lacks_expiry: impl FnOnce() -> bool,
+    ) -> Result<(), Failure> {
+        if self.keyspace != Keyspace::DEFAULT && lacks_keyspace(self.keyspace) {
+            return Err(Failure::argument(format!(
+                "keyspace {} is set for the whole call, where it has no effect; set it for each operation",
+                self.keyspace.0
+            )));
+        }
+        if !self.options.expiry.is_never() && lacks_expiry() {
+            return Err(Failure::argument(
+                "an expiry is set for the whole call, where it has no effect; set it for each put",
+            ));
+        }
+        Ok(())
+    }
+
+    /// As [`Write::check_applied`], for these operations.
+    #[inline]
+    pub(crate) fn check_applied_to(&self, ops: &[corering_op]) -> Result<(), Failure> {
+        let storing = [CORERING_OP_PUT as u32, CORERING_OP_PUT_IF as u32, CORERING_OP_INCR as u32];
+        let keyed = || ops.iter().filter(|op| op.kind != CORERING_OP_SYNC as u32);
+        let puts = || ops.iter().filter(|op| storing.contains(&op.kind));
+        self.check_applied(
+            |keyspace| keyed().next().is_some() && keyed().all(|op| op.keyspace != u32::from(keyspace.0)),
+            || puts().next().is_some() && puts().all(|op| op.ttl_ms == 0 && op.expires_at_ms == 0),
+        )
     }
 
     pub(crate) fn is_guarded(&self) -> bool {

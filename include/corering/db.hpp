@@ -60,10 +60,7 @@ public:
     /// Copies the value into `into`, whose memory is used again: the fast way. False if there is no such key.
     result<bool> try_get(bytes key, std::string &into, const read_options &options = {}) const {
         const auto raw = options.raw();
-        for (;;) {
-            if (into.size() < into.capacity()) {
-                into.resize(into.capacity());
-            }
+        for (detail::make_room(into);;) {
             std::size_t len = 0;
             const status code =
                 corering_get_into(raw_.get(), key.data(), key.size(), &raw, &into[0], into.size(), &len, nullptr);
@@ -99,8 +96,7 @@ public:
         const auto raw = options.raw();
         const auto given = raw_keys(keys);
         std::vector<corering_bytes> found(keys.size());
-        for (;;) {
-            into.resize(into.capacity());
+        for (detail::make_room(into);;) {
             std::size_t len = 0;
             const status code = corering_multi_get_into(raw_.get(), given.data(), given.size(), &raw, &into[0], into.size(),
                                                         found.data(), &len);
@@ -143,6 +139,16 @@ public:
             return failure::last(code);
         }
         return key;
+    }
+    /// What a key holds. Of a collection, gets and scans give internal bytes; a put of these destroys it.
+    result<std::optional<key_type>> try_type(bytes key, const read_options &options = {}) const {
+        const auto raw = options.raw();
+        std::uint32_t found = 0;
+        const status code = corering_key_type(raw_.get(), key.data(), key.size(), &raw, &found);
+        if (code < 0) {
+            return failure::last(code);
+        }
+        return code == CORERING_NOT_FOUND ? std::optional<key_type>() : std::optional<key_type>(static_cast<key_type>(found));
     }
     /// Every change of keys, in the order of commits.
     result<watch> try_watch_keys(const watch_options &options = {}) const { return watch::try_open(raw_.get(), options); }
@@ -373,6 +379,9 @@ public:
         }
         std::string put_sequential(bytes prefix, bytes value, const write_options &options = {}) {
             return try_put_sequential(prefix, value, options).value();
+        }
+        std::optional<key_type> type(bytes key, const read_options &options = {}) const {
+            return try_type(key, options).value();
         }
         corering::watch watch_keys(const watch_options &options = {}) const { return try_watch_keys(options).value(); }
         std::optional<std::uint64_t> key_session(bytes key, const read_options &options = {}) const {

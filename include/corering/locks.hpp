@@ -23,7 +23,7 @@ struct lock_options {
     std::uint32_t units = 0;
     /// None: as long as the session lives; zero: not at all.
     std::optional<milliseconds> wait{};
-    /// It is lost after so long, unless the program renews it. Not given: as long as the session lives.
+    /// It is lost after so long, unless the program renews it. Zero: as long as the session lives.
     lifetime lease{};
     /// As `lease`, which it goes before; but the thread that keeps the session alive renews the lock, three times in each ttl, until it
     /// is given back.
@@ -234,7 +234,8 @@ public:
     /// What a guard's name points to.
     const std::shared_ptr<const std::string> &shared_name() const noexcept { return name_; }
 
-    /// Gives it back now, as durably as it was taken, and says how that went. Whatever the outcome, it is not tried again.
+    /// Gives it back now, as durably as it was taken, and says how that went. Whatever the outcome, it is not tried again. A lease that
+    /// has run out gives `expired` at first, and CORERING_ERROR_NOT_HELD once the engine has removed the hold.
     result<released> try_unlock() {
         released left{};
         let_go();
@@ -344,12 +345,15 @@ struct loss {
 
 /// How a session is made.
 struct session_options {
-    /// It ends when it was not kept alive for so long.
+    /// It ends when it was not kept alive for so long; zero: ten seconds.
     lifetime ttl{milliseconds(10000)};
     /// For people who look at locks.
     std::string label{};
     /// A thread of the session's own keeps it alive, three times in each ttl, and its locks that have a ttl. Without it nobody does.
     bool keep_alive = true;
+    /// It ends at the next opening of the database, with its locks and keys, unless `persist` or `detach` was called. Otherwise each
+    /// opening begins its ttl and its leases anew, also if its process was killed.
+    bool transient = false;
 };
 
 /// Who holds locks. It ends when this goes, with all that it holds; `detach` lets it live on. After its end, and after it was moved from,
@@ -362,6 +366,7 @@ public:
         raw.ttl_ms = options.ttl.raw();
         raw.label = options.label.data();
         raw.label_len = options.label.size();
+        raw.flags = options.transient ? CORERING_SESSION_TRANSIENT : 0u;
         corering_session key{};
         const status code = corering_session_open(db, &raw, &key);
         if (code < 0) {
@@ -420,6 +425,13 @@ public:
         }
         return detail::check(corering_session_keep_alive(keeper_->db, &keeper_->key));
     }
+    /// Makes a transient session outlive restarts; needed before its `key` goes to a later process.
+    result<done> try_persist() {
+        if (!keeper_) {
+            return ended();
+        }
+        return detail::check(corering_session_persist(keeper_->db, &keeper_->key));
+    }
     /// Ends it, with all its holds and waits. The object is empty afterwards, whatever the outcome; a second end does nothing.
     result<done> try_end() {
         if (!keeper_) {
@@ -429,12 +441,16 @@ public:
         last->stop();
         return detail::check(corering_session_end(last->db, &last->key));
     }
-    /// Lets go of it without ending it; it lives on for its ttl, and so do its locks that have one. Zeroes if it has ended.
+    /// Lets go of it without ending it; it lives on for its ttl, and so do its locks that have one. Zeroes if it has ended. A transient
+    /// session is persisted; call `persist` first to learn of a failure of that.
     corering_session detach() {
         if (!keeper_) {
             return corering_session{};
         }
         const std::unique_ptr<keeper> last = std::move(keeper_);
+        if (last->transient) {
+            (void)corering_session_persist(last->db, &last->key);
+        }
         last->stop();
         return last->key;
     }
@@ -470,6 +486,7 @@ public:
         std::optional<loss> next_loss(std::optional<milliseconds> wait = std::nullopt) const {
             return try_next_loss(wait).value();
         }
+        void persist() { (void)try_persist().value(); }
         void end() { (void)try_end().value(); }
         lock acquire(bytes name, const lock_options &options = {}) { return try_acquire(name, options).value(); })
 
@@ -480,6 +497,7 @@ private:
         corering_session key;
         std::shared_ptr<detail::roster> roster = std::make_shared<detail::roster>();
         std::thread thread{};
+        bool transient = false;
 
         keeper(corering_db *of, corering_session session) : db(of), key(session) {}
         void stop() {
@@ -492,9 +510,11 @@ private:
 
     session(corering_db *db, corering_session key, const session_options &options)
         : keeper_(std::make_unique<keeper>(db, key)) {
+        keeper_->transient = options.transient;
         if (options.keep_alive) {
             keeper *const own = keeper_.get();
-            const milliseconds every = std::max(options.ttl / 3, milliseconds(1));
+            const milliseconds ttl = options.ttl.given() ? options.ttl : session_options().ttl;
+            const milliseconds every = std::max(ttl / 3, milliseconds(1));
             keeper_->thread = std::thread([own, every] { own->roster->run(own->db, own->key, every); });
         }
     }

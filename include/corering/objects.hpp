@@ -37,11 +37,23 @@ private:
     detail::handle<corering_snapshot, corering_snapshot_free> raw_;
 };
 
+namespace detail {
+
+/* A snapshot that was moved from has a null handle, which in options would mean the latest state. It becomes a handle that is refused. */
+inline corering_snapshot *handle_of(const snapshot *given) noexcept {
+    if (given == nullptr) {
+        return nullptr;
+    }
+    return given->raw() != nullptr ? given->raw() : reinterpret_cast<corering_snapshot *>(UINTPTR_MAX);
+}
+
+} // namespace detail
+
 inline corering_read_options read_options::raw() const {
     corering_read_options raw{};
     raw.struct_size = sizeof raw;
     raw.keyspace = keyspace;
-    raw.snapshot = snapshot ? snapshot->raw() : nullptr;
+    raw.snapshot = detail::handle_of(snapshot);
     return raw;
 }
 
@@ -50,7 +62,8 @@ inline corering_scan_options range::raw() const {
     raw.struct_size = sizeof raw;
     raw.keyspace = keyspace;
     raw.flags = (reverse ? CORERING_SCAN_REVERSE : 0u) | (lower_exclusive ? CORERING_SCAN_LOWER_EXCLUSIVE : 0u) |
-                (upper_inclusive ? CORERING_SCAN_UPPER_INCLUSIVE : 0u);
+                (upper_inclusive ? CORERING_SCAN_UPPER_INCLUSIVE : 0u) | (strings_only ? CORERING_SCAN_STRINGS_ONLY : 0u) |
+                (keys_only ? CORERING_SCAN_KEYS_ONLY : 0u);
     const auto set = [](const std::optional<owned_bytes> &bound, const void *&data, std::size_t &len) {
         data = bound ? bound->data() : nullptr;
         len = bound ? bound->size() : 0;
@@ -59,7 +72,7 @@ inline corering_scan_options range::raw() const {
     set(upper, raw.upper, raw.upper_len);
     set(prefix, raw.prefix, raw.prefix_len);
     raw.limit = limit;
-    raw.snapshot = snapshot ? snapshot->raw() : nullptr;
+    raw.snapshot = detail::handle_of(snapshot);
     return raw;
 }
 
@@ -86,7 +99,8 @@ public:
         }
         return count;
     }
-    /// Does all of it. The batch keeps its writes, so that a refused commit can be tried again.
+    /// Does all of it. The batch keeps its writes, so that a refused commit can be tried again. Keyspace and expiry are options of each
+    /// write: here they are refused if no write has them.
     result<std::uint64_t> try_commit(const write_options &options = {}) {
         const auto raw = options.raw();
         std::uint64_t version = 0;

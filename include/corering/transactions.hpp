@@ -16,7 +16,7 @@ struct transaction_options {
     corering::durability durability{};
     /// Writes are refused; it never waits and never aborts.
     bool read_only = false;
-    /// It is ended when it was open for so long; not given: a minute.
+    /// It is ended when it was open for so long; zero: a minute.
     lifetime timeout{};
     /// How long its fate can be asked after it committed; none: ten minutes; zero: not at all, which saves a write.
     std::optional<milliseconds> remember{};

@@ -93,8 +93,12 @@ public:
         }
         return version;
     }
-    /// Ends it; who waits in another thread is told CORERING_ERROR_CLOSED.
-    result<done> try_stop() { return detail::check(corering_watch_free(raw_.release())); }
+    /// Ends it; who waits in another thread, or asks later, is told CORERING_ERROR_CLOSED. A second stop does nothing.
+    result<done> try_stop() {
+        /* The object keeps the freed handle: another thread may be reading it, and the library answers CLOSED to it. */
+        const status code = corering_watch_free(raw_.get());
+        return detail::check(code == CORERING_ERROR_CLOSED ? status(CORERING_OK) : code);
+    }
 
     CORERING_THROWING(
         std::optional<watch_event> next(std::optional<milliseconds> wait = std::nullopt) {
@@ -104,7 +108,7 @@ public:
         void stop() { (void)try_stop().value(); })
 
 #ifndef CORERING_NO_EXCEPTIONS
-    /// `for (const auto &event : watch)`: waits for each, and ends with its database.
+    /// `for (const auto &event : watch)`: waits for each, and ends with `stop` or with its database.
     class events {
     public:
         using iterator_category = std::input_iterator_tag;

@@ -62,6 +62,7 @@ CALL(version) { (void)a; return corering_version()[0] != '\0' ? CORERING_OK : CO
 CALL(status_name) { (void)a; return strcmp(corering_status_name(-3), "closed") == 0 && corering_status_name(12345) != NULL ? CORERING_OK : CORERING_ERROR_PANIC; }
 CALL(status_is_retryable) { (void)a; return corering_status_is_retryable(CORERING_ERROR_BUSY) && !corering_status_is_retryable(12345) ? CORERING_OK : CORERING_ERROR_PANIC; }
 CALL(status_may_have_committed) { (void)a; return corering_status_may_have_committed(CORERING_ERROR_POISONED) && !corering_status_may_have_committed(CORERING_ERROR_CLOSED) ? CORERING_OK : CORERING_ERROR_PANIC; }
+CALL(error_errno) { (void)a; return corering_error_errno() >= 0 ? CORERING_OK : CORERING_ERROR_PANIC; }
 CALL(error_message) { return corering_error_message(AT(0), LEN(0), AT(1)); }
 CALL(options_init) { return corering_options_init(AT(0), LEN(0)); }
 CALL(write_options_init) { return corering_write_options_init(AT(0), LEN(0)); }
@@ -111,6 +112,7 @@ CALL(queue_free) { return corering_queue_free(AT(0)); }
 
 CALL(session_options_init) { return corering_session_options_init(AT(0), LEN(0)); }
 CALL(session_open) { return corering_session_open(AT(0), AT(1), AT(2)); }
+CALL(session_persist) { return corering_session_persist(AT(0), AT(1)); }
 CALL(session_keep_alive) { return corering_session_keep_alive(AT(0), AT(1)); }
 /* A session ends once: each call ends a new one, as long as one can be made. */
 CALL(session_end)
@@ -155,6 +157,7 @@ CALL(watch_progress) { return corering_watch_progress(AT(0), AT(1)); }
 CALL(watch_free) { return corering_watch_free(AT(0)); }
 CALL(queue_watch) { return corering_queue_watch(AT(0), AT(1), 7); }
 CALL(put_sequential) { return corering_put_sequential(AT(0), AT(1), LEN(0), AT(2), LEN(1), AT(3), AT(4), LEN(2), AT(5), AT(6)); }
+CALL(key_type) { return corering_key_type(AT(0), AT(1), LEN(0), AT(2), AT(3)); }
 CALL(key_session) { return corering_key_session(AT(0), AT(1), LEN(0), AT(2), AT(3)); }
 CALL(tx_options_init) { return corering_tx_options_init(AT(0), LEN(0)); }
 CALL(tx_begin) { return corering_tx_begin(AT(0), AT(1), AT(2)); }
@@ -207,6 +210,7 @@ CALL(queue_get_for_update) { return corering_queue_get_for_update(AT(0), AT(1), 
 
 static const struct function functions[] = {
     F(abi_version, OK, OK, NONE, NONE),
+    F(error_errno, OK, OK, NONE, NONE),
     F(version, OK, OK, NONE, NONE),
     F(status_name, OK, OK, NONE, NONE),
     F(status_is_retryable, OK, OK, NONE, NONE),
@@ -259,6 +263,7 @@ static const struct function functions[] = {
     F_END(queue_free, queue, QUEUE),
     F(session_options_init, OK, OK, POINTERS(ROOM(options, PLAIN, sizeof(corering_session_options), INVALID)), LENGTHS({"struct_size", sizeof(corering_session_options), INVALID})),
     F(session_open, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(options, SESSION_OPTIONS, OK), OUT(session, PLAIN, corering_session, INVALID)), NONE),
+    F(session_persist, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(session, SESSION, INVALID)), NONE),
     F(session_keep_alive, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(session, SESSION, INVALID)), NONE),
     F(session_end, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(session, SESSION, INVALID)), NONE),
     F(session_kill, OK, CLOSED, POINTERS(HANDLE(db, DB)), NONE),
@@ -284,6 +289,7 @@ static const struct function functions[] = {
     F_END(watch_free, watch, WATCH),
     F(queue_watch, OK, CLOSED, POINTERS(HANDLE(queue, QUEUE), HANDLE(watch, WATCH)), NONE),
     F(put_sequential, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(prefix, KEY, INVALID), IN(value, KEY, INVALID), IN(options, WRITE_OPTIONS, OK), ROOM(key, PLAIN, 21, INVALID), OUT(key_len, PLAIN, size_t, INVALID), OUT(version, PLAIN, uint64_t, OK)), LENGTHS({"prefix_len", 1, OK}, {"value_len", 1, OK}, {"capacity", 21, SHORT})),
+    F(key_type, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(key, KEY, INVALID), IN(options, READ_OPTIONS, OK), OUT(key_type, PLAIN, uint32_t, INVALID)), LENGTHS({"key_len", 1, CORERING_NOT_FOUND})),
     F(key_session, CORERING_NOT_FOUND, CLOSED, POINTERS(HANDLE(db, DB), IN(key, KEY, INVALID), IN(options, READ_OPTIONS, CORERING_NOT_FOUND), OUT(session_id, PLAIN, uint64_t, INVALID)), LENGTHS({"key_len", 1, CORERING_NOT_FOUND})),
     F(tx_options_init, OK, OK, POINTERS(ROOM(options, PLAIN, sizeof(corering_tx_options), INVALID)), LENGTHS({"struct_size", sizeof(corering_tx_options), INVALID})),
     F(tx_begin, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(options, TX_OPTIONS, OK), OUT(tx, NEW_TX, void *, INVALID)), NONE),

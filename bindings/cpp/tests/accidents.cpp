@@ -4,6 +4,7 @@
 
 #include <cstdio>
 #include <cstdlib>
+#include <thread>
 #include <type_traits>
 
 namespace {
@@ -29,9 +30,9 @@ corering::status refused(Call call) {
     return CORERING_OK;
 }
 
-/* What is over never lasts for ever: a deadline that has passed, and what a duration_cast left nothing of. */
+/* What is over never lasts for ever: a deadline that has passed, however shortly before. */
 void times_that_are_over(corering::db &db) {
-    for (const milliseconds over : {milliseconds(-1000), std::chrono::duration_cast<milliseconds>(500us)}) {
+    for (const std::chrono::nanoseconds over : {-1000000000ns, -1ns}) {
         corering::write_options write;
         write.ttl = over;
         CHECK(refused([&] { db.put("token", "secret", write); }) == CORERING_ERROR_INVALID_ARGUMENT);
@@ -143,6 +144,93 @@ void as_ever(corering::db &db) {
     CHECK(prefix == "p" && (*db.get("k")).str() == "v" && db.get("k")->view() == "v" && db.get("k").value().view() == "v");
 }
 
+/* Exactly zero is the default, also where it is given. */
+void zero_spans(corering::db &db) {
+    corering::write_options write;
+    const milliseconds copied = write.ttl;
+    write.ttl = copied;
+    db.put("stays", "x", write);
+    CHECK(db.get("stays")->expires_at_ms() == 0);
+    corering::session_options lasting;
+    lasting.ttl = 0ms;
+    auto session = db.new_session(lasting);
+    corering::lock_options held;
+    held.lease = 0ms;
+    held.ttl = 0ms;
+    CHECK(session.acquire("zero", held).owns());
+    corering::transaction_options timed;
+    timed.timeout = 0ms;
+    CHECK(db.begin(timed).usage().age_ms_max == 60000);
+}
+
+void bounds_from_a_pointer_and_a_length() {
+    const char key[3] = {1, 0, 2};
+    corering::watch_options watched;
+    watched.prefix = {key, 3};
+    corering::range range;
+    range.lower.emplace(key, 3);
+    range.lower->remove_suffix(1);
+    range.lower->remove_prefix(1);
+    CHECK(watched.prefix.size() == 3 && *range.lower == std::string(1, '\0'));
+}
+
+void ephemeral_keys_of_batches_and_transactions(corering::db &db) {
+    auto session = db.new_session();
+    db.new_batch().put("batch", "x", corering::ephemeral(session)).put("plain", "x").commit();
+    db.transact([&](corering::transaction &tx) { tx.put("tx", "x", corering::ephemeral(session)); });
+    CHECK(db.type("batch") == corering::key_type::string && db.type("tx"));
+    session.end();
+    CHECK(!db.type("batch") && !db.type("tx") && db.type("plain"));
+}
+
+/* A get into a string writes what its value needs, not all of the string's capacity. */
+void a_string_that_once_was_large(corering::db &db) {
+    db.put("small", "x");
+    db.put("large", std::string(100000, 'y'));
+    std::string into;
+    CHECK(db.get("large", into) && into == std::string(100000, 'y'));
+    into.resize(1);
+    corering::detail::make_room(into);
+    CHECK(into.size() <= 4096);
+    CHECK(db.get("small", into) && into == "x" && !db.get("none", into) && into.empty());
+    CHECK(db.multi_get({"small"}, into).at(0) == "x" && into.size() <= 4096);
+    CHECK(db.multi_get({"small", "large"}, into).at(1) == std::string(100000, 'y'));
+}
+
+void stop_ends_a_loop_over_a_watch(corering::db &db) {
+    auto watch = db.watch_keys();
+    db.put("event", "x");
+    int events = 0;
+    for (const auto &event : watch) {
+        events += static_cast<int>(event.changes.size());
+        std::thread([&] { watch.stop(); }).join();
+    }
+    watch.stop();
+    CHECK(events == 1 && refused([&] { watch.next(); }) == CORERING_ERROR_CLOSED);
+}
+
+void a_snapshot_that_was_moved(corering::db &db) {
+    auto snapshot = db.new_snapshot();
+    corering::read_options then;
+    corering::range range;
+    then.snapshot = range.snapshot = &snapshot;
+    const auto moved = std::move(snapshot);
+    CHECK(refused([&] { db.get("k", then); }) == CORERING_ERROR_INVALID_HANDLE);
+    CHECK(refused([&] { db.scan(range); }) == CORERING_ERROR_INVALID_HANDLE);
+}
+
+void a_transient_session_that_is_detached(const std::string &path, const corering::open_options &options) {
+    auto db = corering::db::open(path, options);
+    corering::session_options own;
+    own.ttl = 1h;
+    own.transient = true;
+    auto left = db.new_session(own);
+    const auto key = db.new_session(own).detach();
+    db.close();
+    db = corering::db::open(path, options);
+    CHECK(db.sessions().size() == 1 && db.sessions().at(0).id == key.id);
+}
+
 } // namespace
 
 int main(int argc, char **argv) {
@@ -154,6 +242,13 @@ int main(int argc, char **argv) {
     temporaries(db);
     sessions(db);
     as_ever(db);
+    zero_spans(db);
+    bounds_from_a_pointer_and_a_length();
+    ephemeral_keys_of_batches_and_transactions(db);
+    a_string_that_once_was_large(db);
+    stop_ends_a_loop_over_a_watch(db);
+    a_snapshot_that_was_moved(db);
+    a_transient_session_that_is_detached(dir + "/transient", small);
     CHECK(refused([&] { corering::db::open(dir + std::string("/cut\0here", 9)); }) == CORERING_ERROR_INVALID_ARGUMENT);
     std::puts("accidents.cpp: all well");
 }

@@ -113,7 +113,7 @@ void failures(corering::db &db, const std::string &dir) {
     read.read_only = true;
     read.shards = 0;
     auto reader = corering::db::open(dir + "/read", read);
-    CHECK(reader.get("k")->view() == "v" && reader.try_put("k", "w").error().code == CORERING_ERROR_INVALID_ARGUMENT);
+    CHECK(reader.get("k")->view() == "v" && reader.try_put("k", "w").error().code == CORERING_ERROR_READ_ONLY);
 }
 
 void batches_and_snapshots(corering::db &db) {

@@ -65,8 +65,9 @@ def test_what_is_only_read_takes_no_writes(tmp_path: Path) -> None:
         db[b"k"] = b"v"
     with corering.open(tmp_path / "db", read_only=True) as reader, corering.open(tmp_path / "db", read_only=True) as other:
         assert reader[b"k"] == other[b"k"] == b"v"
-        with pytest.raises(ValueError, match="read only"):
+        with pytest.raises(corering.ReadOnlyError, match="read only") as refused:
             reader[b"k"] = b"w"
+        assert isinstance(refused.value, corering.InvalidArgumentError), "as programs catch it"
 
 
 def test_after_its_end_everything_answers_closed(tmp_path: Path) -> None:

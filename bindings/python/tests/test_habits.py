@@ -41,16 +41,18 @@ def test_text_is_refused_wherever_a_key_is_wanted(db: corering.Database) -> None
     db[b"a"] = b"1"
     wanted: list[Callable[[Any], object]] = [
         lambda key: db[key],
-        lambda key: key in db,
         lambda key: db.get(key),
         lambda key: db.pop(key),
         lambda key: db.scan(key),
         lambda key: db.watch(key),
-        lambda key: db.transact(lambda tx: key in tx),
+        lambda key: db.exists(key),
+        lambda key: db.transact(lambda tx: tx.__delitem__(key)),
     ]
     for want in wanted:
         with pytest.raises(TypeError, match="bytes are needed, not str"):
             want("a")
+    for other in ("a", None):
+        assert other not in db and db.transact(lambda tx: other not in tx), "as a dict answers"  # noqa: B023 (called at once)
 
 
 def test_wrong_times_are_named(db: corering.Database) -> None:

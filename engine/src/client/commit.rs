@@ -189,7 +189,7 @@ impl Client {
         // On a shard that it writes to, if one has a tag; else on one more.
         let tag = writes.keys().find_map(|(_, key)| tag_of(&self.shared.ring, self.shard_of(key))).unwrap_or(0);
         let until = self.shared.clock.wall_ms().saturating_add(u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
-        let trace = TxWrite::Put { value: Vec::new(), kind: Kind::BYTES, expiry: Expiry::at_ms(until) };
+        let trace = TxWrite::Put { value: Vec::new(), kind: Kind::BYTES, expiry: Expiry::at_ms(until), owner: None };
         writes.insert((FATES, fate_key(tag, id.0).to_vec()), trace);
     }
 

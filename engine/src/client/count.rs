@@ -91,7 +91,7 @@ impl Client {
                 return None;
             }
             // No shard has a commit under way that is not applied: all up to this view are there, and all others come behind it.
-            let view = self.shared.snapshots.register();
+            let view = self.shared.snapshots.register(&*self.shared.clock);
             let states =
                 cores.iter_mut().map(|core| core.begin_tally(keyspaces, now, view.newest())).collect::<Vec<_>>();
             Some((view, states))

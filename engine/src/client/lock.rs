@@ -8,7 +8,7 @@ use super::write::submit;
 use super::{Client, WriteOptions};
 use crate::error::{Error, Result};
 use crate::format::hold::{SESSIONS, StoredSession, session_key, token_of_place};
-use crate::ids::{FencingToken, SessionId, ShardId};
+use crate::ids::{Expiry, FencingToken, Kind, SessionId, ShardId};
 use crate::lock::deadlock::{Blocked, WaitAt};
 use crate::lock::look::{LockInfo, Page};
 use crate::lock::sessions::{LockLost, SessionInfo};
@@ -90,23 +90,11 @@ impl Client {
 
     /// Answered when the session is durable, whatever the engine's level: locks of it outlive a restart, as it does.
     pub fn create_session(&self, new: NewSession) -> Pending<SessionKey> {
-        let ttl_ms = match self
-            .check_open()
-            .and_then(|()| self.shared.check_writes())
-            .and_then(|()| check_lease("a session's time to live", new.ttl))
-        {
-            Ok(ttl_ms) if new.label.len() <= LABEL_MAX => ttl_ms,
-            Ok(_) => return Pending::ready(Err(Error::invalid(format!("a label has at most {LABEL_MAX} bytes")))),
+        let (key, ttl_ms) = match self.draw_session_key(&new) {
+            Ok(drawn) => drawn,
             Err(error) => return Pending::ready(Err(error)),
         };
-        let random = &self.shared.random;
-        let secret = u128::from(random()) << 64 | u128::from(random());
-        let mut id = SessionId(random());
-        while self.shared.sessions.contains(id) {
-            id = SessionId(random());
-        }
-        let key = SessionKey { id, secret };
-        let stored = StoredSession { secret, ttl_ms, label: new.label.clone() }.encode();
+        let stored = StoredSession { secret: key.secret, ttl_ms, label: new.label.clone() }.encode();
         let options = WriteOptions { durability: Some(Durability::Sync), ..WriteOptions::default() };
         let written = self.put(SESSIONS, &session_key(key.id), &stored, options);
         let (client, label) = (self.clone(), new.label);
@@ -114,6 +102,52 @@ impl Client {
             client.shared.sessions.add(key, ttl_ms, label, client.now_ms());
             Ok(key)
         })
+    }
+
+    /// A session that does not outlive this opening of the database, unless [`Client::persist_session`] is called. It is not stored, so
+    /// the next opening finds its locks and ephemeral keys without a session, and removes them before it serves.
+    pub fn create_transient_session(&self, new: NewSession) -> Result<SessionKey> {
+        if self.shared.entries.is_some() {
+            // After a failover its locks would be free while the old leader's process still relies on them.
+            return Err(Error::invalid("a node of a cluster has no transient sessions"));
+        }
+        let (key, ttl_ms) = self.draw_session_key(&new)?;
+        self.shared.sessions.add(key, ttl_ms, new.label, self.now_ms());
+        Ok(key)
+    }
+
+    /// Stores a transient session, so that it outlives a restart with all that it holds. Answered when that is durable. A session that
+    /// is stored already is left as it is.
+    pub fn persist_session(&self, session: SessionKey) -> Pending<()> {
+        let (key, client) = (session_key(session.id), self.clone());
+        let options = WriteOptions { durability: Some(Durability::Sync), session: Some(session), ..Default::default() };
+        self.run(&key, options, move |tx| {
+            // Checked on the record's shard: an end of the session is either seen here, or deletes the record afterwards.
+            let gone = Error::Lock(crate::lock::LockError::NoSession { id: session.id });
+            let SessionInfo { ttl_ms, label, .. } = client.session(session.id).ok_or(gone)?;
+            if tx.stored(SESSIONS, &key)?.is_some() {
+                return Ok(());
+            }
+            let stored = StoredSession { secret: session.secret, ttl_ms, label }.encode();
+            tx.put(SESSIONS, &key, &stored, Kind::BYTES, Expiry::NEVER)
+        })
+    }
+
+    /// Checks the options of a new session. Returns its key and its time to live in milliseconds.
+    fn draw_session_key(&self, new: &NewSession) -> Result<(SessionKey, u64)> {
+        self.check_open()?;
+        self.shared.check_writes()?;
+        let ttl_ms = check_lease("a session's time to live", new.ttl)?;
+        if new.label.len() > LABEL_MAX {
+            return Err(Error::invalid(format!("a label has at most {LABEL_MAX} bytes")));
+        }
+        let random = &self.shared.random;
+        let secret = u128::from(random()) << 64 | u128::from(random());
+        let mut id = SessionId(random());
+        while self.shared.sessions.contains(id) {
+            id = SessionId(random());
+        }
+        Ok((SessionKey { id, secret }, ttl_ms))
     }
 
     /// Begin the session's time anew.

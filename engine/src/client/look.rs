@@ -1,7 +1,11 @@
 //! Several reads of one shard at one moment, in the caller's thread.
 
+use std::time::Duration;
+
 use super::{Client, Snapshot};
 use crate::error::Result;
+use crate::now::Now;
+use crate::runtime::Clock;
 pub use crate::shard::look::Look;
 
 impl Client {
@@ -18,6 +22,35 @@ impl Client {
         self.check_open()?;
         let view = &self.handle_of(key).view;
         let (state, at) = view.at(snapshot.mark(view.id));
-        Ok(f(&Look { shard: view.id, state: &state, at, clock: &*self.shared.clock }))
+        let clock = SnapshotClock { clock: &*self.shared.clock, snapshot };
+        Ok(f(&Look { shard: view.id, state: &state, at, clock: &clock }))
+    }
+}
+
+/// A clock whose wall time stands at the moment of a snapshot.
+struct SnapshotClock<'a> {
+    clock: &'a dyn Clock,
+    snapshot: &'a Snapshot,
+}
+
+impl Clock for SnapshotClock<'_> {
+    fn monotonic_ns(&self) -> u64 {
+        self.clock.monotonic_ns()
+    }
+
+    fn boot_ns(&self) -> u64 {
+        self.clock.boot_ns()
+    }
+
+    fn wall_ms(&self) -> u64 {
+        self.now().unix_ms
+    }
+
+    fn now(&self) -> Now {
+        self.snapshot.now()
+    }
+
+    fn pause(&self, time: Duration) {
+        self.clock.pause(time);
     }
 }

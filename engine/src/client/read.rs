@@ -140,7 +140,7 @@ impl Client {
         let shard = &self.handle_of(key).view;
         let (state, at) = shard.at(snapshot.mark(shard.id));
         let found = state.get(keyspace, key, at)?;
-        match live(found, || self.shared.clock.now()) {
+        match live(found, || snapshot.now()) {
             Some(stored) if stored.kind == Kind::PIECES => self.joined(&state, keyspace, key, stored).map(Some),
             found => Ok(found.map(ValueRef::to_value)),
         }

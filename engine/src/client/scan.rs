@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::Client;
 use crate::error::{Error, Result};
 use crate::ids::{CommitTs, Keyspace, Kind, ShardId};
+use crate::now::Now;
 use crate::pending::{Helper, Pending, pending};
 use crate::runtime::LocalFuture;
 use crate::shard::{Request, ShardHandle};
@@ -20,7 +21,8 @@ use crate::value::{Entry, Value, ValueRef};
 /// Attempts to read all shards' marks at one moment before the shards are held for it.
 const COLLECTS_MAX: usize = 64;
 
-/// A view over all shards: every commit up to its version, and nothing later. Old versions are kept while it lives.
+/// A view over all shards: every commit up to its version, and nothing later. Expiry is judged by the time at which it
+/// was made. Old versions are kept while it lives, and so are values that expire meanwhile.
 pub struct Snapshot {
     registered: Registered,
 }
@@ -28,6 +30,10 @@ pub struct Snapshot {
 impl Snapshot {
     pub(super) fn mark(&self, shard: ShardId) -> CommitTs {
         self.registered.at(shard)
+    }
+
+    pub(super) fn now(&self) -> Now {
+        self.registered.now()
     }
 
     pub fn version(&self) -> CommitTs {
@@ -135,6 +141,12 @@ impl Scan {
         }
     }
 
+    /// As [`Scan::next_kept`], with the value as it is stored: see [`Kind::PIECES`].
+    pub fn next_stored_kept(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
+        self.rows += 1;
+        self.merged.next_kept()
+    }
+
     /// No entry that it gave is looked at any more.
     pub fn release(&mut self) {
         self.merged.release();
@@ -212,11 +224,11 @@ impl Client {
             }
             None
         };
-        let snapshots = &self.shared.snapshots;
-        let registered = snapshots.register_visible(twice).unwrap_or_else(|| {
+        let (snapshots, clock) = (&self.shared.snapshots, &*self.shared.clock);
+        let registered = snapshots.register_visible(clock, twice).unwrap_or_else(|| {
             // Too busy for that: while all shards are held, no mark moves.
             let all: Vec<&Arc<ShardHandle>> = shards.iter().collect();
-            let held = ShardHandle::with_cores(&all, |_| snapshots.register_visible(|| Some(read().into())));
+            let held = ShardHandle::with_cores(&all, |_| snapshots.register_visible(clock, || Some(read().into())));
             held.expect("marks were given")
         });
         Snapshot { registered }
@@ -224,7 +236,7 @@ impl Client {
 
     /// Register the view and ask each shard that has older commits under way to say when they are visible.
     fn begin_snapshot(&self) -> Result<(Snapshot, Vec<Pending<()>>)> {
-        let registered = self.shared.snapshots.register();
+        let registered = self.shared.snapshots.register(&*self.shared.clock);
         self.check_open()?;
         let at = registered.newest();
         let unsettled = self.shared.shards.iter().filter(|handle| !handle.view.is_settled(at));
@@ -284,7 +296,7 @@ impl Client {
             let owns = self.owner_filter(&state, handle.view.id);
             ScanPart { state, at, owns }
         });
-        let scan = MergedScan::new(parts.collect(), range.into(), self.shared.clock.now())?;
+        let scan = MergedScan::new(parts.collect(), range.into(), view.now())?;
         Ok(scan.leaping(Arc::clone(&self.shared) as Arc<dyn Barren>))
     }
 

@@ -1,5 +1,6 @@
 //! Writes: checked here, executed by the shard that owns their keys.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{Client, Keys};
@@ -153,6 +154,33 @@ impl Client {
             return self.write_on(&self.shared.shards[shard.index()], batch.ops(), options, || batch.clone());
         }
         let all = move |tx: &mut Tx<'_>| tx.write_all(&batch, options.owner());
+        self.run_at(places, guards, options, all, |(), commit| commit)
+    }
+
+    /// As [`Client::write_batch_guarded`]. The puts at the positions in `sessions` are ephemeral keys of these sessions, whatever
+    /// `options` says of the other puts.
+    pub fn write_batch_with_sessions(
+        &self,
+        batch: WriteBatch,
+        sessions: BTreeMap<usize, SessionKey>,
+        guards: Vec<Guard>,
+        options: WriteOptions,
+    ) -> Pending<CommitTs> {
+        let checked = sessions.values().try_for_each(|session| self.check_session_key(*session));
+        let places = match checked.and_then(|()| self.check_batch(&batch)) {
+            Err(error) => return Pending::ready(Err(error)),
+            Ok(places) if places.is_empty() => return Pending::ready(Ok(CommitTs::ZERO)),
+            Ok(places) => places,
+        };
+        let all = move |tx: &mut Tx<'_>| {
+            batch.ops().enumerate().try_for_each(|(at, OpRef { keyspace, key, change })| match change {
+                Op::Put { value, kind, expiry } => {
+                    let owner = sessions.get(&at).map(|session| session.id).or(options.owner());
+                    tx.put_as(keyspace, key, value, kind, expiry, owner)
+                }
+                Op::Delete => tx.delete(keyspace, key),
+            })
+        };
         self.run_at(places, guards, options, all, |(), commit| commit)
     }
 

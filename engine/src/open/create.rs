@@ -47,7 +47,7 @@ pub fn find_or_create(host: &Arc<dyn Host>, options: &Options) -> Result<(Mirror
         }
     }
     if !options.create_if_missing {
-        return Err(Error::invalid(format!("{} holds no database, and create_if_missing is off", fs.root().display())));
+        return Err(Error::invalid(format!("{} holds no database, and must_exist is set", fs.root().display())));
     }
     create_root(host, options)
 }

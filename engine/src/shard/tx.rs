@@ -93,7 +93,7 @@ pub struct TxWorld<'a> {
 /// The last write of a key in a step.
 #[derive(Clone, Debug)]
 pub enum TxWrite {
-    Put { value: Vec<u8>, kind: Kind, expiry: Expiry },
+    Put { value: Vec<u8>, kind: Kind, expiry: Expiry, owner: Option<SessionId> },
     Delete,
 }
 
@@ -105,7 +105,7 @@ impl TxWrite {
 
     pub fn op(&self) -> Op<'_> {
         match self {
-            TxWrite::Put { value, kind, expiry } => Op::Put { value, kind: *kind, expiry: *expiry },
+            TxWrite::Put { value, kind, expiry, .. } => Op::Put { value, kind: *kind, expiry: *expiry },
             TxWrite::Delete => Op::Delete,
         }
     }
@@ -318,7 +318,14 @@ impl<'a> Tx<'a> {
 
     /// A write that a transaction kept until now.
     pub(crate) fn write_own(&mut self, keyspace: Keyspace, key: &[u8], write: &TxWrite) -> Result<()> {
-        self.write(OpRef { keyspace, key, change: write.op() })
+        match write {
+            TxWrite::Put { value, kind, expiry, owner: owner @ Some(_) } => {
+                self.put_as(keyspace, key, value, *kind, *expiry, *owner)
+            }
+            TxWrite::Put { owner: None, .. } | TxWrite::Delete => {
+                self.write(OpRef { keyspace, key, change: write.op() })
+            }
+        }
     }
 
     pub(crate) fn shard_of(&self, key: &[u8]) -> ShardId {
@@ -559,7 +566,7 @@ impl<'a> Tx<'a> {
 }
 
 /// Own writes of a range, in its direction, whatever order they are given in.
-pub(crate) fn own_in<'w>(writes: impl Iterator<Item = OpRef<'w>>, range: &Range) -> Vec<(Vec<u8>, Option<Value>)> {
+fn own_in<'w>(writes: impl Iterator<Item = OpRef<'w>>, range: &Range) -> Vec<(Vec<u8>, Option<Value>)> {
     let bounds = (range.lower.as_ref().map(Vec::as_slice), range.upper.as_ref().map(Vec::as_slice));
     let mut own: Vec<(Vec<u8>, Option<Value>)> = writes
         .filter(|op| op.keyspace == range.keyspace && bounds.contains(op.key))

@@ -1,6 +1,7 @@
 //! Which views are in use, so that a checkpoint or a merge keeps the versions they need.
 //!
-//! Guards: a version that a registered view may read is there as long as the view is registered.
+//! Guards: a version that a registered view may read is there as long as the view is registered, also after it
+//! has expired: a view judges expiry by the time of its registration.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -9,6 +10,8 @@ use parking_lot::Mutex;
 
 use super::timestamps::Timestamps;
 use crate::ids::{CommitTs, ShardId};
+use crate::now::Now;
+use crate::runtime::Clock;
 
 /// Up to which commit a view sees each shard.
 #[derive(Clone, Debug)]
@@ -21,10 +24,17 @@ enum Marks {
 
 #[derive(Default)]
 struct InUse {
-    /// How many views see every shard up to this number.
-    one: BTreeMap<CommitTs, u64>,
-    each: HashMap<u64, Arc<[CommitTs]>>,
+    /// The views that see every shard up to this number.
+    one: BTreeMap<CommitTs, SameCommit>,
+    /// Each with its time, in milliseconds since 1970.
+    each: HashMap<u64, (Arc<[CommitTs]>, u64)>,
     next: u64,
+}
+
+struct SameCommit {
+    views: u64,
+    /// No later than the time of any of these views.
+    earliest_ms: u64,
 }
 
 /// All views of one engine.
@@ -38,6 +48,8 @@ pub struct Registered {
     marks: Marks,
     /// Its place among the views with marks of their own.
     place: u64,
+    /// The time by which the view judges expiry.
+    now: Now,
     registry: Arc<Snapshots>,
 }
 
@@ -47,38 +59,44 @@ impl Snapshots {
     }
 
     /// Register a view of everything committed so far.
-    pub fn register(self: &Arc<Self>) -> Registered {
+    pub fn register(self: &Arc<Self>, clock: &dyn Clock) -> Registered {
         let mut in_use = self.in_use.lock();
-        // Drawn under the lock: whoever lists the views later sees this one, whoever listed before kept up to this number.
+        // Drawn under the lock: whoever lists the views later sees this one, whoever listed before kept up to this number and time.
         let at = self.timestamps.last();
-        *in_use.one.entry(at).or_insert(0) += 1;
-        Registered { marks: Marks::One(at), place: 0, registry: Arc::clone(self) }
+        self.insert(&mut in_use, Marks::One(at), clock.now())
     }
 
     /// Register a view of what is visible now. `marks` reads it off, of all shards at one moment, if it can.
-    pub fn register_visible(self: &Arc<Self>, marks: impl FnOnce() -> Option<Arc<[CommitTs]>>) -> Option<Registered> {
+    pub fn register_visible(
+        self: &Arc<Self>,
+        clock: &dyn Clock,
+        marks: impl FnOnce() -> Option<Arc<[CommitTs]>>,
+    ) -> Option<Registered> {
         let mut in_use = self.in_use.lock();
         // Under the lock, for the same reason.
         let marks = marks()?;
-        Some(self.register_each(&mut in_use, marks))
-    }
-
-    fn register_each(self: &Arc<Self>, in_use: &mut InUse, marks: Arc<[CommitTs]>) -> Registered {
-        let place = in_use.next;
-        in_use.next += 1;
-        in_use.each.insert(place, Arc::clone(&marks));
-        Registered { marks: Marks::Each(marks), place, registry: Arc::clone(self) }
+        Some(self.insert(&mut in_use, Marks::Each(marks), clock.now()))
     }
 
     /// Register once more what `held` keeps.
     pub fn register_at(self: &Arc<Self>, held: &Registered) -> Registered {
-        match &held.marks {
+        self.insert(&mut self.in_use.lock(), held.marks.clone(), held.now)
+    }
+
+    fn insert(self: &Arc<Self>, in_use: &mut InUse, marks: Marks, now: Now) -> Registered {
+        let place = in_use.next;
+        match &marks {
             Marks::One(at) => {
-                *self.in_use.lock().one.entry(*at).or_insert(0) += 1;
-                Registered { marks: Marks::One(*at), place: 0, registry: Arc::clone(self) }
+                let same = in_use.one.entry(*at).or_insert(SameCommit { views: 0, earliest_ms: now.unix_ms });
+                same.views += 1;
+                same.earliest_ms = same.earliest_ms.min(now.unix_ms);
             }
-            Marks::Each(marks) => self.register_each(&mut self.in_use.lock(), Arc::clone(marks)),
+            Marks::Each(each) => {
+                in_use.next += 1;
+                in_use.each.insert(place, (Arc::clone(each), now.unix_ms));
+            }
         }
+        Registered { marks, place, now, registry: Arc::clone(self) }
     }
 
     /// The views in use of a shard, ascending. A view registered after this call is at or above every commit that is visible there
@@ -86,19 +104,33 @@ impl Snapshots {
     pub fn list(&self, shard: ShardId) -> Vec<CommitTs> {
         let in_use = self.in_use.lock();
         let mut all: Vec<CommitTs> = in_use.one.keys().copied().collect();
-        all.extend(in_use.each.values().map(|marks| marks[shard.index()]));
+        all.extend(in_use.each.values().map(|(marks, _)| marks[shard.index()]));
         all.sort_unstable();
         all.dedup();
         all
     }
 
+    /// The time by which compaction may drop expired values: what has expired by then has expired for every view. `now` was read
+    /// before this call, so it is no later than the time of a view that is registered afterwards.
+    pub fn expiry_horizon(&self, now: Now) -> Now {
+        let in_use = self.in_use.lock();
+        let times = in_use.one.values().map(|same| same.earliest_ms).chain(in_use.each.values().map(|(_, ms)| *ms));
+        // Without the clock's set-backs: a view that is older than one of them does not know it.
+        times.min().map_or(now, |earliest_ms| Now::at_ms(earliest_ms.min(now.unix_ms)))
+    }
+
     pub fn count(&self) -> u64 {
         let in_use = self.in_use.lock();
-        in_use.one.values().sum::<u64>() + in_use.each.len() as u64
+        in_use.one.values().map(|same| same.views).sum::<u64>() + in_use.each.len() as u64
     }
 }
 
 impl Registered {
+    /// The time by which the view judges expiry.
+    pub fn now(&self) -> Now {
+        self.now
+    }
+
     /// Up to which commit the view sees `shard`.
     pub fn at(&self, shard: ShardId) -> CommitTs {
         match &self.marks {
@@ -121,9 +153,9 @@ impl Drop for Registered {
         let mut in_use = self.registry.in_use.lock();
         match &self.marks {
             Marks::One(at) => {
-                if let Some(count) = in_use.one.get_mut(at) {
-                    *count -= 1;
-                    if *count == 0 {
+                if let Some(same) = in_use.one.get_mut(at) {
+                    same.views -= 1;
+                    if same.views == 0 {
                         in_use.one.remove(at);
                     }
                 }

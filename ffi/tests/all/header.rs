@@ -6,7 +6,7 @@ use std::process::Command;
 use crate::support::root;
 
 /// The files in the order in which a reader wants the header.
-const FILES: [&str; 20] = [
+const FILES: [&str; 21] = [
     "version",
     "status",
     "error",
@@ -16,6 +16,7 @@ const FILES: [&str; 20] = [
     "value",
     "op",
     "kv",
+    "key_type",
     "batch",
     "execute",
     "snapshot",

@@ -18,6 +18,34 @@ fn every_function_works_from_c() {
 }
 
 #[test]
+fn options_take_effect_or_are_refused() {
+    let dir = workplace("options-c");
+    run(&compile("c/tests/options.c", &[], dir.path()), dir.path());
+}
+
+/// Programs cannot make collections, so the engine writes values of their kinds first.
+#[test]
+fn collections_are_told_from_strings() {
+    use corering_engine::{Engine, Error, Keyspace, Kind, Options, WriteOptions};
+
+    let dir = workplace("types-cpp");
+    let engine = Engine::open(dir.path().join("types"), Options { shards: Some(2), ..Options::default() }).unwrap();
+    let (client, keyspace) = (engine.client(), Keyspace::DEFAULT);
+    for (nth, key) in ["hash", "list", "set", "zset", "stream", "other"].into_iter().enumerate() {
+        let kind = Kind(Kind::FIRST_COLLECTION.0 + nth as u8);
+        let made = client.run(key.as_bytes(), WriteOptions::default(), move |tx| {
+            tx.edit::<_, Error>(keyspace, key.as_bytes(), kind, 1, |edit| edit.insert_at(0, 0, b"entry")).map(drop)
+        });
+        made.wait().unwrap();
+    }
+    let long =
+        client.run(b"pieces", WriteOptions::default(), move |tx| tx.patch(keyspace, b"pieces", &[(1 << 20, b"x")]));
+    long.wait().unwrap();
+    engine.close().unwrap();
+    run(&compile("cpp/tests/types.cpp", &[], dir.path()), dir.path());
+}
+
+#[test]
 fn every_function_works_from_cpp() {
     let dir = workplace("basic-cpp");
     run(&compile("cpp/tests/basic.cpp", &[], dir.path()), dir.path());

@@ -118,9 +118,11 @@ const EXPORTED: [&str; 99] = [
 
 /// What came after the first minor version, by the minor version that came with it: a program that calls these is refused by a library
 /// that lacks them. A field that options have gained counts as well.
-const ADDED: [(u32, &[&str]); 1] = [
+const ADDED: [(u32, &[&str]); 2] = [
     // corering_options::memory_bytes and ::keep_log
     (2, &["corering_backup", "corering_restore"]),
+    // corering_session_options::flags; CORERING_SCAN_STRINGS_ONLY, _KEYS_ONLY and _SHORT_FILLS
+    (3, &["corering_error_errno", "corering_key_type", "corering_session_persist"]),
 ];
 
 fn all_exported() -> BTreeSet<&'static str> {
@@ -332,6 +334,7 @@ fn structs_are_laid_out_for_ever() {
     assert_eq!(offset_of!(corering_loss, name), 16);
     assert!(size_of::<corering_session_options>() >= 32);
     assert_eq!(offset_of!(corering_session_options, label_len), 24);
+    assert_eq!(offset_of!(corering_session_options, flags), 32);
     assert!(size_of::<corering_lock_options>() >= 48);
     assert_eq!(offset_of!(corering_lock_options, lease_ms), 40);
     assert_eq!(size_of::<corering_grant>(), 16);

@@ -96,6 +96,15 @@ pub struct View {
     shown: BTreeMap<usize, Vec<usize>>,
     /// Whether a write is in it, as far as that was seen.
     holds: BTreeMap<WriteId, bool>,
+    /// The time by which it judges expiry, once it is taken.
+    taken_ms: Option<u64>,
+}
+
+impl View {
+    /// The engine takes the view now, unless it has done so before.
+    pub fn take_at(&mut self, now_ms: u64) {
+        self.taken_ms.get_or_insert(now_ms);
+    }
 }
 
 /// What was answered when a call was made that promises durability of all before it.
@@ -365,7 +374,7 @@ impl Model {
 
     /// `at`: its number, if that is known.
     pub fn view(&self, floors: Vec<usize>, at: Option<CommitTs>) -> View {
-        View { at, floors, shown: BTreeMap::new(), holds: BTreeMap::new() }
+        View { at, floors, shown: BTreeMap::new(), holds: BTreeMap::new(), taken_ms: None }
     }
 
     /// What a commit read, if nothing came between its reads and its number.
@@ -394,11 +403,11 @@ impl Model {
 
     /// A read in a view: exactly the commits up to its number, each with all its keys, and the same whenever it is asked.
     pub fn read_view(&mut self, view: &mut View, key: usize, found: Option<&Value>, now_ms: u64) -> Result<(), String> {
+        let now_ms = view.taken_ms.unwrap_or(now_ms);
         let mut places = self.places(key, view.floors[key], found, now_ms);
         if let Some(at) = view.at {
             places.retain(|place| self.is_place_at(key, *place, at));
         }
-        // What has expired since was something else before.
         if let Some(shown) = view.shown.get(&key) {
             places.retain(|place| shown.contains(place));
         }

@@ -12,20 +12,21 @@ import datetime
 import functools
 import os
 import weakref
-from collections.abc import Awaitable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Coroutine, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Callable, Optional, TypeVar, Union, overload
 
 from ._native import ffi, lib
-from .database import Batch, Database, Snapshot, open_database
+from .database import _RAISES, Batch, Database, Snapshot, open_database
 from .errors import ClosedError, Error, check, last_error
-from .locks import Lock, Loss, Session
+from .locks import Lock, LockEntry, LockPart, Loss, Session, SessionInfo
 from .operations import Operation, Result, result
-from .settings import BytesLike, Condition, DurabilityLike, Guards, PutIf, Span, write_options
+from .settings import BytesLike, Condition, DurabilityLike, Guards, PutIf, Span, Stats, Value, guard_list, write_options
+from .tasks import AsyncBatch as AsyncBatch
 from .tasks import AsyncLock as AsyncLock
 from .tasks import AsyncScan as AsyncScan
 from .tasks import AsyncTransaction as AsyncTransaction
 from .tasks import AsyncWatch as AsyncWatch
-from .tasks import Starting
+from .tasks import OpeningSession, Starting
 from .transactions import How, is_lost_race, pause
 
 if TYPE_CHECKING:
@@ -41,7 +42,7 @@ _REAPED_AT_ONCE = 256
 class AsyncDatabase:
     """A database for coroutines of one event loop. Get one from `corering.aio.open`, or wrap one: `AsyncDatabase(db)`.
 
-    At most `capacity` writes are under way; further ones wait for their turn.
+    At most `capacity` writes are under way; further ones wait for their turn. Tasks that wait for a lock, a key or a change do not count.
     """
 
     def __init__(self, db: Database, *, capacity: int = 1024, owns: bool = False) -> None:
@@ -68,6 +69,23 @@ class AsyncDatabase:
         self._closed = False
         self._loop.add_reader(self._fd, self._reap)
 
+    @property
+    def database(self) -> Database:
+        """The same database for threads and for code that is not asynchronous. Its writes block."""
+        return self._db
+
+    @property
+    def path(self) -> str:
+        return self._db.path
+
+    @property
+    def shards(self) -> int:
+        return self._db.shards
+
+    @property
+    def closed(self) -> bool:
+        return self._closing or self._db.closed
+
     # -- reads: no await inside --
 
     @overload
@@ -77,6 +95,18 @@ class AsyncDatabase:
     async def get(self, key: BytesLike, default: Any = None, *, keyspace: int = 0) -> Any:
         """The value of a key, or `default`: what was answered before."""
         return self._db.get(key, default, keyspace=keyspace)
+
+    async def get_value(self, key: BytesLike, *, keyspace: int = 0) -> Optional[Value]:
+        """The value of a key with its version and expiry, or None."""
+        return self._db.get_value(key, keyspace=keyspace)
+
+    async def exists(self, key: BytesLike, *, keyspace: int = 0) -> bool:
+        """Whether there is such a key."""
+        return self._db.exists(key, keyspace=keyspace)
+
+    async def type(self, key: BytesLike, *, keyspace: int = 0) -> Optional[str]:
+        """As `Database.type`."""
+        return self._db.type(key, keyspace=keyspace)
 
     async def multi_get(self, keys: list[BytesLike], *, keyspace: int = 0) -> list[Optional[bytes]]:
         """The values of many keys in their order; None for one that is not there."""
@@ -90,6 +120,18 @@ class AsyncDatabase:
         """As `Database.scan`, for `async for key, value in db.scan():`, which reads in another thread, some hundred entries at a time.
         Awaited, it is a `Scan`, which reads in the event loop's thread."""
         return AsyncScan(self, lambda: self._db.scan(prefix, **range_))
+
+    def keys(self) -> AsyncIterator[bytes]:
+        """All keys of keyspace 0, in order, for `async for`."""
+        return (entry.key async for entry in self.scan(keys_only=True))
+
+    def values(self) -> AsyncIterator[bytes]:
+        """All values of keyspace 0, in the order of their keys."""
+        return (entry.value async for entry in self.scan())
+
+    def items(self) -> AsyncScan:
+        """All entries of keyspace 0, in the order of their keys."""
+        return self.scan()
 
     # -- writes --
 
@@ -145,20 +187,96 @@ class AsyncDatabase:
         key: BytesLike,
         by: int = 1,
         *,
+        ttl: Optional[Span] = None,
+        expires_at: Optional[datetime.datetime] = None,
         durability: Optional[DurabilityLike] = None,
         keyspace: int = 0,
         guard: Optional[Guards] = None,
         session: Optional[Session] = None,
     ) -> int:
-        """Adds to a decimal number, 0 if there is none."""
-        return (await self._run(Operation.incr(key, by, keyspace=keyspace), durability, guard, session)).integer
+        """Adds to a decimal number, 0 if there is none; a time to live is for a key that is new."""
+        operation = Operation.incr(key, by, ttl=ttl, expires_at=expires_at, keyspace=keyspace)
+        return (await self._run(operation, durability, guard, session)).integer
+
+    async def put_sequential(
+        self,
+        prefix: BytesLike,
+        value: BytesLike,
+        *,
+        ttl: Optional[Span] = None,
+        expires_at: Optional[datetime.datetime] = None,
+        durability: Optional[DurabilityLike] = None,
+        keyspace: int = 0,
+        session: Optional[Session] = None,
+    ) -> tuple[bytes, int]:
+        """As `Database.put_sequential`, in another thread."""
+        return await self._in_thread(
+            lambda: self._db.put_sequential(
+                prefix, value, ttl=ttl, expires_at=expires_at, durability=durability, keyspace=keyspace, session=session
+            )
+        )
+
+    async def execute(
+        self,
+        operations: Iterable[Operation],
+        *,
+        durability: Optional[DurabilityLike] = None,
+        guard: Optional[Guards] = None,
+    ) -> list[Result]:
+        """As `Database.execute`, in another thread."""
+        given = list(operations)
+        return await self._in_thread(lambda: self._db.execute(given, durability=durability, guard=guard))
+
+    @overload
+    async def pop(self, key: BytesLike) -> bytes: ...
+    @overload
+    async def pop(self, key: BytesLike, default: T) -> Union[bytes, T]: ...
+    async def pop(self, key: BytesLike, default: Any = _RAISES) -> Any:
+        """As `Database.pop`."""
+
+        async def take(tx: AsyncTransaction) -> Optional[bytes]:
+            found = await tx.get_for_update(key)
+            if found is not None:
+                tx.delete(key)
+            return found
+
+        found = await self.transact(take)
+        if found is None and default is _RAISES:
+            raise KeyError(key)
+        return default if found is None else found
+
+    async def setdefault(self, key: BytesLike, default: BytesLike) -> bytes:
+        """As `Database.setdefault`, in another thread."""
+        return await self._in_thread(lambda: self._db.setdefault(key, default))
+
+    async def update(
+        self, entries: Union[Mapping[bytes, BytesLike], Iterable[tuple[BytesLike, BytesLike]]] = (), /
+    ) -> None:
+        """Stores many values, all or none."""
+        async with self.batch() as batch:
+            for key, value in entries.items() if isinstance(entries, Mapping) else entries:
+                batch.put(key, value)
+
+    async def clear(self, *, keyspace: int = 0) -> None:
+        """As `Database.clear`, in another thread."""
+        await self._in_thread(lambda: self._db.clear(keyspace=keyspace))
 
     async def commit(
         self, batch: Batch, *, durability: Optional[DurabilityLike] = None, guard: Optional[Guards] = None
     ) -> int:
-        """Does all writes of a batch at once; returns the commit."""
-        options = write_options(None, None, durability, 0, guard)
-        return (await self._submit(lambda at: self._send_batch(batch, options, at))).version
+        """Does all writes of a batch at once; returns the commit. `durability` replaces the batch's own; `guard` must hold beside the
+        batch's own."""
+        return await self._commit(batch, batch._batch, durability, guard)
+
+    async def _commit(
+        self, batch: Batch, writes: Any, durability: Optional[DurabilityLike] = None, guard: Optional[Guards] = None
+    ) -> int:
+        guards = [*guard_list(batch._guard), *guard_list(guard)]
+        options = write_options(None, None, batch._durability if durability is None else durability, 0, guards or None)
+        with batch._commits():
+            done = await self._submit(lambda at: int(lib.corering_queue_submit_batch(self._queue, writes, options, at)))
+        batch.version = done.version
+        return done.version
 
     async def sync(self) -> None:
         """Makes durable everything that was answered before."""
@@ -168,9 +286,25 @@ class AsyncDatabase:
         """As `Database.backup`, in another thread."""
         await self._loop.run_in_executor(None, self._db.backup, dest)
 
-    def batch(self) -> Batch:
-        """A batch for `commit`."""
-        return self._db.batch()
+    async def checkpoint(self) -> None:
+        """As `Database.checkpoint`, in another thread."""
+        await self._in_thread(self._db.checkpoint)
+
+    async def compact(self) -> None:
+        """As `Database.compact`, in another thread."""
+        await self._in_thread(self._db.compact)
+
+    async def stats(self, shard: Optional[int] = None) -> Stats:
+        """As `Database.stats`, in another thread."""
+        return await self._in_thread(lambda: self._db.stats(shard))
+
+    async def report(self) -> str:
+        """What the opening found and did."""
+        return self._db.report()
+
+    def batch(self, *, durability: Optional[DurabilityLike] = None, guard: Optional[Guards] = None) -> AsyncBatch:
+        """Writes that take effect together: `async with db.batch() as b:` commits at the end of the block. Or give it to `commit`."""
+        return AsyncBatch(self, durability, guard)
 
     # -- transactions --
 
@@ -214,9 +348,33 @@ class AsyncDatabase:
 
     # -- locks --
 
+    def session(self, **how: Any) -> OpeningSession:
+        """As `Database.session`: `async with db.session() as session:`, or `session = await db.session()`."""
+        return OpeningSession(self, lambda: self._db.session(**how))
+
+    async def sessions(self) -> list[SessionInfo]:
+        """The sessions that live."""
+        return self._db.sessions()
+
+    async def kill_session(self, id: int) -> None:
+        """As `Database.kill_session`, in another thread. It is also how a task ends a session without a block: `session.close` blocks."""
+        await self._in_thread(lambda: self._db.kill_session(id))
+
+    async def key_session(self, key: BytesLike, *, keyspace: int = 0) -> Optional[int]:
+        """As `Database.key_session`, in another thread."""
+        return await self._in_thread(lambda: self._db.key_session(key, keyspace=keyspace))
+
+    async def lock_info(self, name: Union[str, BytesLike]) -> list[LockPart]:
+        """As `Database.lock_info`, in another thread."""
+        return await self._in_thread(lambda: self._db.lock_info(name))
+
+    async def locks(self) -> list[LockEntry]:
+        """As `Database.locks`, in another thread."""
+        return await self._in_thread(self._db.locks)
+
     def lock(self, name: Union[str, BytesLike], *, session: Optional[Session] = None, **how: Any) -> AsyncLock:
         """As `Database.lock`, for `async with db.lock(name) as lock:`. Each has a session of its own, so that tasks exclude each
-        other, too; a thread keeps it alive, and the lock if it has a `ttl`, also while the loop is busy. Or give it the `session` to
+        other, too; one thread keeps all of them alive, and locks that have a `ttl`, also while the loop is busy. Or give it the `session` to
         take it for."""
         return AsyncLock(self, session, lambda session: session.lock(name, **how))
 
@@ -318,6 +476,11 @@ class AsyncDatabase:
             # The reader was registered with the loop and kept this alive; so the loop is gone, too.
             lib.corering_queue_free(self._queue)
 
+    async def _in_thread(self, call: Callable[[], T]) -> T:
+        if self._closing:
+            raise _closed()
+        return await self._loop.run_in_executor(None, call)
+
     # -- the queue --
 
     async def _run(
@@ -351,16 +514,21 @@ class AsyncDatabase:
 
     async def _begin(self, send: Callable[[int], int]) -> tuple[int, asyncio.Future[Result]]:
         """Sends something off, once there is room for it; its tag, and its completion to come."""
-        while True:
-            if self._closing:
-                raise _closed()
-            at = self._next
-            status = send(at)
-            if status >= 0:
-                break
-            if status != lib.CORERING_ERROR_BUSY:
-                raise last_error(status)
-            await self._turn()
+        try:
+            while True:
+                if self._closing:
+                    raise _closed()
+                at = self._next
+                status = send(at)
+                if status >= 0:
+                    break
+                if status != lib.CORERING_ERROR_BUSY:
+                    raise last_error(status)
+                await self._turn()
+        except BaseException:
+            # It may have been woken for a free place, which it leaves to the next one.
+            self._wake_one()
+            raise
         self._next = at + 1
         future: asyncio.Future[Result] = self._loop.create_future()
         self._open[at] = future
@@ -379,9 +547,6 @@ class AsyncDatabase:
         op.user_data = at
         return int(lib.corering_queue_submit(self._queue, op, 1, options, self._count))
 
-    def _send_batch(self, batch: Batch, options: Any, at: int) -> int:
-        return int(lib.corering_queue_submit_batch(self._queue, batch._batch, options, at))
-
     def _reap(self) -> None:
         check(lib.corering_queue_reap(self._queue, self._results, _REAPED_AT_ONCE, self._count))
         for at in range(self._count[0]):
@@ -391,11 +556,14 @@ class AsyncDatabase:
             # A caller that was cancelled has gone; its write was done all the same.
             if future is not None and not future.done():
                 future.set_result(done)
-            while self._waiting:
-                turn = self._waiting.popleft()
-                if not turn.done():
-                    turn.set_result(None)
-                    break
+            self._wake_one()
+
+    def _wake_one(self) -> None:
+        while self._waiting:
+            turn = self._waiting.popleft()
+            if not turn.done():
+                turn.set_result(None)
+                break
 
 
 def _closed() -> ClosedError:

@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime
+from collections.abc import Iterator
 from types import TracebackType
 from typing import Any, Optional
 
 from ._native import ffi, lib
-from .errors import check
+from .errors import Error, check
+from .locks import Session
 from .settings import BytesLike, DurabilityLike, Guards, Span, as_bytes, write_options
 
 
 class Batch:
-    """Writes that take effect together or not at all, whatever shards their keys belong to."""
+    """Writes that take effect together or not at all, whatever shards their keys belong to.
+
+    The end of a `with` block commits the writes that no `commit` in the block has committed."""
+
+    #: The last commit; None before the first.
+    version: Optional[int] = None
 
     def __init__(
         self,
@@ -24,9 +32,11 @@ class Batch:
         self._keeps = keeps
         self._durability = durability
         self._guard = guard
-        made = ffi.new("corering_batch **")
-        check(lib.corering_batch_new(db, made))
-        self._batch = ffi.gc(made[0], lib.corering_batch_free)
+        self._db = db
+        self._batch = _new_batch(db)
+        self._in_block = False
+        #: After a commit within a block: a second batch with the writes that were added since.
+        self._rest: Any = None
 
     def put(
         self,
@@ -36,17 +46,23 @@ class Batch:
         ttl: Optional[Span] = None,
         expires_at: Optional[datetime.datetime] = None,
         keyspace: int = 0,
+        session: Optional[Session] = None,
     ) -> Batch:
-        """Adds: store a value."""
+        """Adds: store a value. With a `session`, the key goes when that ends."""
         key, value = as_bytes(key), as_bytes(value)
-        options = write_options(ttl, expires_at, None, keyspace)
+        options = write_options(ttl, expires_at, None, keyspace, None, session)
         check(lib.corering_batch_put(self._batch, key, len(key), value, len(value), options))
+        if self._rest is not None:
+            check(lib.corering_batch_put(self._rest, key, len(key), value, len(value), options))
         return self
 
     def delete(self, key: BytesLike, *, keyspace: int = 0) -> Batch:
         """Adds: remove a key."""
         key = as_bytes(key)
-        check(lib.corering_batch_delete(self._batch, key, len(key), write_options(None, None, None, keyspace)))
+        options = write_options(None, None, None, keyspace)
+        check(lib.corering_batch_delete(self._batch, key, len(key), options))
+        if self._rest is not None:
+            check(lib.corering_batch_delete(self._rest, key, len(key), options))
         return self
 
     def __setitem__(self, key: BytesLike, value: BytesLike) -> None:
@@ -56,26 +72,63 @@ class Batch:
         self.delete(key)
 
     def __len__(self) -> int:
-        count = ffi.new("size_t *")
-        check(lib.corering_batch_len(self._batch, count))
-        return int(count[0])
+        return _len(self._batch)
 
     def clear(self) -> None:
         """Forgets what it holds."""
         check(lib.corering_batch_clear(self._batch))
+        self._rest = None
 
     def commit(self) -> int:
         """Does all of it at once; returns the commit. The batch keeps its writes."""
+        return self._commit(self._batch)
+
+    def _commit(self, writes: Any) -> int:
         version = ffi.new("uint64_t *")
         options = write_options(None, None, self._durability, 0, self._guard)
-        check(lib.corering_batch_commit(self._batch, options, version))
-        return int(version[0])
+        with self._commits():
+            check(lib.corering_batch_commit(writes, options, version))
+        self.version = int(version[0])
+        return self.version
+
+    @contextlib.contextmanager
+    def _commits(self) -> Iterator[None]:
+        """Around a commit: unless it is known to have failed, the end of the block does not repeat it."""
+        before = self._rest
+        if self._in_block:
+            self._rest = _new_batch(self._db)
+        try:
+            yield
+        except Error as error:
+            if not error.may_have_committed:
+                self._rest = before
+            raise
+
+    def _leave_block(self) -> Any:
+        """The writes that are still to be committed, or None."""
+        rest, self._rest, self._in_block = self._rest, None, False
+        writes = self._batch if rest is None else rest
+        return writes if _len(writes) or (rest is None and self.version is None) else None
 
     def __enter__(self) -> Batch:
+        self._in_block = True
         return self
 
     def __exit__(
         self, kind: Optional[type[BaseException]], error: Optional[BaseException], trace: Optional[TracebackType]
     ) -> None:
-        if kind is None:
-            self.commit()
+        writes = self._leave_block()
+        if kind is None and writes is not None:
+            self._commit(writes)
+
+
+def _new_batch(db: Any) -> Any:
+    made = ffi.new("corering_batch **")
+    check(lib.corering_batch_new(db, made))
+    return ffi.gc(made[0], lib.corering_batch_free)
+
+
+def _len(batch: Any) -> int:
+    count = ffi.new("size_t *")
+    check(lib.corering_batch_len(batch, count))
+    return int(count[0])

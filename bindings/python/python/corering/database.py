@@ -69,7 +69,7 @@ class Database(Reader):
         self._path = path
         self._open = True
         # Their sessions do not keep this object, which keeps them.
-        self._parties = Parties(lambda: new_session(home, DEFAULT_TTL, own_label(), True, None))
+        self._parties = Parties(lambda: new_session(home, DEFAULT_TTL, own_label(), True, None, transient=True))
 
     # -- the hot ones: no options, bytes in and bytes out --
 
@@ -244,7 +244,7 @@ class Database(Reader):
 
     def clear(self, *, keyspace: int = 0) -> None:
         """Removes the keys that there are, some hundred at a time: others may see a part of them gone."""
-        with self.scan(keyspace=keyspace) as entries:
+        with self.scan(keyspace=keyspace, keys_only=True) as entries:
             while some := list(itertools.islice(entries, 256)):
                 with self.batch() as batch:
                     for entry in some:
@@ -343,11 +343,15 @@ class Database(Reader):
         label: Union[str, bytes] = b"",
         keep_alive: bool = True,
         key: Optional[SessionKey] = None,
+        transient: bool = False,
     ) -> Session:
-        """A new holder of locks, which ends when it was not kept alive for `ttl` seconds; a daemon thread of its own does that.
-        With the `key` of an earlier one: goes on with that."""
+        """A new holder of locks, which ends when it was not kept alive for `ttl` seconds; one daemon thread does that for all
+        sessions of the database. With the `key` of an earlier one: goes on with that.
+
+        A session outlives its process: each opening of the database begins its `ttl` and its leases anew. A `transient` one ends at the
+        next opening instead, with its locks and keys, unless its `key` was asked for."""
         label = label.encode() if isinstance(label, str) else label
-        return new_session(self._home, ttl, label, keep_alive, key, self)
+        return new_session(self._home, ttl, label, keep_alive, key, self, transient)
 
     def lock(
         self,
@@ -366,7 +370,7 @@ class Database(Reader):
         It is held until it is released or its session ends. With a `ttl` its lease is so many seconds, and the thread that keeps the
         session alive renews it three times in each: it is lost (`Lock.lost`, and what it guards is refused) only if that cannot, such as
         when the process was stopped for longer. A `lease` is not renewed by itself: it is lost after so many seconds, unless the program
-        calls `renew`.
+        calls `renew`. If the process is killed, the lock is free at the next opening of the database.
 
         Threads exclude each other, whether they share the lock object or each make one of the same name. The thread that holds a lock
         may take it again, as a `threading.RLock`; any thread may release it, as a `threading.Lock`. Threads that wait for each other in
@@ -571,7 +575,7 @@ def open_database(
     }
     for name, number in given.items():
         if number is not None:
-            if isinstance(number, bool) or not isinstance(number, int):
+            if not hasattr(number, "__index__"):
                 raise TypeError(f"{name} is a whole number, not {number!r}")
             if number <= 0:
                 raise ValueError(f"{name} is {number}; give a number above zero, or None for the engine's choice")

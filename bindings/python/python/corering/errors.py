@@ -33,8 +33,8 @@ class Error(Exception):
         """The write was not acknowledged, yet may be found later."""
         return bool(lib.corering_status_may_have_committed(self.status))
 
-    def __reduce__(self) -> tuple[type[Error], tuple[str, int]]:
-        return (type(self), (str(self), self.status))
+    def __reduce__(self) -> tuple[type[Error], tuple[str, int], dict[str, object]]:
+        return (type(self), (str(self), self.status), {"errno": self.errno} if isinstance(self, OSError) else {})
 
 
 class InvalidArgumentError(Error, ValueError):
@@ -118,7 +118,7 @@ class UnsupportedError(Error):
 
 
 class IoError(Error, OSError):
-    """The operating system refused an operation."""
+    """The operating system refused an operation; `errno` is its error number."""
 
 
 class LockError(Error):
@@ -193,8 +193,8 @@ class NoSavepointError(TransactionError, ValueError):
     """The savepoint was released, or rolled back beyond; the transaction is still open."""
 
 
-class ReadOnlyError(TransactionError):
-    """A write in a transaction that was begun to read only; it is still open."""
+class ReadOnlyError(TransactionError, InvalidArgumentError):
+    """A write in a read-only transaction, which is still open, or in a database that was opened with `read_only`."""
 
 
 class CompactedError(Error):
@@ -252,9 +252,12 @@ class _Classes:
     }
 
 
-def error(status: int, message: str) -> Error:
+def error(status: int, message: str, errno: int = 0) -> Error:
     """The exception for a status; of one that this version does not know, a plain `Error`."""
-    return _Classes.by_status.get(status, Error)(message, status)
+    made = _Classes.by_status.get(status, Error)(message, status)
+    if errno and isinstance(made, OSError):
+        made.errno = errno
+    return made
 
 
 def last_error(status: int) -> Error:
@@ -265,7 +268,7 @@ def last_error(status: int) -> Error:
         buffer = ffi.new("char[]", needed[0] + 1)
         lib.corering_error_message(buffer, needed[0] + 1, needed)
     text: bytes = ffi.string(buffer)
-    return error(status, text.decode("utf-8", "replace"))
+    return error(status, text.decode("utf-8", "replace"), lib.corering_error_errno())
 
 
 def check(status: int) -> int:

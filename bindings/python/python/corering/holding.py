@@ -1,14 +1,12 @@
-"""What sessions hold, kept alive; and which session a thread takes the locks of `Database.lock` for."""
+"""What sessions hold, and which session a thread takes the locks of `Database.lock` for."""
 
 from __future__ import annotations
 
 import threading
-import time
 import weakref
-from typing import TYPE_CHECKING, Any, Callable, Optional
+from typing import TYPE_CHECKING, Callable, Optional
 
-from ._native import ffi, lib
-from .errors import Error, error, last_error
+from .errors import Error
 
 if TYPE_CHECKING:
     from .locks import Session
@@ -27,81 +25,13 @@ class Hold:
         self.lost: Optional[Error] = None
 
 
-class Keeper:
-    """Keeps a session alive, and its held locks that have a ttl, without keeping their owners: a daemon thread that ends with the
-    session."""
-
-    def __init__(self, db: Any, key: Any, ttl: float) -> None:
-        self.db, self.key, self.ttl = db, key, ttl
-        # Reentrant, since the collector may come while it is held, and then end a session by `stop`.
-        self.changed = threading.Condition(threading.RLock())
-        self.stopped = False
-        self.ends_session = False
-        self.lost: Optional[Error] = None
-        #: When each is to be renewed. A lock that nobody has can be released by nobody: it is renewed no more.
-        self.held: weakref.WeakKeyDictionary[Hold, float] = weakref.WeakKeyDictionary()
-        self.thread = threading.Thread(target=self.run, name="corering-session", daemon=True)
-
-    def run(self) -> None:
-        due = time.monotonic() + self.ttl / 3
-        while self.wait(due):
-            now = time.monotonic()
-            if now >= due:
-                status = lib.corering_session_keep_alive(self.db, self.key)
-                if status < 0 and not lib.corering_status_is_retryable(status):
-                    self.lost = error(status, "the session could not be kept alive")
-                    return
-                due = now + self.ttl / 3
-            self.renew(now)
-        if self.ends_session:
-            lib.corering_session_end(self.db, self.key)
-
-    def wait(self, due: float) -> bool:
-        """Until something is to be done; false once there never is."""
-        with self.changed:
-            if not self.stopped:
-                self.changed.wait(max(0.0, min([due, *self.held.values()]) - time.monotonic()))
-            return not self.stopped
-
-    def renew(self, now: float) -> None:
-        """Those whose time has come."""
-        with self.changed:
-            due = [(hold, hold.token) for hold, at in self.held.items() if at <= now]
-            for hold, _ in due:
-                self.held[hold] = now + (hold.ttl or 0.0) / 3
-        for hold, token in due:
-            status = lib.corering_lock_renew(self.db, self.key, hold.name, len(hold.name), token, ffi.NULL)
-            if status < 0 and not lib.corering_status_is_retryable(status):
-                lost = last_error(status)
-                with self.changed:
-                    # Unless it was given back meanwhile, or an upgrade gave it another token.
-                    if hold in self.held and hold.token == token and not hold.upgrading:
-                        del self.held[hold]
-                        hold.lost = lost
-
-    def hold(self, hold: Hold, ttl: float) -> None:
-        with self.changed:
-            self.held[hold] = time.monotonic() + ttl / 3
-            self.changed.notify_all()
-
-    def let_go(self, hold: Hold) -> None:
-        with self.changed:
-            self.held.pop(hold, None)
-
-    def stop(self, ends_session: bool = False) -> None:
-        with self.changed:
-            self.stopped = True
-            self.ends_session |= ends_session
-            self.changed.notify_all()
-
-
 class Parties:
     """The sessions behind `Database.lock` and `Database.semaphore`: one for each thread, and one more for each further time that a
     thread takes permits of one semaphore, since a session that takes a semaphore again is given no more of it.
 
     A session goes to another thread once its own has ended and nothing of it is held."""
 
-    #: Sessions kept for threads to come; each has a thread that keeps it alive.
+    #: Sessions kept for threads to come.
     IDLE_MAX = 8
 
     def __init__(self, make: Callable[[], Session]) -> None:

@@ -14,6 +14,7 @@ from typing import Any, Callable, Optional
 
 from ._native import ffi, lib
 from .errors import Error, check
+from .keeping import KeeperThread
 from .operations import Result, result
 
 #: Most waits are over in this time, and then cost one call.
@@ -28,6 +29,7 @@ class Home:
 
     def __init__(self, db: Any) -> None:
         self.db = db
+        self.keeper_thread = KeeperThread(db)
         self._idle: list[_Queue] = []
 
     @staticmethod

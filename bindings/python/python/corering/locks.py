@@ -10,9 +10,20 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, Optional, Union
 
 from ._native import ffi, lib
-from .errors import Error, LockHeldError, LockNotYetError, LockTimeoutError, check, error
-from .holding import Hold, Keeper, Parties
+from .errors import (
+    ClosedError,
+    Error,
+    LockHeldError,
+    LockNotYetError,
+    LockTimeoutError,
+    NoSessionError,
+    NotHeldError,
+    check,
+    error,
+)
+from .holding import Hold, Parties
 from .home import Home
+from .keeping import Keeper
 from .looking import LockEntry as LockEntry
 from .looking import LockPart as LockPart
 from .looking import SessionInfo as SessionInfo
@@ -60,18 +71,25 @@ class Session:
         self._home, self._db = home, home.db
         self._keeps = keeps
         self._key: Any = key
-        self._keeper = Keeper(home.db, key, ttl)
+        self._keeper = Keeper(home.keeper_thread, key, ttl)
+        #: It ends at the next opening of the database.
+        self._transient = False
         self._closed = False
         #: A loss that was taken when the handler of a signal raised.
         self._untold: list[Loss] = []
         # For the one who lends it to threads.
         self.uses, self.seated, self.permits = 0, False, set[bytes]()
         if keep_alive:
-            self._keeper.thread.start()
+            self._keeper.start()
         self._stop = weakref.finalize(self, self._keeper.stop)
 
     @property
     def key(self) -> SessionKey:
+        """For `Database.session(key=…)`. Asking for it makes a transient session outlive restarts, which waits for the disk."""
+        if self._transient:
+            with contextlib.suppress(NoSessionError, ClosedError):
+                check(lib.corering_session_persist(self._db, self._key))
+            self._transient = False
         high, low = self._key.secret
         return SessionKey(self._key.id, int(high).to_bytes(8, "big") + int(low).to_bytes(8, "big"))
 
@@ -131,7 +149,7 @@ class Session:
         lib.corering_lock_release(self._db, self._key, name, len(name), token, ffi.NULL, ffi.NULL, ffi.NULL)
 
     def keep_alive(self) -> None:
-        """Begins its time to live anew; its thread does so by itself. Without one (`keep_alive=False`) its locks that have a ttl are
+        """Begins its time to live anew; a thread does so by itself. Without that (`keep_alive=False`) its locks that have a ttl are
         the program's to `renew`, too."""
         check(lib.corering_session_keep_alive(self._db, self._key))
 
@@ -167,9 +185,10 @@ class Session:
     def detach(self) -> SessionKey:
         """Lets go of it without ending it: it lives on for its time to live, for `Database.session(key=…)`. So do its locks that have a
         ttl: nobody renews them until they are taken again."""
+        key = self.key
         self._closed = True
         self._stop()
-        return self.key
+        return key
 
     def close(self) -> None:
         """Ends it, with all its holds and waits. A second close does nothing."""
@@ -184,7 +203,7 @@ class Session:
             self.close()
 
     def retire(self) -> None:
-        """As `close`, by its own thread: nobody waits for it."""
+        """As `close`, in the background: nobody waits for it."""
         self._closed = True
         self._keeper.stop(ends_session=True)
 
@@ -291,8 +310,6 @@ class Lock:
         if timeout == -1:
             return int(lib.CORERING_WAIT_FOREVER)
         longest = self._timeout if timeout is None else timeout
-        if longest is not None and seconds_of(longest, "timeout") < 0:
-            raise ValueError(f"timeout is {longest}")
         return wait_ms(longest)
 
     def options(self) -> Any:
@@ -367,8 +384,8 @@ class Lock:
             raise
 
     def release(self) -> bool:
-        """Gives it back, as durably as it was taken; false if its lease had run out before, so that others may have held it since. Any
-        thread may give back what another has taken."""
+        """Gives it back, as durably as it was taken; false if its lease had run out before, however long ago, so that others may have
+        held it since. Any thread may give back what another has taken."""
         with self._changes:
             # Of two threads that release at once, each gives back a time of its own.
             hold = self._held()
@@ -381,6 +398,11 @@ class Lock:
                     session._db, session._key, self.name, len(self.name), hold.token, self._options, ffi.NULL, expired
                 )
             )
+        except NotHeldError:
+            # The engine removes a hold soon after its lease has run out. One that `upgrade` reported as lost is not this object's any more.
+            if not self._options.lease_ms or str(hold.lost) == _SHARE_LOST:
+                raise
+            return False
         except Error:
             raise
         except BaseException:
@@ -489,12 +511,20 @@ def new_semaphore(
 
 
 def new_session(
-    home: Home, ttl: Span, label: bytes, keep_alive: bool, key: Optional[SessionKey], keeps: Any = None
+    home: Home,
+    ttl: Span,
+    label: bytes,
+    keep_alive: bool,
+    key: Optional[SessionKey],
+    keeps: Any = None,
+    transient: bool = False,
 ) -> Session:
     """`keeps` is an object that is to live as long as the session's."""
     db, ms = home.db, milliseconds(ttl)
     raw = ffi.new("corering_session *")
     if key is not None:
+        if transient:
+            raise ValueError("only a new session can be transient; give no key")
         raw.id = key.id
         raw.secret = [int.from_bytes(key.secret[:8], "big"), int.from_bytes(key.secret[8:], "big")]
         check(lib.corering_session_keep_alive(db, raw))
@@ -503,5 +533,8 @@ def new_session(
         options = ffi.new("corering_session_options *")
         check(lib.corering_session_options_init(options, ffi.sizeof("corering_session_options")))
         options.ttl_ms, options.label, options.label_len = ms, kept, len(label)
+        options.flags = lib.CORERING_SESSION_TRANSIENT if transient else 0
         check(lib.corering_session_open(db, options, raw))
-    return Session(home, raw, ms / 1000, keep_alive, keeps)
+    session = Session(home, raw, ms / 1000, keep_alive, keeps)
+    session._transient = transient
+    return session

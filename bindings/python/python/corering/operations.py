@@ -47,8 +47,16 @@ class Operation:
         return Operation(lib.CORERING_OP_DELETE, as_bytes(key), keyspace=keyspace)
 
     @staticmethod
-    def incr(key: BytesLike, by: int = 1, *, keyspace: int = 0) -> Operation:
-        return Operation(lib.CORERING_OP_INCR, as_bytes(key), by=by, keyspace=keyspace)
+    def incr(
+        key: BytesLike,
+        by: int = 1,
+        *,
+        ttl: Optional[Span] = None,
+        expires_at: Optional[datetime.datetime] = None,
+        keyspace: int = 0,
+    ) -> Operation:
+        """A time to live is for a key that is new."""
+        return Operation(lib.CORERING_OP_INCR, as_bytes(key), by=by, ttl=ttl, expires_at=expires_at, keyspace=keyspace)
 
     def fill(self, place: Any, kept: list[Any]) -> None:
         """Writes itself to a corering_op; `kept` must live as long as that is used."""
@@ -90,7 +98,7 @@ def result(raw: Any) -> Result:
     lib.corering_value_free(ffi.addressof(raw, "value"))
     status: int = raw.status
     if status < 0:
-        return Result(error=error(status, (data or b"").decode("utf-8", "replace")), status=status)
+        return Result(error=error(status, (data or b"").decode("utf-8", "replace"), raw.integer), status=status)
     return Result(value=data, version=raw.version, integer=raw.integer, status=status)
 
 

@@ -17,6 +17,16 @@ _unpack = ffi.unpack
 _MISSING = lib.CRPY_NOT_FOUND
 _TOO_SMALL = lib.CRPY_TOO_SMALL
 
+#: As Redis's TYPE names them.
+_TYPE_NAMES = {
+    lib.CORERING_TYPE_STRING: "string",
+    lib.CORERING_TYPE_HASH: "hash",
+    lib.CORERING_TYPE_LIST: "list",
+    lib.CORERING_TYPE_SET: "set",
+    lib.CORERING_TYPE_SORTED_SET: "zset",
+    lib.CORERING_TYPE_STREAM: "stream",
+}
+
 
 class _Buffer(threading.local):
     """Where values arrive. A thread's own: another may run between the call and the copy."""
@@ -97,9 +107,12 @@ class Reader:
         reverse: bool = False,
         limit: Optional[int] = None,
         keyspace: int = 0,
+        strings_only: bool = False,
+        keys_only: bool = False,
     ) -> Scan:
         """Entries in key order, in one consistent state: those whose keys begin with `prefix`, or from `lower` to before `upper`, or
-        all. `reverse` begins at the end of the range, whose bounds stay what they are."""
+        all. `reverse` begins at the end of the range, whose bounds stay what they are. `strings_only` leaves out the collections of
+        Redis clients (see `type`). With `keys_only` every value is empty, and none is copied."""
         options, kept = range_options(
             prefix=prefix,
             lower=lower,
@@ -109,6 +122,8 @@ class Reader:
             reverse=reverse,
             limit=limit,
             keyspace=keyspace,
+            strings_only=strings_only,
+            keys_only=keys_only,
         )
         if options is None:
             return Scan(ffi.NULL)
@@ -125,21 +140,25 @@ class Reader:
         return value
 
     def __contains__(self, key: object) -> bool:
-        return self.exists(key)  # type: ignore[arg-type]
+        return isinstance(key, (bytes, bytearray, memoryview)) and self.exists(key)
 
     def exists(self, key: BytesLike, *, keyspace: int = 0) -> bool:
         """Whether there is such a key; as `key in db`, for any keyspace."""
+        return self.type(key, keyspace=keyspace) is not None
+
+    def type(self, key: BytesLike, *, keyspace: int = 0) -> Optional[str]:
+        """What a key holds, or None: `"string"`, which is all that programs write, or a collection of Redis clients: `"hash"`, `"list"`,
+        `"set"`, `"zset"`, `"stream"`. Gets and scans give internal bytes for a collection; writing them back destroys it."""
         key = as_bytes(key)
-        length = ffi.new("size_t *")
+        found = ffi.new("uint32_t *")
         options = ffi.new("corering_read_options *", [ffi.sizeof("corering_read_options"), keyspace, 0, self._snapshot])
-        status = check(
-            lib.corering_get_into(self._db, key, len(key), options, ffi.NULL, 0, length, ffi.NULL)
-        )
-        return bool(status != lib.CORERING_NOT_FOUND)
+        if check(lib.corering_key_type(self._db, key, len(key), options, found)) == lib.CORERING_NOT_FOUND:
+            return None
+        return _TYPE_NAMES.get(found[0], "other")
 
     def __len__(self) -> int:
         """How many keys keyspace 0 has. It counts them, which takes as long as reading them."""
-        with self.scan() as entries:
+        with self.scan(keys_only=True) as entries:
             return entries.count()
 
     def __bool__(self) -> bool:
@@ -150,11 +169,11 @@ class Reader:
         return self.keys()
 
     def __reversed__(self) -> Iterator[bytes]:
-        return (entry.key for entry in self.scan(reverse=True))
+        return (entry.key for entry in self.scan(reverse=True, keys_only=True))
 
     def keys(self) -> Iterator[bytes]:
         """All keys of keyspace 0, in order."""
-        return (entry.key for entry in self.scan())
+        return (entry.key for entry in self.scan(keys_only=True))
 
     def values(self) -> Iterator[bytes]:
         """All values of keyspace 0, in the order of their keys."""
@@ -175,6 +194,8 @@ def range_options(
     reverse: bool = False,
     limit: Optional[int] = None,
     keyspace: int = 0,
+    strings_only: bool = False,
+    keys_only: bool = False,
 ) -> tuple[Any, list[Any]]:
     """A corering_scan_options, none if nothing is wanted; and what must live as long as it is used."""
     options = ffi.new("corering_scan_options *")
@@ -184,6 +205,9 @@ def range_options(
         (lib.CORERING_SCAN_REVERSE if reverse else 0)
         | (lib.CORERING_SCAN_LOWER_EXCLUSIVE if lower_exclusive else 0)
         | (lib.CORERING_SCAN_UPPER_INCLUSIVE if upper_inclusive else 0)
+        | (lib.CORERING_SCAN_STRINGS_ONLY if strings_only else 0)
+        | (lib.CORERING_SCAN_KEYS_ONLY if keys_only else 0)
+        | lib.CORERING_SCAN_SHORT_FILLS
     )
     kept: list[Any] = []
     for name, bound in (("prefix", prefix), ("lower", lower), ("upper", upper)):
@@ -192,9 +216,6 @@ def range_options(
             kept.append(ffi.new("char[]", data))
             setattr(options, name, kept[-1])
             setattr(options, name + "_len", len(data))
-    if reverse and lower is not None and upper is not None and as_bytes(lower) > as_bytes(upper):
-        # Computed bounds may well leave nothing in between; these were given in the order of the walk.
-        raise ValueError("lower is above upper: a reverse scan walks down from upper to lower")
     if limit is not None:
         if limit < 0:
             raise ValueError("limit is below zero")
@@ -259,7 +280,7 @@ class Scan(Iterator[Entry]):
         return True
 
     def _read(self) -> bool:
-        """Gets the next rows: few at first, for those who look at few, then many at once."""
+        """Gets the next rows: few at first, for those who look at few, then many at once, up to about a megabyte."""
         if self._iterator == ffi.NULL:
             return False
         if self._rows is None:

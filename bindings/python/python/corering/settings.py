@@ -192,8 +192,9 @@ def seconds_of(span: Span, what: str) -> float:
     """A span in seconds; `what` names it if it is none."""
     if isinstance(span, datetime.timedelta):
         return span.total_seconds()
-    if isinstance(span, (int, float)) and not isinstance(span, bool):
-        return span
+    # Any kind of number, such as a Decimal or one of NumPy's; text has no `__float__`.
+    if hasattr(span, "__float__"):
+        return float(span)
     raise TypeError(f"{what} is a number of seconds or a timedelta, not {span!r}")
 
 
@@ -255,9 +256,13 @@ class SessionLike(Protocol):
 _kept: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
 
 
+def guard_list(guard: Optional[Guards]) -> list[Guard]:
+    return [] if guard is None else list(guard) if isinstance(guard, Sequence) else [guard]
+
+
 def guards_of(guard: Guards) -> tuple[Any, int, Any]:
     """corering_guards, how many, and what must live as long as they are used."""
-    given = list(guard) if isinstance(guard, Sequence) else [guard]
+    given = guard_list(guard)
     guards = ffi.new("corering_guard[]", len(given))
     names = [ffi.from_buffer(one.name) for one in given]
     for place, one, name in zip(guards, given, names):

@@ -1,4 +1,4 @@
-"""What an asynchronous database gives: scans, watches, transactions and locks of one task. Import them from `corering.aio`."""
+"""What an asynchronous database gives: batches, sessions, scans, watches, transactions and locks of one task. Import them from `corering.aio`."""
 
 from __future__ import annotations
 
@@ -8,10 +8,11 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Callable, Optional, TypeVar, Union, overload
 
 from ._native import ffi, lib
+from .batch import Batch
 from .errors import ClosedError, InvalidHandleError
 from .locks import Lock, Session
 from .reading import Scan
-from .settings import BytesLike, Entry, as_bytes
+from .settings import BytesLike, DurabilityLike, Entry, Guards, Value, as_bytes
 from .transactions import How, TransactionBase, scan
 from .watching import Event, Watch
 
@@ -62,6 +63,41 @@ class AsyncScan(Starting[Scan]):
             while await self._loop.run_in_executor(None, scan._fill):
                 for entry in scan._ready:
                     yield entry
+
+
+class AsyncBatch(Batch):
+    """A batch of one task: `async with` commits it without holding up the loop. A plain `with`, and `commit`, block the loop."""
+
+    def __init__(self, db: AsyncDatabase, durability: Optional[DurabilityLike], guard: Optional[Guards]) -> None:
+        super().__init__(db._db._db, durability, guard, db._db)
+        self._of = db
+
+    async def __aenter__(self) -> AsyncBatch:
+        self._in_block = True
+        return self
+
+    async def __aexit__(
+        self, kind: Optional[type[BaseException]], error: Optional[BaseException], trace: Optional[TracebackType]
+    ) -> None:
+        writes = self._leave_block()
+        if kind is None and writes is not None:
+            await self._of._commit(self, writes)
+
+
+class OpeningSession(Starting[Session]):
+    """What `AsyncDatabase.session` gives: a coroutine, and a block at whose end the session is closed."""
+
+    def __init__(self, db: AsyncDatabase, make: Callable[[], Session]) -> None:
+        self._loop = db._loop
+        super().__init__(lambda: db._in_thread(make))
+
+    async def __aenter__(self) -> Session:
+        self._session = await self
+        return self._session
+
+    async def __aexit__(self, *_: object) -> None:
+        # Also if the task is cancelled meanwhile.
+        await asyncio.shield(self._loop.run_in_executor(None, self._session.close))
 
 
 class AsyncWatch:
@@ -123,6 +159,10 @@ class AsyncTransaction(TransactionBase):
     async def get(self, key: BytesLike, default: Any = None, *, keyspace: int = 0) -> Any:
         """The value as the transaction sees it, own writes included, or `default`."""
         return self._get(lib.corering_tx_get, key, default, keyspace)
+
+    async def get_value(self, key: BytesLike, *, keyspace: int = 0) -> Optional[Value]:
+        """The value with its version and expiry, or None."""
+        return self._value(lib.corering_tx_get, key, keyspace)
 
     @overload
     async def get_for_update(self, key: BytesLike, default: None = None, *, keyspace: int = 0) -> Optional[bytes]: ...
@@ -189,7 +229,8 @@ class AsyncLock:
     async def __aenter__(self) -> Lock:
         session = self._session
         if session is None:
-            session = await self._db._loop.run_in_executor(None, self._db._db.session)
+            # Does not wait: a transient session is not stored.
+            session = self._db._db.session(transient=True)
         try:
             lock = self._make(session)
             await self._db._acquire(lock)
@@ -211,5 +252,5 @@ class AsyncLock:
 
 
 # They are known by the module that gives them out.
-for _class in (AsyncLock, AsyncScan, AsyncTransaction, AsyncWatch):
+for _class in (AsyncBatch, AsyncLock, AsyncScan, AsyncTransaction, AsyncWatch):
     _class.__module__ = "corering.aio"

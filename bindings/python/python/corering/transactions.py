@@ -14,6 +14,7 @@ from typing import Any, Callable, Optional, TypeVar, Union, overload
 from ._native import ffi, lib
 from .errors import Error, check
 from .home import Home
+from .locks import Session
 from .operations import Result
 from .reading import Scan, range_options
 from .settings import (
@@ -135,9 +136,10 @@ class TransactionBase:
         ttl: Optional[Span],
         expires_at: Optional[datetime.datetime],
         keyspace: int,
+        session: Optional[Session] = None,
     ) -> None:
         key, value = as_bytes(key), as_bytes(value)
-        options = write_options(ttl, expires_at, None, keyspace)
+        options = write_options(ttl, expires_at, None, keyspace, None, session)
         check(lib.corering_tx_put(self._tx, key, len(key), value, len(value), options))
 
     def put(
@@ -148,9 +150,10 @@ class TransactionBase:
         ttl: Optional[Span] = None,
         expires_at: Optional[datetime.datetime] = None,
         keyspace: int = 0,
+        session: Optional[Session] = None,
     ) -> None:
-        """Stores a value when the transaction commits."""
-        self._put(key, value, ttl, expires_at, keyspace)
+        """Stores a value when the transaction commits. With a `session`, the key goes when that ends."""
+        self._put(key, value, ttl, expires_at, keyspace, session)
 
     def delete(self, key: BytesLike, *, keyspace: int = 0) -> None:
         """Removes a key when the transaction commits. Whether it was there would be a read: `key in tx`."""
@@ -166,12 +169,13 @@ class TransactionBase:
         ttl: Optional[Span] = None,
         expires_at: Optional[datetime.datetime] = None,
         keyspace: int = 0,
+        session: Optional[Session] = None,
     ) -> bool:
         """Stores a value if `condition` holds for what the transaction sees, which must then still hold at the commit."""
         key, value = as_bytes(key), as_bytes(value)
         asked = ffi.new("corering_condition *")
         kept = condition.fill(asked)
-        options = write_options(ttl, expires_at, None, keyspace)
+        options = write_options(ttl, expires_at, None, keyspace, None, session)
         status = check(lib.corering_tx_put_if(self._tx, key, len(key), value, len(value), asked, options))
         del kept
         return bool(status == lib.CORERING_OK)
@@ -310,12 +314,12 @@ class Transaction(TransactionBase):
         self._put(key, value, None, None, 0)
 
     def __delitem__(self, key: BytesLike) -> None:
-        if key not in self:
+        if as_bytes(key) not in self:
             raise KeyError(key)
         self.delete(key)
 
     def __contains__(self, key: object) -> bool:
-        return self._value(lib.corering_tx_get, as_bytes(key), 0) is not None  # type: ignore[arg-type]
+        return isinstance(key, (bytes, bytearray, memoryview)) and self._value(lib.corering_tx_get, key, 0) is not None
 
     def commit(self) -> int:
         """Ends it, and returns the commit once that is durable and seen everywhere; 0 if it wrote nothing."""

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any, Optional
 
 from ._native import ffi, lib
-from .errors import ClosedError, check
+from .errors import ClosedError, InvalidHandleError, check
 from .home import Home
 from .settings import BytesLike, Span, as_bytes, from_unix_ms, wait_ms
 
@@ -105,11 +105,10 @@ class Watch(Iterator[Event]):
         return self
 
     def __next__(self) -> Event:
-        if self._watch == ffi.NULL:
-            raise StopIteration
         try:
             event = self.next()
-        except ClosedError:
+        except (ClosedError, InvalidHandleError):
+            # The second if it was closed, also by another thread, before the call read the handle.
             raise StopIteration from None
         assert event is not None
         return event

@@ -1,18 +1,18 @@
 //! What a transaction reads: its own writes first, then what is as old as its view, or kept for it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use super::{READ_BYTES_MAX, READS_MAX, Transaction, at_most};
+use super::{Key, READ_BYTES_MAX, READS_MAX, Transaction, at_most};
 use crate::client::write::submit;
 use crate::client::{ScanRange, Snapshot};
 use crate::error::Result;
-use crate::format::record::OpRef;
 use crate::ids::{Expiry, Keyspace};
 use crate::pending::{Helper, Pending, pending};
 use crate::shard::Request;
-use crate::shard::tx::{TxWrite, check_sizes, own_in};
+use crate::shard::tx::{TxWrite, check_sizes};
+use crate::table::merge::Direction;
 use crate::table::range::Range;
 use crate::txn::TxError;
 use crate::value::{Entry, Value};
@@ -24,7 +24,7 @@ impl Transaction {
         if let Some(own) = self.own(keyspace, key) {
             return Ok(own);
         }
-        if self.kept.contains(&(keyspace, key.to_vec())) {
+        if self.is_keeping(keyspace, key) {
             return self.get_latest(keyspace, key);
         }
         let view = self.view();
@@ -74,6 +74,11 @@ impl Transaction {
         Ok(answer)
     }
 
+    /// Whether it keeps the key already, and has read it.
+    pub fn is_keeping(&self, keyspace: Keyspace, key: &[u8]) -> bool {
+        self.kept.contains(&(keyspace, key.to_vec()))
+    }
+
     /// The value of a key that is kept.
     pub fn get_kept(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Value>> {
         self.check()?;
@@ -94,9 +99,15 @@ impl Transaction {
     /// Up to `limit` entries of `range` in its order, own writes included; fewer only at its end. Blocks until memory is in order, the
     /// first time in a database's life.
     pub fn scan(&mut self, range: ScanRange, limit: usize) -> Result<Vec<Entry>> {
+        Ok(self.scan_page(range, limit, usize::MAX)?.0)
+    }
+
+    /// As [`Transaction::scan`], but the page also ends with the entry that brings its keys and values to `bytes_max`. Also says whether
+    /// the page is full, so that the range may have more entries.
+    pub fn scan_page(&mut self, range: ScanRange, limit: usize, bytes_max: usize) -> Result<(Vec<Entry>, bool)> {
         self.check()?;
         self.client.keep_order()?;
-        self.scan_in_order(range, limit)
+        self.scan_in_order(range, limit, bytes_max)
     }
 
     /// As [`Transaction::scan`], for tasks.
@@ -105,24 +116,21 @@ impl Transaction {
         for wait in self.client.order_waits() {
             wait.await?;
         }
-        self.scan_in_order(range, limit)
+        Ok(self.scan_in_order(range, limit, usize::MAX)?.0)
     }
 
-    fn scan_in_order(&mut self, range: ScanRange, limit: usize) -> Result<Vec<Entry>> {
+    fn scan_in_order(&mut self, range: ScanRange, limit: usize, bytes_max: usize) -> Result<(Vec<Entry>, bool)> {
         let view = self.view();
         let mut stored = self.client.scan_of(&view, range.clone())?;
         let mut next = stored.next().transpose()?;
         let mut entries: Vec<Entry> = Vec::new();
         let mut consumed: Range = range.into();
-        let writes =
-            self.writes.iter().map(|((keyspace, key), write)| OpRef { keyspace: *keyspace, key, change: write.op() });
-        let own = own_in(writes, &consumed);
-        let mut own = own.into_iter().peekable();
-        let forward = consumed.direction == crate::table::merge::Direction::Forward;
+        let mut own = writes_in(&self.writes, consumed.clone()).peekable();
+        let forward = consumed.direction == Direction::Forward;
+        let mut bytes = 0;
         let before = |a: &[u8], b: &[u8]| if forward { a < b } else { a > b };
-        while entries.len() < limit {
-            let (own_key, stored_key) =
-                (own.peek().map(|(key, _)| &key[..]), next.as_ref().map(|entry| &entry.key[..]));
+        while entries.len() < limit && bytes < bytes_max {
+            let (own_key, stored_key) = (own.peek().map(|(key, _)| *key), next.as_ref().map(|entry| &entry.key[..]));
             let take_own = match (own_key, stored_key) {
                 (None, None) => break,
                 (Some(_), None) => true,
@@ -130,11 +138,14 @@ impl Transaction {
                 (Some(own), Some(stored)) => !before(stored, own),
             };
             if take_own {
-                let (key, value) = own.next().expect("peeked");
+                let (key, write) = own.next().expect("peeked");
                 if next.as_ref().is_some_and(|entry| entry.key == key) {
                     next = stored.next().transpose()?;
                 }
-                entries.extend(value.map(|value| Entry { key, value }));
+                if let Some(value) = write.to_value() {
+                    bytes += write.bytes(key);
+                    entries.push(Entry { key: key.to_vec(), value });
+                }
                 continue;
             }
             let entry = next.take().expect("seen above");
@@ -143,11 +154,12 @@ impl Transaction {
                 let first = self.expires.unix_ms().map_or(at, |first| first.min(at));
                 self.expires = Expiry::at_ms(first);
             }
+            bytes += entry.key.len() + entry.value.bytes.len();
             entries.push(entry);
         }
-        if entries.len() == limit
-            && let Some(last) = entries.last()
-        {
+        drop(own);
+        let is_full = entries.len() == limit || bytes >= bytes_max;
+        if is_full && let Some(last) = entries.last() {
             // What lies behind was not looked at.
             let end = Bound::Included(last.key.clone());
             if forward { consumed.upper = end } else { consumed.lower = end }
@@ -156,7 +168,7 @@ impl Transaction {
             self.check_reads()?;
             self.scans.push(consumed);
         }
-        Ok(entries)
+        Ok((entries, is_full))
     }
 
     fn view(&mut self) -> Arc<Snapshot> {
@@ -193,4 +205,24 @@ impl Transaction {
         }
         self.writes.get(&(keyspace, key.to_vec())).map(TxWrite::to_value)
     }
+}
+
+/// The writes to keys of `range`, in its direction. They are found one by one, so a page costs what it holds.
+fn writes_in(writes: &BTreeMap<Key, TxWrite>, range: Range) -> impl Iterator<Item = (&[u8], &TxWrite)> {
+    let keyspace = range.keyspace;
+    let forward = range.direction == Direction::Forward;
+    // Only the bound at which the walk begins: `BTreeMap::range` panics if two bounds are in the wrong order.
+    let bounds = match (forward, range.lower.clone(), range.upper.clone()) {
+        (true, Bound::Unbounded, _) => (Bound::Included((keyspace, Vec::new())), Bound::Unbounded),
+        (true, lower, _) => (lower.map(|key| (keyspace, key)), Bound::Unbounded),
+        (false, _, Bound::Unbounded) => {
+            let next = keyspace.0.checked_add(1).map(|next| (Keyspace(next), Vec::new()));
+            (Bound::Unbounded, next.map_or(Bound::Unbounded, Bound::Excluded))
+        }
+        (false, _, upper) => (Bound::Unbounded, upper.map(|key| (keyspace, key))),
+    };
+    let mut walk = writes.range(bounds);
+    std::iter::from_fn(move || if forward { walk.next() } else { walk.next_back() })
+        .take_while(move |((keyspace, key), _)| range.is_before_end(*keyspace, key))
+        .map(|((_, key), write)| (&key[..], write))
 }

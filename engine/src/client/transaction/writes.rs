@@ -4,6 +4,7 @@ use super::savepoints::undo_bytes;
 use super::{Transaction, WRITE_BYTES_MAX, at_most};
 use crate::error::{Error, Result};
 use crate::ids::{Expiry, Keyspace, Kind};
+use crate::lock::SessionKey;
 use crate::shard::tx::{TxWrite, check_sizes};
 use crate::txn::TxError;
 use crate::value::Condition;
@@ -16,7 +17,23 @@ impl Transaction {
     pub fn put_full(&mut self, keyspace: Keyspace, key: &[u8], value: &[u8], kind: Kind, expiry: Expiry) -> Result<()> {
         self.check_writable()?;
         check_sizes(key, value.len())?;
-        self.write(keyspace, key, TxWrite::Put { value: value.to_vec(), kind, expiry })
+        self.write(keyspace, key, TxWrite::Put { value: value.to_vec(), kind, expiry, owner: None })
+    }
+
+    /// Put an ephemeral key, which is deleted when `session` ends. The commit is refused if the session has ended by then.
+    pub fn put_ephemeral(
+        &mut self,
+        keyspace: Keyspace,
+        key: &[u8],
+        value: &[u8],
+        expiry: Expiry,
+        session: SessionKey,
+    ) -> Result<()> {
+        self.check_writable()?;
+        check_sizes(key, value.len())?;
+        self.client.check_session_key(session)?;
+        let write = TxWrite::Put { value: value.to_vec(), kind: Kind::BYTES, expiry, owner: Some(session.id) };
+        self.write(keyspace, key, write)
     }
 
     pub fn delete(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<()> {
@@ -38,17 +55,22 @@ impl Transaction {
         condition: &Condition,
         expiry: Expiry,
     ) -> Result<bool> {
-        self.check_writable()?;
         check_sizes(key, value.len())?;
-        let current = match condition {
-            Condition::Always => None,
-            _ => self.get(keyspace, key)?,
-        };
-        let holds = condition.holds(current.as_ref().map(|value| (&value.bytes[..], value.version)));
+        let holds = self.may_put(keyspace, key, condition)?;
         if holds {
             self.put_full(keyspace, key, value, Kind::BYTES, expiry)?;
         }
         Ok(holds)
+    }
+
+    /// The first half of [`Transaction::put_if`]: whether the present value meets the condition. That is a read of the key.
+    pub fn may_put(&mut self, keyspace: Keyspace, key: &[u8], condition: &Condition) -> Result<bool> {
+        self.check_writable()?;
+        let current = match condition {
+            Condition::Always => None,
+            _ => self.get(keyspace, key)?,
+        };
+        Ok(condition.holds(current.as_ref().map(|value| (&value.bytes[..], value.version))))
     }
 
     fn write(&mut self, keyspace: Keyspace, key: &[u8], write: TxWrite) -> Result<()> {

@@ -227,6 +227,7 @@ impl Hands {
         if let Some(own) = open.writes.get(&read.key) {
             return is_own(own, read.found.as_ref()).map_err(|e| format!("a transaction reads its own write: {e}"));
         }
+        open.view.take_at(read.now_ms);
         let mut model = self.world.model.borrow_mut();
         model
             .read_view(&mut open.view, read.key, read.found.as_ref(), read.now_ms)
@@ -251,7 +252,10 @@ impl Hands {
         let kept = open.tx.get_for_update_async(keyspace, &name).await;
         let now_ms = self.now_ms();
         let Outcome::Done(found) = self.world.judge("get_for_update", kept)? else { return Ok(Goes::Ended) };
-        open.kept.insert(key);
+        // Behind a write of its own the key is not read, so a rollback to a savepoint leaves it to the view.
+        if !open.writes.contains_key(&key) {
+            open.kept.insert(key);
+        }
         self.check_kept_in(open, Read { key, found, now_ms, kept: true })?;
         Ok(Goes::On)
     }
@@ -263,6 +267,7 @@ impl Hands {
         let scan = open.tx.scan_async(ScanRange { reverse, ..ScanRange::all(keyspace) }, usize::MAX).await;
         let now_ms = self.now_ms();
         let Outcome::Done(entries) = self.world.judge("scan in a transaction", scan)? else { return Ok(Goes::Ended) };
+        open.view.take_at(now_ms);
         let mut found: BTreeMap<Vec<u8>, Value> = entries.into_iter().map(|e| (e.key, e.value)).collect();
         let names = self.world.model.borrow().names().to_vec();
         for (key, (_, name)) in names.iter().enumerate().filter(|(_, (of, _))| *of == keyspace) {

@@ -48,10 +48,12 @@ impl Hands {
 
     async fn new_view(&mut self) -> Result<Option<(Snapshot, View)>, String> {
         let floors = self.world.model.borrow().view_begins();
+        let now_ms = self.now_ms();
         let snapshot = self.client.snapshot_async().await;
         Ok(match self.world.judge("snapshot", snapshot)? {
             Outcome::Done(snapshot) => {
-                let view = self.world.model.borrow().view(floors, Some(snapshot.version()));
+                let mut view = self.world.model.borrow().view(floors, Some(snapshot.version()));
+                view.take_at(now_ms);
                 Some((snapshot, view))
             }
             Outcome::Refused | Outcome::Unknown => None,

@@ -1,0 +1,145 @@
+"""The one thread of a database that keeps its sessions alive and renews their locks.
+
+Guards: the thread runs only while there are sessions, keeps none of their owners from being collected, and never waits for the disk.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import threading
+import time
+import weakref
+from typing import TYPE_CHECKING, Any, Optional
+
+from ._native import ffi, lib
+from .errors import Error, error, last_error
+
+if TYPE_CHECKING:
+    from .holding import Hold
+
+
+class KeeperThread:
+    """Serves all keepers in each pass. A pass also renews what is half due, so more sessions do not mean more passes."""
+
+    def __init__(self, db: Any) -> None:
+        self.db = db
+        # Reentrant, since the collector may come while it is held, and then end a session by `Keeper.stop`.
+        self.changed = threading.Condition(threading.RLock())
+        self._keepers: set[Keeper] = set()
+        #: Keys of the sessions that are to be ended.
+        self._retired: list[Any] = []
+        self._wake_at = math.inf
+        self._running = False
+
+    def add(self, keeper: Keeper, due: float) -> None:
+        with self.changed:
+            if not self._running:
+                threading.Thread(target=self._run, name="corering-session", daemon=True).start()
+                self._running = True
+            self._keepers.add(keeper)
+            self.wake(due)
+
+    def remove(self, keeper: Keeper, ends_session: bool = False) -> None:
+        with self.changed:
+            if keeper in self._keepers:
+                self._keepers.discard(keeper)
+                if ends_session:
+                    self._retired.append(keeper.key)
+                if ends_session or not self._keepers:
+                    self.wake(0)
+
+    def wake(self, due: float) -> None:
+        """There is to be a pass at this time, or before."""
+        with self.changed:
+            if due < self._wake_at:
+                self._wake_at = due
+                self.changed.notify()
+
+    def _run(self) -> None:
+        while True:
+            with self.changed:
+                while (left := self._wake_at - time.monotonic()) > 0 and (self._keepers or self._retired):
+                    self.changed.wait(min(left, threading.TIMEOUT_MAX))
+                self._wake_at = math.inf
+                keepers = self._keepers.copy()
+                retired, self._retired = self._retired, []
+                if not keepers and not retired:
+                    self._running = False
+                    return
+            if retired:
+                # An end waits for the disk. Without a thread, as while the interpreter exits, these sessions run out instead.
+                with contextlib.suppress(RuntimeError):
+                    threading.Thread(target=self._end, args=(retired,), name="corering-session-end", daemon=True).start()
+            self.wake(min((keeper.serve() for keeper in keepers), default=math.inf))
+
+    def _end(self, keys: list[Any]) -> None:
+        for key in keys:
+            lib.corering_session_end(self.db, key)
+
+
+class Keeper:
+    """Keeps one session alive, and its held locks that have a ttl: each is renewed at least three times in its ttl."""
+
+    def __init__(self, thread: KeeperThread, key: Any, ttl: float) -> None:
+        self._thread, self.key, self._ttl = thread, key, ttl
+        self._due = time.monotonic() + ttl / 3
+        self.lost: Optional[Error] = None
+        #: When each is to be renewed. A lock that nobody has can be released by nobody: it is renewed no more.
+        self._held: weakref.WeakKeyDictionary[Hold, float] = weakref.WeakKeyDictionary()
+        self._is_kept = False
+
+    def start(self) -> None:
+        self._is_kept = True
+        self._thread.add(self, self._due)
+
+    def stop(self, ends_session: bool = False) -> None:
+        self._is_kept = False
+        self._thread.remove(self, ends_session)
+
+    def hold(self, hold: Hold, ttl: float) -> None:
+        with self._thread.changed:
+            self._held[hold] = due = time.monotonic() + ttl / 3
+            if self._is_kept:
+                self._thread.wake(due)
+
+    def let_go(self, hold: Hold) -> None:
+        with self._thread.changed:
+            self._held.pop(hold, None)
+
+    def serve(self) -> float:
+        """Renews what is at least half due. Returns when the next thing is due."""
+        if not self._is_kept:
+            return math.inf
+        now = time.monotonic()
+        if now >= self._due - self._ttl / 6:
+            status = lib.corering_session_keep_alive(self._thread.db, self.key)
+            if _is_final(status):
+                # Unless it was closed meanwhile.
+                if self._is_kept:
+                    self.lost = error(status, "the session could not be kept alive")
+                self.stop()
+                return math.inf
+            self._due = now + self._ttl / 3
+        with self._thread.changed:
+            due = [(hold, hold.token) for hold, at in self._held.items() if now >= at - (hold.ttl or 0.0) / 6]
+            for hold, _ in due:
+                self._held[hold] = now + (hold.ttl or 0.0) / 3
+            next_due = min([self._due, *self._held.values()])
+        for hold, token in due:
+            self._renew(hold, token)
+        return next_due
+
+    def _renew(self, hold: Hold, token: int) -> None:
+        status = lib.corering_lock_renew(self._thread.db, self.key, hold.name, len(hold.name), token, ffi.NULL)
+        if _is_final(status):
+            lost = last_error(status)
+            with self._thread.changed:
+                # Unless it was given back meanwhile, or an upgrade gave it another token.
+                if hold in self._held and hold.token == token and not hold.upgrading:
+                    del self._held[hold]
+                    hold.lost = lost
+
+
+def _is_final(status: int) -> bool:
+    return status < 0 and not lib.corering_status_is_retryable(status)

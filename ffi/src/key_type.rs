@@ -1,0 +1,76 @@
+//! The type of a key: a string, or one of the collections that Redis clients make.
+
+#![allow(unsafe_code)] // exports only; pointers are raw.rs's
+
+use std::ffi::c_void;
+use std::sync::Arc;
+
+use crate::db::{Db, corering_db};
+use crate::engine::{Error, Kind, Look, View};
+use crate::guard::guarded;
+use crate::object::using;
+use crate::options::{self, corering_read_options};
+use crate::status::corering_status::{self, *};
+
+/// What a key holds. Programs write strings. Of any other type, gets, scans and watches give internal bytes that are not the collection:
+/// a put of these bytes replaces it with a string.
+#[allow(non_camel_case_types)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[repr(u32)]
+pub enum corering_type {
+    CORERING_TYPE_STRING = 1,
+    CORERING_TYPE_HASH = 2,
+    CORERING_TYPE_LIST = 3,
+    CORERING_TYPE_SET = 4,
+    CORERING_TYPE_SORTED_SET = 5,
+    CORERING_TYPE_STREAM = 6,
+    /// A collection that this version has no name for.
+    CORERING_TYPE_OTHER = 7,
+}
+use corering_type::*;
+
+impl corering_type {
+    /// The numbers of the collections are on disk; the daemon's `step/found.rs` assigns them.
+    pub(crate) fn of(kind: Kind) -> corering_type {
+        match kind.0.checked_sub(Kind::FIRST_COLLECTION.0).filter(|_| kind != Kind::PIECES) {
+            None => CORERING_TYPE_STRING,
+            Some(0) => CORERING_TYPE_HASH,
+            Some(1) => CORERING_TYPE_LIST,
+            Some(2) => CORERING_TYPE_SET,
+            Some(3) => CORERING_TYPE_SORTED_SET,
+            Some(4) => CORERING_TYPE_STREAM,
+            Some(_) => CORERING_TYPE_OTHER,
+        }
+    }
+}
+
+/// The type of a key, as a `corering_type`. The value is not copied. `options` may be null.
+///
+/// Owns: the caller keeps the key.
+/// Writes: `key_type`, 0 if there is no such key.
+/// Threads: any; runs in the calling thread, without waiting for a write.
+/// Status: OK; NOT_FOUND; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; CORRUPT; IO.
+/// Safety: `key` has `key_len` bytes; `options` is null or begins with its size; `key_type` is writable.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn corering_key_type(
+    db: *mut corering_db,
+    key: *const c_void,
+    key_len: usize,
+    options: *const corering_read_options,
+    key_type: *mut u32,
+) -> corering_status {
+    guarded!(|c| {
+        let out = c.out(key_type).required("key_type")?;
+        let db = using::<Arc<Db>, _>(db)?;
+        let key = c.key(key, key_len)?;
+        let read = options::read(c, options, &db)?;
+        let kind = |look: &Look<'_>| Ok::<_, Error>(look.value(read.keyspace, key)?.map(|value| value.kind));
+        let found = match &read.snapshot {
+            Some(snapshot) => db.client.look_at(&snapshot.view, key, kind)??,
+            None => db.client.look(key, kind)??,
+        };
+        let Some(kind) = found else { return Ok(CORERING_NOT_FOUND) };
+        out.set(corering_type::of(kind) as u32);
+        Ok(CORERING_OK)
+    })
+}
