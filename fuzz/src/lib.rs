@@ -10,6 +10,7 @@
 mod input;
 pub mod memory;
 pub mod mutate;
+mod round_trip;
 mod seal;
 mod targets;
 

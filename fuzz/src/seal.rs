@@ -30,3 +30,11 @@ pub fn sparse(len: usize, start: &[u8], rest: &[u8]) -> Vec<u8> {
     }
     bytes
 }
+
+/// `input` with `magic` at its start, and behind that the checksum of all further bytes.
+pub fn whole(magic: &[u8], input: &[u8]) -> Vec<u8> {
+    let mut bytes = input.to_vec();
+    put(&mut bytes, 0, magic);
+    crc(&mut bytes, magic.len(), magic.len() + 4..input.len());
+    bytes
+}

@@ -2,6 +2,7 @@
 //!
 //! A failure prints the command that runs its one input again. `FUZZ_MUTATIONS` sets how many mutations (default 4000).
 
+use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind, set_hook, take_hook};
 use std::path::Path;
 use std::sync::Once;
@@ -100,21 +101,36 @@ macro_rules! for_each_target {
 
 for_each_target!(
     batch,
+    begun,
     block,
     bloom,
+    cut,
+    der,
     edits,
+    entry,
+    entry_log,
     ephemeral,
+    fill,
     footer,
     frame,
     glob,
+    health,
     hold,
+    image,
     index,
     journal,
+    kept,
     long_double,
+    lost_keys,
     manifest,
+    member,
     mirror,
     number,
+    packed,
     page,
+    peer,
+    pulse,
+    rdb,
     record,
     reply,
     request,
@@ -126,4 +142,22 @@ for_each_target!(
 #[test]
 fn every_target_is_tested() {
     assert_eq!(TARGETS.iter().map(|target| target.name).collect::<Vec<_>>(), TESTED);
+}
+
+/// Files of `format/` that are not named like their target.
+const COVERED_BY: [(&str, &str); 4] =
+    [("change", "record"), ("le", "record"), ("set_backs", "cut"), ("table_index", "index")];
+/// Files of `format/` that decode nothing.
+const WITHOUT_DECODER: [&str; 4] = ["damage", "fate", "mod", "placement"];
+/// The decoders outside of `format/`: of the log buffer, and of what clients send.
+const OTHER_DECODERS: [&str; 8] = ["der", "glob", "long_double", "number", "rdb", "reply", "request", "stage"];
+
+#[test]
+fn every_decoder_has_a_target() {
+    let files = std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../engine/src/format")).unwrap();
+    let names = files.map(|file| file.unwrap().path().file_stem().unwrap().to_str().unwrap().to_owned());
+    let decoders = names.filter(|name| !name.ends_with("_tests") && !WITHOUT_DECODER.contains(&name.as_str()));
+    let target_of = |name: String| COVERED_BY.iter().find(|pair| pair.0 == name).map_or(name, |pair| pair.1.to_owned());
+    let wanted: BTreeSet<String> = decoders.map(target_of).chain(OTHER_DECODERS.map(str::to_owned)).collect();
+    assert_eq!(TARGETS.iter().map(|target| target.name.to_owned()).collect::<BTreeSet<_>>(), wanted);
 }

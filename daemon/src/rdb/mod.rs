@@ -20,6 +20,7 @@ use std::borrow::Cow;
 use std::collections::HashSet;
 
 use self::bytes::{Reader, put_len, put_string};
+pub use self::crc64::checksum;
 use self::listpack::BackLength;
 pub use self::stream::{Consumer, Entry, Group, Id, Open, Stream};
 pub use self::target::Target;

@@ -1,21 +1,36 @@
 //! One file for each decoder.
 
 mod batch;
+mod begun;
 mod block;
 mod bloom;
+mod cut;
+mod der;
 mod edits;
+mod entry;
+mod entry_log;
 mod ephemeral;
+mod fill;
 mod footer;
 mod frame;
 mod glob;
+mod health;
 mod hold;
+mod image;
 mod index;
 mod journal;
+mod kept;
 mod long_double;
+mod lost_keys;
 mod manifest;
+mod member;
 mod mirror;
 mod number;
+mod packed;
 mod page;
+mod peer;
+mod pulse;
+mod rdb;
 mod record;
 mod reply;
 mod request;
@@ -33,21 +48,36 @@ macro_rules! targets {
 
 pub const TARGETS: &[Target] = targets![
     batch,
+    begun,
     block,
     bloom,
+    cut,
+    der,
     edits,
+    entry,
+    entry_log,
     ephemeral,
+    fill,
     footer,
     frame,
     glob,
+    health,
     hold,
+    image,
     index,
     journal,
+    kept,
     long_double,
+    lost_keys,
     manifest,
+    member,
     mirror,
     number,
+    packed,
     page,
+    peer,
+    pulse,
+    rdb,
     record,
     reply,
     request,

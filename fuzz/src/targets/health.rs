@@ -1,0 +1,19 @@
+//! `format/health.rs`: health reports between replicas.
+
+use corering_engine::format::health::HealthReport;
+
+use crate::{round_trip, seal};
+
+pub fn check(input: &[u8]) {
+    agree(input, |value| value);
+}
+
+/// Swaps two numbers.
+pub fn planted(input: &[u8]) {
+    agree(input, |report| HealthReport { headroom: report.resume, resume: report.headroom, ..report });
+}
+
+fn agree(input: &[u8], alter: fn(HealthReport) -> HealthReport) {
+    let decode = |bytes: &[u8]| HealthReport::decode(bytes).map(alter);
+    round_trip::check(&seal::whole(b"", input), decode, |report| report.encode().to_vec());
+}

@@ -1,0 +1,18 @@
+//! `format/peer.rs`: frames between replicas.
+
+use corering_engine::format::peer::Frame;
+
+use crate::{round_trip, seal};
+
+pub fn check(input: &[u8]) {
+    agree(input, |value| value);
+}
+
+/// Swaps sender and receiver.
+pub fn planted(input: &[u8]) {
+    agree(input, |frame| Frame { from: frame.to, to: frame.from, ..frame });
+}
+
+fn agree(input: &[u8], alter: fn(Frame) -> Frame) {
+    round_trip::check(&seal::whole(b"", input), |bytes| Frame::decode(bytes).ok().map(alter), Frame::encode);
+}

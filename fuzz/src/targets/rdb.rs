@@ -1,0 +1,41 @@
+//! The daemon's `rdb/`: payloads of RESTORE and FUNCTION RESTORE.
+
+use corering_daemon::rdb::{self, Value};
+
+use crate::memory;
+
+const BYTES_MAX: usize = 1 << 16;
+/// An element of one byte becomes a vector, within a vector that grows.
+const EXPANSION_MAX: usize = 256;
+
+pub fn check(input: &[u8]) {
+    agree(input, |_| ());
+}
+
+/// Reverses lists.
+pub fn planted(input: &[u8]) {
+    agree(input, |value| {
+        if let Value::List(items) = value {
+            items.reverse();
+        }
+    });
+}
+
+/// The input is a payload without its checksum.
+fn agree(input: &[u8], alter: fn(&mut Value)) {
+    let payload = [input, &rdb::checksum(input).to_le_bytes()].concat();
+    let bound = EXPANSION_MAX * (payload.len() + BYTES_MAX);
+    if let Ok(libraries) = memory::at_most(bound, "libraries", || rdb::restore_functions(&payload, BYTES_MAX)) {
+        let again = rdb::dump_functions(libraries.iter().map(Vec::as_slice));
+        assert_eq!(rdb::restore_functions(&again, usize::MAX).ok(), Some(libraries));
+    }
+    let restore = |payload: &[u8], bytes_max: usize| {
+        let mut value = Value::restore(payload, bytes_max).ok()?;
+        alter(&mut value);
+        Some(value)
+    };
+    if let Some(value) = memory::at_most(bound, "a value", || restore(&payload, BYTES_MAX)) {
+        let dumped = value.dump();
+        assert_eq!(restore(&dumped, usize::MAX).map(|again| again.dump()), Some(dumped), "{value:?}");
+    }
+}
