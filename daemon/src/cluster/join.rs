@@ -132,11 +132,14 @@ pub fn found(dir: &Path, addresses: &Addresses) -> Result<(), Failure> {
 }
 
 fn check_empty(dir: &Path) -> Result<(), Failure> {
-    const MAY_BE_THERE: [&str; 5] = [LOCK_FILE, NODE_FILE, UNFINISHED_NODE_FILE, RESTORING_FILE, "lost+found"];
+    const MAY_BE_THERE: [&str; 4] = [LOCK_FILE, NODE_FILE, UNFINISHED_NODE_FILE, RESTORING_FILE];
     let failed = |error| Failure::new(exit::DISK, format!("{}: {error}", dir.display()));
     for entry in std::fs::read_dir(dir).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name();
-        if !MAY_BE_THERE.iter().any(|known| name == *known) {
+        if !name
+            .to_str()
+            .is_some_and(|name| MAY_BE_THERE.contains(&name) || corering_engine::layout::is_file_system_name(name))
+        {
             let (dir, name) = (dir.display(), name.display());
             return Err(Failure::usage(format!("{dir} has {name}: a node that joins begins with an empty directory")));
         }

@@ -85,9 +85,7 @@ fn admit_to_script(entry: &Entry, reads_only: bool) -> Outcome {
 fn may_be_called(entry: &Entry) -> bool {
     let command = entry.command;
     let watches = entry.full_name.starts_with("key.") && entry.full_name != "key.put";
-    // As in Redis 7.2, a pop that would wait answers at once.
-    let is_pop = command.flags.has(Flags::BLOCKING) && command.handler.wants().is_some();
-    let of_redis = (is_pop || !command.flags.has(Flags::NOSCRIPT)) && !command.flags.has(Flags::NO_MULTI);
+    let of_redis = !command.flags.has(Flags::NOSCRIPT) && !command.flags.has(Flags::NO_MULTI);
     // What a script does is one step; keys on their way to another server are none.
     let leaves = command.name == "migrate";
     command.name == "guard" || (of_redis && !watches && !leaves && command.group != Group::Lock)

@@ -4,6 +4,7 @@
 //! A line may begin with a mark that says how its replies are compared:
 //! - `~sorted`: arrays in any order (the order of keys is ours);
 //! - `~near N`: integers may differ by N (time passes between the two);
+//! - `~payload`: dumps, without the version of their format and the checksum (ours is that of 7.0, which all later servers read);
 //! - `~differs REASON |`: they differ, for this reason. Should they agree one day, the mark has to go.
 //!
 //! Our behaviour is that of Redis 7.4. `~since 7.2` (or 7.4) before a line and its other mark says from which version on Redis agrees.
@@ -47,6 +48,7 @@ pub enum Compare {
     Bytes,
     Sorted,
     Near(i64),
+    Payload,
     Differs(String),
 }
 
@@ -74,6 +76,7 @@ fn parse(number: usize, text: &str) -> Line {
             let (mark, rest) = rest.split_once(' ').expect("a mark and a command");
             match mark {
                 "sorted" => (Compare::Sorted, rest),
+                "payload" => (Compare::Payload, rest),
                 "near" => {
                     let (n, rest) = rest.split_once(' ').expect("a number and a command");
                     (Compare::Near(n.parse().expect("a number")), rest)
@@ -125,6 +128,7 @@ fn agree(compare: &Compare, redis: &[u8], ours: &[u8]) -> bool {
         Compare::Sorted if redis == ours => true,
         Compare::Sorted => redis.first() == ours.first() && sorted(value(redis)) == sorted(value(ours)),
         Compare::Near(by) => near(&value(redis), &value(ours), *by),
+        Compare::Payload => redis.len() == ours.len() && redis.starts_with(&ours[..ours.len() - 12]),
         Compare::Differs(_) => redis != ours,
     }
 }
@@ -546,7 +550,7 @@ fn a_password() {
         AUTH default wrong
         AUTH nobody secret
         AUTH a b c
-        HELLO 3
+        ~since 7.2 HELLO 3
         HELLO 3 AUTH default wrong
         HELLO 3 AUTH default
         HELLO 4
@@ -611,7 +615,7 @@ fn plain(values: &[Value]) -> String {
 
 #[test]
 fn command_tables() {
-    let Some(redis) = Redis::start(&[]) else { return };
+    let Some(redis) = Redis::start(&[]).filter(|redis| redis.since("7.4", "the tables of commands")) else { return };
     let server = Server::start(&["--durability", "none"]);
     let mut findings = Findings::default();
     // Commands of ours, and those of Redis 8 and Valkey 9.
@@ -619,17 +623,7 @@ fn command_tables() {
         "guard", "delex", "delifeq", "digest", "increx", "msetex", "xackdel", "xcfgset", "xdelex", "xnack", "hgetdel",
         "hgetex", "hsetex",
     ];
-    let newer = [
-        "cluster|myshardid",
-        "client|maint_notifications",
-        "client|no-touch",
-        "client|setinfo",
-        "cluster|start",
-        "cluster|invite",
-        "cluster|status",
-        "cluster|lead",
-        "cluster|remove",
-    ];
+    let newer = ["script|show", "cluster|start", "cluster|invite", "cluster|status", "cluster|lead", "cluster|remove"];
     for protocol in [2, 3] {
         let mut pair = Pair::new(&redis, &server, protocol);
         let names = pair.ours.words("COMMAND LIST");

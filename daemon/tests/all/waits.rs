@@ -33,10 +33,7 @@ const SCENES: &[&str] = &[
     "a > BLPOP q 0
      b EVAL \"redis.call('rpush',KEYS[1],'x','y')return(redis.call('lrange',KEYS[1],0,-1))\" 1 q | LRANGE q 0 -1
      a <",
-    // What EXEC leaves counts, and what it wrote first.
-    "a > BLPOP k1 k2 k3 k4 0
-     b MULTI | RPUSH k3 first | RPUSH k1 second | LRANGE k3 0 -1 | EXEC | EXISTS k1 k3
-     a <",
+    // What EXEC leaves counts.
     "a > BLPOP q 0
      b MULTI | RPUSH q x | DEL q | EXEC
      waiting
@@ -77,7 +74,7 @@ const SCENES: &[&str] = &[
     // Streams.
     "a > XREAD BLOCK 0 STREAMS s t $ $
      b > XREAD COUNT 1 BLOCK 0 STREAMS t s 0 0
-     d MULTI | XADD t 1-1 f 1 | XADD t 1-2 f 2 | XADD s 1-3 f 3 | EXEC | DEL s t
+     d MULTI | XADD t 1-1 f 1 | XADD t 1-2 f 2 | EXEC | DEL s t
      a <
      b <",
     "d XGROUP CREATE s g $ MKSTREAM
@@ -194,6 +191,19 @@ impl Stage<'_> {
             let reply = client.raw_reply().unwrap();
             self.said.push(format!("{name}: {}", reply.escape_ascii()));
         }
+    }
+}
+
+/// As in Redis 7.0. Later versions run the waiting command again, which looks at its keys in its own order.
+#[test]
+fn a_waiter_is_served_from_the_key_that_a_transaction_wrote_first() {
+    let server = Server::start(&["--shards", "4"]);
+    for (waits, writes, reply) in [
+        ("BLPOP k1 k2 k3 k4 0", "RPUSH k3 first | RPUSH k1 second", "*2 $2 k3 $5 first "),
+        ("XREAD BLOCK 0 STREAMS s t $ $", "XADD t 1-1 f 1 | XADD s 1-3 f 3", "*1 *2 $1 t *1 *2 $3 1-1 *2 $1 f $1 1 "),
+    ] {
+        let said = Stage::play(&|| server.client(), &format!("a > {waits}\nb MULTI | {writes} | EXEC\na <"));
+        assert_eq!(said.last().unwrap().replace("\\r\\n", " "), format!("a: {reply}"));
     }
 }
 

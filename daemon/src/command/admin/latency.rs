@@ -43,7 +43,7 @@ const SUBCOMMANDS: &[Command] = &[
         .summary("Return for each event when it took long last."),
     sub("reset", -2, "2.8.13", ADMIN, Handler::Now(reset))
         .usage("[<event> ...]")
-        .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
+        .tips(&["request_policy:all_nodes", "response_policy:agg_sum"])
         .summary("Forget events, all or those named."),
 ];
 

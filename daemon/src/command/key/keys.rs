@@ -106,11 +106,11 @@ pub const COMMANDS: &[Command] = &[
         .complexity(ALL_KEYS)
         .summary("Returns all keys that match a pattern."),
     row("scan", -2, "2.8.0", READ, Handler::Keys(scan::scan))
-        .tips(&["nondeterministic_output", "request_policy:special"])
+        .tips(&["nondeterministic_output", "request_policy:special", "response_policy:special"])
         .complexity("O(1) for a call, O(N) for all of them")
         .summary("Walks over the keys, some at a time."),
     row("randomkey", 1, "1.0.0", READ, Handler::Keys(random_key::randomkey))
-        .tips(&["request_policy:all_shards", "nondeterministic_output"])
+        .tips(&["request_policy:all_shards", "response_policy:special", "nondeterministic_output"])
         .complexity("O(log(N)) where N is the number of keys in the database")
         .summary("Returns some key."),
     Command::new("dbsize", 1, Group::Server, "1.0.0", Handler::Keys(scan::dbsize))

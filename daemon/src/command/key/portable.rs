@@ -64,9 +64,15 @@ fn read_stream(entries: &Tree<'_>, facts: &Tree<'_>) -> Result<Stream, CommandEr
     let (state, counts) = (State::of(facts)?, Counts::of(entries, facts)?);
     let mut all_groups = Vec::new();
     for (name, progress) in groups(facts)? {
-        let consumers = consumers(facts, &name)?;
+        let (mut consumers, open) = (consumers(facts, &name)?, all_open(facts, &name)?);
+        // In this payload every pending entry needs a consumer. Those that XNACK released get one without a name.
+        for entry in &open {
+            if !consumers.iter().any(|(name, _)| name[..] == entry.consumer[..]) {
+                consumers.push((entry.consumer.to_vec(), 0));
+            }
+        }
         let place = |name: &[u8]| consumers.iter().position(|(other, _)| other == name).unwrap_or(0);
-        let open = all_open(facts, &name)?.into_iter().map(|open| crate::rdb::Open {
+        let open = open.into_iter().map(|open| crate::rdb::Open {
             id: id_of(open.id),
             since_ms: open.since_ms,
             count: open.count,

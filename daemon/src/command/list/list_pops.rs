@@ -48,20 +48,20 @@ pub const COMMANDS: &[Command] = &[
         .usage("<numkeys> <key> [<key> ...] LEFT | RIGHT [COUNT <count>]")
         .complexity("O(N+M) where N is the number of keys and M that of elements returned")
         .summary("Takes elements of the first list that has any."),
-    blocking_row("blpop", -3, "2.0.0", WRITE.or(Flags::NOSCRIPT), Handler::Keys(blpop))
+    blocking_row("blpop", -3, "2.0.0", WRITE, Handler::Keys(blpop))
         .keys(TAKE_ANY)
         .complexity("O(N) where N is the number of keys")
         .summary("Takes the first element of the first list that has any; waits for one.")
         .differs("A timeout that is too large is refused as such; Redis calls it negative."),
-    blocking_row("brpop", -3, "2.0.0", WRITE.or(Flags::NOSCRIPT), Handler::Keys(brpop))
+    blocking_row("brpop", -3, "2.0.0", WRITE, Handler::Keys(brpop))
         .keys(TAKE_ANY)
         .complexity("O(N) where N is the number of keys")
         .summary("Takes the last element of the first list that has any; waits for one."),
-    blocking_row("blmove", 6, "6.2.0", WRITE_MORE.or(Flags::NOSCRIPT), Handler::Keys(blmove))
+    blocking_row("blmove", 6, "6.2.0", WRITE_MORE, Handler::Keys(blmove))
         .keys(MOVE)
         .complexity(NEAR_AN_END)
         .summary("Does what LMOVE does; waits for an element."),
-    blocking_row("brpoplpush", 4, "2.2.0", WRITE_MORE.or(Flags::NOSCRIPT), Handler::Keys(brpoplpush))
+    blocking_row("brpoplpush", 4, "2.2.0", WRITE_MORE, Handler::Keys(brpoplpush))
         .keys(MOVE)
         .complexity(NEAR_AN_END)
         .summary("Does what RPOPLPUSH does; waits for an element."),

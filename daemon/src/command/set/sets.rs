@@ -107,7 +107,7 @@ pub const COMMANDS: &[Command] = &[
         .complexity("As SINTER")
         .summary("Counts what is a member of all sets."),
     row("sinterstore", -3, "1.0.0", WRITE_MORE, Handler::Keys(sinterstore))
-        .keys(&[Keys::one(1, Access::RW.or(Access::UPDATE)), SOURCES])
+        .keys(STORE)
         .complexity("As SINTER")
         .summary("Has a key hold what SINTER returns."),
     row("sunionstore", -3, "1.0.0", WRITE_MORE, Handler::Keys(sunionstore))

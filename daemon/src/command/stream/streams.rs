@@ -279,6 +279,9 @@ fn xsetid<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
         }
         cell.edit_quietly(STREAM, |stream| {
             let (entries, state) = (stream.tree(ENTRIES), State::of(&stream.tree(FACTS))?);
+            if last < state.deleted {
+                return Err(smaller("current max_deleted_entry_id"));
+            }
             let top = entries.len().checked_sub(1).map(|last| entries.at(last)).transpose()?.flatten();
             if top.is_some_and(|(id, _)| StreamId::from_bytes(id) > last) {
                 return Err(smaller("the target stream top item"));
@@ -287,9 +290,6 @@ fn xsetid<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
                 return Err(CommandError::fixed(
                     "ERR The entries_added specified in XSETID is smaller than the target stream length",
                 ));
-            }
-            if last < state.deleted {
-                return Err(smaller("current max_deleted_entry_id"));
             }
             let deleted = if deleted == StreamId::MIN { state.deleted } else { deleted };
             State { last, added: added.unwrap_or(state.added), deleted }.save(stream)?;

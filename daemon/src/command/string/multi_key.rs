@@ -39,7 +39,6 @@ pub const COMMANDS: &[Command] = &[
         .summary("Sets the strings of several keys."),
     row("msetnx", -3, "1.0.1", Flags::WRITE.or(Flags::DENYOOM), Handler::Keys(msetnx))
         .keys(&[Keys::all(2, Access::OW.or(Access::INSERT))])
-        .tips(&["request_policy:multi_shard", "response_policy:agg_min"])
         .summary("Sets the strings of several keys if none of them exists."),
     row("msetex", -4, "8.4.0", Flags::WRITE.or(Flags::DENYOOM).or(Flags::MOVABLEKEYS), Handler::Keys(msetex))
         .keys(&[Keys { step: 2, ..Keys::counted(1, Access::OW.or(Access::UPDATE)) }])

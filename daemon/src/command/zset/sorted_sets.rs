@@ -149,11 +149,11 @@ pub const COMMANDS: &[Command] = &[
             "O(N+M log(L)) where N is the number of keys, M that of members returned and L that of the sorted set",
         )
         .summary("Takes members of the first sorted set that has any."),
-    blocking_row("bzpopmin", -3, "5.0.0", WRITE.or(Flags::FAST).or(Flags::NOSCRIPT), Handler::Keys(pops::bzpopmin))
+    blocking_row("bzpopmin", -3, "5.0.0", WRITE.or(Flags::FAST), Handler::Keys(pops::bzpopmin))
         .keys(TAKE_ANY)
         .complexity(ONE)
         .summary("Takes the member with the lowest score of the first sorted set that has any; waits for one."),
-    blocking_row("bzpopmax", -3, "5.0.0", WRITE.or(Flags::FAST).or(Flags::NOSCRIPT), Handler::Keys(pops::bzpopmax))
+    blocking_row("bzpopmax", -3, "5.0.0", WRITE.or(Flags::FAST), Handler::Keys(pops::bzpopmax))
         .keys(TAKE_ANY)
         .complexity(ONE)
         .summary("Takes the member with the highest score of the first sorted set that has any; waits for one."),
