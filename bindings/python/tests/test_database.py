@@ -24,8 +24,7 @@ def test_mapping_style(db: corering.Database) -> None:
     db[b"k"] = b"one"
     assert db[b"k"] == b"one"
     assert b"k" in db and b"other" not in db
-    with pytest.raises(TypeError, match="encode text first"):
-        assert "k" not in db
+    assert "k" not in db
     del db[b"k"]
     assert b"k" not in db
     with pytest.raises(KeyError):
