@@ -1,1 +1,197 @@
 //! What operators do to a cluster: joins, removals, new addresses, status.
+
+use std::io::Write as _;
+use std::net::TcpStream;
+
+use corering_daemon::resp::Value;
+
+use crate::common::cluster::{Cluster, NODES};
+use crate::common::{Client, Server, corering, until};
+
+/// One request on a new connection; `None` if the connection fails.
+fn ask(cluster: &Cluster, at: usize, request: &[&str]) -> Option<Value> {
+    Client::try_connect(cluster.port(at)).ok()?.try_call(request).ok()
+}
+
+fn await_write(cluster: &Cluster, at: usize) {
+    until("a write is acknowledged", || ask(cluster, at, &["SET", "k", "v"]) == Some(Value::Simple(b"OK".to_vec())));
+}
+
+fn await_log(cluster: &Cluster, at: usize, text: &str) {
+    until(text, || std::fs::read_to_string(cluster.dir(at).with_extension("log")).unwrap().contains(text));
+}
+
+fn followers(cluster: &Cluster) -> (usize, usize, usize) {
+    let leader = cluster.leader();
+    (leader, (leader + 1) % NODES, (leader + 2) % NODES)
+}
+
+#[test]
+fn a_node_that_joins_after_a_leadership_transfer_follows() {
+    let mut cluster = Cluster::new(&[]);
+    await_write(&cluster, 0);
+    cluster.order("lead", 1);
+    await_write(&cluster, 0);
+    cluster.add_spare();
+    await_write(&cluster, NODES);
+    until("the new node has caught up", || cluster.behind(NODES) == Some(0));
+}
+
+#[test]
+fn a_node_that_missed_a_join_follows_the_new_node() {
+    let mut cluster = Cluster::new(&[]);
+    cluster.stop(2);
+    await_write(&cluster, 0);
+    cluster.add_spare();
+    until("the new node has caught up", || cluster.behind(NODES) == Some(0));
+    cluster.order("drain", 1);
+    until("the new node leads", || cluster.run(&["cluster", "lead", "3"]).is_ok());
+    cluster.start(2, &[]);
+    until("the old node has caught up", || cluster.behind(2) == Some(0));
+}
+
+#[test]
+fn a_removal_that_would_stop_writes_is_refused() {
+    let mut cluster = Cluster::new(&[]);
+    let (leader, sound, dead) = followers(&cluster);
+    cluster.nodes[dead] = None;
+    until("the leader misses the node", || cluster.status().is_some() && cluster.behind(dead).is_none());
+    let refusal = cluster.run(&["cluster", "remove", &sound.to_string()]).unwrap_err();
+    assert!(refusal.contains(&format!("without node {sound}: node {dead} does not answer")), "{refusal}");
+    await_write(&cluster, leader);
+}
+
+#[test]
+fn a_removed_node_says_so_and_exits() {
+    let mut cluster = Cluster::new(&[]);
+    let removed = 1 + cluster.leader() % 2;
+    cluster.order("remove", removed);
+    let mut node = cluster.nodes[removed].take().unwrap();
+    assert_eq!(node.wait().code(), Some(1));
+    assert!(node.log_text().contains("this node was removed from its cluster"), "{}", node.log_text());
+    assert_eq!(cluster.try_start(removed, &[]).unwrap_err().0.code(), Some(1));
+    await_write(&cluster, 0);
+}
+
+#[test]
+fn two_nodes_that_move_at_once_find_the_third() {
+    let mut cluster = Cluster::new(&[]);
+    cluster.stop(1);
+    cluster.stop(2);
+    cluster.ports.swap(1, NODES);
+    cluster.ports[2] = cluster.ports[NODES];
+    cluster.start(1, &[]);
+    cluster.start(2, &[]);
+    (0..NODES).for_each(|at| await_write(&cluster, at));
+}
+
+#[test]
+fn a_node_without_a_leader_reports_who_is_missing() {
+    let mut cluster = Cluster::new(&[]);
+    cluster.nodes[1] = None;
+    cluster.nodes[2] = None;
+    await_log(&cluster, 0, "the cluster has no leader");
+    let output = corering(&["cluster", "--port", &cluster.port(0).to_string()]);
+    let table = String::from_utf8_lossy(&output.stdout);
+    assert!(!output.status.success(), "{output:?}");
+    assert!((0..NODES).all(|at| table.contains(&format!(":{}", cluster.port(at)))), "{output:?}");
+    cluster.start(1, &[]);
+    await_log(&cluster, 0, "the cluster has a leader again");
+}
+
+#[test]
+fn shutdown_stops_the_node_that_was_called() {
+    let mut cluster = Cluster::new(&[]);
+    let (leader, called, other) = followers(&cluster);
+    await_write(&cluster, called);
+    ask(&cluster, called, &["SHUTDOWN"]);
+    assert!(cluster.nodes[called].take().unwrap().wait().success());
+    await_write(&cluster, other);
+    assert!(cluster.nodes[leader].as_mut().unwrap().is_running());
+}
+
+#[test]
+fn a_node_without_the_password_of_the_cluster_cannot_join() {
+    let mut cluster = Cluster::unstarted(&[]);
+    cluster.start(0, &["--requirepass", "secret"]);
+    let mut client = Client::connect(cluster.port(0));
+    client.ok("AUTH secret");
+    let invitation = client.text("CLUSTER START");
+    let (status, log) = cluster.try_start(1, &["--join", &invitation]).unwrap_err();
+    assert!(status.code() == Some(1) && log.contains("password"), "{status}: {log}");
+    cluster.start(1, &["--join", &invitation, "--requirepass", "secret"]);
+}
+
+#[test]
+fn a_server_with_the_shared_secret_and_no_data_waits_for_a_cluster() {
+    let home = tempfile::tempdir().unwrap();
+    let secret = home.path().join("secret");
+    std::fs::write(&secret, "s".repeat(40)).unwrap();
+    let mut cluster = Cluster::unstarted(&[]);
+    cluster.start(0, &["--cluster-secret-file", secret.to_str().unwrap()]);
+    let refusal = ask(&cluster, 0, &["SET", "k", "v"]).unwrap();
+    assert!(refusal.is_error() && refusal.as_bytes().unwrap().starts_with(b"CLUSTERDOWN"), "{refusal:?}");
+    cluster.run(&["cluster", "start"]).unwrap();
+    await_write(&cluster, 0);
+}
+
+#[test]
+fn a_follower_answers_on_its_unix_socket_and_names_the_leader_for_a_backup() {
+    let home = tempfile::tempdir().unwrap();
+    let socket = home.path().join("socket");
+    let mut cluster = Cluster::new(&[]);
+    let (_, follower, _) = followers(&cluster);
+    cluster.stop(follower);
+    cluster.start(follower, &["--unixsocket", socket.to_str().unwrap()]);
+    until("the socket answers", || corering(&["cluster", "--socket", socket.to_str().unwrap()]).status.success());
+    let output =
+        corering(&["backup", cluster.dir(follower).to_str().unwrap(), home.path().join("image").to_str().unwrap()]);
+    assert!(
+        !output.status.success() && String::from_utf8_lossy(&output.stderr).contains("is a follower"),
+        "{output:?}"
+    );
+}
+
+#[test]
+fn a_broken_file_of_users_does_not_stop_a_new_leader() {
+    let home = tempfile::tempdir().unwrap();
+    let users = home.path().join("users.acl");
+    std::fs::write(&users, "user default on nopass ~* &* +@all\n").unwrap();
+    let mut cluster = Cluster::new(&[]);
+    let (_, heir, _) = followers(&cluster);
+    cluster.stop(heir);
+    cluster.start(heir, &["--aclfile", users.to_str().unwrap()]);
+    std::fs::write(&users, "user app on +pingg\n").unwrap();
+    until("it leads", || cluster.run(&["cluster", "lead", &heir.to_string()]).is_ok());
+    await_write(&cluster, heir);
+    assert!(cluster.nodes[heir].as_mut().unwrap().is_running());
+}
+
+#[test]
+fn slow_strangers_do_not_keep_a_member_from_the_cluster_port() {
+    let mut cluster = Cluster::new(&[]);
+    let (leader, restarted, other) = followers(&cluster);
+    cluster.stop(restarted);
+    let connect = |at: usize| TcpStream::connect(("127.0.0.1", cluster.ports[at].1)).unwrap();
+    let mut strangers: Vec<TcpStream> = [leader, other].repeat(80).into_iter().map(connect).collect();
+    // The header of a long TLS record, whose bytes then come one by one.
+    strangers.iter_mut().for_each(|stranger| _ = stranger.write(&[22, 3, 1, 60, 0]));
+    cluster.start(restarted, &[]);
+    until("the member is heard", || {
+        strangers.iter_mut().for_each(|stranger| _ = stranger.write(&[0]));
+        ask(&cluster, restarted, &["PING"]).is_some_and(|reply| !reply.is_error())
+    });
+}
+
+#[test]
+fn connections_that_are_reset_before_accept_are_no_errors() {
+    let server = Server::start(&["--shards", "1"]);
+    server.signal("STOP");
+    for _ in 0..30 {
+        let stream = TcpStream::connect(("127.0.0.1", server.port)).unwrap();
+        socket2::SockRef::from(&stream).set_linger(Some(std::time::Duration::ZERO)).unwrap();
+    }
+    server.signal("CONT");
+    assert_eq!(server.client().text("PING"), "PONG");
+    assert!(!server.log_text().contains("accept"), "{}", server.log_text());
+}

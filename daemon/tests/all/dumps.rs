@@ -66,9 +66,13 @@ fn digest(redis: &mut Client, key: &str) -> (Value, Value) {
 }
 
 /// All that is known of a stream, but for how it is kept.
-fn of_stream(info: &Value) -> Vec<&[Value]> {
-    let is_meant = |field: &&[Value]| field[0].as_bytes().is_some_and(|name| !name.starts_with(b"radix-tree"));
-    info.as_array().unwrap_or_default().chunks(2).filter(is_meant).collect()
+fn of_stream(info: &Value) -> Value {
+    // Payloads in the format of Redis 7.0 do not have the last.
+    let is_left_out =
+        |name: &Value| matches!(name.as_bytes(), Some(b"radix-tree-keys" | b"radix-tree-nodes" | b"active-time"));
+    let Some(items) = info.as_array() else { return info.clone() };
+    let is_kept = |at: &usize| !is_left_out(&items[*at]) && !(*at > 0 && is_left_out(&items[at - 1]));
+    Value::Array((0..items.len()).filter(is_kept).map(|at| of_stream(&items[at])).collect())
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! `format/cut.rs`: the commits in a Raft proposal, whole and in pieces.
 
 use corering_engine::format::cut::{CutRef, CutWriter, Joiner, begins_cut};
+use corering_engine::format::record::OpRef;
 
 use crate::input::Input;
 use crate::memory;
@@ -15,10 +16,12 @@ pub fn planted(input: &[u8]) {
 }
 
 /// The number and the operations of each commit.
-fn commits<'a>(cut: &CutRef<'a>) -> Option<Vec<(u64, &'a [u8])>> {
+fn commits<'a>(cut: &CutRef<'a>) -> Option<Vec<(u64, Vec<OpRef<'a>>)>> {
     let mut commits = Vec::new();
     let read = cut.for_each(|record| {
-        commits.push((record.commit_ts.0, record.ops));
+        let mut operations = Vec::new();
+        record.for_each(|operation| operations.push(operation)).expect("it was checked");
+        commits.push((record.commit_ts.0, operations));
         Ok(())
     });
     read.ok().map(|()| commits)

@@ -3,7 +3,6 @@
 use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::ExitStatus;
-use std::sync::atomic::{AtomicU16, Ordering};
 
 use corering_daemon::resp::Value;
 
@@ -19,15 +18,25 @@ pub struct Cluster {
     /// For clients and for other nodes. The last pair is for a spare node.
     pub ports: Vec<(u16, u16)>,
     pub nodes: Vec<Option<Server>>,
+    _reserved: TcpListener,
 }
 
-/// Ports that nobody has now, of those that no connection gets by chance while their node is away.
-fn free_ports() -> Vec<(u16, u16)> {
-    static CLUSTERS: AtomicU16 = AtomicU16::new(0);
-    let first = 12_000 + (std::process::id() % 100 * 160) as u16 + 16 * CLUSTERS.fetch_add(1, Ordering::Relaxed);
-    let free = (first..).filter(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok());
-    let ports: Vec<u16> = free.take(2 * (NODES + 1)).collect();
-    ports.chunks(2).map(|pair| (pair[0], pair[1])).collect()
+/// A block of ports that no connection gets by chance while their node is away. The listener on its first port keeps other tests out,
+/// also those in other processes.
+fn reserve_ports() -> (TcpListener, Vec<(u16, u16)>) {
+    const BLOCK: u16 = 2 * (NODES as u16 + 1) + 1;
+    let bind = |port: u16| TcpListener::bind(("127.0.0.1", port)).ok();
+    let start = std::process::id() % 1000;
+    let reserve = |block: u32| {
+        let first = 12_000 + (block % 2000) as u16 * BLOCK;
+        let guard = bind(first)?;
+        let ports: Vec<u16> = (first + 1..first + BLOCK).collect();
+        ports
+            .iter()
+            .all(|port| bind(*port).is_some())
+            .then(|| (guard, ports.chunks(2).map(|pair| (pair[0], pair[1])).collect()))
+    };
+    (start..start + 2000).find_map(reserve).expect("a free block of ports")
 }
 
 impl Cluster {
@@ -52,7 +61,8 @@ impl Cluster {
     /// Directories and ports, and no process yet.
     pub fn unstarted(flags: &'static [&'static str]) -> Cluster {
         let nodes = (0..NODES).map(|_| None).collect();
-        Cluster { home: tempfile::tempdir().unwrap(), ports: free_ports(), flags, nodes }
+        let (_reserved, ports) = reserve_ports();
+        Cluster { home: tempfile::tempdir().unwrap(), ports, flags, nodes, _reserved }
     }
 
     pub fn invitation(&self, how: &str) -> String {

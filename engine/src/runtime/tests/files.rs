@@ -235,7 +235,11 @@ impl TinyDisk {
         match done {
             Ok(output) if output.status.success() => Some(TinyDisk { dir }),
             other => {
-                corering_proof::disk::say_skipped("tiny-disk", &format!("cannot mount a tmpfs ({other:?})"));
+                // As `corering_proof::disk::say_skipped`, whose crate would make comparisons in other unit tests ambiguous.
+                let line = format!("SKIPPED tiny-disk: cannot mount a tmpfs ({other:?})\n");
+                let list = std::env::var_os("CORERING_TEST_SKIPS").unwrap_or("/dev/stderr".into());
+                let mut list = std::fs::File::options().create(true).append(true).open(list).unwrap();
+                std::io::Write::write_all(&mut list, line.as_bytes()).unwrap();
                 None
             }
         }

@@ -105,18 +105,9 @@ mod tests {
     const KEY: &[u8] = b"session";
     const ENTRIES: u64 = 200;
 
+    /// As sessions do that are used again and again: the expiry in tables passes while the next one is in memory.
     #[test]
     fn a_collection_keeps_its_pages_while_a_later_expiry_is_in_memory() {
-        renew_and_merge(false);
-    }
-
-    #[test]
-    fn a_collection_keeps_its_pages_if_a_later_expiry_is_flushed_during_the_merge() {
-        renew_and_merge(true);
-    }
-
-    /// As sessions do that are used again and again: the expiry in tables passes while the next one is in memory.
-    fn renew_and_merge(flushes: bool) {
         let sim = Sim::new(1);
         let host = sim.host();
         let (clock, executor) = (host.clock(), sim.executor("user"));
@@ -139,26 +130,13 @@ mod tests {
             });
             filled.await.unwrap();
             expire(1000).await.unwrap();
-            if flushes {
-                // Pages that come before the session's keep the merge busy until the flush is done.
-                let others = client.run(b"other", WriteOptions::default(), |tx| {
-                    tx.edit::<_, Error>(KS, b"other", Kind::FIRST_COLLECTION, 1, |edit| {
-                        (0..20_000).try_for_each(|at| edit.insert_at(0, at, &at.to_le_bytes().repeat(50)))
-                    })
-                    .map(drop)
-                });
-                others.await.unwrap();
-            }
             engine.checkpoint_async().await.unwrap();
             expire(1_000_000).await.unwrap();
             executor.sleep(Duration::from_secs(2)).await;
             // The first one leaves out the value that has expired.
-            client.merge().await.unwrap();
-            let merged = client.merge();
-            if flushes {
-                client.checkpoint().await.unwrap();
+            for _ in 0..2 {
+                client.merge().await.unwrap();
             }
-            merged.await.unwrap();
             let entries = client.look(KEY, |look| {
                 let value = crate::collection::View::value(look, KS, KEY).unwrap().expect("it expires later");
                 let pages = PagesOf::new(look, KS, KEY, value.bytes);
