@@ -64,6 +64,6 @@ lint:
 	bash scripts/lint.sh
 
 references:
-	CORERING_BLESS=1 bash scripts/cargo.sh test "corering corering-ffi" --test all the_committed
+	CORERING_BLESS=1 bash scripts/cargo.sh test "corering corering-ffi" --test all --test anchor the_committed
 
 -include mk/install.mk mk/fuzz.mk

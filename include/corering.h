@@ -1476,6 +1476,19 @@ typedef struct corering_stats {
      * Writes that were refused because a guard had lost its lock.
      */
     uint64_t lock_fenced;
+    /**
+     * Key ranges that the last backup lacks, because the database had lost them with damaged blocks. This and the next two are of the
+     * whole database.
+     */
+    uint64_t backup_lost_ranges;
+    /**
+     * 1 while the log archive (`keep_log`) has a gap that no later backup covers.
+     */
+    uint64_t keep_log_gap;
+    /**
+     * Time since the log archive last had every commit.
+     */
+    uint64_t keep_log_lag_ms;
 } corering_stats;
 
 /**
@@ -1751,14 +1764,15 @@ corering_status corering_open_report(struct corering_db *db,
                                      size_t *len);
 
 /**
- * Makes an image of the database, of one moment, while it serves. The directory `dest` is missing, empty, or has an earlier image: that stays
+ * Makes an image of the database, of one moment, while it serves. The directory `dest` is missing, empty, or has an earlier image of it: that stays
  * whole until the new one is, and what it has already is not copied again. `corering_restore` makes a database of an image.
  *
  * Owns: nothing.
  * Writes: nothing.
  * Threads: any; blocks, for as long as it takes to copy the database. On one file system its files are shared, not copied.
- * Status: OK; INVALID_ARGUMENT, also if `dest` holds something else; INVALID_HANDLE; CLOSED; FORKED; LOCKED, if another image is being made there;
- *   POISONED; NO_SPACE; IO; CORRUPT, if a table is damaged.
+ * Status: OK; INVALID_ARGUMENT, also if `dest` holds something else, such as another database's image; INVALID_HANDLE; CLOSED; FORKED; LOCKED, if another image is being made there;
+ *   POISONED; NO_SPACE; IO; CORRUPT, if the index of a table is damaged. Keys that the database has lost with a damaged block are
+ *   missing in the image too; `backup_lost_ranges` of `corering_stats` counts them.
  * Safety: `dest` ends with a zero byte.
  */
 corering_status corering_backup(struct corering_db *db,
@@ -1772,14 +1786,32 @@ corering_status corering_backup(struct corering_db *db,
  * Owns: nothing.
  * Writes: nothing.
  * Threads: any; blocks, for as long as it takes to read the image.
- * Status: OK; INVALID_ARGUMENT, also if there is no image, if it is later than `until_ms`, or if `dir` is not empty; LOCKED; CORRUPT, if the image is damaged
- *   or the log lacks something; INCOMPATIBLE; NO_SPACE; IO.
+ * Status: OK; INVALID_ARGUMENT, also if there is no image, if it is later than `until_ms`, if `log` is not of this database or is not
+ *   known to reach `until_ms`, or if `dir` is not empty; LOCKED; CORRUPT, if the image or the log is damaged, or the log has a gap;
+ *   INCOMPATIBLE; NO_SPACE; IO.
  * Safety: `image` and `dir` end with a zero byte; `log` is null or does.
  */
 corering_status corering_restore(const char *image,
                                  const char *log,
                                  uint64_t until_ms,
                                  const char *dir);
+
+/**
+ * As `corering_restore`, and reports what was reached.
+ *
+ * Owns: nothing.
+ * Writes: `version`: the new database has every commit of the original up to this one. `time_ms`: when the original had that state, in
+ *   milliseconds since 1970. Zeros on failure.
+ * Threads: any; blocks, for as long as it takes to read the image.
+ * Status: those of `corering_restore`.
+ * Safety: as for `corering_restore`; each output is null or can be written.
+ */
+corering_status corering_restore_reached(const char *image,
+                                         const char *log,
+                                         uint64_t until_ms,
+                                         const char *dir,
+                                         uint64_t *version,
+                                         uint64_t *time_ms);
 
 /**
  * Frees a value that the library gave out, and zeroes it.

@@ -36,7 +36,7 @@ t() {
     case ${3:-} in
         "") arguments=(--tests) ;;
         lib) arguments=(--lib) ;;
-        *) arguments=(--test "$3") ;;
+        *) arguments=(--test "$3" --test anchor) ;;
     esac
     [ -z "${2:-}" ] || arguments+=("$2")
     bash scripts/cargo.sh test "$package" "${arguments[@]}"

@@ -60,10 +60,10 @@ soak_seeds() {
         first=$((RANDOM * 32768 + RANDOM))
         say "seeds from $first"
         make sim SEEDS="$first..$((first + 5000))"
-        SIM_SEEDS="$first..$((first + 50))" bash scripts/cargo.sh test corering-engine --test sim
+        SIM_SEEDS="$first..$((first + 50))" bash scripts/cargo.sh test corering-engine --test sim --test anchor
         make fuzz SECONDS=10
         CORERING_TEST_TAKE_OVERS=100 CORERING_TEST_CRASH_ROUNDS=30 CORERING_TEST_HISTORY_ROUNDS=30 \
-            bash scripts/cargo.sh test "corering corering-engine" --test all --test real -- cluster crash:: history:: disk
+            bash scripts/cargo.sh test "corering corering-engine" --test all --test real --test anchor -- cluster crash:: history:: disk
         [ "$SECONDS" -lt "$until" ] || break
     done
 }

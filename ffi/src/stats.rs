@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use crate::db::{Db, corering_db};
+use crate::engine::backup::BackupStats;
 use crate::engine::shard::lock_counts::LockCounts;
 use crate::engine::shard::stages::Stage;
 use crate::engine::shard::waits::Waits;
@@ -109,6 +110,13 @@ pub struct corering_stats {
     pub lock_orphaned: u64,
     /// Writes that were refused because a guard had lost its lock.
     pub lock_fenced: u64,
+    /// Key ranges that the last backup lacks, because the database had lost them with damaged blocks. This and the next two are of the
+    /// whole database.
+    pub backup_lost_ranges: u64,
+    /// 1 while the log archive (`keep_log`) has a gap that no later backup covers.
+    pub keep_log_gap: u64,
+    /// Time since the log archive last had every commit.
+    pub keep_log_lag_ms: u64,
 }
 
 /// How long something took, in nanoseconds.
@@ -134,7 +142,13 @@ impl From<StageTimes> for corering_latency {
 c_struct!(growing corering_stats, first_len 144);
 
 impl corering_stats {
-    fn of(shards: &[ShardStats], snapshots: u64, tx: TxStats, sessions: usize) -> corering_stats {
+    fn of(
+        shards: &[ShardStats],
+        snapshots: u64,
+        tx: TxStats,
+        sessions: usize,
+        backups: &BackupStats,
+    ) -> corering_stats {
         let sum = |of: fn(&ShardStats) -> u64| shards.iter().map(of).sum();
         let mut stages = Stages::default();
         shards.iter().for_each(|shard| stages.add(&shard.stages));
@@ -145,6 +159,9 @@ impl corering_stats {
         corering_stats {
             struct_size: size_of::<corering_stats>(),
             shards: shards.len() as u64,
+            backup_lost_ranges: backups.last.as_ref().map_or(0, |last| last.lost_ranges),
+            keep_log_gap: u64::from(backups.archive.is_some_and(|archive| archive.gap.is_some())),
+            keep_log_lag_ms: backups.archive.map_or(0, |archive| archive.lag_ms),
             writes: sum(|s| s.counters.writes),
             write_bytes: sum(|s| s.counters.write_bytes),
             flushes: sum(|s| s.counters.flushes),
@@ -216,7 +233,7 @@ pub unsafe extern "C" fn corering_get_stats(
     guarded!(|c| {
         let db = using::<Arc<Db>, _>(db)?;
         db.check_open()?;
-        let Stats { shards, snapshots, transactions, .. } = db.engine.stats();
+        let Stats { shards, snapshots, transactions, backups, .. } = db.engine.stats();
         let counted = match shard {
             CORERING_ALL_SHARDS => shards.as_slice(),
             one => shards
@@ -225,7 +242,7 @@ pub unsafe extern "C" fn corering_get_stats(
                 .map(std::slice::from_ref)
                 .ok_or_else(|| Failure::argument(format!("shard {one} of {}", shards.len())))?,
         };
-        c.fill(stats, &corering_stats::of(counted, snapshots, transactions, db.client.session_count()))?;
+        c.fill(stats, &corering_stats::of(counted, snapshots, transactions, db.client.session_count(), &backups))?;
         Ok(CORERING_OK)
     })
 }

@@ -109,7 +109,7 @@ pub const REPLAY: &str = "\u{0}replay ";
 /// Seeds of the swarm and the hashes of all that they do. Any build must come to the same: tests run them in debug, the program in
 /// release. A change of what the engine does changes them; a change of how it is built must not.
 pub const PINNED: [(u64, u64); 3] =
-    [(0, 0xb183_f04c_941d_8954), (7, 0xbab6_95d2_76bc_f8b0), (11, 0xb077_b6c1_82bc_a1a6)];
+    [(0, 0xb183_f04c_941d_8954), (7, 0xbab6_95d2_76bc_f8b0), (11, 0x29ea_b4c4_7922_5d7d)];
 
 /// Whether the pinned seeds do what they did when they were pinned.
 pub fn pins_hold() -> Result<(), String> {

@@ -77,6 +77,7 @@ CALL(backup) { return corering_backup(AT(0), AT(1)); }
 CALL(restore) { return corering_restore(AT(0), AT(1), 0, AT(2)); }
 CALL(shard_count) { return corering_shard_count(AT(0), AT(1)); }
 CALL(open_report) { return corering_open_report(AT(0), AT(1), LEN(0), AT(2)); }
+CALL(restore_reached) { return corering_restore_reached(AT(0), AT(1), 0, AT(2), AT(3), AT(4)); }
 CALL(get_stats) { return corering_get_stats(AT(0), CORERING_ALL_SHARDS, AT(1)); }
 CALL(value_free) { return corering_value_free(AT(0)); }
 CALL(get) { return corering_get(AT(0), AT(1), LEN(0), AT(2), AT(3)); }
@@ -229,6 +230,7 @@ static const struct function functions[] = {
     F(restore, CORERING_ERROR_IO, CORERING_ERROR_IO, POINTERS(IN(image, PATH, INVALID), IN(log, PATH, CORERING_ERROR_IO), IN(dir, PATH, INVALID)), NONE),
     F(shard_count, OK, CLOSED, POINTERS(HANDLE(db, DB), OUT(count, PLAIN, uint32_t, INVALID)), NONE),
     F(open_report, OK, CLOSED, POINTERS(HANDLE(db, DB), ROOM(buffer, PLAIN, 4096, INVALID), OUT(len, PLAIN, size_t, OK)), LENGTHS({"capacity", 4096, SHORT})),
+    F(restore_reached, CORERING_ERROR_IO, CORERING_ERROR_IO, POINTERS(IN(image, PATH, INVALID), IN(log, PATH, CORERING_ERROR_IO), IN(dir, PATH, INVALID), OUT(version, PLAIN, uint64_t, CORERING_ERROR_IO), OUT(time_ms, PLAIN, uint64_t, CORERING_ERROR_IO)), NONE),
     F(get_stats, OK, CLOSED, POINTERS(HANDLE(db, DB), ROOM(stats, STATS, sizeof(corering_stats), INVALID)), NONE),
     F(value_free, OK, OK, POINTERS(IN(value, OWNED_VALUE, OK)), NONE),
     F(get, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(key, KEY, INVALID), IN(options, READ_OPTIONS, OK), OUT(value, NEW_VALUE, corering_value, INVALID)), LENGTHS({"key_len", 1, CORERING_NOT_FOUND})),
@@ -289,7 +291,7 @@ static const struct function functions[] = {
     F_END(watch_free, watch, WATCH),
     F(queue_watch, OK, CLOSED, POINTERS(HANDLE(queue, QUEUE), HANDLE(watch, WATCH)), NONE),
     F(put_sequential, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(prefix, KEY, INVALID), IN(value, KEY, INVALID), IN(options, WRITE_OPTIONS, OK), ROOM(key, PLAIN, 21, INVALID), OUT(key_len, PLAIN, size_t, INVALID), OUT(version, PLAIN, uint64_t, OK)), LENGTHS({"prefix_len", 1, OK}, {"value_len", 1, OK}, {"capacity", 21, SHORT})),
-    F(key_type, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(key, KEY, INVALID), IN(options, READ_OPTIONS, OK), OUT(key_type, PLAIN, uint32_t, INVALID)), LENGTHS({"key_len", 1, CORERING_NOT_FOUND})),
+    F(key_type, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(key, KEY, INVALID), IN(options, READ_OPTIONS, OK), OUT(key_type, PLAIN, uint32_t, INVALID)), LENGTHS({"key_len", 1, OK})),
     F(key_session, CORERING_NOT_FOUND, CLOSED, POINTERS(HANDLE(db, DB), IN(key, KEY, INVALID), IN(options, READ_OPTIONS, CORERING_NOT_FOUND), OUT(session_id, PLAIN, uint64_t, INVALID)), LENGTHS({"key_len", 1, CORERING_NOT_FOUND})),
     F(tx_options_init, OK, OK, POINTERS(ROOM(options, PLAIN, sizeof(corering_tx_options), INVALID)), LENGTHS({"struct_size", sizeof(corering_tx_options), INVALID})),
     F(tx_begin, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(options, TX_OPTIONS, OK), OUT(tx, NEW_TX, void *, INVALID)), NONE),

@@ -195,8 +195,9 @@ def test_an_image_becomes_a_database_of_its_own(tmp_path: Path) -> None:
         db[b"k"] = b"before"
         db.backup(tmp_path / "image")
         version = db.put(b"k", b"after")
-    corering.restore(tmp_path / "image", tmp_path / "then")
-    corering.restore(tmp_path / "image", tmp_path / "last", log=tmp_path / "log")
+    then = corering.restore(tmp_path / "image", tmp_path / "then")
+    last = corering.restore(tmp_path / "image", tmp_path / "last", log=tmp_path / "log")
+    assert 0 < then.version < last.version and then.time <= last.time
     for name, value in [("then", b"before"), ("last", b"after")]:
         with corering.open(tmp_path / name, shards=1) as db:
             assert db[b"k"] == value and db.put(b"k", b"new") > version

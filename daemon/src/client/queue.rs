@@ -1,9 +1,9 @@
 //! What a client keeps for EXEC: commands since MULTI, and keys that must not change.
 
 use super::session::Session;
-use crate::command::stream::identity;
 use crate::resp::{KeptRequest, Request};
 use crate::step::errors::{CommandError, Outcome};
+use crate::step::found::Found;
 use crate::step::watched::Watched;
 
 /// Commands between MULTI and EXEC.
@@ -66,13 +66,13 @@ impl Session {
         self.info().set_watched_keys(0);
     }
 
-    /// Remember the state of keys. One that is watched already keeps the state it had then.
-    pub async fn watch(&mut self, request: Request<'_>) -> Outcome {
+    /// Remember the state of keys. One that is watched already keeps the state it had then. `summary` gives the part of a value whose changes count.
+    pub async fn watch(&mut self, request: Request<'_>, summary: fn(&Found<'_>) -> Option<Vec<u8>>) -> Outcome {
         let keyspace = self.keyspace();
         let is_new = |key: &&[u8]| !self.watched.iter().any(|watched| watched.is_of(keyspace, key));
         let keys: Vec<&[u8]> = request.iter().skip(1).filter(is_new).collect();
         if !keys.is_empty() {
-            let looked = self.asker().look_at(&keys, identity::summary).await?;
+            let looked = self.asker().look_at(&keys, summary).await?;
             self.watched.extend(looked);
             self.info().set_watched_keys(self.watched.len());
         }

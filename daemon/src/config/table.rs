@@ -195,7 +195,7 @@ pub static SETTINGS: &[Setting] = &[
         |s| s.cluster_port.unwrap_or(0).to_string()),
     row("announce", "HOST", "The host by which other nodes and their clients find this one [default: the first address of `bind`]", AtStart,
         |s, v| { s.announce = Some(v.to_owned()).filter(|v| !v.is_empty()); Ok(()) }, |s| s.announce.clone().unwrap_or_default()),
-    row("failover", "MS", "A leader of a cluster that is gone is replaced within about this time; the same on all nodes [default: 700]", AtStart,
+    row("failover", "MS", "A leader of a cluster that is gone is replaced within about this time [default: 700]", AtStart,
         |s, v| { s.failover = Duration::from_millis(values::integer(v, 100, 3_600_000)?); Ok(()) }, |s| s.failover.as_millis().to_string()),
     row("failover-reads", "lease|check", "With `check` a leader trusts no clock, and asks a majority before it runs requests [default: lease]", AtStart,
         |s, v| { s.leases = values::leases(v)?; Ok(()) }, |s| if s.leases { "lease" } else { "check" }.to_owned()),

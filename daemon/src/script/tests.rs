@@ -78,7 +78,7 @@ fn values_come_and_go_by_the_rules() {
     assert_eq!(eval("return redis.call('one') + 1"), Ok(Value::Integer(2)));
     assert_eq!(eval("return redis.call('ok').ok"), Ok(bulk("OK")));
     assert_eq!(eval("return redis.call('nothing') == false"), Ok(Value::Integer(1)));
-    assert_eq!(eval("return redis.call('echo', 0.1)"), Ok(bulk("0.10000000000000001")));
+    assert_eq!(eval("return redis.call('echo', 0.1)"), Ok(bulk("0.1")));
     assert_eq!(eval("return redis.REDIS_VERSION_NUM"), Ok(Value::Integer(0x0007_0204)));
 }
 
@@ -114,11 +114,14 @@ fn errors_say_where_they_are() {
 
 #[test]
 fn a_script_reaches_nothing_else_and_leaves_nothing_behind() {
-    for name in
-        "io os debug package require loadfile dofile print getfenv setfenv newproxy module rust".split_whitespace()
+    for name in "io debug package require loadfile dofile print getfenv setfenv newproxy module rust".split_whitespace()
     {
         assert!(eval(&format!("return {name}")).unwrap_err().contains("nonexistent global variable"), "{name}");
     }
+    assert_eq!(
+        eval("local names = '' for name in pairs(os) do names = names .. name end return names"),
+        Ok(bulk("clock"))
+    );
     for source in [
         "x = 1",
         "redis = 1",

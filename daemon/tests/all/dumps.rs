@@ -129,7 +129,7 @@ pub fn expect(client: &mut Client, lines: &[(&str, &str)]) {
 fn payloads_of_redis_8_and_valkey_9_are_restored() {
     let server = Server::start(&["--durability", "none"]);
     let mut client = server.client();
-    for (keys, pending) in [(payloads::REDIS_8_8, "2 1-1 2-1  1 c 1"), (payloads::VALKEY_9_1, "2 1-1 2-1 c 2")] {
+    for (keys, pending) in [(payloads::REDIS_8_8, "2 1-1 2-1 c 1"), (payloads::VALKEY_9_1, "2 1-1 2-1 c 2")] {
         keys.iter().for_each(|(key, hex)| assert_eq!(restore(&mut client, key, hex), "OK", "{key}"));
         expect(
             &mut client,

@@ -364,6 +364,12 @@ fn a_guard_refuses_a_stale_holder_whatever_it_writes() {
         "BITOP NOT n k",
         "XADD n * f v",
         "XDEL n 1-1",
+        "XDELEX n IDS 1 1-1",
+        "XACKDEL n g IDS 1 1-1",
+        "XNACK n g FAIL IDS 1 1-1",
+        "XCFGSET n IDMP-MAXSIZE 5",
+        "INCREX n",
+        "MSETEX 1 n v",
         "XTRIM n MAXLEN 1",
         "XSETID n 1-1",
         "XACK n g 1-1",
@@ -400,7 +406,9 @@ fn a_guard_refuses_a_stale_holder_whatever_it_writes() {
         // A transaction step by step has guards of its own.
         let of_transactions = name.starts_with("TX.");
         let waits = name.starts_with('B') && !name.starts_with("BIT") || name == "XREADGROUP";
+        let of_locks = name.starts_with("LOCK.") || name.starts_with("SESSION.");
         let refused = of_transactions
+            || of_locks
             || waits
             || ["FLUSHDB", "FLUSHALL", "GUARD", "KEY.SEQ", "SWAPDB", "FUNCTION", "MIGRATE"].contains(&name);
         assert!(tried != refused, "{name}");

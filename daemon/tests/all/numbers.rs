@@ -33,7 +33,8 @@ fn encodings_are_told_as_by_redis() {
         (format!("HSET long f {long}"), "long", "hashtable"),
         (format!("ZADD zlong 1 {long}"), "zlong", "skiplist"),
         (format!("SADD ints {}", (0..200).map(|n| n.to_string()).collect::<Vec<_>>().join(" ")), "ints", "intset"),
-        ("SADD words a b".to_owned(), "words", "hashtable"),
+        ("SADD words a b".to_owned(), "words", "listpack"),
+        (format!("SADD slong {long}"), "slong", "hashtable"),
     ] {
         assert!(client.integer(&command) > 0);
         assert_eq!(client.text(&format!("OBJECT ENCODING {key}")), encoding, "{key}");

@@ -159,6 +159,7 @@ fn settings() -> String {
         | `loglevel` | `log-level` |\n\
         | `appendonly` | always `yes`: every write is in the log |\n\
         | `maxmemory` | always 0: there is no eviction |\n\
+        | `min-replicas-to-write` | always 0: a cluster waits for a quorum instead |\n\
         | `databases` | always 16 |\n",
     );
     for setting in SETTINGS {

@@ -170,6 +170,7 @@ fn a_restore_reaches_idle_times_and_refuses_those_that_the_archive_does_not_know
         assert_eq!(newest_at(&sim, Some(host.clock().wall_ms() - 100), 0).await, 2, "while it is open");
         write(&host, &engine, &sim, 3..5).await;
         engine.close_async().await.unwrap();
+        drop(engine);
         let closed = pause().await;
         assert!(matches!(try_newest_at(&sim, Some(closed), 1).await, Err(Error::InvalidArgument { .. })));
         open(options(2)).await.close_async().await.unwrap();
@@ -179,9 +180,11 @@ fn a_restore_reaches_idle_times_and_refuses_those_that_the_archive_does_not_know
         write(&host, &engine, &sim, 5..7).await;
         let unarchived = pause().await;
         engine.close_async().await.unwrap();
+        drop(engine);
         let engine = open(options(2)).await;
         assert_eq!(engine.report().archive_gap, None);
         engine.close_async().await.unwrap();
+        drop(engine);
 
         assert_eq!(newest_at(&sim, Some(idle), 2).await, 2);
         assert_eq!(newest_at(&sim, Some(closed), 3).await, 4);

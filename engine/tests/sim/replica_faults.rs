@@ -289,6 +289,8 @@ fn machines_are_replaced_after_failovers_while_clients_write() {
     let scenario = |group: &Group3, rng: &mut Rng| {
         (0..NODES).for_each(|at| group.begin(at));
         group.wait_until("not all vote", Shared::do_all_vote)?;
+        // Until the change from one voter to three is committed, the first is needed for a quorum.
+        group.run_for(50 * MS)?;
         for _ in 0..3 {
             let (old, before) = group.shared.leader().expect("it was seen");
             group.crash(old, CrashKind::Machine);

@@ -122,7 +122,7 @@ const ADDED: [(u32, &[&str]); 2] = [
     // corering_options::memory_bytes and ::keep_log
     (2, &["corering_backup", "corering_restore"]),
     // corering_session_options::flags; CORERING_SCAN_STRINGS_ONLY, _KEYS_ONLY and _SHORT_FILLS
-    (3, &["corering_error_errno", "corering_key_type", "corering_session_persist"]),
+    (3, &["corering_error_errno", "corering_key_type", "corering_restore_reached", "corering_session_persist"]),
 ];
 
 fn all_exported() -> BTreeSet<&'static str> {

@@ -31,6 +31,10 @@ fn agree(input: &[u8], alter: fn(&mut Value)) {
     }
     let restore = |payload: &[u8], bytes_max: usize| {
         let mut value = Value::restore(payload, bytes_max).ok()?;
+        // A dump has the members in reverse.
+        if let Value::SortedSet(members) = &mut value {
+            members.sort_by(|a, b| a.0.cmp(&b.0));
+        }
         alter(&mut value);
         Some(value)
     };

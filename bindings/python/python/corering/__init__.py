@@ -68,7 +68,7 @@ from .errors import (
 from .locks import Lock, LockEntry, LockPart, Loss, Session, SessionInfo, SessionKey
 from .operations import Operation, Result
 from .reading import Scan
-from .settings import Condition, Durability, Entry, PutIf, Stats, Value
+from .settings import Condition, Durability, Entry, PutIf, Restored, Stats, Value
 from .transactions import Savepoint, Transaction, Usage
 from .watching import Change, Event, Watch
 
@@ -128,6 +128,7 @@ __all__ = [
     "PutIf",
     "ReadOnlyError",
     "Result",
+    "Restored",
     "Savepoint",
     "Scan",
     "Session",

@@ -35,7 +35,7 @@ from .locks import (
 )
 from .operations import Operation, Result, run
 from .reading import _MISSING, Reader, _buffer, _get, _unpack
-from .settings import BytesLike, Condition, DurabilityLike, Guards, PutIf, Span, Stats, as_bytes, write_options
+from .settings import BytesLike, Condition, DurabilityLike, Guards, PutIf, Restored, Span, Stats, as_bytes, write_options
 from .snapshot import Snapshot as Snapshot
 from .transactions import How, Transaction, fate, refuse_coroutine, transact
 from .watching import Watch, new_watch
@@ -499,7 +499,7 @@ def restore(
     *,
     log: Optional[Union[str, os.PathLike[str]]] = None,
     until: Optional[datetime.datetime] = None,
-) -> None:
+) -> Restored:
     """Makes a database in the directory `path`, which is missing or empty, of an image that `Database.backup` made.
 
     With `log`, the directory that was given as `keep_log`, it goes on from the image by what was committed since: to the end of that, or
@@ -509,7 +509,9 @@ def restore(
         raise ValueError("until has no time zone: give one, such as datetime.timezone.utc")
     until_ms = 0 if until is None else max(1, int(until.timestamp() * 1000))
     kept = ffi.NULL if log is None else as_path(log)
-    check(lib.corering_restore(as_path(image), kept, until_ms, as_path(path)))
+    version, time_ms = ffi.new("uint64_t *"), ffi.new("uint64_t *")
+    check(lib.corering_restore_reached(as_path(image), kept, until_ms, as_path(path), version, time_ms))
+    return Restored(version[0], datetime.datetime.fromtimestamp(time_ms[0] / 1000, datetime.timezone.utc))
 
 
 def open_database(

@@ -178,6 +178,17 @@ class Stats:
     lock_expired: int
     lock_orphaned: int
     lock_fenced: int
+    backup_lost_ranges: int = 0
+    keep_log_gap: int = 0
+    keep_log_lag_ms: int = 0
+
+
+@dataclass(frozen=True)
+class Restored:
+    """What a restore reached: every commit of the original up to `version`, which was its state at `time`."""
+
+    version: int
+    time: datetime.datetime
 
 
 #: A span of time, in seconds if it is a number.

@@ -22,6 +22,7 @@ const fn row(name: &'static str, arity: i32, since: &'static str, flags: Flags, 
 pub const COMMANDS: &[Command] = &[
     row("auth", -2, "1.0.0", ALWAYS, Handler::Now(auth)).summary("Gives the password."),
     row("hello", -1, "6.0.0", ALWAYS, Handler::Now(hello))
+        .differs("The version is the setting `redis-version`.")
         .summary("Chooses the protocol version, gives the password and the name."),
     row("ping", -1, "1.0.0", Flags::FAST, Handler::Now(ping))
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])

@@ -52,12 +52,12 @@ pub const COMMANDS: &[Command] = &[
         .differs("`NOW` and `FORCE` change nothing; a stop cannot be aborted."),
     Command::new("wait", 3, Group::Generic, "3.0.0", Handler::Later(wait))
         .flags(Flags::BLOCKING)
-        .categories(Categories::CONNECTION)
+        .categories(Categories::CONNECTION.or(Categories::BLOCKING))
         .tips(&["request_policy:all_shards", "response_policy:agg_min"])
         .summary("Returns the number of replicas that have all writes: none, for there are none."),
     Command::new("waitaof", 4, Group::Generic, "7.2.0", Handler::Later(wait_aof))
         .flags(Flags::BLOCKING)
-        .categories(Categories::CONNECTION)
+        .categories(Categories::CONNECTION.or(Categories::BLOCKING))
         .usage("<numlocal> <numreplicas> <timeout>")
         .tips(&["request_policy:all_shards", "response_policy:agg_min"])
         .summary("Waits until all writes are on disk here; there are no replicas."),

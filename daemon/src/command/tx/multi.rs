@@ -70,7 +70,7 @@ fn watch<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
         if session.is_queueing() {
             return Err(CommandError::fixed("ERR WATCH inside MULTI is not allowed"));
         }
-        session.watch(request).await?;
+        session.watch(request, crate::command::stream::identity::summary).await?;
         session.reply().ok();
         Ok(())
     })
