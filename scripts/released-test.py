@@ -58,7 +58,8 @@ def run_pytest(python: str, tree: Path, left_out: list[str]) -> str:
 
 def checks_of(release: Path, tree: Path, library: Path, python: str) -> dict[str, Callable[[], str]]:
     """Unpacks a release's tests into `tree`."""
-    paths = ["README.md", "include", "bindings/c", "bindings/cpp", *(f"bindings/python/{name}" for name in ("tests", "README.md", "pyproject.toml"))]
+    paths = ["README.md", "include", "bindings/c", "bindings/cpp"]
+    paths += [f"bindings/python/{name}" for name in ("tests", "README.md", "pyproject.toml")]
     tree.mkdir()
     run(["git", "archive", f"--output={tree}/sources.tar", release.name, *paths], ROOT)
     run(["tar", "-xf", "sources.tar"], tree)

@@ -3,8 +3,7 @@
 use super::session::Session;
 use crate::resp::{KeptRequest, Request};
 use crate::step::errors::{CommandError, Outcome};
-use crate::step::found::Found;
-use crate::step::watched::Watched;
+use crate::step::watched::{Summarize, Watched};
 
 /// Commands between MULTI and EXEC.
 #[derive(Default)]
@@ -67,7 +66,7 @@ impl Session {
     }
 
     /// Remember the state of keys. One that is watched already keeps the state it had then. `summary` gives the part of a value whose changes count.
-    pub async fn watch(&mut self, request: Request<'_>, summary: fn(&Found<'_>) -> Option<Vec<u8>>) -> Outcome {
+    pub async fn watch(&mut self, request: Request<'_>, summary: Summarize) -> Outcome {
         let keyspace = self.keyspace();
         let is_new = |key: &&[u8]| !self.watched.iter().any(|watched| watched.is_of(keyspace, key));
         let keys: Vec<&[u8]> = request.iter().skip(1).filter(is_new).collect();

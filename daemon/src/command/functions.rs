@@ -51,6 +51,7 @@ const SUBCOMMANDS: &[Command] = &[
         .differs("Refused inside `MULTI`."),
     row("dump", 2, "7.0.0", Flags::NOSCRIPT, Handler::Now(dump))
         .complexity("O(N) where N is the number of functions")
+        .differs("The payload has the format of Redis 7.0, which later servers read too.")
         .summary("Returns all libraries as FUNCTION RESTORE takes them, here or in Redis."),
     row("flush", -2, "7.0.0", WRITE, Handler::Later(flush))
         .usage("[ASYNC | SYNC]")
@@ -226,7 +227,7 @@ fn load<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, O
 fn restore<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
     Box::pin(async move {
         let policy = match request.get(3).map(<[u8]>::to_ascii_lowercase).as_deref() {
-            _ if request.len() > 4 => return Err(CommandError::arity("function|restore")),
+            _ if request.len() > 4 => return Err(CommandError::subcommand(request)),
             None | Some(b"append") => Policy::Append,
             Some(b"replace") => Policy::Replace,
             Some(b"flush") => Policy::Flush,

@@ -339,6 +339,9 @@ fn confirmations_and_own_messages_come_as_redis_sends_them() {
         ("HELLO 3|CLIENT REPLY OFF|SUBSCRIBE c|PUBLISH c one|CLIENT REPLY ON|PING", 5),
     ];
     for (scene, replies) in scenes {
+        if scene.contains("PUBLISH c two") && !redis.since("7.2", "a publisher's own message") {
+            continue;
+        }
         let [expected, got] = [redis.client(), server.client()].map(|mut client| {
             let bytes: Vec<u8> =
                 scene.split('|').flat_map(|line| encode(&line.split(' ').collect::<Vec<_>>())).collect();

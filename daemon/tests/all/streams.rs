@@ -126,9 +126,10 @@ fn generated_commands_on_streams_are_answered_as_by_redis() {
     let Some(redis) = Redis::start(&[]) else { return };
     let ours = Server::start(&["--shards", "2", "--durability", "none"]);
     // Redis 7.2 and 7.4 changed when consumers are created, how a group's lag is counted, and what `+` means to a reader.
-    let is_recent = redis.since("7.4", "generated commands that read streams or claim entries");
-    let is_compared =
-        |template: &&str| is_recent || !["XREAD", "CLAIM", "XINFO"].iter().any(|word| template.contains(word));
+    let is_recent = redis.since("7.4", "generated commands that read streams, claim entries or set ids");
+    let is_compared = |template: &&str| {
+        is_recent || !["XREAD", "CLAIM", "XINFO", "XSETID"].iter().any(|word| template.contains(word))
+    };
     let templates: Vec<&str> = COMMANDS.iter().copied().filter(is_compared).collect();
     for seed in 0..4 {
         let mut clients = [redis.client(), ours.client()];

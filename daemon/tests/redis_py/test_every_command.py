@@ -59,12 +59,14 @@ SAME_TYPE = {
 #: Requests that are answered otherwise, each with words by which docs/commands.md says so.
 DIFFERENT = {
     "acl cat$": "categories of their own",
+    r"bitcount \S* \S*$": "`<end>` may be left out",
+    "function dump$": "has the format of Redis 7.0",
+    r"(scan|[hsz]scan \S*) ( |$)": "An empty cursor is zero",
     "cluster help$": "It answers without a cluster",
     "config rewrite$": "change the file of settings itself",
     "module (load|unload)": "modules are built for the insides of Redis",
     "object refcount number$": "No value is shared",
     "replconf|failover (x|TIMEOUT)": "takes no part in the replication of Redis",
-    r"z(rev)?rank \S* \S* \S*$": "[WITHSCORE]",
     "script debug (YES|SYNC)": "There is no debugger",
 }
 #: Errors of Redis, and ours in their place: docs/redis-differences.md says why.
@@ -72,6 +74,8 @@ OTHER_ERRORS = [
     ("WRONGTYPE|ERR no such key", "ERR (syntax error|unknown subcommand|weight value|value is not|LIMIT can't)"),
     ("ERR timeout is negative", "ERR timeout is out of range"),
 ]
+#: Not compared with an older Redis: 7.2 or 7.4 changed their replies.
+CHANGED_SINCE_7_0 = r"acl\|list|command\|getkeys.*|object\|encoding|xclaim|xread|xreadgroup|xsetid|z(rev)?rank"
 STATE = (Path(__file__).parent / "state.lua").read_text()
 
 
@@ -173,6 +177,8 @@ def redis_port(tmp_path):
 def test_replies_events_and_data_are_those_of_redis(port, redis_port, protocol):
     wrong = []
     with closing(Side(redis_port, protocol)) as theirs, closing(Side(port, protocol)) as ours:
+        version = re.search(r"redis_version:(\d+)\.(\d+)", theirs.own.call(["INFO", "server"])[1])
+        is_older = (int(version[1]), int(version[2])) < (7, 4)
         assert ours.filled == theirs.filled
         commands = plain(theirs.own.call(["COMMAND", "DOCS"]))
         for docs in list(commands.values()):
@@ -180,6 +186,8 @@ def test_replies_events_and_data_are_those_of_redis(port, redis_port, protocol):
         assert set(commands) == set(plain(theirs.own.call(["COMMAND", "LIST"])))
         dump = plain(theirs.own.call(["DUMP", "list"]))
         for name, docs in sorted(commands.items()):
+            if is_older and re.fullmatch(CHANGED_SINCE_7_0, name):
+                continue
             grammar = Grammar(Random(f"{SEED} {protocol} {name}"), name, docs, dump)
             given = [name.split("|") + words.split() for words in GIVEN.get(name, [])]
             for request in dict.fromkeys(map(tuple, given or (grammar.request() for _ in range(REQUESTS)))):

@@ -5,12 +5,16 @@ use corering_daemon::client::der::{Certificate, common_name};
 use crate::memory;
 
 pub fn check(input: &[u8]) {
-    agree(input, |bytes| Certificate::read(bytes));
+    agree(input, read_whole);
 }
 
 /// Ignores a byte after the certificate.
 pub fn planted(input: &[u8]) {
     agree(input, |bytes| Certificate::read(bytes).or_else(|| Certificate::read(bytes.split_last()?.1)));
+}
+
+fn read_whole(bytes: &[u8]) -> Option<Certificate<'_>> {
+    Certificate::read(bytes)
 }
 
 fn agree(input: &[u8], read: fn(&[u8]) -> Option<Certificate<'_>>) {

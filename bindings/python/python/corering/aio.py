@@ -374,8 +374,8 @@ class AsyncDatabase:
 
     def lock(self, name: Union[str, BytesLike], *, session: Optional[Session] = None, **how: Any) -> AsyncLock:
         """As `Database.lock`, for `async with db.lock(name) as lock:`. Each has a session of its own, so that tasks exclude each
-        other, too; one thread keeps all of them alive, and locks that have a `ttl`, also while the loop is busy. Or give it the `session` to
-        take it for."""
+        other, too; one thread keeps all of them alive, and locks that have a `ttl`, also while the loop is busy. Or give it the `session`
+        to take it for."""
         return AsyncLock(self, session, lambda session: session.lock(name, **how))
 
     def semaphore(

@@ -1,4 +1,4 @@
-"""What an asynchronous database gives: batches, sessions, scans, watches, transactions and locks of one task. Import them from `corering.aio`."""
+"""The asynchronous batches, sessions, scans, watches, transactions and locks. Import them from `corering.aio`."""
 
 from __future__ import annotations
 

@@ -174,7 +174,10 @@ fn wait<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, O
 
 fn wait_aof<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
     Box::pin(async move {
-        if !(0..=1).contains(&integer(request.arg(1))?) || integer(request.arg(2))? < 0 {
+        if !(0..=1).contains(&integer(request.arg(1))?) {
+            return Err(CommandError::fixed("ERR value is out of range, value must between 0 and 1"));
+        }
+        if integer(request.arg(2))? < 0 {
             return Err(CommandError::fixed("ERR value is out of range, must be positive"));
         }
         let time = match crate::resp::parse_i64(request.arg(3)) {

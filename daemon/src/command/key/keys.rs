@@ -108,6 +108,7 @@ pub const COMMANDS: &[Command] = &[
     row("scan", -2, "2.8.0", READ, Handler::Keys(scan::scan))
         .tips(&["nondeterministic_output", "request_policy:special", "response_policy:special"])
         .complexity("O(1) for a call, O(N) for all of them")
+        .differs("An empty cursor is zero, also for `HSCAN`, `SSCAN` and `ZSCAN`.")
         .summary("Walks over the keys, some at a time."),
     row("randomkey", 1, "1.0.0", READ, Handler::Keys(random_key::randomkey))
         .tips(&["request_policy:all_shards", "response_policy:special", "nondeterministic_output"])

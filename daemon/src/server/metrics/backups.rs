@@ -14,8 +14,8 @@ pub fn write(stats: &BackupStats, text: &mut Text) {
     text.one("corering_backup_last_success_timestamp_seconds", GAUGE, help, last.wall_ms as f64 / 1e3);
     let help = "Key ranges that the last successful backup lacks because of damaged blocks.";
     text.one("corering_backup_lost_ranges", GAUGE, help, last.lost_ranges);
-    let Some(archive) = stats.archive else { return };
-    let help = "Time since the log archive last had every commit.";
+    let archive = stats.archive.unwrap_or_default();
+    let help = "Time since the log archive last had every commit; 0 without keep-log.";
     text.one("corering_keep_log_lag_seconds", GAUGE, help, archive.lag_ms as f64 / 1e3);
     let help = "1 while the log archive cannot be written.";
     text.one("corering_keep_log_failing", GAUGE, help, u8::from(archive.is_failing));
