@@ -36,7 +36,7 @@ pub fn to_named(node: &Arc<Node>, name: &str) -> Result<(), String> {
     let status = node.group.status();
     let heir = members::find(&status, name)?;
     if heir.id == status.id {
-        return Err("this node leads already".to_owned());
+        return Err("that node leads already".to_owned());
     }
     if is_drained(heir) {
         return Err(format!("node {} is drained: `corering cluster resume` ends that", heir.node));

@@ -95,7 +95,12 @@ pub(super) fn check_all(node: &Node) {
 
 fn exchange(node: &Node, address: &str, key: &Fingerprint) -> io::Result<()> {
     let mut stream = node.book.open(address, key, CONNECT_TIMEOUT)?;
-    match words::ask(&mut stream, &message(node, key)) {
+    let request = message(node, key);
+    // It may have been removed during the handshake, and must not get the new secret.
+    if node.book.removals().contains(key) {
+        return Ok(());
+    }
+    match words::ask(&mut stream, &request) {
         Ok(reply) if reply["removed"] == true => node.stop_as_removed(),
         Ok(reply) => note_message(node, key, &reply),
         Err(error) if is_unknown_request(&error) => node.book.update_peer(key, |peer| peer.is_legacy = true),

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use corering_engine::consensus::{CopyId, Group, Index, Member, Members, Place, Refused, Status};
+use corering_engine::runtime::peers::NodeId;
 
 use super::about::{About, is_drained};
 use super::node::Node;
@@ -187,6 +188,14 @@ pub fn is_silent(status: &Status, member: &Member) -> bool {
     silent(status, member.id).is_some_and(|time| time > SILENT)
 }
 
+/// Counts a node that refuses connections as silent at once.
+pub fn mark_silent(status: &mut Status, node: NodeId) {
+    for member in status.members.iter().filter(|member| member.node == node) {
+        status.silent.retain(|(id, _)| *id != member.id);
+        status.silent.push((member.id, 2 * SILENT));
+    }
+}
+
 /// What an election needs.
 pub fn quorum(status: &Status) -> String {
     let voters = status.members.iter().filter(|member| member.votes).count();
@@ -229,7 +238,6 @@ pub fn has_address(status: &Status, ip: IpAddr, is_trusted: impl Fn(&About) -> b
 #[cfg(test)]
 mod tests {
     use corering_engine::consensus::Term;
-    use corering_engine::runtime::peers::NodeId;
 
     use super::*;
 

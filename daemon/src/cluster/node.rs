@@ -333,7 +333,7 @@ impl Node {
 
 impl Cluster for Node {
     fn report(&self) -> ClusterReport {
-        let status = self.group.status();
+        let mut status = self.group.status();
         let running = |(node, address, transfer): &(NodeId, String, Weak<Transfer>)| {
             let Progress { bytes_done, bytes_total } = transfer.upgrade()?.progress();
             Some(TransferReport { number: node.0, address: address.clone(), bytes_done, bytes_total })
@@ -341,6 +341,7 @@ impl Cluster for Node {
         let transfers = self.transfers.lock().iter().filter_map(running).collect();
         let problems = monitor::problems(self, &status);
         let unreachable = problems.keys().filter(|(_, kind)| *kind == monitor::Kind::Unreachable);
+        unreachable.clone().for_each(|(node, _)| members::mark_silent(&mut status, *node));
         ClusterReport {
             unreachable: unreachable.map(|(node, _)| node.0).collect(),
             warnings: problems.into_values().collect(),
@@ -413,6 +414,12 @@ impl Life {
             // Its tables are not opened: they will be replaced, and may be as unusable as its log.
             let hears_leader = async {
                 group.await_refill().await;
+                // These tables may be the last sound ones. Every replica reports within a second.
+                let reports = || executor.sleep(Duration::from_millis(1200));
+                reports().await;
+                while monitor.are_others_damaged() {
+                    reports().await;
+                }
                 self.control.send(Event::LeftBehind);
             };
             return future::or(hears_leader, self.bells.leaves.heard()).await;

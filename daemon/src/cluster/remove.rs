@@ -31,7 +31,7 @@ pub(super) fn remove(node: &Node, name: &str) -> Result<(), String> {
     let status = node.group.status();
     let id = members::find(&status, name)?.id;
     if id == status.id {
-        return Err("this node leads: give the lead to another one first".to_owned());
+        return Err("that node is the leader: give the lead to another one first".to_owned());
     }
     let (_, whole) = members::whole(node).map_err(|(Refusal::Wait(why) | Refusal::Refused(why))| why)?;
     members::change(&*node.group, |status| {

@@ -136,7 +136,8 @@ impl Admin {
                 Some(text) => reply.bulk(text),
                 None => reply.simple("PONG"),
             }),
-            ("shutdown", _) => {
+            // Over TCP it goes through the leader, whose users may have changed since this node read its own.
+            ("shutdown", _) if caller.is_unix || node.is_none() => {
                 self.control.send(Event::Stop { save: shutdown_saves(request)?, why: "the command SHUTDOWN" });
                 Ok(Vec::new())
             }
@@ -149,7 +150,7 @@ impl Admin {
             }
             (_, None) => Err(CommandError::fixed(WAITS_FOR_START)),
             (_, Some(_)) => Err(CommandError::fixed(
-                "CLUSTERDOWN this connection is to a follower, and takes only `corering cluster` and SHUTDOWN: \
+                "CLUSTERDOWN this connection is to a follower, and takes only `corering cluster`, and SHUTDOWN on the Unix socket: \
                  connect to the TCP port",
             )),
         }
@@ -173,7 +174,12 @@ impl Admin {
                 Some(leader) if leader.about.key == node.book.secure.fingerprint => {
                     return authorized.and_then(|()| execute(node, caller.protocol, name, kept.request()));
                 }
-                Some(leader) if leader.is_legacy && name == "cluster|invite" => {
+                // Such a leader cannot be asked, and may demand a password that this node does not.
+                Some(leader)
+                    if leader.is_legacy
+                        && name == "cluster|invite"
+                        && (caller.is_unix || self.access.get().protection().requires_password) =>
+                {
                     let text = invite(&leader.about.nodes, &leader.about.key, &node.book.first_secret);
                     return authorized.and_then(|()| written(caller.protocol, |reply| reply.bulk(text.as_bytes())));
                 }

@@ -113,9 +113,10 @@ impl Backups {
 
     /// Archives the last commits, then cancels all work.
     pub async fn close(&self) -> Cancelled {
-        let keeping = self.keeping.lock().take();
-        if let Some(keeping) = keeping
-            && let Err(error) = keeping.seal().await
+        // Not held while waiting: if another close cancels the archive's task, dropping it ends the wait.
+        let sealed = self.keeping.lock().take().map(|keeping| keeping.seal());
+        if let Some(sealed) = sealed
+            && let Err(error) = sealed.await
         {
             tracing::error!(%error, "the last commits are not in the kept log yet; the next opening adds them");
         }

@@ -80,6 +80,12 @@ impl Monitor {
         true
     }
 
+    /// Whether every other replica that reports has a damaged table. No snapshot can be had from them.
+    pub fn are_others_damaged(&self) -> bool {
+        let heard = self.heard.lock();
+        !heard.is_empty() && heard.values().all(|(report, _)| report.is_damaged)
+    }
+
     /// Whether a damaged table was found in this replica.
     pub fn is_damaged(&self) -> bool {
         self.own.lock().is_damaged

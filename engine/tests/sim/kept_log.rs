@@ -195,3 +195,18 @@ fn a_restore_reaches_idle_times_and_refuses_those_that_the_archive_does_not_know
     ended.unwrap_or_else(|stop| panic!("{stop}"));
     sim.power_off();
 }
+
+#[test]
+fn two_closes_at_once_both_return() {
+    for seed in 0..8 {
+        let sim = Sim::new(seed);
+        let ended = sim.block_on(async {
+            let engine = Engine::open_on(sim.host(), options(2)).await.unwrap();
+            write(&sim.host(), &engine, &sim, 1..3).await;
+            let (first, second) = futures_lite::future::zip(engine.close_async(), engine.close_async()).await;
+            first.and(second).unwrap();
+        });
+        ended.unwrap_or_else(|stop| panic!("seed {seed}: {stop}"));
+        sim.power_off();
+    }
+}
