@@ -86,6 +86,13 @@ impl From<Error> for Failure {
     }
 }
 
+/// Ends the process without the destructors of C libraries. That of AWS-LC disables its random generator, and a thread that is still in a
+/// TLS handshake then aborts the process.
+pub fn now(status: i32) -> ! {
+    let _ = std::io::stdout().flush();
+    signal_hook::low_level::exit(status)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -19,7 +19,7 @@ fn main() {
             // Help and version are errors to clap, and none to the user.
             let status = if error.use_stderr() { exit::USAGE } else { exit::OK };
             let _ = error.print();
-            std::process::exit(status);
+            exit::now(status);
         }
     };
     let result = match matches.subcommand() {
@@ -43,7 +43,7 @@ fn main() {
             failure.status
         }
     };
-    std::process::exit(status);
+    exit::now(status);
 }
 
 fn serve(matches: &clap::ArgMatches) -> Result<(), Failure> {
@@ -72,7 +72,7 @@ fn serve(matches: &clap::ArgMatches) -> Result<(), Failure> {
     if let Err(failure) = served {
         // The log has its own form; a line of another one would break it for whoever reads it.
         tracing::error!(process.exit_code = failure.status, "{failure}");
-        std::process::exit(failure.status);
+        exit::now(failure.status);
     }
     Ok(())
 }

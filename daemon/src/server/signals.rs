@@ -19,7 +19,7 @@ pub fn listen(control: Control) -> std::io::Result<()> {
             }
             if stopping {
                 tracing::warn!("a second signal: ending at once, without a checkpoint");
-                std::process::exit(exit::SECOND_SIGNAL);
+                exit::now(exit::SECOND_SIGNAL);
             }
             stopping = true;
             let why = if signal == SIGTERM { "SIGTERM" } else { "SIGINT" };

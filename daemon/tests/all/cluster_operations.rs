@@ -104,6 +104,10 @@ fn shutdown_stops_the_node_that_was_called() {
     let mut cluster = Cluster::new(&[]);
     let (leader, called, other) = followers(&cluster);
     await_write(&cluster, called);
+    // The connection of `corering cluster` is not relayed, so the leader's users would not be asked.
+    let mut direct = Client::connect(cluster.port(called));
+    direct.words("HELLO 3 SETNAME corering-cluster");
+    assert!(direct.words("SHUTDOWN").is_error());
     ask(&cluster, called, &["SHUTDOWN"]);
     assert!(cluster.nodes[called].take().unwrap().wait().success());
     await_write(&cluster, other);
@@ -194,4 +198,19 @@ fn connections_that_are_reset_before_accept_are_no_errors() {
     server.signal("CONT");
     assert_eq!(server.client().text("PING"), "PONG");
     assert!(!server.log_text().contains("accept"), "{}", server.log_text());
+}
+
+#[test]
+fn nodes_that_are_stopped_together_exit_with_zero() {
+    let mut cluster = Cluster::new(&[]);
+    for _ in 0..4 {
+        await_write(&cluster, 1);
+        let mut nodes: Vec<Server> = cluster.nodes.iter_mut().filter_map(Option::take).collect();
+        nodes.iter().for_each(|node| node.signal("TERM"));
+        for node in &mut nodes {
+            let status = node.wait();
+            assert!(status.success(), "{status}:\n{}", node.log_text());
+        }
+        (0..NODES).for_each(|at| cluster.start(at, &[]));
+    }
 }
