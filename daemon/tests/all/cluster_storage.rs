@@ -246,7 +246,9 @@ fn a_lost_leadership_under_writes_logs_no_error() {
                 while !is_over.load(Ordering::Relaxed) {
                     let Ok(mut client) = Client::try_connect(cluster.port(0)) else { continue };
                     let keys = ["MSET", "a", "1", "b", "1", "c", "1", "d", "1", "e", "1", "f", "1"];
-                    while !is_over.load(Ordering::Relaxed) && client.try_call(&keys).is_ok_and(|ok| !ok.is_error()) {}
+                    while client.try_call(&keys).is_ok_and(|ok| !ok.is_error()) && !is_over.load(Ordering::Relaxed) {
+                        std::thread::yield_now();
+                    }
                 }
             });
         }

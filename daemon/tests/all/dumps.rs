@@ -71,7 +71,7 @@ fn of_stream(info: &Value) -> Value {
     let is_left_out =
         |name: &Value| matches!(name.as_bytes(), Some(b"radix-tree-keys" | b"radix-tree-nodes" | b"active-time"));
     let Some(items) = info.as_array() else { return info.clone() };
-    let is_kept = |at: &usize| !is_left_out(&items[*at]) && !(*at > 0 && is_left_out(&items[at - 1]));
+    let is_kept = |at: &usize| !items[at.saturating_sub(1)..=*at].iter().any(is_left_out);
     Value::Array((0..items.len()).filter(is_kept).map(|at| of_stream(&items[at])).collect())
 }
 
