@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use crate::ids::{CommitTs, ShardId};
-use crate::lock::LockError;
-use crate::txn::TxError;
+use crate::lock_error::LockError;
+use crate::tx_error::TxError;
 
 pub type Result<T> = std::result::Result<T, Error>;
 

@@ -4,8 +4,10 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::backup::KEPT_BEHIND;
 use crate::error::{Error, Result};
+
+/// Bytes of each shard's write-ahead log that are retained until the log archiver has copied them.
+const ARCHIVE_RETENTION_BYTES: u64 = 256 << 20;
 
 pub const KEY_LEN_MAX: usize = 64 << 10;
 pub const VALUE_LEN_MAX: usize = 512 << 20;
@@ -146,7 +148,7 @@ impl Options {
 
     /// Bytes of each log that are kept beyond what recovery needs: for watches, and for `keep_log`.
     pub(crate) fn log_kept_bytes(&self) -> u64 {
-        self.history_bytes.max(if self.keep_log.is_some() { KEPT_BEHIND } else { 0 })
+        self.history_bytes.max(if self.keep_log.is_some() { ARCHIVE_RETENTION_BYTES } else { 0 })
     }
 
     /// Memory of one shard for unpacked blocks, by [fitted](Options::fitted) options. It is half of

@@ -26,8 +26,6 @@ use crate::shard::ShardCore;
 use crate::sync::Mutex;
 use crate::wal::reread::{Reread, Rereader, Stretch};
 
-/// So much of each shard's log stays for the keeper.
-pub const KEPT_BEHIND: u64 = 256 << 20;
 /// A seal comes so long before each full second: a restore to that second then has it.
 const EARLY_MS: u64 = 10;
 /// A frame of records ends with the one that makes it so long.

@@ -21,7 +21,6 @@ mod workers;
 use std::path::Path;
 use std::sync::Arc;
 
-pub(crate) use keeping::KEPT_BEHIND;
 pub(crate) use lent::Lent;
 pub(crate) use received::{Received, Suspended};
 pub use restore::{RestoreOptions, RestoreReport, restore, restore_on};

@@ -18,7 +18,7 @@ use std::ops::Range;
 use super::damage::Damage;
 use super::le::{fixed_u32, fixed_u64, is_zero};
 use crate::ids::{FencingToken, Keyspace, SessionId, Token};
-use crate::lock::Mode;
+use crate::lock_mode::Mode;
 use crate::ring::{hash_tag, token_of};
 
 pub const HOLDS: Keyspace = Keyspace(0xff00);

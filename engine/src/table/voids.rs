@@ -141,9 +141,9 @@ mod tests {
     use std::sync::atomic::AtomicU32;
 
     use super::*;
-    use crate::ScanRange;
     use crate::ids::{Expiry, Kind};
     use crate::table::merged_scan::MergedScan;
+    use crate::table::range::Range;
     use crate::table::read_state::ReadState;
     use crate::table::{MemWriter, NewVersion, Order};
 
@@ -221,7 +221,7 @@ mod tests {
         (0..200u8).for_each(|key| memory.insert(KEYSPACE, &[key], NewVersion { ts: CommitTs(1), op: put }));
         for head in 0..200u8 {
             let at = CommitTs(1 + u64::from(head));
-            let scan = MergedScan::of(&state, ScanRange::all(KEYSPACE).into(), at).unwrap();
+            let scan = MergedScan::of(&state, Range::all(KEYSPACE, Direction::Forward), at).unwrap();
             let mut scan = scan.leaping(Arc::clone(&counted) as Arc<dyn Barren>);
             assert_eq!(scan.next().unwrap().map(|(key, _)| key[0]), Some(head));
             // The scan that makes the void longer goes over it again.

@@ -1,6 +1,5 @@
 //! The order of commits, and views of it.
 
-pub mod error;
 pub mod fate;
 pub mod key_locks;
 pub mod owed;
@@ -9,5 +8,5 @@ pub mod stats;
 pub mod timestamps;
 pub mod undecided;
 
-pub use error::TxError;
+pub use crate::tx_error::TxError;
 pub use key_locks::{TxLife, TxNumber};

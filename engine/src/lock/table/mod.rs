@@ -98,11 +98,9 @@ impl Lock {
     }
 }
 
-impl Mode {
-    /// Whether who holds `self` need not change to have `asked` as well.
-    fn covers(self, asked: Mode) -> bool {
-        self == asked || (self == Mode::Exclusive && asked == Mode::Shared)
-    }
+/// Returns whether holding a lock in mode `held` already satisfies a request for `requested`.
+fn covers(held: Mode, requested: Mode) -> bool {
+    held == requested || (held == Mode::Exclusive && requested == Mode::Shared)
 }
 
 /// The hold of a session that has none.
@@ -121,7 +119,7 @@ fn first_taken(ask: &Ask, unix_ms: u64) -> NewHold {
 /// new token. Nothing shortens a lease that was promised, also not over a restart, after which the logged one runs anew; one that ends
 /// only with the session stays so.
 fn taken_again(own: &Hold, ask: &Ask, since_unix_ms: u64) -> NewHold {
-    let covers = own.mode.covers(ask.mode);
+    let covers = covers(own.mode, ask.mode);
     NewHold {
         session: ask.session,
         mode: if covers { own.mode } else { ask.mode },
@@ -248,7 +246,7 @@ impl<R> LockTable<R> {
             if !own.is_running(now_ms) {
                 return Err(LockError::Expired);
             }
-            if own.mode.covers(ask.mode) {
+            if covers(own.mode, ask.mode) {
                 return Ok(Decision::Grant(taken_again(&own, ask, own.since_unix_ms)));
             }
             if own.mode != Mode::Shared || ask.mode != Mode::Exclusive {

@@ -1,7 +1,7 @@
 //! Those who wait for a lock, in their order.
 
 use super::due::Timer;
-use super::{LockId, LockTable, NewHold, Part, Wanted, first_taken, taken_again};
+use super::{LockId, LockTable, NewHold, Part, Wanted, covers, first_taken, taken_again};
 use crate::ids::SessionId;
 use crate::lock::line::{Waiter, WaiterId};
 use crate::lock::{AskId, LockError, Mode};
@@ -88,7 +88,7 @@ impl<R> LockTable<R> {
         if own.is_some_and(|own| !own.is_running(now_ms)) {
             return Some((front, Err(LockError::Expired)));
         }
-        let admitted = own.is_some_and(|own| own.mode.covers(ask.mode)) || lock.admits(&ask);
+        let admitted = own.is_some_and(|own| covers(own.mode, ask.mode)) || lock.admits(&ask);
         let hold = own.map_or_else(|| first_taken(&ask, unix_ms), |own| taken_again(&own, &ask, unix_ms));
         admitted.then_some((front, Ok(hold)))
     }

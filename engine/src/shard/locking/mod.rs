@@ -501,14 +501,3 @@ impl ShardCore {
         }
     }
 }
-
-impl Mode {
-    /// How it is written for people and in commands.
-    pub fn word(self) -> &'static str {
-        match self {
-            Mode::Exclusive => "exclusive",
-            Mode::Shared => "shared",
-            Mode::Semaphore { .. } => "semaphore",
-        }
-    }
-}
