@@ -21,7 +21,9 @@ for package in $packages; do
         all) selection+=(--workspace --features corering-sim/canaries) ;;
         corering-sim) selection+=(-p "$package" --features corering-sim/canaries) ;;
         corering-proof | corering-python | corering-features) selection+=(-p "$package") ;;
-        *) selection+=(-p "$package" --features corering-engine/canaries) ;;
+        corering | corering-engine | corering-ffi | corering-benches | corering-peers | corering-fuzz | corering-exec | corering-types | corering-cluster)
+            selection+=(-p "$package" --features corering-engine/canaries) ;;
+        *) selection+=(-p "$package" --features corering-base/canaries) ;;
     esac
 done
 [ "$packages" = all ] || selection+=(-p corering-features)

@@ -15,12 +15,12 @@ use corering_engine::format::record::{self, OpRef, RecordRef};
 use corering_engine::lock::table::{Ask, Decision, LockTable};
 use corering_engine::ring::{Ring, VNODES};
 use corering_engine::runtime::Host;
-use corering_engine::runtime::sim::{Disk, Latency, Pace, Policy, Sim, SimConfig};
 use corering_engine::{
     Acquire, Client, CommitTs, Compression, Durability, Engine, Expiry, FencingToken, Kind, Life, LockHandle, Lsn,
     Mode, NewSession, Options, Pending, Scan, ScanRange, SessionId, SessionKey, Wait, WriteBatch, WriteOptions,
 };
 use corering_resp::{Decoder, Limits, Next};
+use corering_simulator::{Disk, Latency, Pace, Policy, Sim, SimConfig};
 
 /// Keys of the database: just above a growth of the index and the insertions that it is spread over, so that none falls into a step.
 const KEYS: u64 = 26_000;

@@ -3,10 +3,10 @@
 use std::fmt;
 use std::path::Path;
 
-use corering_engine::Error;
-use corering_engine::copy::{self, last_entry};
+use corering_engine::replication::last_entry;
 use corering_engine::runtime::Host as _;
 use corering_engine::runtime::host::Machine;
+use corering_engine::{Error, replication as copy};
 use serde_json::{Value, json};
 
 use crate::moment::print_moment;

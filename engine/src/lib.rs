@@ -5,47 +5,30 @@
 #![deny(unsafe_code)]
 
 pub mod backup;
-pub mod canary;
 pub mod check;
 pub mod client;
-pub mod collection;
-pub mod consensus;
-pub mod copy;
-mod crowd;
 pub mod engine;
-pub mod error;
-mod event;
-pub mod format;
-pub mod ids;
-pub mod layout;
-pub mod lock;
-mod lock_error;
-mod lock_mode;
-mod mailbox;
-pub mod mirror;
-pub mod now;
 mod open;
-pub mod options;
-pub mod pending;
-mod prefetch;
 mod pulse;
-pub mod queue;
+pub mod replication;
 pub mod report;
-pub mod ring;
 pub mod root;
-pub mod runtime;
 pub mod salvage;
 pub mod shard;
-mod sync;
-pub mod table;
-mod tx_error;
-pub mod txn;
-pub mod value;
-pub mod wal;
 mod wall;
 mod warden;
 pub mod watch;
 mod write_batch;
+
+pub use corering_base::{canary, error, ids, layout, now, options, pending, queue, ring, value};
+pub use corering_lsm::collection;
+#[cfg(feature = "simulator")]
+pub use corering_simulator as simulator;
+pub use corering_txn::lock;
+pub use {
+    corering_format as format, corering_lsm as lsm, corering_raft as raft, corering_runtime as runtime,
+    corering_txn as txn, corering_wal as wal,
+};
 
 pub use backup::{BackupOptions, BackupReport, RestoreOptions, RestoreReport};
 pub use client::{
@@ -53,7 +36,7 @@ pub use client::{
     PutIf, Savepoint, Scan, ScanRange, Snapshot, Transaction, TransactionId, TransactionOptions, Usage, WriteOptions,
 };
 pub use collection::{Bytes, Collection, Edit, PagesOf, Tree, View};
-pub use crowd::{Awaited, Wakes};
+pub use corering_base::crowd::{Awaited, Wakes};
 pub use engine::{Engine, Local};
 pub use error::{Error, Poisoned, Result, Stage};
 pub use ids::{CommitTs, Expiry, FencingToken, Keyspace, Kind, Life, Lsn, SessionId, ShardId, Token};
@@ -61,6 +44,8 @@ pub use lock::look::{LockInfo, WaitInfo};
 pub use lock::sessions::{LockLost, SessionInfo};
 pub use lock::table::Hold;
 pub use lock::{AskId, Grant, Guard, LockError, Mode, SessionKey};
+pub use lsm::merge::Direction;
+pub use lsm::{KeyCount, TOGETHER};
 pub use open::reshard;
 pub use options::{
     BATCH_BYTES_MAX, Compression, Durability, KEY_LEN_MAX, MEMTABLE_BYTES_MIN, Options, SEGMENT_BYTES_MAX,
@@ -69,8 +54,6 @@ pub use options::{
 pub use pending::Pending;
 pub use report::{OpenReport, ShardStats, Stats};
 pub use shard::{After, Counters, Draft, NameFilter, Refused, Released, StageTimes, Stages, Tx, Wait};
-pub use table::merge::Direction;
-pub use table::{KeyCount, TOGETHER};
 pub use txn::stats::TxStats;
 pub use txn::{TxError, TxNumber};
 pub use value::{Condition, Entry, Value, ValueRef, parse_integer};

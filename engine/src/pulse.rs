@@ -12,13 +12,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use corering_base::error::{Error, Result};
+use corering_base::event::Event;
+use corering_base::ids::{Life, Lsn, ShardId};
+use corering_base::layout::{PULSE_FILE, ShardPaths};
+use corering_format::pulse::{PULSE_LEN, PulseAt};
+use corering_runtime::{File, Fs, OpenMode, outcome_of};
+
 use crate::client::Local;
-use crate::error::{Error, Result};
-use crate::event::Event;
-use crate::format::pulse::{PULSE_LEN, PulseAt};
-use crate::ids::{Life, Lsn, ShardId};
-use crate::layout::{PULSE_FILE, ShardPaths};
-use crate::runtime::{File, Fs, OpenMode, outcome_of};
 use crate::shard::ShardHandle;
 
 /// Between two beats. To copy the smallest database takes longer.

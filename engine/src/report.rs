@@ -2,17 +2,18 @@
 
 use std::fmt;
 
+use corering_base::error::Error;
+use corering_base::ids::{CommitTs, ShardId};
+use corering_runtime::RingUse;
+use corering_txn::fate::Decided;
+use corering_txn::stats::TxStats;
+
 use crate::backup::{ArchiveGap, BackupStats};
-use crate::error::Error;
-use crate::ids::{CommitTs, ShardId};
 use crate::open::reshard::Resharded;
-use crate::runtime::RingUse;
 use crate::shard::lock_counts::LockCounts;
 use crate::shard::recover::ShardReport;
 use crate::shard::waits::Waits;
 use crate::shard::{Counters, ShardHandle, Stages};
-use crate::txn::fate::Decided;
-use crate::txn::stats::TxStats;
 
 /// What an opening did before its shards served.
 #[derive(Clone, Debug, Default)]

@@ -6,14 +6,14 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use corering_base::error::Result;
+use corering_base::ids::CommitTs;
+pub use corering_base::layout::SUPERBLOCK_FILE;
+use corering_format::mirror_file::MirrorFile;
+use corering_format::superblock::Superblock;
+use corering_runtime::{Clock, Host};
 use parking_lot::Mutex;
 
-use crate::error::Result;
-use crate::format::superblock::Superblock;
-use crate::ids::CommitTs;
-pub use crate::layout::SUPERBLOCK_FILE;
-use crate::mirror::MirrorFile;
-use crate::runtime::{Clock, Host};
 use crate::wall::WallClock;
 
 /// Commits reserved ahead: at two million a second, enough for half an hour without a checkpoint.

@@ -9,15 +9,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use corering_base::event::Event;
+use corering_base::ids::CommitTs;
+use corering_base::now::{Now, SetBack, SetBacks};
+use corering_runtime::{Clock, off_core};
+use corering_txn::timestamps::Timestamps;
 use parking_lot::Mutex;
 
 use crate::client::Local;
-use crate::event::Event;
-use crate::ids::CommitTs;
-use crate::now::{Now, SetBack, SetBacks};
 use crate::root::Root;
-use crate::runtime::{Clock, off_core};
-use crate::txn::timestamps::Timestamps;
 
 /// While somebody asks for the time, it is noted on disk this often.
 pub const NOTE_MS: u64 = 60_000;

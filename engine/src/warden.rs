@@ -5,11 +5,11 @@
 
 use std::time::Duration;
 
+use corering_base::error::{Error, Result};
+use corering_txn::lock::deadlock::{Detector, Victim};
 use futures_lite::future::{or, pending};
 
 use crate::client::{Client, Local};
-use crate::error::{Error, Result};
-use crate::lock::deadlock::{Detector, Victim};
 
 /// How often waits are looked at, while there are any; a circle is broken by the second look that sees it, within a second.
 const LOOK: Duration = Duration::from_millis(200);

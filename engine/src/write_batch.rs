@@ -3,13 +3,12 @@
 //! Guards: the order in which they were given. Keys and values lie one behind the other in one piece of memory, so that a batch of many
 //! small writes costs few allocations.
 
+use corering_base::ids::{Expiry, Keyspace, Kind};
+use corering_format::block::Op;
+use corering_format::record::OpRef;
+use corering_lsm::collection::recent::Ticket;
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
-
-use crate::collection::recent::Ticket;
-use crate::format::block::Op;
-use crate::format::record::OpRef;
-use crate::ids::{Expiry, Keyspace, Kind};
 
 /// Fewer bytes of replaced writes are not worth moving the others.
 const UNUSED_MIN: usize = 64 << 10;

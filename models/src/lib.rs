@@ -9,7 +9,7 @@
 // The point of the crate: the same files on other primitives.
 #![allow(clippy::duplicate_mod)]
 
-pub use corering_engine::{canary, error, ids};
+pub use corering_base::{canary, error, ids};
 
 pub mod sound;
 pub mod unsound;

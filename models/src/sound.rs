@@ -1,20 +1,20 @@
 //! The engine's files on loom.
 
-#[path = "../../engine/src/crowd.rs"]
+#[path = "../../engine/base/src/crowd.rs"]
 pub mod crowd;
-#[path = "../../engine/src/event.rs"]
+#[path = "../../engine/base/src/event.rs"]
 pub mod event;
 #[path = "../../engine/src/shard/inbox.rs"]
 pub mod inbox;
-#[path = "../../engine/src/mailbox.rs"]
+#[path = "../../engine/base/src/mailbox.rs"]
 pub mod mailbox;
 #[path = "../../engine/src/shard/mark.rs"]
 pub mod mark;
-#[path = "../../engine/src/pending.rs"]
+#[path = "../../engine/base/src/pending.rs"]
 pub mod pending;
-#[path = "../../engine/src/queue.rs"]
+#[path = "../../engine/base/src/queue.rs"]
 pub mod queue;
-#[path = "../../engine/src/runtime/glommio/sleep.rs"]
+#[path = "../../engine/runtime/src/glommio/sleep.rs"]
 pub mod sleep;
 #[path = "../../engine/src/shard/turn.rs"]
 pub mod turn;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use corering_engine::runtime::sim::harness::Summary;
-use corering_engine::runtime::sim::{Counters, CrashKind, Fault};
+use corering_simulator::harness::Summary;
+use corering_simulator::{Counters, CrashKind, Fault};
 
 /// Counts of one run, or of many.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]

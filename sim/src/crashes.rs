@@ -9,13 +9,13 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use corering_engine::runtime::sim::SimConfig;
-use corering_engine::runtime::sim::harness::{Failure, Life, Plan, Summary, enumerate, replay};
 use corering_engine::runtime::{Host, LocalFuture};
 use corering_engine::{
     Client, CommitTs, Durability, Engine, Error, Expiry, Keyspace, Kind, Options, TransactionOptions, WriteBatch,
     WriteOptions,
 };
+use corering_simulator::SimConfig;
+use corering_simulator::harness::{Failure, Life, Plan, Summary, enumerate, replay};
 
 use crate::account::Account;
 use crate::scenario::REPLAY;

@@ -9,12 +9,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corering_engine::runtime::sim::{Disk, Rng, Sim, SimConfig};
 use corering_engine::runtime::{Clock, Executor};
 use corering_engine::{
     Acquire, Client, Durability, Engine, Error, Expiry, FencingToken, Guard, Keyspace, Kind, LockError, LockHandle,
     Mode, NewSession, Options, SessionKey, TransactionOptions, Wait, WriteOptions,
 };
+use corering_simulator::{Disk, Rng, Sim, SimConfig};
 
 use crate::account::Account;
 use crate::support::text;

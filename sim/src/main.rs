@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::{Arg, ArgMatches, Command, value_parser};
-use corering_engine::runtime::sim::harness::parse_seeds;
 use corering_sim::scenario::{self, Scenario, find, pins_hold, run_range};
+use corering_simulator::harness::parse_seeds;
 use indicatif::{ProgressBar, ProgressStyle};
 
 /// The simulation copies disks and models at each point, which is a third of the time with glibc's allocator.

@@ -12,7 +12,7 @@ use std::rc::Rc;
 use corering_engine::Error;
 use corering_engine::check::check_on;
 use corering_engine::runtime::BLOCK;
-use corering_engine::runtime::sim::{Disk, Rng, Sim, SimConfig};
+use corering_simulator::{Disk, Rng, Sim, SimConfig};
 
 use self::closed::{Closed, closed};
 use crate::account::Account;

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use corering_engine::runtime::sim::harness::{SeedFailure, run_seeds};
+use corering_simulator::harness::{SeedFailure, run_seeds};
 
 use crate::account::Account;
 use crate::{crashes, fence, rot, swarm};

@@ -1,6 +1,6 @@
 //! Decimal integers exactly as Redis reads them.
 
-pub use corering_engine::parse_integer as parse_i64;
+pub use corering_base::value::parse_integer as parse_i64;
 
 /// Decimal digits and nothing else.
 pub fn parse_u64(text: &[u8]) -> Option<u64> {

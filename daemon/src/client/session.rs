@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use arc_swap::Guard;
-use corering_engine::consensus::OFF_MS_MAX;
+use corering_engine::raft::OFF_MS_MAX;
 use corering_engine::runtime::off_core;
 use corering_engine::{Client, Error, Keyspace, SessionId, SessionKey, TransactionId, TransactionOptions};
 use futures_channel::oneshot;

@@ -1,7 +1,7 @@
 //! What the list of members says of a node beside its numbers: where it is, by which key it is known, whether it may vote, and what
 //! program it runs.
 
-use corering_engine::consensus::Member;
+use corering_engine::raft::Member;
 use serde_json::{Value, json};
 
 use super::identity::{hex, unhex};

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use corering_engine::consensus::{Group as _, Member, Node as GroupNode, Term};
+use corering_engine::raft::{Group as _, Member, Node as GroupNode, Term};
 use corering_engine::runtime::links::{Dial, Outlet};
 use corering_engine::runtime::net::connect;
 use corering_engine::runtime::peers::NodeId;

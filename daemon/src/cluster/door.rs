@@ -9,7 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 use corering_engine::Client;
-use corering_engine::consensus::Group as _;
+use corering_engine::raft::Group as _;
 use corering_engine::runtime::net::{allow_stalls, tune};
 use serde_json::{Value, json};
 

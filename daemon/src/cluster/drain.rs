@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use corering_engine::consensus::{CopyId, Group as _, Member, Members};
+use corering_engine::raft::{CopyId, Group as _, Member, Members};
 
 use super::about::{About, is_drained, may_vote};
 use super::node::Node;

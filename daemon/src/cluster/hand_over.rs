@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corering_engine::consensus::{CopyId, Group as _, Member, Status};
+use corering_engine::raft::{CopyId, Group as _, Member, Status};
 
 use super::about::is_drained;
 use super::members;

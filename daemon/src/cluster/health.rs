@@ -5,7 +5,7 @@
 
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
 
-use corering_engine::consensus::Group as _;
+use corering_engine::raft::Group as _;
 use corering_engine::runtime::net::connect;
 use serde_json::{Value, json};
 

@@ -10,11 +10,11 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use aws_lc_rs::digest::{SHA256, digest};
-use corering_engine::consensus::{CopyId, Founding, Group as _, Member, Place};
-use corering_engine::copy::{alone, has_copy, receive_snapshot};
 use corering_engine::layout::{
     LOCK_FILE, MEMBER_FILE, NODE_FILE, RESTORING_FILE, SUPERBLOCK_FILE, UNFINISHED_NODE_FILE,
 };
+use corering_engine::raft::{CopyId, Founding, Group as _, Member, Place};
+use corering_engine::replication::{alone, has_copy, receive_snapshot};
 use corering_engine::runtime::host::Machine;
 use corering_engine::runtime::net::{allow_stalls, connect};
 use corering_engine::runtime::peers::NodeId;

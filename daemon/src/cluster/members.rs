@@ -5,7 +5,7 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use corering_engine::consensus::{CopyId, Group, Index, Member, Members, Place, Refused, Status};
+use corering_engine::raft::{CopyId, Group, Index, Member, Members, Place, Refused, Status};
 use corering_engine::runtime::peers::NodeId;
 
 use super::about::{About, is_drained};
@@ -237,7 +237,7 @@ pub fn has_address(status: &Status, ip: IpAddr, is_trusted: impl Fn(&About) -> b
 
 #[cfg(test)]
 mod tests {
-    use corering_engine::consensus::Term;
+    use corering_engine::raft::Term;
 
     use super::*;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use corering_engine::consensus::{Group as _, Status, Term};
+use corering_engine::raft::{Group as _, Status, Term};
 use corering_engine::runtime::peers::NodeId;
 
 use super::about::About;

@@ -14,11 +14,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak, mpsc};
 use std::time::Duration;
 
-use corering_engine::consensus::{Group, Node as GroupNode, NodeOptions, OFF_MS_MAX, Term};
-use corering_engine::copy::{Copy, Monitor, Taken, Voting, fit_to_disk, found, send_snapshot};
-use corering_engine::format::peer::may_overtake;
 use corering_engine::layout::NODE_FILE;
 use corering_engine::pending::pending;
+use corering_engine::raft::format::peer::may_overtake;
+use corering_engine::raft::{Group, Node as GroupNode, NodeOptions, OFF_MS_MAX, Term};
+use corering_engine::replication::{Copy, Monitor, Taken, Voting, fit_to_disk, found, send_snapshot};
 use corering_engine::runtime::host::Machine;
 use corering_engine::runtime::links::{Dial, Links};
 use corering_engine::runtime::peers::{NodeId, Peers};

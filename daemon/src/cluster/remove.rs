@@ -3,7 +3,7 @@
 //! Guards: the voters that stay have a quorum that has answered since the command came. The removal is recorded
 //! (`removals.rs`) only once it is committed: until then an election may still need the node's vote.
 
-use corering_engine::consensus::{CopyId, Group as _, Member, Members};
+use corering_engine::raft::{CopyId, Group as _, Member, Members};
 
 use super::about::{About, is_drained};
 use super::node::Node;

@@ -11,7 +11,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use corering_engine::consensus::Group as _;
+use corering_engine::raft::Group as _;
 use futures_lite::future::block_on;
 use serde_json::{Value, json};
 

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use corering_engine::consensus::Group as _;
 use corering_engine::layout::CONTROL_FILE;
+use corering_engine::raft::Group as _;
 use serde_json::json;
 
 use crate::cluster::about::About;

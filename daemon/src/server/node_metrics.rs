@@ -1,6 +1,6 @@
 //! Gauges of a node that has no serving engine to report them.
 
-use corering_engine::consensus::Group as _;
+use corering_engine::raft::Group as _;
 
 use crate::cluster::about::About;
 use crate::cluster::members;

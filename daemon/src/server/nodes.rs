@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use corering_engine::Engine;
-use corering_engine::consensus::Group as _;
+use corering_engine::raft::Group as _;
 use futures_channel::oneshot;
 
 use super::admin::{self, ALREADY_A_NODE, Admin};

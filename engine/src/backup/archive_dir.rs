@@ -6,13 +6,14 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use corering_base::error::{Error, Result};
+use corering_base::ids::CommitTs;
+use corering_format::kept::{Seal, begin, file_name};
+use corering_runtime::{File, Fs, OpenMode};
+
 use super::archive_file::{files_of, read_file};
 use super::restore::Lock;
 use super::store::lock;
-use crate::error::{Error, Result};
-use crate::format::kept::{Seal, begin, file_name};
-use crate::ids::CommitTs;
-use crate::runtime::{File, Fs, OpenMode};
 use crate::shard::recover::sync_dir;
 
 /// A file ends with the seal at which it is so long.

@@ -5,13 +5,14 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::store::list;
-use crate::error::{Error, Result};
-use crate::format::kept::{
+use corering_base::error::{Error, Result};
+use corering_base::ids::CommitTs;
+use corering_format::kept::{
     FRAME_LEN, KeptFrame, Seal, decode, has_heartbeats, may_be_seal, parse_file_name, payload_len,
 };
-use crate::ids::CommitTs;
-use crate::runtime::{File, Fs, OpenMode};
+use corering_runtime::{File, Fs, OpenMode};
+
+use super::store::list;
 
 /// Bytes of one read while seals are searched for after an invalid frame.
 const SEARCH_STEP: usize = 1 << 20;

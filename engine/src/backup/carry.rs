@@ -8,12 +8,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corering_base::error::{Error, Result};
+use corering_lsm::file::Table;
+use corering_runtime::{AlignedBuf, BLOCK, Clock, Executor, File, Fs, IoBuf, IoOp, OpenMode, UNSYNCED_MAX, off_core};
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::error::{Error, Result};
-use crate::runtime::{AlignedBuf, BLOCK, Clock, Executor, File, Fs, IoBuf, IoOp, OpenMode, UNSYNCED_MAX, off_core};
 use crate::shard::pace::{Pace, URGENT};
-use crate::table::file::Table;
 
 /// Bytes of one transfer, and how long it works between two rests. A client's durable write may wait for either, so they are about as short.
 pub(super) const STEP: usize = 128 << 10;
@@ -169,8 +169,9 @@ pub(super) fn part_of(at: u64, len: u64) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use corering_simulator::Sim;
+
     use super::*;
-    use crate::runtime::sim::Sim;
 
     #[test]
     fn each_call_to_hurry_shortens_the_rests_until_there_are_none() {

@@ -10,21 +10,21 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corering_base::error::{Error, Result};
+use corering_base::event::Event;
+use corering_base::ids::{CommitTs, Lsn};
+use corering_base::pending::{Completer, Pending, pending};
+use corering_base::sync::Mutex;
+use corering_format::kept::{RecordsFrame, Seal};
+use corering_format::record::{RecordKind, RecordRef};
+use corering_runtime::{Executor, Fs};
+use corering_wal::reread::{Reread, Rereader, Stretch};
 use futures_lite::future::or;
 
 use super::archive_dir::ArchiveDir;
 use super::stats::{ArchiveGap, Recorder};
 use crate::client::Client;
-use crate::error::{Error, Result};
-use crate::event::Event;
-use crate::format::kept::{RecordsFrame, Seal};
-use crate::format::record::{RecordKind, RecordRef};
-use crate::ids::{CommitTs, Lsn};
-use crate::pending::{Completer, Pending, pending};
-use crate::runtime::{Executor, Fs};
 use crate::shard::ShardCore;
-use crate::sync::Mutex;
-use crate::wal::reread::{Reread, Rereader, Stretch};
 
 /// A seal comes so long before each full second: a restore to that second then has it.
 const EARLY_MS: u64 = 10;

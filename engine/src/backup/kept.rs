@@ -6,24 +6,25 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, ShardId};
+use corering_base::layout::ShardPaths;
+use corering_base::now::Now;
+use corering_base::options::Compression;
+use corering_base::ring::Ring;
+use corering_format::image::Image;
+use corering_format::kept::{KeptFrame, decode};
+use corering_format::manifest::Manifest;
+use corering_format::placement::placed_by;
+use corering_format::record::RecordRef;
+use corering_lsm::compaction::{Extent, Retention, RunTarget, TABLE_BYTES, write_run};
+use corering_lsm::source::Source;
+use corering_lsm::{MemWriter, NewVersion, Order};
+use corering_runtime::{Fs, OpenMode};
+
 use super::archive_file::{Damaged, KeptFile, LaterSeal, files_of, read_file, read_frame};
 use super::carry::Carrier;
-use crate::error::{Error, Result};
-use crate::format::image::Image;
-use crate::format::kept::{KeptFrame, decode};
-use crate::format::manifest::Manifest;
-use crate::format::placement::placed_by;
-use crate::format::record::RecordRef;
-use crate::ids::{CommitTs, ShardId};
-use crate::layout::ShardPaths;
-use crate::now::Now;
-use crate::options::Compression;
-use crate::ring::Ring;
-use crate::runtime::{Fs, OpenMode};
 use crate::shard::recover::Home;
-use crate::table::compaction::{Extent, Retention, RunTarget, TABLE_BYTES, write_run};
-use crate::table::source::Source;
-use crate::table::{MemWriter, NewVersion, Order};
 
 /// So much of one shard is gathered before it becomes tables.
 const MEMTABLE_BYTES: u64 = 32 << 20;
@@ -146,7 +147,7 @@ impl Kept {
                             continue;
                         }
                         commits += 1;
-                        let insert = |op: crate::format::record::OpRef<'_>| {
+                        let insert = |op: corering_format::record::OpRef<'_>| {
                             let shard = ring.owner_of_key(placed_by(op.keyspace, op.key));
                             let version = NewVersion { ts, op: op.change };
                             memory[shard.index()].insert(op.keyspace, op.key, version);

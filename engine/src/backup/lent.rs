@@ -5,19 +5,19 @@
 
 use std::sync::Arc;
 
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, ShardId};
+use corering_base::layout::ShardPaths;
+use corering_format::image::Image;
+use corering_format::superblock::Superblock;
+use corering_lsm::table_set::TableSet;
+use corering_runtime::chunks::Chunks;
+use corering_runtime::{AlignedBuf, Clock, Fs, OpenMode};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::carry::{Carrier, STEP, part_of};
 use super::making::shard_of;
 use crate::client::Client;
-use crate::error::{Error, Result};
-use crate::format::image::Image;
-use crate::format::superblock::Superblock;
-use crate::ids::{CommitTs, ShardId};
-use crate::layout::ShardPaths;
-use crate::runtime::chunks::Chunks;
-use crate::runtime::{AlignedBuf, Clock, Fs, OpenMode};
-use crate::table::table_set::TableSet;
 
 /// See the module.
 pub struct Lent {
@@ -54,7 +54,7 @@ impl Lent {
     }
 
     /// Reads a table from its file and checks every block.
-    pub async fn verify(&self, carrier: &Carrier, table: &crate::format::image::ImageTable<'_>) -> Result<()> {
+    pub async fn verify(&self, carrier: &Carrier, table: &corering_format::image::ImageTable<'_>) -> Result<()> {
         let path = ShardPaths::of(table.shard).table(table.meta.id);
         carrier.check(&super::restore::open_named(&self.source, table, &path)?).await
     }

@@ -6,25 +6,26 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, Lsn, ShardId};
+use corering_base::layout::{ShardPaths, table_name};
+use corering_base::options::Compression;
+use corering_format::image::{Image, ImageShard, ImageTable};
+use corering_format::manifest::{KeyBound, Manifest, TableMeta, Writer};
+use corering_format::mirror_file::MirrorFile;
+use corering_lsm::compaction::{Extent, Retention, RunTarget, TABLE_BYTES, Written, write_run};
+use corering_lsm::file::{Table, TableIdentity};
+use corering_lsm::gap::{gap_runs, write_gaps};
+use corering_lsm::source::Source;
+use corering_lsm::table_set::{Run, open_table};
+use corering_runtime::{Fs, OpenMode};
+
 use super::carry::{Brought, Carrier};
 use super::moment::{Moment, ShardMoment};
 use super::restore::open_named;
 use super::store::{Store, path_of};
 use super::{Backup, BackupOptions, BackupReport, LostRange};
 use crate::client::Client;
-use crate::error::{Error, Result};
-use crate::format::image::{Image, ImageShard, ImageTable};
-use crate::format::manifest::{KeyBound, Manifest, TableMeta, Writer};
-use crate::ids::{CommitTs, Lsn, ShardId};
-use crate::layout::{ShardPaths, table_name};
-use crate::mirror::MirrorFile;
-use crate::options::Compression;
-use crate::runtime::{Fs, OpenMode};
-use crate::table::compaction::{Extent, Retention, RunTarget, TABLE_BYTES, Written, write_run};
-use crate::table::file::{Table, TableIdentity};
-use crate::table::gap::{gap_runs, write_gaps};
-use crate::table::source::Source;
-use crate::table::table_set::{Run, open_table};
 
 type Tables = Vec<Arc<Table>>;
 

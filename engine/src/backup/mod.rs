@@ -29,15 +29,16 @@ pub use stats::{ArchiveGap, ArchiveStats, BackupStats};
 pub use store::check_destination;
 pub(crate) use store::{is_image, path_of, read_image};
 
+use corering_base::error::Result;
+use corering_base::ids::{CommitTs, Keyspace};
+use corering_base::pending::{Pending, pending};
+use corering_runtime::{Fs, Host, ShardMain};
+
 use self::keeping::Keeping;
 use self::stats::Recorder;
 use self::workers::{Cancelled, Workers};
 use crate::client::Client;
 use crate::engine::Engine;
-use crate::error::Result;
-use crate::ids::{CommitTs, Keyspace};
-use crate::pending::{Pending, pending};
-use crate::runtime::{Fs, Host, ShardMain};
 pub(crate) use carry::Carrier;
 
 /// What a backup did.

@@ -5,14 +5,15 @@
 
 use std::sync::Arc;
 
-use crate::canary::{Canary, planted};
+use corering_base::canary::{Canary, planted};
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, Lsn, ShardId};
+use corering_format::superblock::Superblock;
+use corering_lsm::Memtable;
+use corering_lsm::table_set::TableSet;
+
 use crate::client::Client;
-use crate::error::{Error, Result};
-use crate::format::superblock::Superblock;
-use crate::ids::{CommitTs, Lsn, ShardId};
 use crate::shard::{ShardCore, ShardHandle};
-use crate::table::Memtable;
-use crate::table::table_set::TableSet;
 
 pub struct Moment {
     pub at: CommitTs,

@@ -9,20 +9,20 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use corering_base::error::{Error, Result};
+use corering_base::ids::{Life, ShardId};
+use corering_base::layout::{SUPERBLOCK_FILE, ShardPaths};
+use corering_base::options::Options;
+use corering_format::image::{Image, ImageTable};
+use corering_format::manifest::Manifest;
+use corering_format::mirror_file::MirrorFile;
+use corering_format::superblock::Superblock;
+use corering_runtime::chunks::Chunks;
+use corering_runtime::{AlignedBuf, BLOCK, Executor, Host, IoBuf, IoOp, OpenMode};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::carry::Carrier;
 use super::restore::{Lock, begin_copy, manifest_in, open_named};
-use crate::error::{Error, Result};
-use crate::format::image::{Image, ImageTable};
-use crate::format::manifest::Manifest;
-use crate::format::superblock::Superblock;
-use crate::ids::{Life, ShardId};
-use crate::layout::{SUPERBLOCK_FILE, ShardPaths};
-use crate::mirror::MirrorFile;
-use crate::options::Options;
-use crate::runtime::chunks::Chunks;
-use crate::runtime::{AlignedBuf, BLOCK, Executor, Host, IoBuf, IoOp, OpenMode};
 use crate::shard::recover::{Home, create_shard, sync_dir};
 
 /// See the module.

@@ -8,24 +8,25 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, Life, Lsn};
+use corering_base::layout::{LOCK_FILE, MEMBER_FILE, RESTORING_FILE, SUPERBLOCK_FILE, ShardPaths};
+use corering_base::options::Options;
+use corering_format::image::{Image, ImageShard, ImageTable};
+use corering_format::manifest::{Manifest, Writer};
+use corering_format::mirror_file::MirrorFile;
+use corering_format::superblock::Superblock;
+use corering_lsm::file::{Table, TableIdentity};
+use corering_runtime::host::Machine;
+use corering_runtime::{AtOnce, Executor, Fs, Host, OpenMode};
+
 use super::carry::{Brought, Carrier};
 use super::kept::Kept;
 use super::making::lost_ranges;
 use super::store::{IMAGE_FILE, list, lock, path_of, read_image};
-use crate::error::{Error, Result};
-use crate::format::image::{Image, ImageShard, ImageTable};
-use crate::format::manifest::{Manifest, Writer};
-use crate::format::superblock::Superblock;
-use crate::ids::{CommitTs, Life, Lsn};
-use crate::layout::{LOCK_FILE, MEMBER_FILE, RESTORING_FILE, SUPERBLOCK_FILE, ShardPaths};
-use crate::mirror::MirrorFile;
 use crate::open::remove_strange_shards;
-use crate::options::Options;
 use crate::root::behind_all_given_out;
-use crate::runtime::host::Machine;
-use crate::runtime::{AtOnce, Executor, Fs, Host, OpenMode};
 use crate::shard::recover::{Home, create_shard, sync_dir};
-use crate::table::file::{Table, TableIdentity};
 
 /// What to restore.
 #[derive(Clone, Debug, Default)]

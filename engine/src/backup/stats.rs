@@ -2,11 +2,11 @@
 
 use std::fmt;
 
+use corering_base::error::Result;
+use corering_base::ids::CommitTs;
 use parking_lot::Mutex;
 
 use super::BackupReport;
-use crate::error::Result;
-use crate::ids::CommitTs;
 
 /// Backups since the database was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -9,12 +9,13 @@ use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::canary::{Canary, planted};
-use crate::error::{Error, Result};
-use crate::format::image::{Image, ImageTable};
-use crate::layout::{LOCK_FILE, SUPERBLOCK_FILE, is_file_system_name};
-use crate::runtime::host::Machine;
-use crate::runtime::{Fs, Host, LockError, OpenMode};
+use corering_base::canary::{Canary, planted};
+use corering_base::error::{Error, Result};
+use corering_base::layout::{LOCK_FILE, SUPERBLOCK_FILE, is_file_system_name};
+use corering_format::image::{Image, ImageTable};
+use corering_runtime::host::Machine;
+use corering_runtime::{Fs, Host, LockError, OpenMode};
+
 use crate::shard::recover::sync_dir;
 
 /// The root of an image. A directory with this file is no database.

@@ -6,13 +6,12 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use corering_base::error::{Error, Result};
+use corering_base::event::Event;
+use corering_base::pending::{Pending, pending};
+use corering_runtime::{Executor, Host, LocalFuture, ShardMain, ShardThread};
 use futures_lite::future::or;
 use parking_lot::Mutex;
-
-use crate::error::{Error, Result};
-use crate::event::Event;
-use crate::pending::{Pending, pending};
-use crate::runtime::{Executor, Host, LocalFuture, ShardMain, ShardThread};
 
 /// Holds `None` once the engine is closing.
 pub struct Workers(Mutex<Option<Vec<Worker>>>);

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use corering_runtime::Fs;
+
 use super::{Findings, ShardCheck};
 use crate::backup::{open_named, path_of, read_image};
-use crate::runtime::Fs;
 
 pub fn check(fs: &Arc<dyn Fs>, out: &mut Findings<'_>) {
     let image = match read_image(fs) {

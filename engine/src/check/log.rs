@@ -4,20 +4,22 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use corering_base::error::{Error, Result};
+use corering_base::ids::Lsn;
+use corering_base::layout::{is_unfinished_segment, parse_segment_name};
+use corering_format::batch::{BATCH_HEADER_LEN, Frames, HeaderAt, decode_header};
+use corering_format::record::RecordRef;
+use corering_format::segment;
+use corering_format::segment::{SEGMENT_HEADER_LEN, SegmentAt};
+use corering_runtime::{AlignedBuf, BLOCK, Executor, File};
+use corering_txn::undecided::{Next, Undecided};
+use corering_wal::stage::{find_slots, open_stage};
+use corering_wal::walk::{Listed, Walked, Walker};
+use corering_wal::{Known, LogIdentity, SegmentDir};
+
 use super::reader::ReadOnly;
 use super::shard::Place;
 use super::{Findings, ShardCheck};
-use crate::error::{Error, Result};
-use crate::format::batch::{BATCH_HEADER_LEN, Frames, HeaderAt, decode_header};
-use crate::format::record::RecordRef;
-use crate::format::segment::{self, SEGMENT_HEADER_LEN, SegmentAt};
-use crate::ids::Lsn;
-use crate::layout::{is_unfinished_segment, parse_segment_name};
-use crate::runtime::{AlignedBuf, BLOCK, Executor, File};
-use crate::txn::undecided::{Next, Undecided};
-use crate::wal::stage::{find_slots, open_stage};
-use crate::wal::walk::{Listed, Walked, Walker};
-use crate::wal::{Known, LogIdentity, SegmentDir};
 
 /// Wrong records named of one log; more are only counted.
 const NAMED_MAX: usize = 16;
@@ -166,7 +168,7 @@ fn check_unlogged(
         }
         found.unlogged_records += u64::from(staged.frames);
         exact = Some(staged.exact_end());
-        end = end.advance(crate::format::batch::batch_len(staged.payload.len()) as u64);
+        end = end.advance(corering_format::batch::batch_len(staged.payload.len()) as u64);
     }
     if found.unlogged_records > 0 {
         let what = format!("{} records that the log does not have; the next opening logs them", found.unlogged_records);

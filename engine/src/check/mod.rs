@@ -21,20 +21,21 @@ use std::sync::Arc;
 pub use report::{CheckProgress, CheckReport, Damage, Note, ShardCheck};
 pub use stat::{OfflineShard, OfflineStat, stat, stat_on};
 
-use crate::backup::is_image;
-use crate::error::{Error, Result};
-use crate::format::superblock::Superblock;
-use crate::ids::ShardId;
-use crate::layout::{
+use corering_base::error::{Error, Result};
+use corering_base::ids::ShardId;
+use corering_base::layout::{
     ENTRIES_DIR, LOCK_FILE, SUPERBLOCK_FILE, ShardPaths, TopEntry, is_file_system_name, parse_shard_dir,
 };
-use crate::mirror::MirrorFile;
+use corering_base::ring::Ring;
+use corering_format::mirror_file::MirrorFile;
+use corering_format::superblock::Superblock;
+use corering_runtime::host::Machine;
+use corering_runtime::{Fs, Host, LockError, OpenMode};
+use corering_txn::fate;
+use corering_wal::journal_file::Journaled;
+
+use crate::backup::is_image;
 use crate::pulse;
-use crate::ring::Ring;
-use crate::runtime::host::Machine;
-use crate::runtime::{Fs, Host, LockError, OpenMode};
-use crate::txn::fate;
-use crate::wal::journal_file::Journaled;
 
 /// Verify the closed database, or the backup, in `dir`. `progress` hears of each file and of bytes as they have been read. Fails if the
 /// directory holds no database or is open ([`Error::Locked`]); damage is in the report.

@@ -3,9 +3,9 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use crate::ids::{CommitTs, Lsn, ShardId};
-use crate::txn::fate::Unsettled;
-use crate::txn::owed::Owed;
+use corering_base::ids::{CommitTs, Lsn, ShardId};
+use corering_txn::fate::Unsettled;
+use corering_txn::owed::Owed;
 
 /// How far a check has come.
 #[derive(Clone, Debug, PartialEq, Eq)]

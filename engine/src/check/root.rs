@@ -3,12 +3,13 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use corering_base::layout::{CREATING_FILE, SUPERBLOCK_FILE};
+use corering_format::mirror::{COPY_LEN, CopyAt, MirrorState, judge};
+use corering_format::mirror_file::MirrorFile;
+use corering_format::superblock::Superblock;
+use corering_runtime::Fs;
+
 use super::Findings;
-use crate::format::mirror::{COPY_LEN, CopyAt, MirrorState, judge};
-use crate::format::superblock::Superblock;
-use crate::layout::{CREATING_FILE, SUPERBLOCK_FILE};
-use crate::mirror::MirrorFile;
-use crate::runtime::Fs;
 
 /// The superblock, if it can be read.
 pub fn check(fs: &Arc<dyn Fs>, out: &mut Findings<'_>) -> Option<Superblock> {

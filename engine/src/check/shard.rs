@@ -3,15 +3,16 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use corering_base::ids::{Keyspace, ShardId};
+use corering_base::layout::ShardPaths;
+use corering_base::ring::Ring;
+use corering_format::manifest::Manifest;
+use corering_format::placement::placed_by;
+use corering_format::superblock::Superblock;
+use corering_runtime::Fs;
+use corering_wal::journal_file::Journaled;
+
 use super::{Findings, ShardCheck, list, log, root, tables};
-use crate::format::manifest::Manifest;
-use crate::format::placement::placed_by;
-use crate::format::superblock::Superblock;
-use crate::ids::{Keyspace, ShardId};
-use crate::layout::ShardPaths;
-use crate::ring::Ring;
-use crate::runtime::Fs;
-use crate::wal::journal_file::Journaled;
 
 /// What the parts of a shard's check share.
 pub struct Place<'a> {

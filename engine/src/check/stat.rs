@@ -4,18 +4,19 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, Life, Lsn, ShardId};
+use corering_base::layout::{SUPERBLOCK_FILE, ShardPaths};
+use corering_format::manifest::Manifest;
+use corering_format::mirror_file::MirrorFile;
+use corering_format::superblock::Superblock;
+use corering_runtime::host::Machine;
+use corering_runtime::{BLOCK, Executor, Fs, Host};
+use corering_wal::walk::Walker;
+use corering_wal::{Known, LogIdentity, SegmentDir};
+
 use super::lock;
 use super::reader::ReadOnly;
-use crate::error::{Error, Result};
-use crate::format::manifest::Manifest;
-use crate::format::superblock::Superblock;
-use crate::ids::{CommitTs, Life, Lsn, ShardId};
-use crate::layout::{SUPERBLOCK_FILE, ShardPaths};
-use crate::mirror::MirrorFile;
-use crate::runtime::host::Machine;
-use crate::runtime::{BLOCK, Executor, Fs, Host};
-use crate::wal::walk::Walker;
-use crate::wal::{Known, LogIdentity, SegmentDir};
 
 /// A closed database, as its root records tell it.
 #[derive(Clone, Debug, PartialEq, Eq)]

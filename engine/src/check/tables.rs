@@ -3,15 +3,16 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use corering_base::error::{Error, Result};
+use corering_base::ids::Keyspace;
+use corering_base::layout::parse_table_name;
+use corering_format::manifest::TableMeta;
+use corering_lsm::file::Table;
+use corering_lsm::source::{Cursor, Source};
+use corering_lsm::table_set::{Run, open_table};
+
 use super::shard::Place;
 use super::{Findings, ShardCheck, list};
-use crate::error::{Error, Result};
-use crate::format::manifest::TableMeta;
-use crate::ids::Keyspace;
-use crate::layout::parse_table_name;
-use crate::table::file::Table;
-use crate::table::source::{Cursor, Source};
-use crate::table::table_set::{Run, open_table};
 
 pub fn check(place: &Place<'_>, found: &mut ShardCheck, out: &mut Findings<'_>) {
     check_names(place, out);

@@ -1,8 +1,9 @@
 //! Where scans need not look, because nothing there has a value (`table/voids.rs`).
 
+use corering_base::ids::{CommitTs, Keyspace};
+use corering_lsm::voids::Barren;
+
 use super::Shared;
-use crate::ids::{CommitTs, Keyspace};
-use crate::table::voids::Barren;
 
 /// The parts of a scan are all shards.
 impl Barren for Shared {

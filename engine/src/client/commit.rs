@@ -6,20 +6,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use corering_base::canary::{Canary, planted};
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, Expiry, Kind, ShardId};
+use corering_base::pending::{Completer, Pending};
+use corering_format::fate::{FATES, TAGS, fate_key, tag_of};
+use corering_lsm::range::Range;
+use corering_txn::lock::Guard;
+use corering_txn::stats::Transactions;
+use corering_txn::{TxError, TxLife, TxNumber};
+
 use super::transaction::{Key, TransactionId};
 use super::{Client, Isolation, Keys, Snapshot, Transaction, TransactionOptions, WriteOptions};
-use crate::canary::{Canary, planted};
-use crate::error::{Error, Result};
-use crate::format::fate::{FATES, TAGS, fate_key, tag_of};
-use crate::ids::{CommitTs, Expiry, Kind, ShardId};
-use crate::lock::Guard;
-use crate::pending::{Completer, Pending};
 use crate::shard::joint::{Joint, JointProgram, Reads};
 use crate::shard::tx::TxWrite;
 use crate::shard::{Request, Tx};
-use crate::table::range::Range;
-use crate::txn::stats::Transactions;
-use crate::txn::{TxError, TxLife, TxNumber};
 
 /// Pauses between attempts of [`Client::transact`] are drawn below this, doubled with each attempt up to the other.
 const PAUSE_FIRST: Duration = Duration::from_micros(50);

@@ -3,21 +3,22 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use corering_base::error::Result;
+use corering_base::ids::{CommitTs, Keyspace, ShardId};
+use corering_base::now::Now;
+use corering_base::pending::{Helper, Pending, pending};
+use corering_format::block::Op;
+use corering_lsm::merge::Direction;
+use corering_lsm::merged_scan::{MergedScan, ScanPart};
+use corering_lsm::range::Range;
+use corering_lsm::read_state::ReadState;
+use corering_lsm::sample::Places;
+use corering_lsm::{KeyCount, Tally};
+use corering_runtime::LocalFuture;
+use corering_txn::snapshots::Registered;
+
 use super::Client;
-use crate::error::Result;
-use crate::format::block::Op;
-use crate::ids::{CommitTs, Keyspace, ShardId};
-use crate::now::Now;
-use crate::pending::{Helper, Pending, pending};
-use crate::runtime::LocalFuture;
 use crate::shard::{Request, ShardHandle};
-use crate::table::merge::Direction;
-use crate::table::merged_scan::{MergedScan, ScanPart};
-use crate::table::range::Range;
-use crate::table::read_state::ReadState;
-use crate::table::sample::Places;
-use crate::table::{KeyCount, Tally};
-use crate::txn::snapshots::Registered;
 
 /// Places that are looked at for a key. Where fewer than one in so many has one, the keys are few.
 const TRIES: usize = 1000;
@@ -110,7 +111,7 @@ impl Client {
         let views: Vec<_> = self.shared.shards.iter().map(|handle| handle.view.latest()).collect();
         let shards: Vec<(&ReadState, CommitTs)> = views.iter().map(|(state, at)| (&***state, *at)).collect();
         let now = self.shared.clock.now();
-        let counts = |shard: usize, entry: &crate::format::block::EntryRef<'_>| {
+        let counts = |shard: usize, entry: &corering_format::block::EntryRef<'_>| {
             matches!(entry.op, Op::Put { expiry, .. } if !now.is_past(expiry, entry.ts))
                 && self.shard_of(entry.key).index() == shard
         };

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, ShardId};
+use corering_base::pending::{Completer, Helper, Pending, pending};
+use corering_txn::lock::{Guard, check_name};
+
 use super::write::submit;
 use super::{Client, WriteOptions};
-use crate::error::{Error, Result};
-use crate::ids::{CommitTs, ShardId};
-use crate::lock::{Guard, check_name};
-use crate::pending::{Completer, Helper, Pending, pending};
 use crate::shard::joint::{Joint, JointProgram, Reads, shards_of};
 use crate::shard::tx::check_sizes;
 use crate::shard::{Request, ShardHandle, Tx};
@@ -116,7 +117,7 @@ impl Client {
     ) -> (Completer<T>, Pending<T>) {
         let shards = shards_of(places, guards);
         let shards: Vec<_> = shards.iter().map(|shard| Arc::clone(&self.shared.shards[shard.index()])).collect();
-        pending(Some(Arc::new(shards) as Arc<dyn Helper>))
+        pending(Some(Arc::new(Participants(shards)) as Arc<dyn Helper>))
     }
 
     /// Take the step's shards together, in their order, and execute it. No thread waits for a shard while it holds a higher one.
@@ -143,27 +144,33 @@ impl Client {
     }
 }
 
-/// For whoever waits for several shards.
-impl Helper for Vec<Arc<ShardHandle>> {
-    /// Of the logs that have to be written, this thread writes one; each other is written by its own core meanwhile.
+/// The shards that a cross-shard commit waits for.
+struct Participants(Vec<Arc<ShardHandle>>);
+
+impl Helper for Participants {
     fn help(&self, ready: &dyn Fn() -> bool) {
-        // One record of the journal serves all of them.
-        if let Some(shard) = self.iter().find(|shard| shard.wants_journal()) {
-            shard.help(ready);
-        }
-        let mut wanting = self.iter().filter(|shard| shard.wants_flush());
-        let Some(own) = wanting.next_back() else { return };
-        wanting.for_each(|shard| shard.kick());
-        own.help(ready);
+        help_flush(&self.0, ready);
     }
 
     fn kick(&self) {
-        self.iter().for_each(|shard| shard.kick());
+        self.0.iter().for_each(|shard| shard.kick());
     }
 
     fn pass_on(&self) {
-        self.iter().for_each(|shard| shard.pass_on());
+        self.0.iter().for_each(|shard| shard.pass_on());
     }
+}
+
+/// Writes one of the logs that need flushing on this thread, and leaves each other to its own core.
+pub(super) fn help_flush(shards: &[Arc<ShardHandle>], ready: &dyn Fn() -> bool) {
+    // One journal record covers all of them.
+    if let Some(shard) = shards.iter().find(|shard| shard.wants_journal()) {
+        shard.help(ready);
+    }
+    let mut unflushed = shards.iter().filter(|shard| shard.wants_flush());
+    let Some(own) = unflushed.next_back() else { return };
+    unflushed.for_each(|shard| shard.kick());
+    own.help(ready);
 }
 
 /// A closure as the program of a step.

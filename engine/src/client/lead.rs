@@ -3,9 +3,10 @@
 //! Guards: a request that was let in sees all that anybody was answered before it came. Nothing else checks that, so whoever takes
 //! requests for a copy lets each one in before it runs.
 
+use corering_base::canary::{Canary, planted};
+use corering_base::pending::{Pending, pending};
+
 use super::Client;
-use crate::canary::{Canary, planted};
-use crate::pending::{Pending, pending};
 use crate::shard::entries::Entries;
 
 impl Client {

@@ -4,18 +4,19 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corering_base::error::{Error, Result};
+use corering_base::ids::{Expiry, FencingToken, Kind, SessionId, ShardId};
+use corering_base::options::Durability;
+use corering_base::pending::{Completer, Helper, Pending, pending};
+use corering_format::hold::{SESSIONS, StoredSession, session_key, token_of_place};
+use corering_txn::lock::deadlock::{Blocked, WaitAt};
+use corering_txn::lock::look::{LockInfo, Page};
+use corering_txn::lock::sessions::{LockLost, SessionInfo};
+use corering_txn::lock::table::Ask;
+use corering_txn::lock::{AskId, Grant, Mode, SessionKey, check_lease, check_mode, check_name, longest_ms};
+
 use super::write::submit;
 use super::{Client, WriteOptions};
-use crate::error::{Error, Result};
-use crate::format::hold::{SESSIONS, StoredSession, session_key, token_of_place};
-use crate::ids::{Expiry, FencingToken, Kind, SessionId, ShardId};
-use crate::lock::deadlock::{Blocked, WaitAt};
-use crate::lock::look::{LockInfo, Page};
-use crate::lock::sessions::{LockLost, SessionInfo};
-use crate::lock::table::Ask;
-use crate::lock::{AskId, Grant, Mode, SessionKey, check_lease, check_mode, check_name, longest_ms};
-use crate::options::Durability;
-use crate::pending::{Completer, Helper, Pending, pending};
 use crate::shard::{InPlace, LockRequest, NameFilter, Released, Request, ShardCore, ShardHandle, Wait};
 
 /// Holders and waiters that [`Client::lock_info`] tells of.
@@ -123,7 +124,7 @@ impl Client {
         let options = WriteOptions { durability: Some(Durability::Sync), session: Some(session), ..Default::default() };
         self.run(&key, options, move |tx| {
             // Checked on the record's shard: an end of the session is either seen here, or deletes the record afterwards.
-            let gone = Error::Lock(crate::lock::LockError::NoSession { id: session.id });
+            let gone = Error::Lock(corering_txn::lock::LockError::NoSession { id: session.id });
             let SessionInfo { ttl_ms, label, .. } = client.session(session.id).ok_or(gone)?;
             if tx.stored(SESSIONS, &key)?.is_some() {
                 return Ok(());
@@ -170,7 +171,7 @@ impl Client {
             return Pending::ready(Err(error));
         }
         if !self.shared.sessions.begin_end(id) {
-            return Pending::ready(Err(Error::Lock(crate::lock::LockError::NoSession { id })));
+            return Pending::ready(Err(Error::Lock(corering_txn::lock::LockError::NoSession { id })));
         }
         self.finish_session(id)
     }
@@ -220,7 +221,7 @@ impl Client {
         self.shared.sessions.stir.wait().await;
     }
 
-    /// See [`crate::lock::sessions::Sessions::watch_waits`].
+    /// See [`corering_txn::lock::sessions::Sessions::watch_waits`].
     pub(crate) fn watch_waits(&self, on: bool) -> bool {
         self.shared.sessions.watch_waits(on)
     }
@@ -269,7 +270,7 @@ impl Client {
 
     /// The next hold that the session lost, since the first call of this or of [`Client::on_loss_ready`]: its lease ran out, or the
     /// session ended. Waited for up to `at_most` in this thread, which must not be a shard's own; `None`: there was none in time.
-    /// Once the session has ended, all its holds have, and the answer is [`crate::lock::LockError::NoSession`].
+    /// Once the session has ended, all its holds have, and the answer is [`corering_txn::lock::LockError::NoSession`].
     pub fn take_loss(&self, session: SessionKey, at_most: Option<Duration>) -> Result<Option<LockLost>> {
         self.check_open()?;
         self.shared.sessions.with_losses(session, |losses| losses.take(at_most)).map_err(Error::Lock)?

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use corering_base::error::Result;
+use corering_base::now::Now;
+use corering_runtime::Clock;
+
 use super::{Client, Snapshot};
-use crate::error::Result;
-use crate::now::Now;
-use crate::runtime::Clock;
 pub use crate::shard::look::Look;
 
 impl Client {

@@ -28,18 +28,19 @@ pub use scan::{Scan, ScanRange, Snapshot};
 pub use transaction::{Isolation, Savepoint, Transaction, TransactionId, TransactionOptions, Usage};
 pub use write::{Made, PutIf, WriteOptions};
 
-use crate::error::{Error, Result};
-use crate::ids::ShardId;
-use crate::lock::sessions::Sessions;
-use crate::options::Durability;
-use crate::pending::Helper;
-use crate::ring::Ring;
+use corering_base::error::{Error, Result};
+use corering_base::ids::ShardId;
+use corering_base::options::Durability;
+use corering_base::pending::Helper;
+use corering_base::ring::Ring;
+use corering_runtime::{Clock, Executor};
+use corering_txn::lock::sessions::Sessions;
+use corering_txn::snapshots::Snapshots;
+use corering_txn::stats::Transactions;
+
 use crate::root::Root;
-use crate::runtime::{Clock, Executor};
 use crate::shard::ShardHandle;
 use crate::shard::entries::Entries;
-use crate::txn::snapshots::Snapshots;
-use crate::txn::stats::Transactions;
 use crate::watch::hub::Hub;
 
 /// What an engine's clients share.
@@ -126,14 +127,14 @@ impl Client {
     /// Do in this thread what answers wait for, as far as nobody else does it, until there is enough to be `ready`: the write that makes them
     /// durable, for one. Returns without waiting for anybody. For [`crate::Pending::on_ready_unhurried`]; not on a shard's own thread.
     pub fn help(&self, ready: &dyn Fn() -> bool) {
-        self.shared.shards.help(ready);
+        joint::help_flush(&self.shared.shards, ready);
         // If there was enough before all was begun, the rest is for others.
         self.kick();
     }
 
     /// See to it that the shards' threads do.
     pub fn kick(&self) {
-        self.shared.shards.kick();
+        self.shared.shards.iter().for_each(|shard| shard.kick());
     }
 
     fn handle_of(&self, key: &[u8]) -> &Arc<ShardHandle> {

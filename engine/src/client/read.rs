@@ -3,16 +3,16 @@
 use std::sync::Arc;
 
 use arc_swap::Guard;
+use corering_base::error::Result;
+use corering_base::ids::{CommitTs, Expiry, Keyspace, Kind, ShardId};
+use corering_base::value::{Value, ValueRef};
+use corering_lsm::ahead::{Expected, TOGETHER, look_ahead};
+use corering_lsm::collection::View;
+use corering_lsm::collection::pieces::joined;
+use corering_lsm::read_state::ReadState;
 
 use super::{Client, Snapshot};
-use crate::collection::View;
-use crate::collection::pieces::joined;
-use crate::error::Result;
-use crate::ids::{CommitTs, Expiry, Keyspace, Kind, ShardId};
 use crate::shard::look::{Look, live};
-use crate::table::ahead::{Expected, TOGETHER, look_ahead};
-use crate::table::read_state::ReadState;
-use crate::value::{Value, ValueRef};
 
 /// What is read of shards in one call, for at most [`TOGETHER`] keys.
 struct Views {

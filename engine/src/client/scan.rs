@@ -3,20 +3,21 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, Keyspace, Kind, ShardId};
+use corering_base::now::Now;
+use corering_base::pending::{Helper, Pending, pending};
+use corering_base::value::{Entry, Value, ValueRef};
+use corering_lsm::merge::Direction;
+use corering_lsm::merged_scan::{MergedScan, Owns, ScanPart};
+use corering_lsm::range::Range;
+use corering_lsm::read_state::ReadState;
+use corering_lsm::voids::Barren;
+use corering_runtime::LocalFuture;
+use corering_txn::snapshots::Registered;
+
 use super::Client;
-use crate::error::{Error, Result};
-use crate::ids::{CommitTs, Keyspace, Kind, ShardId};
-use crate::now::Now;
-use crate::pending::{Helper, Pending, pending};
-use crate::runtime::LocalFuture;
 use crate::shard::{Request, ShardHandle};
-use crate::table::merge::Direction;
-use crate::table::merged_scan::{MergedScan, Owns, ScanPart};
-use crate::table::range::Range;
-use crate::table::read_state::ReadState;
-use crate::table::voids::Barren;
-use crate::txn::snapshots::Registered;
-use crate::value::{Entry, Value, ValueRef};
 
 /// Attempts to read all shards' marks at one moment before the shards are held for it.
 const COLLECTS_MAX: usize = 64;
@@ -337,7 +338,7 @@ fn fence(handle: &Arc<ShardHandle>) -> Pending<()> {
     ask(handle, |reply| Request::Fence { reply })
 }
 
-fn ask(handle: &Arc<ShardHandle>, make: impl FnOnce(crate::pending::Completer<()>) -> Request) -> Pending<()> {
+fn ask(handle: &Arc<ShardHandle>, make: impl FnOnce(corering_base::pending::Completer<()>) -> Request) -> Pending<()> {
     let (completer, answer) = pending(Some(Arc::clone(handle) as Arc<dyn Helper>));
     if let Err(request) = handle.submit(make(completer)) {
         request.refuse(Error::Busy { queue: "inbox of the shard", limit: handle.inbox_capacity() });

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use corering_base::error::Result;
+use corering_base::ids::{CommitTs, Keyspace};
+use corering_base::pending::Pending;
+
 use super::Client;
-use crate::error::Result;
-use crate::ids::{CommitTs, Keyspace};
-use crate::pending::Pending;
 use crate::root::Root;
 use crate::shard::Request;
 use crate::shard::ShardHandle;

@@ -3,18 +3,19 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, Expiry, Keyspace, Kind, SessionId, ShardId};
+use corering_base::options::{BATCH_BYTES_MAX, Durability};
+use corering_base::pending::{Completer, Helper, Pending, pending};
+use corering_base::value::Condition;
+use corering_format::block::Op;
+use corering_format::record::OpRef;
+use corering_txn::lock::{Guard, SessionKey};
+
 use super::{Client, Keys};
-use crate::error::{Error, Result};
-use crate::format::block::Op;
-use crate::format::record::OpRef;
-use crate::ids::{CommitTs, Expiry, Keyspace, Kind, SessionId, ShardId};
-use crate::lock::{Guard, SessionKey};
-use crate::options::{BATCH_BYTES_MAX, Durability};
-use crate::pending::{Completer, Helper, Pending, pending};
 use crate::shard::request::{Program, Reply};
 use crate::shard::tx::check_sizes;
 use crate::shard::{Refused, Request, ShardHandle, Tx};
-use crate::value::Condition;
 use crate::write_batch::WriteBatch;
 
 /// Requests that a caller's thread executes at once for others.

@@ -7,16 +7,17 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, Life, ShardId};
+use corering_base::layout::{CREATING_FILE, SUPERBLOCK_FILE, parse_shard_dir};
+use corering_base::now::SetBacks;
+use corering_base::options::Options;
+use corering_base::ring::VNODES;
+use corering_format::mirror_file::MirrorFile;
+use corering_format::superblock::Superblock;
+use corering_runtime::{Fs, Host, OpenMode};
+
 use crate::backup;
-use crate::error::{Error, Result};
-use crate::format::superblock::Superblock;
-use crate::ids::{CommitTs, Life, ShardId};
-use crate::layout::{CREATING_FILE, SUPERBLOCK_FILE, parse_shard_dir};
-use crate::mirror::MirrorFile;
-use crate::now::SetBacks;
-use crate::options::Options;
-use crate::ring::VNODES;
-use crate::runtime::{Fs, Host, OpenMode};
 use crate::shard::recover::{Home, create_shard, remove_shard, sync_dir};
 
 /// The record, made if there is none.

@@ -1,12 +1,14 @@
 //! Settles what a crash left of commits over several shards, before anything else is written.
 
+use corering_base::canary::{Canary, planted};
+use corering_base::error::{Error, Result};
+use corering_base::layout::ShardPaths;
+use corering_txn::fate;
+use corering_txn::fate::{Decided, Unsettled};
+
 use super::threads::{Order, Started, ask_all};
-use crate::canary::{Canary, planted};
-use crate::error::{Error, Result};
-use crate::layout::ShardPaths;
 use crate::root::Root;
 use crate::shard::recover::Home;
-use crate::txn::fate::{self, Decided, Unsettled};
 
 /// Have all shards agree which of these commits happened. If any did not, a life begins first.
 pub async fn decide(root: &Root, home: &mut Home, started: &[Started]) -> Result<Decided> {

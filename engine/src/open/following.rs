@@ -8,22 +8,22 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corering_base::canary::{Canary, planted};
+use corering_base::error::{Error, Result};
+use corering_base::ids::CommitTs;
+use corering_base::layout::SUPERBLOCK_FILE;
+use corering_base::now::Now;
+use corering_base::options::Options;
+use corering_format::cut::{CutHead, CutRef};
+use corering_format::mirror_file::MirrorFile;
+use corering_format::superblock::Superblock;
+use corering_runtime::{Clock, Fs, Host};
 use parking_lot::Mutex;
 
 use super::serve::{self, Beginning, Serving};
 use super::threads::{Order, ask_all, leave};
 use super::{ReadBack, fates, lock, read_back};
-use crate::canary::{Canary, planted};
-use crate::error::{Error, Result};
-use crate::format::cut::{CutHead, CutRef};
-use crate::format::superblock::Superblock;
-use crate::ids::CommitTs;
-use crate::layout::SUPERBLOCK_FILE;
-use crate::mirror::MirrorFile;
-use crate::now::Now;
-use crate::options::Options;
 use crate::report::Found;
-use crate::runtime::{Clock, Fs, Host};
 use crate::shard::entries::Entries;
 use crate::shard::keeper::room::DiskRoom;
 use crate::wall::NOTE_MS;
@@ -145,7 +145,7 @@ impl Following {
 
     /// The next cut that the group agreed on, which is durable in this copy's log. Gives its end.
     pub fn take(&mut self, cut: Vec<u8>) -> Result<CommitTs> {
-        let damaged = |damage: crate::format::damage::Damage| damage.in_file(&self.of.home.fs.root(), 0);
+        let damaged = |damage: corering_format::damage::Damage| damage.in_file(&self.of.home.fs.root(), 0);
         let CutHead { through, reserved, now } = CutRef::decode(&cut).map_err(damaged)?.head;
         if !planted(Canary::ForgetReserved) {
             self.of.root.note_reserved(reserved)?;

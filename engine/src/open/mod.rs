@@ -16,21 +16,21 @@ use std::any::Any;
 use std::path::Path;
 use std::sync::Arc;
 
+use corering_base::error::{Error, Result};
+use corering_base::ids::CommitTs;
+use corering_base::layout::LOCK_FILE;
+use corering_base::options::Options;
+use corering_runtime::{Clock, Host, LockError, OpenMode};
+use corering_wal::journal_file::{JournalFile, Journaled};
 pub use create::remove_strange_shards;
 use serve::Beginning;
 pub use serve::{Running, Serving};
 use threads::{Started, leave, start_shards};
 
-use crate::error::{Error, Result};
-use crate::ids::CommitTs;
-use crate::layout::LOCK_FILE;
-use crate::options::Options;
 use crate::pulse;
 use crate::report::Found;
 use crate::root::Root;
-use crate::runtime::{Clock, Host, LockError, OpenMode};
 use crate::shard::recover::Home;
-use crate::wal::journal_file::{JournalFile, Journaled};
 
 /// The lock of a database's directory.
 type Lock = Box<dyn Any + Send + Sync>;

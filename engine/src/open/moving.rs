@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
+use corering_base::error::Result;
+use corering_base::ids::{CommitTs, ShardId};
+use corering_format::manifest::TableMeta;
+use corering_lsm::Order;
+
 use super::reshard::{MoveOrder, Moved, Settled};
-use crate::error::Result;
-use crate::format::manifest::TableMeta;
-use crate::ids::{CommitTs, ShardId};
 use crate::shard::recover::Offline;
-use crate::table::Order;
 
 impl Offline {
     /// Write everything as tables that hold only this shard's own keys.
@@ -68,7 +69,7 @@ impl Offline {
     }
 
     /// The ring that this shard was read back under.
-    pub fn ring(&self) -> &Arc<crate::ring::Ring> {
+    pub fn ring(&self) -> &Arc<corering_base::ring::Ring> {
         &self.ring
     }
 }

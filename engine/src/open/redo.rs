@@ -5,10 +5,11 @@
 
 use std::sync::Arc;
 
+use corering_base::mailbox::Mailbox;
+use corering_base::options::Durability;
+use corering_base::pending::pending;
+
 use crate::client::{Client, WriteOptions};
-use crate::mailbox::Mailbox;
-use crate::options::Durability;
-use crate::pending::pending;
 use crate::shard::edits::Left;
 use crate::shard::service::SpawnTask;
 

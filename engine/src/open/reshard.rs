@@ -7,15 +7,16 @@
 
 use std::sync::Arc;
 
+use corering_base::error::Result;
+use corering_base::ids::{Life, ShardId};
+use corering_base::ring::Ring;
+use corering_format::manifest::TableMeta;
+use corering_runtime::Host;
+use corering_wal::journal_file::Journaled;
+
 use super::threads::{Order, Started, ask_all, leave, start_shards};
-use crate::error::Result;
-use crate::format::manifest::TableMeta;
-use crate::ids::{Life, ShardId};
-use crate::ring::Ring;
 use crate::root::Root;
-use crate::runtime::Host;
 use crate::shard::recover::{Home, create_shard, remove_shard};
-use crate::wal::journal_file::Journaled;
 
 /// File numbers that one source may use in each destination.
 const FILES_PER_SOURCE: u64 = 1 << 20;

@@ -6,30 +6,31 @@ use std::any::Any;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use corering_base::error::{Error, Result};
+use corering_base::ids::CommitTs;
+use corering_base::mailbox::Mailbox;
+use corering_base::options::Options;
+use corering_base::pending::{Helper, Pending, pending};
+use corering_base::ring::Ring;
+use corering_format::hold::StoredSession;
+use corering_runtime::{Host, ShardThread};
+use corering_txn::lock::SessionKey;
+use corering_txn::lock::sessions::Sessions;
+use corering_txn::snapshots::Snapshots;
+use corering_txn::stats::Transactions;
+use corering_txn::timestamps::Timestamps;
+use corering_wal::journal_file::JournalFile;
+
 use super::redo::redo_all;
 use super::threads::{Order, Started, ask_all, leave};
 use crate::client::{Client, Shared};
-use crate::error::{Error, Result};
-use crate::format::hold::StoredSession;
-use crate::ids::CommitTs;
-use crate::lock::SessionKey;
-use crate::lock::sessions::Sessions;
-use crate::mailbox::Mailbox;
-use crate::options::Options;
-use crate::pending::{Helper, Pending, pending};
 use crate::pulse::Pulse;
 use crate::report::{Found, OpenReport};
-use crate::ring::Ring;
 use crate::root::Root;
-use crate::runtime::{Host, ShardThread};
 use crate::shard::entries::Entries;
 use crate::shard::journal::SharedJournal;
 use crate::shard::service::{ServeOrder, SpawnTask};
 use crate::shard::{LockRequest, Request, ShardHandle};
-use crate::txn::snapshots::Snapshots;
-use crate::txn::stats::Transactions;
-use crate::txn::timestamps::Timestamps;
-use crate::wal::journal_file::JournalFile;
 use crate::watch::hub::Hub;
 
 /// What a life begins with.

@@ -6,22 +6,23 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, Life, SessionId, ShardId};
+use corering_base::mailbox::Mailbox;
+use corering_base::pending::{Completer, Pending, pending};
+use corering_base::ring::Ring;
+use corering_format::hold::StoredSession;
+use corering_format::manifest::TableMeta;
+use corering_runtime::{Clock, Executor, Host, ShardMain, ShardThread};
+use corering_txn::fate::{Unsettled, VoidFrom};
+use corering_txn::owed::Owed;
+use corering_wal::journal_file::Journaled;
+
 use super::reshard::{MoveOrder, Moved, Settled};
-use crate::error::{Error, Result};
-use crate::format::hold::StoredSession;
-use crate::format::manifest::TableMeta;
-use crate::ids::{CommitTs, Life, SessionId, ShardId};
-use crate::mailbox::Mailbox;
-use crate::pending::{Completer, Pending, pending};
-use crate::ring::Ring;
-use crate::runtime::{Clock, Executor, Host, ShardMain, ShardThread};
 use crate::shard::ShardHandle;
 use crate::shard::edits::Left;
 use crate::shard::recover::{Home, ShardReport, recover_shard};
 use crate::shard::service::{ServeOrder, SpawnTask, serve};
-use crate::txn::fate::{Unsettled, VoidFrom};
-use crate::txn::owed::Owed;
-use crate::wal::journal_file::Journaled;
 
 /// What a shard is told while the engine opens.
 pub enum Order {

@@ -7,21 +7,25 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use corering_base::ids::{CommitTs, Keyspace, Life, Lsn, ShardId};
+use corering_base::layout::{ShardPaths, parse_segment_name};
+use corering_format::batch::{
+    BATCH_HEADER_LEN, BatchHeader, Frames, HeaderAt, batch_len, body_is_right, decode_header,
+};
+use corering_format::block::Op;
+use corering_format::frame::{FRAME_HEADER_LEN, frame_len};
+use corering_format::manifest::Manifest;
+use corering_format::record::{ALONE, OpRef, RecordRef, encode, encoded_len};
+use corering_format::segment::{SEGMENT_HEADER_LEN, SegmentAt};
+use corering_format::{frame, segment};
+use corering_lsm::Memtable;
+use corering_runtime::{BLOCK, Mapping, OpenMode};
+use corering_wal::LogIdentity;
+use corering_wal::journal_file::Journaled;
+use corering_wal::stage::{find_slots, open_stage};
+
 use super::{Losses, Origin};
-use crate::format::batch::{BATCH_HEADER_LEN, BatchHeader, Frames, HeaderAt, batch_len, body_is_right, decode_header};
-use crate::format::block::Op;
-use crate::format::frame::{self, FRAME_HEADER_LEN, frame_len};
-use crate::format::manifest::Manifest;
-use crate::format::record::{ALONE, OpRef, RecordRef, encode, encoded_len};
-use crate::format::segment::{self, SEGMENT_HEADER_LEN, SegmentAt};
-use crate::ids::{CommitTs, Keyspace, Life, Lsn, ShardId};
-use crate::layout::{ShardPaths, parse_segment_name};
-use crate::runtime::{BLOCK, Mapping, OpenMode};
 use crate::shard::replay::Replay;
-use crate::table::Memtable;
-use crate::wal::LogIdentity;
-use crate::wal::journal_file::Journaled;
-use crate::wal::stage::{find_slots, open_stage};
 
 const MEMTABLE_BYTES: u64 = 64 << 20;
 /// So many openings after the last one that the log knows, the stage is looked through for.

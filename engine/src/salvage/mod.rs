@@ -11,24 +11,25 @@ mod target;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, Keyspace, Kind, Life, ShardId};
+use corering_base::layout::{ENTRIES_DIR, JOURNAL_FILE, MEMBER_FILE, SUPERBLOCK_FILE, ShardPaths, parse_shard_dir};
+use corering_base::options::Options;
+use corering_base::ring::VNODES;
+use corering_format::manifest::Manifest;
+use corering_format::mirror_file::MirrorFile;
+use corering_format::superblock::Superblock;
+use corering_lsm::gap::Gap;
+use corering_runtime::host::Machine;
+use corering_runtime::{Fs, Host, OpenMode};
+use corering_txn::fate;
+use corering_wal::journal_file::Journaled;
+
 use self::log::LogFound;
 use self::target::Target;
 use crate::backup::{is_image, read_image, restored_superblock};
 use crate::check::{lock, lock_to_read};
 use crate::engine::Engine;
-use crate::error::{Error, Result};
-use crate::format::manifest::Manifest;
-use crate::format::superblock::Superblock;
-use crate::ids::{CommitTs, Keyspace, Kind, Life, ShardId};
-use crate::layout::{ENTRIES_DIR, JOURNAL_FILE, MEMBER_FILE, SUPERBLOCK_FILE, ShardPaths, parse_shard_dir};
-use crate::mirror::MirrorFile;
-use crate::options::Options;
-use crate::ring::VNODES;
-use crate::runtime::host::Machine;
-use crate::runtime::{Fs, Host, OpenMode};
-use crate::table::gap::Gap;
-use crate::txn::fate;
-use crate::wal::journal_file::Journaled;
 use crate::{Client, Collection, Durability, PagesOf, ScanRange, View, WriteOptions};
 
 type Key = (Keyspace, Vec<u8>);

@@ -4,22 +4,23 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, Keyspace, ShardId};
+use corering_base::layout::{ShardPaths, parse_table_name, table_name};
+use corering_base::options::Compression;
+use corering_format::block::{BlockId, BlockRef};
+use corering_format::image::ImageShard;
+use corering_format::manifest::{Manifest, TableMeta};
+use corering_format::packed::Opened;
+use corering_lsm::file::{Table, TableIdentity};
+use corering_lsm::gap::{Gap, Held, write_gap};
+use corering_lsm::table_set::{Run, open_table};
+use corering_lsm::writer::TableWriter;
+use corering_runtime::{Fs, Mapping, OpenMode};
+
 use super::target::Target;
 use super::{Key, Losses, Origin};
 use crate::backup::{open_named, path_of};
-use crate::error::{Error, Result};
-use crate::format::block::{BlockId, BlockRef};
-use crate::format::image::ImageShard;
-use crate::format::manifest::{Manifest, TableMeta};
-use crate::format::packed::Opened;
-use crate::ids::{CommitTs, Keyspace, ShardId};
-use crate::layout::{ShardPaths, parse_table_name, table_name};
-use crate::options::Compression;
-use crate::runtime::{Fs, Mapping, OpenMode};
-use crate::table::file::{Table, TableIdentity};
-use crate::table::gap::{Gap, Held, write_gap};
-use crate::table::table_set::{Run, open_table};
-use crate::table::writer::TableWriter;
 
 /// Newest first.
 pub async fn runs(
@@ -194,7 +195,7 @@ struct Whole {
 impl Whole {
     fn nothing(meta: Option<&TableMeta>) -> Whole {
         let gaps = meta.map(|meta| {
-            let bound = |bound: &crate::format::manifest::KeyBound| (bound.keyspace, bound.prefix().to_vec());
+            let bound = |bound: &corering_format::manifest::KeyBound| (bound.keyspace, bound.prefix().to_vec());
             (
                 0,
                 Gap {

@@ -6,26 +6,26 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, Keyspace, ShardId};
+use corering_base::layout::{SUPERBLOCK_FILE, ShardPaths};
+use corering_base::now::Now;
+use corering_base::options::{Compression, Options};
+use corering_base::ring::{Ring, VNODES};
+use corering_format::manifest::Manifest;
+use corering_format::mirror_file::MirrorFile;
+use corering_format::placement::placed_by;
+use corering_format::superblock::Superblock;
+use corering_lsm::Memtable;
+use corering_lsm::compaction::{Extent, Retention, RunTarget, TABLE_BYTES, write_run};
+use corering_lsm::file::TableIdentity;
+use corering_lsm::source::Source;
+use corering_lsm::table_set::Run;
+use corering_runtime::host::{Machine, has_entries};
+use corering_runtime::{AtOnce, Executor, Fs, Host};
+
 use crate::engine::Engine;
-use crate::error::{Error, Result};
-use crate::format::manifest::Manifest;
-use crate::format::placement::placed_by;
-use crate::format::superblock::Superblock;
-use crate::ids::{CommitTs, Keyspace, ShardId};
-use crate::layout::{SUPERBLOCK_FILE, ShardPaths};
-use crate::mirror::MirrorFile;
-use crate::now::Now;
-use crate::options::Compression;
-use crate::options::Options;
-use crate::ring::{Ring, VNODES};
-use crate::runtime::host::{Machine, has_entries};
-use crate::runtime::{AtOnce, Executor, Fs, Host};
 use crate::shard::recover::sync_dir;
-use crate::table::Memtable;
-use crate::table::compaction::{Extent, Retention, RunTarget, TABLE_BYTES, write_run};
-use crate::table::file::TableIdentity;
-use crate::table::source::Source;
-use crate::table::table_set::Run;
 
 pub struct Target {
     pub fs: Arc<dyn Fs>,

@@ -11,6 +11,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corering_base::canary::{Canary, planted};
+use corering_base::error::{Error, Result, Stage};
+use corering_base::pending::{Completer, pending};
+use corering_lsm::Progress;
+use corering_runtime::{Clock, Executor, off_core};
+use corering_txn::timestamps::Timestamps;
+use corering_wal::{Next, Segment, flush};
 use futures_lite::future::or;
 
 use super::core::ShardCore;
@@ -18,14 +25,7 @@ use super::gather::Gather;
 use super::handle::ShardHandle;
 use super::keeper::Keeper;
 use super::pace::{Pace, URGENT};
-use crate::canary::{Canary, planted};
-use crate::error::{Error, Result, Stage};
-use crate::pending::{Completer, pending};
 use crate::root::Root;
-use crate::runtime::{Clock, Executor, off_core};
-use crate::table::Progress;
-use crate::txn::timestamps::Timestamps;
-use crate::wal::{Next, Segment, flush};
 
 /// Requests executed before other tasks of the core get their turn.
 const PUMP_BURST: usize = 256;
@@ -82,7 +82,7 @@ pub async fn pump(tasks: Rc<ShardTasks>) {
         loop {
             let executed = tasks.handle.drain_inbox(PUMP_BURST);
             // What was executed from the inbox has nobody who helps.
-            crate::pending::Helper::kick(&*tasks.handle);
+            corering_base::pending::Helper::kick(&*tasks.handle);
             if executed == 0 || tasks.handle.inbox_is_empty() {
                 break;
             }
@@ -97,7 +97,7 @@ pub async fn lock_keeper(tasks: Rc<ShardTasks>) {
     loop {
         let next_ms = handle.with_core(ShardCore::tick_locks);
         // What was removed or granted is written by whoever has time.
-        crate::pending::Helper::kick(&**handle);
+        corering_base::pending::Helper::kick(&**handle);
         match next_ms {
             None => handle.locks.wait().await,
             Some(at_ms) => {

@@ -4,18 +4,19 @@
 //! the same collection only saves reading its pages again.
 //! Does not: log changes of large collections as edits (`edits.rs`).
 
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, Keyspace, Kind, ShardId};
+use corering_base::options::{BATCH_BYTES_MAX, VALUE_LEN_MAX};
+use corering_base::value::{Value, ValueRef};
+use corering_format::block::Op;
+use corering_format::damage::Damage;
+use corering_format::page::{PAGE_KEY_TAIL, PAGES, Stub, TOP, page_key};
+use corering_format::record::OpRef;
+use corering_lsm::collection::recent::Opened;
+use corering_lsm::collection::{Collection, Edit, Held, Pages, PagesOf, View, not_reached};
+
 use super::edits::each_page;
 use super::tx::{Tx, check_sizes};
-use crate::collection::recent::Opened;
-use crate::collection::{Collection, Edit, Held, Pages, PagesOf, View, not_reached};
-use crate::error::{Error, Result};
-use crate::format::block::Op;
-use crate::format::damage::Damage;
-use crate::format::page::{PAGE_KEY_TAIL, PAGES, Stub, TOP, page_key};
-use crate::format::record::OpRef;
-use crate::ids::{CommitTs, Keyspace, Kind, ShardId};
-use crate::options::{BATCH_BYTES_MAX, VALUE_LEN_MAX};
-use crate::value::{Value, ValueRef};
 use crate::write_batch::Goes;
 
 /// What a change leaves of a collection.

@@ -4,12 +4,13 @@
 
 use std::sync::Arc;
 
+use corering_base::ids::{CommitTs, Keyspace};
+use corering_base::now::Now;
+use corering_format::record::OpRef;
+use corering_lsm::read_state::ReadState;
+use corering_lsm::{KeyCount, NewVersion, Tally};
+
 use super::core::ShardCore;
-use crate::format::record::OpRef;
-use crate::ids::{CommitTs, Keyspace};
-use crate::now::Now;
-use crate::table::read_state::ReadState;
-use crate::table::{KeyCount, NewVersion, Tally};
 
 impl ShardCore {
     /// Count what is written from now on, in the first keyspaces. Gives what the shard had before.

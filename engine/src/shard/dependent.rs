@@ -1,9 +1,10 @@
 //! Writes that depend on the value that is there: conditional ones, and counting.
 
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, Expiry, Keyspace, Kind, SessionId};
+use corering_base::value::{Condition, parse_integer};
+
 use super::tx::Tx;
-use crate::error::{Error, Result};
-use crate::ids::{CommitTs, Expiry, Keyspace, Kind, SessionId};
-use crate::value::{Condition, parse_integer};
 
 /// The condition of a write did not hold.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

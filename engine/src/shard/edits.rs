@@ -7,19 +7,20 @@
 
 use std::ops::RangeInclusive;
 
+use corering_base::canary::{Canary, planted};
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, Expiry, Keyspace, Kind};
+use corering_base::options::BATCH_BYTES_MAX;
+use corering_format::block::Op;
+use corering_format::edits::EDITS;
+use corering_format::page::{Generation, PAGE_KEY_TAIL, PAGES, Stub, TOP, page_key, parse_page_key, set_number};
+use corering_format::record::OpRef;
+use corering_lsm::Lookup;
+use corering_lsm::collection::edit::{PAGE_BYTES, page_bytes};
+use corering_lsm::collection::recent::Opened;
+use corering_lsm::collection::{Edit, Held, PagesOf, not_reached, read_top};
+
 use super::tx::Tx;
-use crate::canary::{Canary, planted};
-use crate::collection::edit::{PAGE_BYTES, page_bytes};
-use crate::collection::recent::Opened;
-use crate::collection::{Edit, Held, PagesOf, not_reached, read_top};
-use crate::error::{Error, Result};
-use crate::format::block::Op;
-use crate::format::edits::EDITS;
-use crate::format::page::{Generation, PAGE_KEY_TAIL, PAGES, Stub, TOP, page_key, parse_page_key, set_number};
-use crate::format::record::OpRef;
-use crate::ids::{CommitTs, Expiry, Keyspace, Kind};
-use crate::options::BATCH_BYTES_MAX;
-use crate::table::Lookup;
 use crate::write_batch::Goes;
 
 /// A step's changes of one collection wait for its end up to so many bytes. More are checked against the limits, and written, at once.

@@ -9,23 +9,23 @@ use std::rc::Rc;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use corering_base::canary::{Canary, planted};
+use corering_base::error::{Error, Stage};
+use corering_base::event::Event;
+use corering_base::ids::{CommitTs, Lsn};
+use corering_base::now::Now;
+use corering_base::options::SHARDS_MAX;
+use corering_base::pending::{Completer, pending};
+use corering_format::cut::{CutHead, CutWriter};
+use corering_runtime::{Clock, Executor, LocalFuture};
+use corering_txn::timestamps::Timestamps;
+use corering_wal::quota::Quota;
 use parking_lot::Mutex;
 
 use super::following::{damage_in, is_table_damage};
 use super::handle::ShardHandle;
 use super::request::Request;
-use crate::canary::{Canary, planted};
-use crate::error::{Error, Stage};
-use crate::event::Event;
-use crate::format::cut::{CutHead, CutWriter};
-use crate::ids::{CommitTs, Lsn};
-use crate::now::Now;
-use crate::options::SHARDS_MAX;
-use crate::pending::{Completer, pending};
 use crate::root::leader_reserve;
-use crate::runtime::{Clock, Executor, LocalFuture};
-use crate::txn::timestamps::Timestamps;
-use crate::wal::quota::Quota;
 
 /// See the module.
 pub struct Entries {

@@ -6,19 +6,20 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use corering_base::canary::{Canary, planted};
+use corering_base::error::{Error, Result};
+use corering_base::ids::{Expiry, Keyspace, Kind, SessionId};
+use corering_base::options::{Durability, KEY_LEN_MAX};
+use corering_base::ring::Ring;
+use corering_format::block::Op;
+use corering_format::ephemeral::{EPHEMERAL_KEY_LEN_MAX, EPHEMERALS, decode_entry, entry_key, parse_entry_key};
+use corering_format::record::OpRef;
+use corering_txn::lock::LockError;
+
 use super::core::{ShardCore, Unwritten};
 use super::recover::Offline;
 use super::request::Reply;
 use super::tx::Tx;
-use crate::canary::{Canary, planted};
-use crate::error::{Error, Result};
-use crate::format::block::Op;
-use crate::format::ephemeral::{EPHEMERAL_KEY_LEN_MAX, EPHEMERALS, decode_entry, entry_key, parse_entry_key};
-use crate::format::record::OpRef;
-use crate::ids::{Expiry, Keyspace, Kind, SessionId};
-use crate::lock::LockError;
-use crate::options::{Durability, KEY_LEN_MAX};
-use crate::ring::Ring;
 
 /// Keys removed by one record at the end of a session.
 const REMOVED_AT_ONCE: usize = 64;

@@ -6,19 +6,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use corering_base::error::{Error, Result};
+use corering_base::ids::CommitTs;
+use corering_format::cut::CutRef;
+use corering_format::placement::placed_by;
+use corering_lsm::Order;
+use corering_lsm::compaction::Limits;
+use corering_lsm::read_state::ReadState;
+use corering_lsm::table_set::TableSet;
+use corering_lsm::worth::worth_of;
+use corering_runtime::off_core;
+use corering_txn::snapshots::Snapshots;
+
 use super::memtables::in_tables;
 use super::recover::Offline;
-use crate::error::{Error, Result};
-use crate::format::cut::CutRef;
-use crate::format::placement::placed_by;
-use crate::ids::CommitTs;
-use crate::runtime::off_core;
-use crate::table::Order;
-use crate::table::compaction::Limits;
-use crate::table::read_state::ReadState;
-use crate::table::table_set::TableSet;
-use crate::table::worth::worth_of;
-use crate::txn::snapshots::Snapshots;
 
 const FLUSH_RETRY_NS: u64 = 1_000_000_000;
 

@@ -10,14 +10,14 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use corering_base::crowd::Wakes;
+use corering_base::error::{Error, Result};
+use corering_base::ids::CommitTs;
 use parking_lot::Mutex;
 
 use super::handle::ShardHandle;
 use super::mark::{HasThreshold, Threshold};
 use super::request::Reply;
-use crate::crowd::Wakes;
-use crate::error::{Error, Result};
-use crate::ids::CommitTs;
 
 pub struct Gate {
     threshold: Threshold,

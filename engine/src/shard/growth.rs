@@ -6,12 +6,13 @@
 
 use std::sync::Arc;
 
+use corering_base::error::{Error, Result};
+use corering_base::layout::ShardPaths;
+use corering_runtime::off_core;
+use corering_wal::journal_file;
+use corering_wal::stage::{SLOTS, stage_bytes};
+
 use super::background::ShardTasks;
-use crate::error::{Error, Result};
-use crate::layout::ShardPaths;
-use crate::runtime::off_core;
-use crate::wal::journal_file;
-use crate::wal::stage::{SLOTS, stage_bytes};
 
 /// A file grows only if the disk has room for it so many times: data needs a small disk more.
 const ROOM_TIMES: u64 = 16;

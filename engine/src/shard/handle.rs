@@ -10,6 +10,16 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use corering_base::error;
+use corering_base::error::{Error, Poisoned, Result};
+use corering_base::event::Event;
+use corering_base::ids::{CommitTs, Lsn};
+use corering_base::options::Durability;
+use corering_base::pending::{Helper, Pending, pending};
+use corering_format::record::OpRef;
+use corering_runtime::Clock;
+use corering_wal::flush::{FlushError, perform_blocking};
+use corering_wal::{FlushPlan, Next};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::core::{Outbox, ShardCore};
@@ -22,15 +32,6 @@ use super::stages::Stage;
 use super::toll::Toll;
 use super::tx::Tx;
 use super::view::ShardView;
-use crate::error::{self, Error, Poisoned, Result};
-use crate::event::Event;
-use crate::format::record::OpRef;
-use crate::ids::{CommitTs, Lsn};
-use crate::options::Durability;
-use crate::pending::{Helper, Pending, pending};
-use crate::runtime::Clock;
-use crate::wal::flush::{FlushError, perform_blocking};
-use crate::wal::{FlushPlan, Next};
 
 /// Requests of others that a thread executes before its own.
 const BEFORE_OWN: usize = 32;

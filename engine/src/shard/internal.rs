@@ -5,25 +5,26 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use corering_base::error::Result;
+use corering_base::ids::{CommitTs, Keyspace, SessionId};
+use corering_base::ring::Ring;
+use corering_format::block::Op;
+use corering_format::damage::Damage;
+use corering_format::edits::EDITS;
+use corering_format::hold::{HOLDS, SESSIONS, StoredHold, StoredSession, parse_hold_key, parse_session_key};
+use corering_format::page::{PAGES, parse_page_key};
+use corering_format::placement::placed_by;
+use corering_format::record::OpRef;
+use corering_lsm::merge::Direction;
+use corering_lsm::merged_scan::MergedScan;
+use corering_lsm::range::Range;
+use corering_lsm::read_state::ReadState;
+use corering_lsm::{MemWriter, Order};
+use corering_txn::lock::sessions::Sessions;
+
 use super::edits::Left;
 use super::locking::Locks;
 use super::recover::Offline;
-use crate::error::Result;
-use crate::format::block::Op;
-use crate::format::damage::Damage;
-use crate::format::edits::EDITS;
-use crate::format::hold::{HOLDS, SESSIONS, StoredHold, StoredSession, parse_hold_key, parse_session_key};
-use crate::format::page::{PAGES, parse_page_key};
-use crate::format::placement::placed_by;
-use crate::format::record::OpRef;
-use crate::ids::{CommitTs, Keyspace, SessionId};
-use crate::lock::sessions::Sessions;
-use crate::ring::Ring;
-use crate::table::merge::Direction;
-use crate::table::merged_scan::MergedScan;
-use crate::table::range::Range;
-use crate::table::read_state::ReadState;
-use crate::table::{MemWriter, Order};
 
 /// The last change of each internal key that the log had.
 #[derive(Default)]
@@ -97,7 +98,7 @@ impl Offline {
         Ok(locks)
     }
 
-    pub(super) fn damaged(&self, damage: Damage) -> crate::error::Error {
+    pub(super) fn damaged(&self, damage: Damage) -> corering_base::error::Error {
         damage.in_file(&self.fs.root().join(&self.paths.dir), 0)
     }
 

@@ -9,6 +9,17 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use corering_base::canary::{Canary, planted};
+use corering_base::error::Result;
+use corering_base::ids::{CommitTs, ShardId};
+use corering_base::options::Durability;
+use corering_format::block::Op;
+use corering_format::ephemeral::EPHEMERALS;
+use corering_format::record::{ALONE, OpRef, encoded_len};
+use corering_txn::TxNumber;
+use corering_txn::lock::Guard;
+use corering_txn::timestamps::draw_over;
+use corering_wal::Room;
 use parking_lot::Mutex;
 
 use super::core::{ShardCore, Stalled, Unwritten, room_of};
@@ -18,17 +29,6 @@ use super::line::Need;
 use super::request::Reply;
 use super::tx::{Behind, Tx, TxPart};
 use super::write_set::WriteSet;
-use crate::canary::{Canary, planted};
-use crate::error::Result;
-use crate::format::block::Op;
-use crate::format::ephemeral::EPHEMERALS;
-use crate::format::record::{ALONE, OpRef, encoded_len};
-use crate::ids::{CommitTs, ShardId};
-use crate::lock::Guard;
-use crate::options::Durability;
-use crate::txn::TxNumber;
-use crate::txn::timestamps::draw_over;
-use crate::wal::Room;
 use crate::write_batch::Bound;
 
 /// What a step does.

@@ -8,20 +8,20 @@ use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
+use corering_base::ids::ShardId;
+use corering_format::journal::RecordWriter;
+use corering_runtime::{AlignedBuf, BLOCK, IoBuf};
+use corering_wal::FlushPlan;
+use corering_wal::flush::FlushError;
+use corering_wal::journal::{Journal, Room};
+use corering_wal::journal_file::{JournalFile, extend};
 use parking_lot::Mutex;
 
 use super::core::{Outbox, ShardCore};
 use super::entries::Entries;
 use super::handle::ShardHandle;
 use super::turn::{Taken, Turn};
-use crate::format::journal::RecordWriter;
-use crate::ids::ShardId;
 use crate::pulse::Pulse;
-use crate::runtime::{AlignedBuf, BLOCK, IoBuf};
-use crate::wal::FlushPlan;
-use crate::wal::flush::FlushError;
-use crate::wal::journal::{Journal, Room};
-use crate::wal::journal_file::{JournalFile, extend};
 
 /// See the module.
 pub struct SharedJournal {

@@ -6,16 +6,17 @@
 
 use std::sync::Arc;
 
+use corering_base::canary::{Canary, planted};
+use corering_base::crowd::Crowd;
+use corering_base::error::Stage;
+use corering_base::ids::{CommitTs, Lsn};
+use corering_base::pending::Sleeper;
+
 use super::core::ShardCore;
 use super::gate::Gate;
 use super::request::Reply;
 use super::stages::SAMPLED;
 use super::view::ShardView;
-use crate::canary::{Canary, planted};
-use crate::crowd::Crowd;
-use crate::error::Stage;
-use crate::ids::{CommitTs, Lsn};
-use crate::pending::Sleeper;
 use crate::watch::feed::Feed;
 use crate::watch::follow::Report;
 

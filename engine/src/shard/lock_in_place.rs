@@ -3,15 +3,16 @@
 //! Guards: the same rules and records as by a request (`locking/`); what is not answered at once is left to that, untouched. Nobody is
 //! overtaken: whoever stands in line for the name, or waits for an answer of the shard, comes first.
 
+use corering_base::ids::{FencingToken, SessionId};
+use corering_base::options::Durability;
+use corering_base::pending::Completer;
+use corering_txn::lock::Grant;
+use corering_txn::lock::table::{Ask, Decision, Release};
+
 use super::core::ShardCore;
 use super::line::Need;
 use super::lock_request::Released;
 use super::request::Reply;
-use crate::ids::{FencingToken, SessionId};
-use crate::lock::Grant;
-use crate::lock::table::{Ask, Decision, Release};
-use crate::options::Durability;
-use crate::pending::Completer;
 
 /// What became of an attempt.
 pub enum InPlace<T> {

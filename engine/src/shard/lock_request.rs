@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::error::Error;
-use crate::ids::{FencingToken, SessionId};
-use crate::lock::deadlock::{Blocked, PartId};
-use crate::lock::look::{LockInfo, Page};
-use crate::lock::table::Ask;
-use crate::lock::{AskId, Grant};
-use crate::options::Durability;
-use crate::pending::Completer;
+use corering_base::error::Error;
+use corering_base::ids::{FencingToken, SessionId};
+use corering_base::options::Durability;
+use corering_base::pending::Completer;
+use corering_txn::lock::deadlock::{Blocked, PartId};
+use corering_txn::lock::look::{LockInfo, Page};
+use corering_txn::lock::table::Ask;
+use corering_txn::lock::{AskId, Grant};
 
 /// Which names are meant.
 pub type NameFilter = Arc<dyn Fn(&[u8]) -> bool + Send + Sync>;

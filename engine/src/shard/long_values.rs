@@ -5,18 +5,18 @@
 
 use std::cell::OnceCell;
 
+use corering_base::error::{Error, Result};
+use corering_base::ids::{Expiry, Keyspace, Kind};
+use corering_base::options::KEY_LEN_MAX;
+use corering_base::value::{Value, ValueRef};
+use corering_format::page::PAGE_KEY_TAIL;
+use corering_lsm::collection::pieces::{PIECE, joined};
+use corering_lsm::collection::recent::Opened;
+use corering_lsm::collection::{Bytes, pieces};
+use corering_lsm::range::Range;
 use elsa::FrozenBTreeMap;
 
 use super::tx::{Tx, check_sizes};
-use crate::collection::Bytes;
-use crate::collection::pieces::{self, PIECE, joined};
-use crate::collection::recent::Opened;
-use crate::error::{Error, Result};
-use crate::format::page::PAGE_KEY_TAIL;
-use crate::ids::{Expiry, Keyspace, Kind};
-use crate::options::KEY_LEN_MAX;
-use crate::table::range::Range;
-use crate::value::{Value, ValueRef};
 
 /// A shorter value is written whole, for little more than a piece and the pages above it take.
 const LONG: usize = 8 * PIECE;

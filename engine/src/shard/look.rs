@@ -1,13 +1,13 @@
 //! A shard as a reader sees it at one moment.
 
-use crate::collection::View;
-use crate::error::Result;
-use crate::ids::{CommitTs, Keyspace, ShardId};
-use crate::now::Now;
-use crate::runtime::Clock;
-use crate::table::Lookup;
-use crate::table::read_state::ReadState;
-use crate::value::ValueRef;
+use corering_base::error::Result;
+use corering_base::ids::{CommitTs, Keyspace, ShardId};
+use corering_base::now::Now;
+use corering_base::value::ValueRef;
+use corering_lsm::Lookup;
+use corering_lsm::collection::View;
+use corering_lsm::read_state::ReadState;
+use corering_runtime::Clock;
 
 /// What a reader may see of what was looked up.
 pub(crate) fn live(found: Lookup<'_>, now: impl FnOnce() -> Now) -> Option<ValueRef<'_>> {

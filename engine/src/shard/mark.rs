@@ -6,9 +6,10 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use corering_base::canary::{Canary, planted};
+use corering_base::ids::CommitTs;
+
 use super::sync::{ArcSwapOption, AtomicBool, AtomicU64, AtomicUsize};
-use crate::canary::{Canary, planted};
-use crate::ids::CommitTs;
 
 /// Set beside the mark while the next commit of the shard waits at its threshold: whether it is visible, that says.
 const AT_THRESHOLD: u64 = 1 << 63;

@@ -6,15 +6,16 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, Keyspace, Lsn};
+use corering_lsm::read_state::ReadState;
+use corering_lsm::table_set::TableSet;
+use corering_lsm::{ChunkPool, Memtable, Order, Progress};
+use corering_runtime::BACKGROUND_WEIGHT;
+use corering_wal::{Room, Segment};
+
 use super::core::{ShardCore, Unwritten};
 use super::request::Reply;
-use crate::error::{Error, Result};
-use crate::ids::{CommitTs, Keyspace, Lsn};
-use crate::runtime::BACKGROUND_WEIGHT;
-use crate::table::read_state::ReadState;
-use crate::table::table_set::TableSet;
-use crate::table::{ChunkPool, Memtable, Order, Progress};
-use crate::wal::{Room, Segment};
 
 /// Sealed memtables that may wait for their checkpoint before writers do.
 pub(super) const SEALED_MAX: usize = 4;
@@ -232,7 +233,7 @@ impl ShardCore {
         in_tables(in_memory)
     }
 
-    /// A reader at this moment has come to many deleted keys; see [`crate::table::voids`]. `None` if the shard has commits that it does not see.
+    /// A reader at this moment has come to many deleted keys; see [`corering_lsm::voids`]. `None` if the shard has commits that it does not see.
     pub fn begin_void(&self, at: CommitTs, keyspace: Keyspace, key: &[u8]) -> Option<u64> {
         let in_memory = self.sealed.iter().map(|sealed| &sealed.memtable).chain([self.memory.table()]);
         // Of a memtable that has some which it does see, it comes to the others, too.

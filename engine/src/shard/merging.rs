@@ -8,14 +8,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corering_base::error::Result;
+use corering_lsm::compaction::Limits;
+use corering_lsm::worth::{Worth, worth_of};
+use corering_runtime::off_core;
 use futures_lite::future::or;
 
 use super::background::{RETRY, ShardTasks, stop_if_final};
 use super::pace::{Pace, URGENT, merge_urgency};
-use crate::error::Result;
-use crate::runtime::off_core;
-use crate::table::compaction::Limits;
-use crate::table::worth::{Worth, worth_of};
 
 /// How often samples are taken.
 const LOOK: Duration = Duration::from_secs(10);
@@ -115,7 +115,7 @@ async fn next_limits(tasks: &ShardTasks, looked_ns: &mut u64) -> Limits {
 
 impl ShardTasks {
     async fn is_much_hidden(&self, is_full: bool) -> bool {
-        let (state, _) = self.handle.view.at(crate::ids::CommitTs::MAX);
+        let (state, _) = self.handle.view.at(corering_base::ids::CommitTs::MAX);
         let (snapshots, now) = (self.keeper.snapshots(), self.keeper.expiry_horizon());
         let looked: Result<Worth> = off_core(&*self.executor, move || worth_of(&state, &snapshots, &now)).await;
         let Ok(Worth { bytes, hidden }) = looked else { return false };

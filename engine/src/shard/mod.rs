@@ -54,4 +54,4 @@ pub use tx::{Draft, Tx};
 pub use view::ShardView;
 
 // For the files that stand on loom's in `corering-models`.
-use crate::{event, queue, sync};
+use corering_base::{event, queue, sync};

@@ -7,22 +7,23 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use corering_base::error::{Error, Result};
+use corering_base::ids::{Life, ShardId};
+use corering_base::layout::ShardPaths;
+use corering_base::options::Options;
+use corering_base::pending::Pending;
+use corering_base::ring::Ring;
+use corering_format::record::{VOID_LEN, encode_void};
+use corering_runtime::{Clock, Executor, Fs};
+use corering_txn::fate::VoidFrom;
+use corering_wal::journal_file::Journaled;
+use corering_wal::stage::{find_slots, open_stage};
+use corering_wal::{Known, LogIdentity, LogReport, Recovered, SegmentDir, recover};
+
 use super::keeper::Keeper;
 use super::keeper::room::DiskRoom;
 use super::replay::Replay;
-use crate::error::{Error, Result};
-use crate::format::record::{VOID_LEN, encode_void};
-use crate::ids::{Life, ShardId};
-use crate::layout::ShardPaths;
-use crate::options::Options;
-use crate::pending::Pending;
 use crate::pulse::{self, CopiedAt};
-use crate::ring::Ring;
-use crate::runtime::{Clock, Executor, Fs};
-use crate::txn::fate::VoidFrom;
-use crate::wal::journal_file::Journaled;
-use crate::wal::stage::{find_slots, open_stage};
-use crate::wal::{Known, LogIdentity, LogReport, Recovered, SegmentDir, recover};
 
 /// What opening one shard found and did.
 #[derive(Clone, Debug, Default)]

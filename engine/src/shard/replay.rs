@@ -5,18 +5,19 @@
 
 use std::sync::Arc;
 
+use corering_base::canary::{Canary, planted};
+use corering_base::ids::{CommitTs, Expiry, Keyspace, Lsn, ShardId};
+use corering_format::batch::Frames;
+use corering_format::block::Op;
+use corering_format::cut::CutRef;
+use corering_format::damage::Damage;
+use corering_format::record::{BadRecord, RecordRef};
+use corering_lsm::{Inserts, MemWriter, Memtable, NewVersion, Order};
+use corering_txn::fate::VoidFrom;
+use corering_txn::undecided::{Next, Undecided, Waiting};
+
 use super::internal::SetAside;
 use super::memtables::SEALED_MAX;
-use crate::canary::{Canary, planted};
-use crate::format::batch::Frames;
-use crate::format::block::Op;
-use crate::format::cut::CutRef;
-use crate::format::damage::Damage;
-use crate::format::record::{BadRecord, RecordRef};
-use crate::ids::{CommitTs, Expiry, Keyspace, Lsn, ShardId};
-use crate::table::{Inserts, MemWriter, Memtable, NewVersion, Order};
-use crate::txn::fate::VoidFrom;
-use crate::txn::undecided::{Next, Undecided, Waiting};
 
 /// A long replay tells how far it is each time it has taken so many records.
 const PROGRESS_RECORDS: u64 = 1 << 20;
@@ -182,10 +183,12 @@ fn without_expiry(change: Op<'_>) -> Op<'_> {
 
 #[cfg(test)]
 mod tests {
+    use corering_base::ids::{Keyspace, Life};
+    use corering_format::frame;
+    use corering_format::frame::{FRAME_HEADER_LEN, frame_len};
+    use corering_format::record::{ALONE, OpRef, encode, encoded_len};
+
     use super::*;
-    use crate::format::frame::{self, FRAME_HEADER_LEN, frame_len};
-    use crate::format::record::{ALONE, OpRef, encode, encoded_len};
-    use crate::ids::{Keyspace, Life};
 
     const MEMTABLE: u64 = 64 << 20;
 

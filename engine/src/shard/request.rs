@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
-use crate::crowd::Wakes;
-use crate::error::{Error, Result};
-use crate::ids::{CommitTs, Keyspace};
-use crate::options::Durability;
-use crate::pending::{Completer, Sleeper};
+use corering_base::crowd::Wakes;
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, Keyspace};
+use corering_base::options::Durability;
+use corering_base::pending::{Completer, Sleeper};
+use corering_txn::TxLife;
+
 use crate::shard::lock_request::LockRequest;
 use crate::shard::tx::Tx;
-use crate::txn::TxLife;
 use crate::write_batch::WriteBatch;
 
 type Call = Box<dyn FnOnce(Result<CommitTs>, &mut Wakes) + Send>;

@@ -6,6 +6,19 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corering_base::error::{Error, Result, Stage};
+use corering_base::ids::{CommitTs, Life, ShardId};
+use corering_base::mailbox::Mailbox;
+use corering_base::pending::pending;
+use corering_base::ring::Ring;
+use corering_lsm::read_state::ReadState;
+use corering_runtime::{Clock, Executor, LocalFuture, SharedRegion, TaskClass};
+use corering_txn::lock::sessions::Sessions;
+use corering_txn::snapshots::Snapshots;
+use corering_txn::timestamps::Timestamps;
+use corering_wal::Log;
+use corering_wal::stage::{SLOTS, first_stage_bytes, stage_bytes};
+
 use super::background::{
     Reserve, ShardTasks, checkpointer, flusher, journaler, lock_keeper, memory_keeper, pump, remover,
 };
@@ -18,19 +31,7 @@ use super::recover::{Home, Offline};
 use super::replay::Replay;
 use super::spares::spare_keeper;
 use super::view::ShardView;
-use crate::error::{Error, Result, Stage};
-use crate::ids::{CommitTs, Life, ShardId};
-use crate::lock::sessions::Sessions;
-use crate::mailbox::Mailbox;
-use crate::pending::pending;
-use crate::ring::Ring;
 use crate::root::Root;
-use crate::runtime::{Clock, Executor, LocalFuture, SharedRegion, TaskClass};
-use crate::table::read_state::ReadState;
-use crate::txn::snapshots::Snapshots;
-use crate::txn::timestamps::Timestamps;
-use crate::wal::Log;
-use crate::wal::stage::{SLOTS, first_stage_bytes, stage_bytes};
 
 /// What a shard needs to serve.
 pub struct ServeOrder {
@@ -188,7 +189,7 @@ impl Offline {
         let has_grown = self.log_dir.has_grown(&self.recovered.segments.active);
         let wanted = if has_grown { stage_bytes(segment_bytes) } else { first };
         if self.fs.exists(path)? {
-            let size = self.fs.open(path, crate::runtime::OpenMode::Read)?.size()?;
+            let size = self.fs.open(path, corering_runtime::OpenMode::Read)?.size()?;
             for (from, len) in [(0, first), (0, wanted), (first as u64, wanted)] {
                 if size == from + len as u64 && (from == 0 || len > first) {
                     return self.fs.shared_region_at(path, from, len);
@@ -207,7 +208,7 @@ impl Offline {
 
 /// For messages about a shard's thread that is gone.
 pub fn thread_is_gone(shard: ShardId) -> Error {
-    Error::Poisoned(Arc::new(crate::error::Poisoned {
+    Error::Poisoned(Arc::new(corering_base::error::Poisoned {
         shard,
         stage: Stage::Assertion,
         cause: "the shard's thread ended unexpectedly".to_owned(),

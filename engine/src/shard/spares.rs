@@ -7,17 +7,17 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, Lsn};
+use corering_base::pending::pending;
+use corering_lsm::worth::seen_in_memory;
+use corering_runtime::{BLOCK, off_core};
+use corering_wal::{Segment, Spare};
 use futures_lite::future::or;
 
 use super::background::{ATTEMPTS, RETRY, ShardTasks};
 use super::core::ShardCore;
 use super::keeper::room::as_tables;
-use crate::error::{Error, Result};
-use crate::ids::{CommitTs, Lsn};
-use crate::pending::pending;
-use crate::runtime::{BLOCK, off_core};
-use crate::table::worth::seen_in_memory;
-use crate::wal::{Segment, Spare};
 
 /// Files are given back after so long without much being written.
 const REST: Duration = Duration::from_secs(10);

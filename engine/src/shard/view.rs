@@ -7,17 +7,17 @@ use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::{ArcSwap, Guard};
+use corering_base::canary::{Canary, planted};
+use corering_base::error::{Error, Poisoned};
+use corering_base::ids::{CommitTs, ShardId};
+use corering_lsm::Order;
+use corering_lsm::read_state::ReadState;
+use corering_lsm::voids::Voids;
+use corering_runtime::BACKGROUND_WEIGHT;
+use corering_txn::timestamps::InFlight;
 
 use super::gate::Gate;
 use super::mark::Mark;
-use crate::canary::{Canary, planted};
-use crate::error::{Error, Poisoned};
-use crate::ids::{CommitTs, ShardId};
-use crate::runtime::BACKGROUND_WEIGHT;
-use crate::table::Order;
-use crate::table::read_state::ReadState;
-use crate::table::voids::Voids;
-use crate::txn::timestamps::InFlight;
 
 pub struct ShardView {
     pub id: ShardId,
@@ -29,7 +29,7 @@ pub struct ShardView {
     poisoned: OnceLock<Arc<Poisoned>>,
     /// Where scans need not look.
     pub voids: Voids,
-    /// What the shard's background weighs on its core; see [`Executor::weigh_background`](crate::runtime::Executor::weigh_background).
+    /// What the shard's background weighs on its core; see [`Executor::weigh_background`](corering_runtime::Executor::weigh_background).
     pub background_weight: Arc<AtomicU32>,
 }
 

@@ -3,13 +3,13 @@
 //! Guards: each key stands there once, with its last write. Most steps write a few keys: those are looked through, and kept as the log takes
 //! them, so that a write costs no memory of its own.
 
+use corering_base::ids::Keyspace;
+use corering_format::block::Op;
+use corering_format::record::OpRef;
+use corering_lsm::collection::recent::Ticket;
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
 
-use crate::collection::recent::Ticket;
-use crate::format::block::Op;
-use crate::format::record::OpRef;
-use crate::ids::Keyspace;
 use crate::write_batch::{Bound, Goes, WriteBatch};
 
 /// Of so many writes a key's is found by looking at them all.
@@ -163,10 +163,10 @@ fn hash_at(batch: &WriteBatch, at: usize, seed: u64) -> u64 {
 mod tests {
     use std::collections::BTreeMap;
 
+    use corering_base::ids::{Expiry, Kind};
     use proptest::prelude::*;
 
     use super::*;
-    use crate::ids::{Expiry, Kind};
 
     proptest! {
         /// Enough keys to be looked through, and to be found by the index.

@@ -8,17 +8,18 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, Lsn};
+use corering_format::record::{RecordKind, RecordRef};
+use corering_runtime::Executor;
+use corering_wal::LogIdentity;
+use corering_wal::reread::{Reread, Rereader, Stretch};
+
 use super::feed::change;
 use super::hub::{Backlog, Hub};
 use super::queue::Queue;
 use super::{WatchEvent, cuts};
 use crate::client::Client;
-use crate::error::{Error, Result};
-use crate::format::record::{RecordKind, RecordRef};
-use crate::ids::{CommitTs, Lsn};
-use crate::runtime::Executor;
-use crate::wal::LogIdentity;
-use crate::wal::reread::{Reread, Rereader, Stretch};
 
 /// After a shard had no room for what it was asked.
 const RETRY: Duration = Duration::from_millis(20);

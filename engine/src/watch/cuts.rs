@@ -6,14 +6,15 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use corering_base::error::{Error, Result};
+use corering_base::ids::CommitTs;
+use corering_format::cut::{CutRef, Joiner, begins_cut};
+use corering_format::damage::Damage;
+use corering_runtime::Executor;
+
 use super::feed::change;
 use super::queue::Queue;
 use super::{Change, WatchEvent};
-use crate::error::{Error, Result};
-use crate::format::cut::{CutRef, Joiner, begins_cut};
-use crate::format::damage::Damage;
-use crate::ids::CommitTs;
-use crate::runtime::Executor;
 use crate::shard::entries::OfGroup;
 
 /// So many entries are read rather than searched.

@@ -5,12 +5,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corering_runtime::TaskClass;
 use futures_lite::future::or;
 
 use super::backlog::catch_up;
 use super::expiry::{end_due, look_through};
 use crate::client::Local;
-use crate::runtime::TaskClass;
 
 /// How long the feeds stand for nobody, so that who comes back finds memory.
 const LINGER: Duration = Duration::from_secs(10);

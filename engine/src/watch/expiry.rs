@@ -10,18 +10,19 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, Expiry, Keyspace};
+use corering_format::block::Op;
+use corering_lsm::Lookup;
+use corering_lsm::range::Range;
+use corering_lsm::read_state::ReadState;
+use corering_lsm::source::Source;
+use corering_runtime::Executor;
+
 use super::hub::Hub;
 use super::{Change, WatchKeys, What};
 use crate::client::{Client, ScanRange, WriteOptions};
-use crate::error::{Error, Result};
-use crate::format::block::Op;
-use crate::ids::{CommitTs, Expiry, Keyspace};
-use crate::runtime::Executor;
 use crate::shard::tx::Overdue;
-use crate::table::Lookup;
-use crate::table::range::Range;
-use crate::table::read_state::ReadState;
-use crate::table::source::Source;
 
 /// Keys that one step asks their shards to end.
 const STEP_MAX: usize = 256;
@@ -216,8 +217,9 @@ pub async fn end_due(client: Client, executor: Rc<dyn Executor>, hub: Arc<Hub>, 
 
 #[cfg(test)]
 mod tests {
+    use corering_base::ids::Kind;
+
     use super::*;
-    use crate::ids::Kind;
 
     fn put(key: &[u8], expiry: u64) -> Change {
         let what = What::Put { value: Vec::new(), kind: Kind::BYTES, expiry: Expiry(expiry) };

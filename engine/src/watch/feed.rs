@@ -7,17 +7,18 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use corering_base::canary::{Canary, planted};
+use corering_base::ids::{CommitTs, Keyspace, ShardId};
+use corering_base::sync::Mutex;
+use corering_base::value::ValueRef;
+use corering_format::block::Op;
+use corering_format::record::OpRef;
+use corering_lsm::collection::View;
+use corering_lsm::collection::pieces::joined;
+
 use super::follow::{Follower, Following, Report};
 use super::hub::Hub;
 use super::{Change, What};
-use crate::canary::{Canary, planted};
-use crate::collection::View;
-use crate::collection::pieces::joined;
-use crate::format::block::Op;
-use crate::format::record::OpRef;
-use crate::ids::{CommitTs, Keyspace, ShardId};
-use crate::sync::Mutex;
-use crate::value::ValueRef;
 
 /// Bytes that may wait for the dispatcher.
 const SHOWN_MAX: u64 = 64 << 20;

@@ -8,9 +8,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::format::block::Op;
-use crate::format::record::OpRef;
-use crate::ids::{CommitTs, Expiry, Keyspace};
+use corering_base::ids::{CommitTs, Expiry, Keyspace};
+use corering_format::block::Op;
+use corering_format::record::OpRef;
 
 /// A key that is another now, or gone.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -7,18 +7,19 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use corering_base::canary::{Canary, planted};
+use corering_base::error::Error;
+use corering_base::event::Event;
+use corering_base::ids::{CommitTs, Expiry, ShardId};
+use corering_base::sync::Mutex;
+use corering_txn::timestamps::Timestamps;
+
 use super::expiry::{Expiries, Place, Survey};
 use super::feed::{Part, Shown};
 use super::index::Index;
 use super::queue::Queue;
 use super::{Change, WatchEvent};
-use crate::canary::{Canary, planted};
-use crate::error::Error;
-use crate::event::Event;
-use crate::ids::{CommitTs, Expiry, ShardId};
 use crate::shard::ShardView;
-use crate::sync::Mutex;
-use crate::txn::timestamps::Timestamps;
 
 /// Bytes of past changes in memory.
 const HISTORY_MAX: u64 = 16 << 20;

@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use corering_base::ids::Keyspace;
+
 use super::WatchKeys;
-use crate::ids::Keyspace;
 
 type Ids = Vec<u64>;
 

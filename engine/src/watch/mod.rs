@@ -23,7 +23,7 @@ use std::sync::Arc;
 pub use follow::{Follower, Touched};
 pub use queue::Watch;
 
-use crate::ids::{CommitTs, Expiry, Keyspace, Kind};
+use corering_base::ids::{CommitTs, Expiry, Keyspace, Kind};
 
 /// Bytes of changes that may wait for a watcher, unless its options say otherwise.
 pub const WATCH_LIMIT_BYTES: u64 = 32 << 20;

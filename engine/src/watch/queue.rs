@@ -9,12 +9,13 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
+use corering_base::error::{Error, Result};
+use corering_base::event::Event;
+use corering_base::ids::{CommitTs, Keyspace};
+use corering_base::sync::{Condvar, Mutex};
+
 use super::hub::Hub;
 use super::{WatchEvent, WatchKeys};
-use crate::error::{Error, Result};
-use crate::event::Event;
-use crate::ids::{CommitTs, Keyspace};
-use crate::sync::{Condvar, Mutex};
 
 type Notify = Arc<dyn Fn() + Send + Sync>;
 
@@ -284,12 +285,13 @@ impl Drop for Watch {
 
 #[cfg(test)]
 mod tests {
+    use corering_base::ids::Kind;
+
     use super::*;
-    use crate::ids::Kind;
     use crate::watch::{Change, What};
 
     fn event(at: u64) -> WatchEvent {
-        let what = What::Put { value: Vec::new(), kind: Kind::BYTES, expiry: crate::ids::Expiry::NEVER };
+        let what = What::Put { value: Vec::new(), kind: Kind::BYTES, expiry: corering_base::ids::Expiry::NEVER };
         WatchEvent {
             at: CommitTs(at),
             changes: vec![Arc::new(Change { keyspace: Keyspace(0), key: Vec::new(), what })],

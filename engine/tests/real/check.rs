@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use corering_engine::check::{CheckReport, check, check_on, stat, stat_on};
 use corering_engine::runtime::Host;
-use corering_engine::runtime::sim::{CrashKind, Disk, Sim, SimConfig};
 use corering_engine::{Durability, Engine, Error, Keyspace, Options, WriteOptions};
+use corering_simulator::{CrashKind, Disk, Sim, SimConfig};
 
 const COPY_LEN: u64 = 1 << 20;
 const BLOCK: u64 = 4096;

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use corering_engine::runtime::sim::Rng;
 use corering_engine::{
     Client, Durability, Engine, Expiry, KeyCount, Keys, Keyspace, Options, ScanRange, WriteBatch, WriteOptions,
 };
+use corering_simulator::Rng;
 use futures_lite::future::block_on;
 
 const SPACES: u16 = 3;

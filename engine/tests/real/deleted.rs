@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use corering_engine::runtime::sim::Rng;
 use corering_engine::{Client, Durability, Engine, Keyspace, Options, ScanRange, Snapshot, WriteOptions};
+use corering_simulator::Rng;
 
 const KS: Keyspace = Keyspace::DEFAULT;
 const KEYS: u64 = 4000;

@@ -5,11 +5,11 @@ use std::ops::Bound;
 use std::rc::Rc;
 use std::time::Duration;
 
-use corering_engine::runtime::sim::{CrashKind, Sim};
 use corering_engine::{
     Acquire, Client, Engine, Error, Expiry, Keyspace, Kind, LockError, Mode, NewSession, Options, ScanRange,
     SessionKey, TransactionOptions, View, Wait, WriteBatch, WriteOptions,
 };
+use corering_simulator::{CrashKind, Sim};
 
 const KS: Keyspace = Keyspace::DEFAULT;
 

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use corering_engine::runtime::sim::Rng;
 use corering_engine::{
     Bytes, Client, CommitTs, Durability, Engine, Error, Expiry, KEY_LEN_MAX, Keyspace, Kind, Options, ScanRange,
     VALUE_LEN_MAX, View, WatchKeys, WatchOptions, What, WriteOptions,
 };
+use corering_simulator::Rng;
 use tempfile::TempDir;
 
 const KS: Keyspace = Keyspace(0);

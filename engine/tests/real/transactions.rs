@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use corering_engine::runtime::sim::Rng;
 use corering_engine::{
     Client, CommitTs, Condition, Durability, Engine, Error, Fate, FencingToken, Guard, Isolation, Keys, Keyspace,
     Options, Savepoint, ScanRange, Transaction, TransactionOptions, TxError, TxNumber, WriteOptions,
 };
+use corering_simulator::Rng;
 
 const KS: Keyspace = Keyspace::DEFAULT;
 

@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corering_engine::backup::restore_on;
-use corering_engine::runtime::sim::SimConfig;
-use corering_engine::runtime::sim::harness::{Life, Plan, SEEDS_VARIABLE, Summary, enumerate, run_seeds, seeds_asked};
 use corering_engine::runtime::{Executor, Host, LocalFuture};
 use corering_engine::{Durability, Engine, Error, Keyspace, Options, RestoreOptions, WriteBatch, WriteOptions};
+use corering_simulator::SimConfig;
+use corering_simulator::harness::{Life, Plan, SEEDS_VARIABLE, Summary, enumerate, run_seeds, seeds_asked};
 
 const KEYS: u32 = 6;
 const KS: Keyspace = Keyspace::DEFAULT;

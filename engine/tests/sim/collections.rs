@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use corering_engine::runtime::sim::SimConfig;
-use corering_engine::runtime::sim::harness::{Life, Plan, SEEDS_VARIABLE, Summary, enumerate};
 use corering_engine::runtime::{Host, LocalFuture};
 use corering_engine::{
     Collection, Direction, Durability, Edit, Engine, Error, Keyspace, Kind, Options, PagesOf, Snapshot, Tx,
     VALUE_LEN_MAX, View, WriteOptions,
 };
+use corering_simulator::SimConfig;
+use corering_simulator::harness::{Life, Plan, SEEDS_VARIABLE, Summary, enumerate};
 
 use crate::support::recovers_for_each_seed;
 
@@ -190,7 +190,7 @@ fn collections_are_whole_after_every_death() {
 
 #[test]
 fn what_is_gone_leaves_nothing_behind() {
-    let sim = corering_engine::runtime::sim::Sim::new(1);
+    let sim = corering_simulator::Sim::new(1);
     let host = sim.host();
     let outcome = sim.block_on(async move {
         let (engine, model) = (open(&host, 2).await.unwrap(), Rc::default());
@@ -214,7 +214,7 @@ fn what_is_gone_leaves_nothing_behind() {
 
 #[test]
 fn a_change_that_cannot_be_written_as_a_whole_leaves_nothing() {
-    let sim = corering_engine::runtime::sim::Sim::new(1);
+    let sim = corering_simulator::Sim::new(1);
     let host = sim.host();
     let outcome = sim.block_on(async move {
         let (engine, model) = (open(&host, 1).await.unwrap(), Rc::default());

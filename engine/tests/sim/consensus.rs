@@ -7,14 +7,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corering_engine::consensus::{
+use corering_engine::raft::{
     CopyId, Event, Founding, Group, Index, Member, Members, Node, NodeOptions, Place, Refused, Term,
 };
 use corering_engine::runtime::peers::NodeId;
-use corering_engine::runtime::sim::{
+use corering_engine::runtime::{Executor, Host};
+use corering_simulator::{
     CrashKind, Disk, Fault, FaultRule, Latency, Link, Phase, Rng, Sim, SimConfig, Stop, When, World, WorldStop,
 };
-use corering_engine::runtime::{Executor, Host};
 
 use crate::consensus_faults::Setup;
 use crate::support::for_each_seed;

@@ -11,12 +11,12 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
-use corering_engine::consensus::raft::Message;
-use corering_engine::consensus::{Node, NodeOptions, Term};
-use corering_engine::format::peer::Frame;
+use corering_engine::raft::format::peer::Frame;
+use corering_engine::raft::protocol::Message;
+use corering_engine::raft::{Node, NodeOptions, Term};
 use corering_engine::runtime::peers::{Arrived, NodeId};
-use corering_engine::runtime::sim::{Link, Rng};
 use corering_engine::runtime::{Blocking, DurableWay, Executor, File, IoDone, IoOp, LocalFuture, TaskClass};
+use corering_simulator::{Link, Rng};
 
 use crate::consensus::{Group3, MS, begin_group, options, run_for};
 

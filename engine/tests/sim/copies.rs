@@ -9,13 +9,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corering_engine::consensus::{CopyId, Founding, Group, Index, Member, Node, NodeOptions, Place, Status, Term};
-use corering_engine::copy::{Copy, Taken, found};
 use corering_engine::now::SET_BACKS_MAX;
+use corering_engine::raft::{CopyId, Founding, Group, Index, Member, Node, NodeOptions, Place, Status, Term};
+use corering_engine::replication::{Copy, Taken, found};
 use corering_engine::runtime::peers::NodeId;
-use corering_engine::runtime::sim::{CrashKind, Link, Phase, Rng, Sim, Stop, World};
 use corering_engine::runtime::{Clock, Executor, Host};
 use corering_engine::{Client, Error, Keyspace, Options, ScanRange};
+use corering_simulator::{CrashKind, Link, Phase, Rng, Sim, Stop, World};
 use parking_lot::Mutex;
 
 use crate::support::clocks::Clocks;

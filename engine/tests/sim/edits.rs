@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corering_engine::backup::restore_on;
-use corering_engine::runtime::sim::{CrashKind, Rng, Sim};
 use corering_engine::{
     Client, Collection, Direction, Durability, Edit, Engine, Error, Expiry, Keys, Keyspace, Kind, Options, PagesOf,
     RestoreOptions, Tx, View, WriteOptions,
 };
+use corering_simulator::{CrashKind, Rng, Sim};
 
 use crate::support::for_each_seed;
 

@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use corering_engine::runtime::sim::harness::{Life, Plan, Summary, enumerate};
-use corering_engine::runtime::sim::{CrashKind, Rng, SimConfig};
 use corering_engine::runtime::{Host, LocalFuture};
 use corering_engine::{Durability, Engine, Keyspace, Options, WriteOptions};
+use corering_simulator::harness::{Life, Plan, Summary, enumerate};
+use corering_simulator::{CrashKind, Rng, SimConfig};
 
 use crate::support::recovers_for_each_seed;
 

@@ -4,8 +4,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use corering_engine::runtime::Executor;
-use corering_engine::runtime::sim::{CrashKind, Sim};
 use corering_engine::{Engine, Expiry, Keyspace, Options, ScanRange, WriteOptions};
+use corering_simulator::{CrashKind, Sim};
 
 const KS: Keyspace = Keyspace::DEFAULT;
 const HOUR_MS: i64 = 3_600_000;

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 
 use corering_engine::runtime::LocalFuture;
-use corering_engine::runtime::sim::harness::{Life, Plan, SEEDS_VARIABLE, Summary, enumerate};
-use corering_engine::runtime::sim::{CrashKind, Sim, SimConfig};
 use corering_engine::{Durability, Engine, Keyspace, Options, WriteOptions};
+use corering_simulator::harness::{Life, Plan, SEEDS_VARIABLE, Summary, enumerate};
+use corering_simulator::{CrashKind, Sim, SimConfig};
 
 use crate::support::{check_what_a_crash_left, recovers_for_each_seed};
 

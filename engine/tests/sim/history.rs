@@ -9,11 +9,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corering_engine::runtime::sim::{CrashKind, Disk, Fault, FaultRule, Faults, Rng, Sim, SimConfig, When};
 use corering_engine::runtime::{Executor, Host};
 use corering_engine::{Durability, Engine, Keyspace, Options, WriteOptions};
 use corering_proof::load::Load;
 use corering_proof::{Client, History, Op, Ret, Ticks, Told, linear};
+use corering_simulator::{CrashKind, Disk, Fault, FaultRule, Faults, Rng, Sim, SimConfig, When};
 
 use crate::support::for_each_seed;
 

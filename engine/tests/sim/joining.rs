@@ -10,13 +10,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corering_engine::consensus::{CopyId, Founding, Group, Member, Members, Node, NodeOptions, Place, Status};
-use corering_engine::copy::{Copy, Monitor, Taken, Transfer, fit_to_disk, found, give, has_copy, receive_snapshot};
 use corering_engine::layout::is_old_segment;
+use corering_engine::raft::{CopyId, Founding, Group, Member, Members, Node, NodeOptions, Place, Status};
+use corering_engine::replication::{
+    Copy, Monitor, Taken, Transfer, fit_to_disk, found, give, has_copy, receive_snapshot,
+};
 use corering_engine::runtime::peers::NodeId;
-use corering_engine::runtime::sim::{CrashKind, Link, Phase, Rng, Sim, Stop, World};
 use corering_engine::runtime::{Executor, Host};
 use corering_engine::{Client, Engine, Error, Keyspace, Options, WriteOptions};
+use corering_simulator::{CrashKind, Link, Phase, Rng, Sim, Stop, World};
 
 use crate::copies::{Contents, check_equal, read_all};
 use crate::support::for_each_seed;

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corering_engine::backup::restore_on;
-use corering_engine::runtime::sim::{CrashKind, Sim};
 use corering_engine::runtime::{Host, OpenMode};
 use corering_engine::{Durability, Engine, Error, Keyspace, Options, RestoreOptions, WriteOptions};
+use corering_simulator::{CrashKind, Sim};
 
 const KS: Keyspace = Keyspace::DEFAULT;
 const KEYS: u64 = 5;

@@ -8,8 +8,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use corering_engine::runtime::Host;
-use corering_engine::runtime::sim::{CrashKind, Disk, Fault, FaultRule, Faults, Sim, SimConfig, When};
 use corering_engine::{Compression, Durability, Engine, Error, Keyspace, Options, WriteOptions};
+use corering_simulator::{CrashKind, Disk, Fault, FaultRule, Faults, Sim, SimConfig, When};
 
 const KS: Keyspace = Keyspace::DEFAULT;
 const VALUE_LEN: usize = 40_000;

@@ -10,7 +10,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corering_engine::runtime::sim::{CrashKind, Disk, Fault, FaultRule, Faults, Rng, Sim, SimConfig, When};
 use corering_engine::runtime::{Executor, Host};
 use corering_engine::{
     Acquire, Client, Durability, Engine, Error, FencingToken, Grant, Hold, LockError, LockHandle, Mode, NewSession,
@@ -18,6 +17,7 @@ use corering_engine::{
 };
 use corering_proof::register::Condition;
 use corering_proof::{Client as Recording, History, Op, Ret, Ticks, Told, linear};
+use corering_simulator::{CrashKind, Disk, Fault, FaultRule, Faults, Rng, Sim, SimConfig, When};
 use futures_lite::FutureExt;
 
 use crate::support::for_each_seed;

@@ -12,13 +12,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corering_engine::runtime::sim::harness::{Life, Plan, Summary, enumerate};
-use corering_engine::runtime::sim::{JoinHandle, Rng, SimConfig};
 use corering_engine::runtime::{Clock, Host, LocalFuture};
 use corering_engine::{
     Acquire, Durability, Engine, Error, Expiry, Guard, Keyspace, Kind, LockError, LockHandle, Mode, NewSession,
     Options, SessionId, SessionKey, Wait, WriteOptions,
 };
+use corering_simulator::harness::{Life, Plan, Summary, enumerate};
+use corering_simulator::{JoinHandle, Rng, SimConfig};
 
 use crate::support::for_each_seed;
 

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use corering_engine::format::segment::{SEGMENT_HEADER_LEN, SegmentAt, decode, parse_name};
-use corering_engine::runtime::sim::harness::{Life, Plan, Summary, enumerate};
-use corering_engine::runtime::sim::{Rng, SimConfig};
 use corering_engine::runtime::{Fs, Host, LocalFuture, OpenMode};
 use corering_engine::{Durability, Engine, Error, Keyspace, Options, WriteOptions};
+use corering_simulator::harness::{Life, Plan, Summary, enumerate};
+use corering_simulator::{Rng, SimConfig};
 
 use crate::support::for_each_seed;
 

@@ -12,10 +12,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corering_engine::runtime::sim::harness::{Life, Plan, Summary, enumerate};
-use corering_engine::runtime::sim::{Rng, SimConfig};
 use corering_engine::runtime::{Executor, Host, LocalFuture};
 use corering_engine::{Client, Engine, Expiry, Keys, Keyspace, Kind, Options, ShardId, WriteOptions};
+use corering_simulator::harness::{Life, Plan, Summary, enumerate};
+use corering_simulator::{Rng, SimConfig};
 
 use crate::support::recovers_for_each_seed;
 

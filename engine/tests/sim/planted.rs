@@ -4,7 +4,7 @@
 //! the seeds of `make test`.
 
 use corering_engine::canary::{Canary, plant};
-use corering_engine::runtime::sim::harness::{run_seeds, seeds_asked};
+use corering_simulator::harness::{run_seeds, seeds_asked};
 
 use crate::consensus_faults::{damage, demotion, slow_disks, timeouts};
 use crate::{

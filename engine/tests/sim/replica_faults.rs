@@ -4,12 +4,12 @@
 use std::ops::Range;
 use std::path::Path;
 
-use corering_engine::consensus::Group as _;
+use corering_engine::format::mirror_file::MirrorFile;
 use corering_engine::format::superblock::Superblock;
-use corering_engine::mirror::MirrorFile;
+use corering_engine::raft::Group as _;
 use corering_engine::root::{SUPERBLOCK_FILE, behind_all_given_out};
-use corering_engine::runtime::sim::{CrashKind, Rng};
 use corering_engine::{Client, CommitTs, Error, Keyspace, WriteOptions};
+use corering_simulator::{CrashKind, Rng};
 
 use crate::joining::{Group3, MS, NODES, Shared, come_together, node, run_with, text};
 use crate::support::for_each_seed;

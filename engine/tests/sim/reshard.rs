@@ -10,10 +10,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use corering_engine::ring::{Ring, VNODES};
-use corering_engine::runtime::sim::SimConfig;
-use corering_engine::runtime::sim::harness::{Life, Plan, SEEDS_VARIABLE, Summary, enumerate};
 use corering_engine::runtime::{Host, LocalFuture};
 use corering_engine::{Durability, Engine, Keyspace, Options, ScanRange, WriteOptions};
+use corering_simulator::SimConfig;
+use corering_simulator::harness::{Life, Plan, SEEDS_VARIABLE, Summary, enumerate};
 
 use crate::support::recovers_for_each_seed;
 

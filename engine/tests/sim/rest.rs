@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use corering_engine::runtime::sim::{Disk, Sim, SimConfig};
 use corering_engine::{Compression, Durability, Engine, Keyspace, Options, WriteBatch, WriteOptions};
+use corering_simulator::{Disk, Sim, SimConfig};
 
 const KS: Keyspace = Keyspace::DEFAULT;
 const MB: u64 = 1 << 20;

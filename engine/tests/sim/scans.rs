@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use corering_engine::runtime::sim::Sim;
 use corering_engine::{Client, Durability, Engine, Keyspace, Options, Scan, ScanRange, WriteOptions};
+use corering_simulator::Sim;
 
 const KS: Keyspace = Keyspace::DEFAULT;
 const KEYS: u32 = 300;

@@ -1,7 +1,7 @@
 //! What a leader decides by itself, without elections or faults: which changes of members it takes, and when its log loses segments.
 
-use corering_engine::consensus::{Founding, Group, Member, Node, NodeOptions, Place, Refused};
-use corering_engine::runtime::sim::{Link, World};
+use corering_engine::raft::{Founding, Group, Member, Node, NodeOptions, Place, Refused};
+use corering_simulator::{Link, World};
 
 use crate::consensus::{CLUSTER, COPIES, MS, id, members, options};
 

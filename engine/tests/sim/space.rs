@@ -6,10 +6,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corering_engine::runtime::sim::harness::{run_seeds, seeds_asked};
-use corering_engine::runtime::sim::{CrashKind, Disk, Rng, Sim, SimConfig};
 use corering_engine::runtime::{Executor, Host};
 use corering_engine::{Compression, Durability, Engine, Error, Keyspace, Options, WriteOptions};
+use corering_simulator::harness::{run_seeds, seeds_asked};
+use corering_simulator::{CrashKind, Disk, Rng, Sim, SimConfig};
 
 const KS: Keyspace = Keyspace::DEFAULT;
 const CAPACITY: u64 = 24 << 20;

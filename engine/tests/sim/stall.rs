@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use corering_engine::runtime::sim::Sim;
 use corering_engine::{Durability, Engine, Error, Keyspace, Options, WriteOptions};
+use corering_simulator::Sim;
 use futures_lite::future;
 
 const KS: Keyspace = Keyspace::DEFAULT;

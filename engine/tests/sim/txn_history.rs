@@ -10,13 +10,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::course::{Player, Record};
-use corering_engine::runtime::sim::{CrashKind, Disk, Fault, FaultRule, Faults, Rng, Sim, SimConfig, When};
 use corering_engine::runtime::{Executor, Host};
 use corering_engine::{Durability, Engine, Keyspace, Options, ScanRange, TransactionOptions, WriteOptions};
 use corering_proof::txn::load::{Course, Doing, Judged, judge};
 use corering_proof::txn::{Outcome, Txn};
+use corering_simulator::{CrashKind, Disk, Fault, FaultRule, Faults, Rng, Sim, SimConfig, When};
 
+use crate::course::{Player, Record};
 use crate::support::for_each_seed;
 
 const CLIENTS: u32 = 6;

@@ -10,14 +10,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use corering_engine::format::batch::{Frames, HeaderAt, decode_header};
-use corering_engine::mirror::MirrorFile;
-use corering_engine::runtime::sim::harness::{Life, Plan, Summary, enumerate};
-use corering_engine::runtime::sim::{CrashKind, Rng, SimConfig};
+use corering_engine::format::mirror_file::MirrorFile;
 use corering_engine::runtime::{Fs, LocalFuture};
-
 use corering_engine::wal::stage::{SLOTS, find_slots, open_stage, stage_bytes};
 use corering_engine::wal::{FlushPlan, Known, Log, LogIdentity, Next, Room, SegmentDir, flush, recover};
 use corering_engine::{Lsn, ShardId};
+use corering_simulator::harness::{Life, Plan, Summary, enumerate};
+use corering_simulator::{CrashKind, Rng, SimConfig};
 
 use crate::support::recovers_for_each_seed;
 

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use corering_engine::runtime::sim::{Fault, FaultRule, Sim, When};
 use corering_engine::{
     Acquire, Durability, Engine, Error, Keyspace, LockError, Mode, NewSession, Options, Wait, WriteOptions,
 };
+use corering_simulator::{Fault, FaultRule, Sim, When};
 
 const LIVES: Duration = Duration::from_millis(300);
 /// Around the first look at the waits.

@@ -10,13 +10,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corering_engine::runtime::sim::harness::{Life, Plan, Summary, enumerate};
-use corering_engine::runtime::sim::{Rng, SimConfig};
 use corering_engine::runtime::{Host, LocalFuture};
 use corering_engine::{
     CommitTs, Durability, Engine, Error, Expiry, Keyspace, LockError, NewSession, Options, ScanRange, WatchEvent,
     WatchKeys, WatchOptions, What, WriteBatch, WriteOptions,
 };
+use corering_simulator::harness::{Life, Plan, Summary, enumerate};
+use corering_simulator::{Rng, SimConfig};
 
 use crate::support::for_each_seed;
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corering_engine::consensus::Term;
+use corering_engine::raft::Term;
 use corering_engine::runtime::Executor;
 use corering_engine::{Client, Expiry, Keyspace, WriteOptions};
 use parking_lot::Mutex;

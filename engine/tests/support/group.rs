@@ -8,8 +8,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use corering_engine::canary::{Canary, planted};
-use corering_engine::consensus::{CopyId, Event, Group, Hold, Index, Members, Place, Refused, Status, Term};
 use corering_engine::pending::{Completer, Pending, pending};
+use corering_engine::raft::{CopyId, Event, Group, Hold, Index, Members, Place, Refused, Status, Term};
 use corering_engine::runtime::peers::{Arrived, NodeId, Peers};
 use corering_engine::runtime::{
     AlignedBuf, BLOCK, Executor, File, Fs, Host, IoBuf, IoOp, LocalFuture, OpenMode, TaskClass,

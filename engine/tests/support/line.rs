@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use corering_engine::runtime::chunks::{CHUNK_LEN_MAX, Chunks};
 use corering_engine::runtime::peers::NodeId;
-use corering_engine::runtime::sim::World;
 use corering_engine::runtime::{Executor, LocalFuture};
+use corering_simulator::World;
 
 /// Chunks that may be under way.
 const AHEAD: usize = 4;

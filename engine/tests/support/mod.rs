@@ -16,7 +16,7 @@ use std::sync::Arc;
 use corering_engine::Error;
 use corering_engine::check::check_on;
 use corering_engine::runtime::Host;
-use corering_engine::runtime::sim::harness::{SEEDS_VARIABLE, Summary, run_seeds, seeds_asked};
+use corering_simulator::harness::{SEEDS_VARIABLE, Summary, run_seeds, seeds_asked};
 
 /// What a crash left must be no damage to the check, as it is none to an opening: but for a torn copy of a root record, which
 /// cannot be told from a damaged one.

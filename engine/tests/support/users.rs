@@ -6,12 +6,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use corering_engine::runtime::Executor;
-use corering_engine::runtime::sim::{Rng, Sim};
 use corering_engine::{
     Acquire, Client, Collection, CommitTs, Direction, Durability, Engine, Error, Expiry, Guard, Keys, Keyspace, Kind,
     LockHandle, Mode, NewSession, PagesOf, SessionKey, TransactionOptions, View, Wait, WatchKeys, WatchOptions, What,
     WriteBatch, WriteOptions,
 };
+use corering_simulator::{Rng, Sim};
 
 const KS: Keyspace = Keyspace::DEFAULT;
 const LISTS: u64 = 2;

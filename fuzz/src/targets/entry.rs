@@ -1,8 +1,8 @@
 //! `format/entry.rs`: entries of the Raft log, and lists of members.
 
-use corering_engine::consensus::Term;
-use corering_engine::format::entry::{entry_len, put_config, put_entry, read_config, read_entry};
 use corering_engine::format::le::Reader;
+use corering_engine::raft::Term;
+use corering_engine::raft::format::entry::{entry_len, put_config, put_entry, read_config, read_entry};
 
 use crate::round_trip;
 

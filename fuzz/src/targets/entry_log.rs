@@ -1,6 +1,6 @@
 //! `format/entry_log.rs`: segment headers and batches of the Raft log.
 
-use corering_engine::format::entry_log::{Batch, EntrySegment};
+use corering_engine::raft::format::entry_log::{Batch, EntrySegment};
 use corering_engine::runtime::BLOCK;
 
 use crate::{round_trip, seal};

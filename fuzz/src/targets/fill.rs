@@ -1,6 +1,6 @@
 //! `format/fill.rs`: the messages of a snapshot transfer.
 
-use corering_engine::format::fill::{Answer, Plan, Request};
+use corering_engine::replication::format::fill::{Answer, Plan, Request};
 
 use crate::round_trip;
 

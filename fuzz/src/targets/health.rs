@@ -1,6 +1,6 @@
 //! `format/health.rs`: health reports between replicas.
 
-use corering_engine::format::health::HealthReport;
+use corering_engine::replication::format::health::HealthReport;
 
 use crate::{round_trip, seal};
 

@@ -1,6 +1,6 @@
 //! `format/member.rs`: the ballot and the members that a replica has stored.
 
-use corering_engine::format::member::MemberRecord;
+use corering_engine::raft::format::member::MemberRecord;
 
 use crate::round_trip;
 

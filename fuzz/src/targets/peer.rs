@@ -1,6 +1,6 @@
 //! `format/peer.rs`: frames between replicas.
 
-use corering_engine::format::peer::Frame;
+use corering_engine::raft::format::peer::Frame;
 
 use crate::{round_trip, seal};
 

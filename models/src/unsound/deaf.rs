@@ -1,8 +1,8 @@
 //! A condition whose waiters are never notified, and a number whose change wakes nobody.
 
-#[path = "../../../engine/src/crowd.rs"]
+#[path = "../../../engine/base/src/crowd.rs"]
 pub mod crowd;
-#[path = "../../../engine/src/pending.rs"]
+#[path = "../../../engine/base/src/pending.rs"]
 pub mod pending;
 
 mod sync {

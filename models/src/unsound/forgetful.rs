@@ -1,8 +1,8 @@
 //! A waker that is never there when it is wanted: every wake-up is lost.
 
-#[path = "../../../engine/src/event.rs"]
+#[path = "../../../engine/base/src/event.rs"]
 pub mod event;
-#[path = "../../../engine/src/mailbox.rs"]
+#[path = "../../../engine/base/src/mailbox.rs"]
 pub mod mailbox;
 
 mod sync {

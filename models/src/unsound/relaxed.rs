@@ -1,10 +1,10 @@
 //! Every atomic is relaxed, whatever was asked for, and a fence is none.
 
-#[path = "../../../engine/src/event.rs"]
+#[path = "../../../engine/base/src/event.rs"]
 pub mod event;
 #[path = "../../../engine/src/shard/mark.rs"]
 pub mod mark;
-#[path = "../../../engine/src/runtime/glommio/sleep.rs"]
+#[path = "../../../engine/runtime/src/glommio/sleep.rs"]
 pub mod sleep;
 #[path = "../../../engine/src/shard/turn.rs"]
 pub mod turn;

@@ -1,10 +1,10 @@
 //! Flags that are never seen set.
 
-#[path = "../../../engine/src/event.rs"]
+#[path = "../../../engine/base/src/event.rs"]
 pub mod event;
 #[path = "../../../engine/src/shard/inbox.rs"]
 pub mod inbox;
-#[path = "../../../engine/src/queue.rs"]
+#[path = "../../../engine/base/src/queue.rs"]
 pub mod queue;
 
 mod sync {

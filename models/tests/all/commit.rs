@@ -6,8 +6,8 @@
 
 use std::collections::BTreeSet;
 
-use corering_engine::txn::fate::{Part, Unsettled, decide};
-use corering_engine::{CommitTs, ShardId};
+use corering_base::ids::{CommitTs, ShardId};
+use corering_txn::fate::{Part, Unsettled, decide};
 use stateright::{Checker, Model, Property};
 
 const SOUND: &str = "whole or absent, in each shard's order, and what was seen stays";

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use corering_engine::runtime::sim::{Disk, Rng, Sim, SimConfig};
 use corering_engine::{
     Acquire, Client, CommitTs, Durability, Engine, Error, Expiry, Fate, FencingToken, Keyspace, Mode, NewSession,
     Options, ScanRange, SessionId, SessionInfo, TransactionId, TransactionOptions, Wait, WriteOptions,
 };
+use corering_simulator::{Disk, Rng, Sim, SimConfig};
 
 use crate::support::text;
 

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use corering_engine::runtime::sim::CrashKind;
 use corering_engine::{CommitTs, Keyspace, WatchEvent, What};
+use corering_simulator::CrashKind;
 
 use super::model::number_of;
 

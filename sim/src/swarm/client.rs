@@ -17,11 +17,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use corering_engine::runtime::Executor;
-use corering_engine::runtime::sim::Rng;
 use corering_engine::{
     Client, CommitTs, Durability, Engine, Error, Expiry, Keyspace, Pending, SessionKey, Snapshot, TxNumber, Value,
     Watch, WriteOptions,
 };
+use corering_simulator::Rng;
 
 use super::mix::Act;
 use super::model::{Content, State, View, WriteId};

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use corering_engine::Value;
-use corering_engine::runtime::sim::CrashKind;
+use corering_simulator::CrashKind;
 
 /// What only grows: how far it must have come.
 #[derive(Clone, Copy, Default, Debug)]

@@ -9,7 +9,7 @@ use corering_engine::Error;
 use corering_engine::check::check_on;
 use corering_engine::format::batch::{BATCH_HEADER_LEN, HeaderAt, decode_header};
 use corering_engine::runtime::BLOCK;
-use corering_engine::runtime::sim::{Disk, Rng, Sim};
+use corering_simulator::{Disk, Rng, Sim};
 
 use super::world::World;
 use super::{Slot, close, open_once, verify};

@@ -9,8 +9,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use corering_engine::runtime::sim::CrashKind;
 use corering_engine::{FencingToken, Hold, LockInfo, LockLost, Mode, SessionId, SessionKey};
+use corering_simulator::CrashKind;
 
 /// The last is a semaphore, mostly.
 pub const NAMES: [&[u8]; 4] = [b"lock:a", b"lock:b", b"{0}:lock", b"permits"];

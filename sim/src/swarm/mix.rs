@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use corering_engine::runtime::sim::{Fault, FaultRow, FaultRule, Faults, Rng, SimConfig, When, faults};
 use corering_engine::{Durability, MEMTABLE_BYTES_MIN, Options, SEGMENT_BYTES_MIN};
+use corering_simulator::{Fault, FaultRow, FaultRule, Faults, Rng, SimConfig, When, faults};
 
 /// What a client may do next.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -22,8 +22,8 @@ use std::time::Duration;
 
 use corering_engine::check::check_on;
 use corering_engine::runtime::Host;
-use corering_engine::runtime::sim::{CrashKind, Disk, FaultRule, Phase, Rng, Sim, Stop};
 use corering_engine::{Engine, Error, Keyspace, Options, ScanRange, ShardId};
+use corering_simulator::{CrashKind, Disk, FaultRule, Phase, Rng, Sim, Stop};
 
 use self::changes::Changes;
 use self::client::Hands;

@@ -11,8 +11,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use corering_engine::runtime::sim::CrashKind;
 use corering_engine::{CommitTs, Expiry, Keyspace, Value};
+use corering_simulator::CrashKind;
 
 /// What a key holds.
 #[derive(Clone, PartialEq, Debug)]

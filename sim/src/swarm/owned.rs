@@ -7,8 +7,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use corering_engine::runtime::sim::CrashKind;
 use corering_engine::{Keyspace, Made, SessionId, Value};
+use corering_simulator::CrashKind;
 
 use super::locks::Locks;
 use super::model::number_of;

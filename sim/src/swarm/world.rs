@@ -6,8 +6,8 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use corering_engine::runtime::sim::{CrashKind, Fault, Sim};
 use corering_engine::{CommitTs, Engine, Error, Expiry, Keyspace, LockLost, TxError};
+use corering_simulator::{CrashKind, Fault, Sim};
 
 use super::changes::{Changes, Key};
 use super::counters::{Counter, Register};

@@ -1,8 +1,8 @@
 //! Proof that the simulation can fail: mistakes planted in the engine, each of which its ordinary seeds must find.
 
 use corering_engine::canary::{Canary, plant};
-use corering_engine::runtime::sim::harness::run_seeds;
 use corering_sim::scenario;
+use corering_simulator::harness::run_seeds;
 
 /// The seeds that `make test` runs anyway, and through which scenarios: all of them through one, then through the next. Races of leases
 /// come first, for mistakes that need one. A script that dies at each of its points takes as long as hundreds of seeds of the swarm, so

@@ -1,8 +1,8 @@
 //! Each script dies at a part of its points; `make sim` at all of them.
 
-use corering_engine::runtime::sim::harness::run_seeds;
 use corering_sim::account::Account;
 use corering_sim::crashes::{SCRIPTS, run};
+use corering_simulator::harness::run_seeds;
 
 #[test]
 fn every_script_survives_every_death() {

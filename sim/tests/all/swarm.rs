@@ -1,7 +1,7 @@
 //! A few hundred seeds of the swarm, and that a seed does the same in every build.
 
-use corering_engine::runtime::sim::harness::seeds_asked;
 use corering_sim::scenario::{find, pins_hold, run_range};
+use corering_simulator::harness::seeds_asked;
 
 #[test]
 fn every_answer_agrees_with_the_model_in_every_life() {

@@ -9,7 +9,7 @@ pub mod process;
 
 use std::sync::Arc;
 
-use corering_engine::consensus::{Group as _, Member, Status};
+use corering_engine::raft::{Group as _, Member, Status};
 use serde_json::{Value, json};
 
 pub use self::effects::{Cuttable, Slowable};

@@ -11,16 +11,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, Expiry, Keyspace, ShardId};
+use corering_base::options::{BATCH_BYTES_MAX, Durability};
+use corering_base::pending::Pending;
+use corering_lsm::range::Range;
+use corering_txn::lock::Guard;
+use corering_txn::{TxError, TxLife, TxNumber};
+
 use super::commit::{Attempted, Check};
 use super::{Client, Snapshot, WriteOptions};
-use crate::error::{Error, Result};
-use crate::ids::{CommitTs, Expiry, Keyspace, ShardId};
-use crate::lock::Guard;
-use crate::options::{BATCH_BYTES_MAX, Durability};
-use crate::pending::Pending;
 use crate::shard::tx::TxWrite;
-use crate::table::range::Range;
-use crate::txn::{TxError, TxLife, TxNumber};
 
 /// Keys and ranges that a transaction may have read, so that its commit is quick.
 const READS_MAX: usize = 1 << 20;
@@ -190,7 +191,7 @@ impl Transaction {
     /// The commit takes effect only if this token holds its lock at that moment.
     pub fn guard(&mut self, guard: Guard) -> Result<()> {
         self.check()?;
-        crate::lock::check_name(&guard.name)?;
+        corering_txn::lock::check_name(&guard.name)?;
         at_most("guards", self.guards.len() + 1, GUARDS_MAX)?;
         self.guards.push(guard);
         Ok(())

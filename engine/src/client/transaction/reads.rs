@@ -4,18 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
+use corering_base::error::Result;
+use corering_base::ids::{Expiry, Keyspace};
+use corering_base::pending::{Helper, Pending, pending};
+use corering_base::value::{Entry, Value};
+use corering_lsm::merge::Direction;
+use corering_lsm::range::Range;
+use corering_txn::TxError;
+
 use super::{Key, READ_BYTES_MAX, READS_MAX, Transaction, at_most};
 use crate::client::write::submit;
 use crate::client::{ScanRange, Snapshot};
-use crate::error::Result;
-use crate::ids::{Expiry, Keyspace};
-use crate::pending::{Helper, Pending, pending};
 use crate::shard::Request;
 use crate::shard::tx::{TxWrite, check_sizes};
-use crate::table::merge::Direction;
-use crate::table::range::Range;
-use crate::txn::TxError;
-use crate::value::{Entry, Value};
 
 impl Transaction {
     /// The value of `key`, own writes included.

@@ -1,9 +1,10 @@
 //! Places in a transaction to which its writes can be taken back.
 
+use corering_base::error::{Error, Result};
+use corering_txn::TxError;
+
 use super::{Key, SAVEPOINTS_MAX, Savepoint, Transaction, Undo, at_most};
-use crate::error::{Error, Result};
 use crate::shard::tx::TxWrite;
-use crate::txn::TxError;
 
 pub(super) fn undo_bytes(key: &Key, before: Option<&TxWrite>) -> usize {
     key.1.len() + before.map_or(0, |before| before.bytes(&key.1))

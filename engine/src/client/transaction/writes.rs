@@ -1,13 +1,14 @@
 //! What a transaction writes: kept here until it commits.
 
+use corering_base::error::{Error, Result};
+use corering_base::ids::{Expiry, Keyspace, Kind};
+use corering_base::value::Condition;
+use corering_txn::TxError;
+use corering_txn::lock::SessionKey;
+
 use super::savepoints::undo_bytes;
 use super::{Transaction, WRITE_BYTES_MAX, at_most};
-use crate::error::{Error, Result};
-use crate::ids::{Expiry, Keyspace, Kind};
-use crate::lock::SessionKey;
 use crate::shard::tx::{TxWrite, check_sizes};
-use crate::txn::TxError;
-use crate::value::Condition;
 
 impl Transaction {
     pub fn put(&mut self, keyspace: Keyspace, key: &[u8], value: &[u8]) -> Result<()> {

@@ -1,13 +1,14 @@
 //! The shard's log as it becomes durable, in its own files or in the journal: who is answered, and what a failure ends.
 
+use corering_base::ids::{CommitTs, Lsn};
+use corering_format::cut::CutWriter;
+use corering_format::journal::RecordWriter;
+use corering_wal::flush::FlushError;
+use corering_wal::{FlushPlan, Next};
+
 use super::ShardCore;
-use crate::format::cut::CutWriter;
-use crate::format::journal::RecordWriter;
-use crate::ids::{CommitTs, Lsn};
 use crate::shard::line::Sleepers;
 use crate::shard::stages::By;
-use crate::wal::flush::FlushError;
-use crate::wal::{FlushPlan, Next};
 
 impl ShardCore {
     /// The next flush, if there is something to write or sync.

@@ -13,6 +13,24 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use corering_base::crowd::Wakes;
+use corering_base::error::{Error, Poisoned, Result, Stage};
+use corering_base::ids::{CommitTs, Lsn, ShardId};
+use corering_base::options::Durability;
+use corering_base::ring::Ring;
+use corering_format::block::Op;
+use corering_format::fate::FATES;
+use corering_format::record::OpRef;
+use corering_lsm::collection::recent::{Recent, Ticket};
+use corering_lsm::read_state::ReadState;
+use corering_lsm::table_set::TableSet;
+use corering_lsm::{MemWriter, Order, Tally};
+use corering_runtime::Clock;
+use corering_txn::TxError;
+use corering_txn::key_locks::{Grant, KeyLocks, TxNumber};
+use corering_txn::timestamps::Timestamps;
+use corering_wal::{Log, Room, Wants};
+
 use super::ephemeral::Ephemerals;
 use super::gate::GateNews;
 use super::line::{Bystander, Need, Place, Sleepers, Waiter};
@@ -24,23 +42,6 @@ use super::stages::Stages;
 use super::tx::{Tx, TxPart, TxWorld};
 use super::view::ShardView;
 use super::write_set::WriteSet;
-use crate::collection::recent::{Recent, Ticket};
-use crate::crowd::Wakes;
-use crate::error::{Error, Poisoned, Result, Stage};
-use crate::format::block::Op;
-use crate::format::fate::FATES;
-use crate::format::record::OpRef;
-use crate::ids::{CommitTs, Lsn, ShardId};
-use crate::options::Durability;
-use crate::ring::Ring;
-use crate::runtime::Clock;
-use crate::table::read_state::ReadState;
-use crate::table::table_set::TableSet;
-use crate::table::{MemWriter, Order, Tally};
-use crate::txn::TxError;
-use crate::txn::key_locks::{Grant, KeyLocks, TxNumber};
-use crate::txn::timestamps::Timestamps;
-use crate::wal::{Log, Room, Wants};
 use crate::watch::feed::Feed;
 use crate::watch::follow::{Follower, Report};
 use crate::watch::hub::Hub;
@@ -566,6 +567,6 @@ pub(super) fn room_of<'a>(mut ops: impl Iterator<Item = OpRef<'a>>) -> Room {
     if frees { Room::Reserve } else { Room::Ordinary }
 }
 
-fn plain_reply(reply: crate::pending::Completer<()>) -> Reply {
+fn plain_reply(reply: corering_base::pending::Completer<()>) -> Reply {
     Reply::to(reply, |done| done.map(drop))
 }

@@ -1,19 +1,21 @@
 //! Writes: into a record of the log, into memory, and into the line of those who wait for the disk.
 
+use corering_base::error::Error;
+use corering_base::ids::{CommitTs, ShardId};
+use corering_base::options::Durability;
+use corering_format::block::Op;
+use corering_format::ephemeral::EPHEMERALS;
+use corering_format::record;
+use corering_format::record::{ALONE, OpRef};
+use corering_lsm::{NewVersion, insert_all};
+use corering_wal::{Appended, Refused, Room};
+
 use super::{IDLE_WRITE_NS, ShardCore, Unwritten, room_of};
-use crate::error::Error;
-use crate::format::block::Op;
-use crate::format::ephemeral::EPHEMERALS;
-use crate::format::record::{self, ALONE, OpRef};
-use crate::ids::{CommitTs, ShardId};
-use crate::options::Durability;
 use crate::shard::ephemeral::names_owners;
 use crate::shard::line::Need;
 use crate::shard::look::Look;
 use crate::shard::request::Reply;
 use crate::shard::stages::{self, SAMPLED};
-use crate::table::{NewVersion, insert_all};
-use crate::wal::{Appended, Refused, Room};
 use crate::write_batch::{Bound, Goes};
 
 /// A record that is in the log.

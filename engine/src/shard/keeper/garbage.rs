@@ -10,14 +10,15 @@
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
-use crate::canary::{Canary, planted};
-use crate::error::Result;
-use crate::format::page::{Generation, PAGES, generation_of, parse_page_key};
-use crate::ids::{CommitTs, Keyspace, Kind};
+use corering_base::canary::{Canary, planted};
+use corering_base::error::Result;
+use corering_base::ids::{CommitTs, Keyspace, Kind};
+use corering_format::page::{Generation, PAGES, generation_of, parse_page_key};
+use corering_lsm::Lookup;
+use corering_lsm::shelf::Shelf;
+use corering_lsm::table_set::TableSet;
+
 use crate::shard::view::ShardView;
-use crate::table::Lookup;
-use crate::table::shelf::Shelf;
-use crate::table::table_set::TableSet;
 
 pub struct LivePages<'a> {
     /// `None`: everything is in tables.
@@ -92,14 +93,15 @@ impl<'a> LivePages<'a> {
 mod tests {
     use std::time::Duration;
 
+    use corering_base::error::Error;
+    use corering_base::ids::Expiry;
+    use corering_base::options::Options;
+    use corering_lsm::collection::{Collection, PagesOf};
+    use corering_simulator::Sim;
+
     use super::*;
     use crate::WriteOptions;
-    use crate::collection::{Collection, PagesOf};
     use crate::engine::Engine;
-    use crate::error::Error;
-    use crate::ids::Expiry;
-    use crate::options::Options;
-    use crate::runtime::sim::Sim;
 
     const KS: Keyspace = Keyspace(0);
     const KEY: &[u8] = b"session";
@@ -138,7 +140,7 @@ mod tests {
                 client.merge().await.unwrap();
             }
             let entries = client.look(KEY, |look| {
-                let value = crate::collection::View::value(look, KS, KEY).unwrap().expect("it expires later");
+                let value = corering_lsm::collection::View::value(look, KS, KEY).unwrap().expect("it expires later");
                 let pages = PagesOf::new(look, KS, KEY, value.bytes);
                 let tree = Collection::open(value.bytes, &pages).unwrap().tree(0).unwrap();
                 (0..ENTRIES).filter(|at| tree.at(*at).is_ok_and(|entry| entry.is_some())).count()

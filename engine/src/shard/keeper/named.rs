@@ -3,13 +3,14 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use crate::error::{Error, Result};
-use crate::format::manifest::{Manifest, TableMeta};
-use crate::ids::ShardId;
-use crate::layout::{ShardPaths, parse_table_name};
-use crate::runtime::Fs;
+use corering_base::error::{Error, Result};
+use corering_base::ids::ShardId;
+use corering_base::layout::{ShardPaths, parse_table_name};
+use corering_format::manifest::{Manifest, TableMeta};
+use corering_lsm::table_set::{Run, TableSet};
+use corering_runtime::Fs;
+
 use crate::shard::recover::Home;
-use crate::table::table_set::{Run, TableSet};
 
 pub(super) fn decode_manifest(home: &Home, shard: ShardId, bytes: &[u8]) -> Result<Manifest> {
     let shown = home.fs.root().join(ShardPaths::of(shard).manifest);

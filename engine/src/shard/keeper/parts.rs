@@ -7,18 +7,19 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use corering_base::error::Result;
+use corering_base::ids::{CommitTs, Keyspace, Lsn};
+use corering_format::manifest::Manifest;
+use corering_format::placement::placed_by;
+use corering_lsm::compaction::{Extent, Job, Retention};
+use corering_lsm::gap::gap_runs;
+use corering_lsm::source::Source;
+use corering_lsm::table_set::{Run, TableSet};
+use corering_lsm::{Progress, Tell};
+use corering_runtime::Executor;
+
 use super::room::DiskRoom;
 use super::{Keeper, RunOrder, WrittenRun};
-use crate::error::Result;
-use crate::format::manifest::Manifest;
-use crate::format::placement::placed_by;
-use crate::ids::{CommitTs, Keyspace, Lsn};
-use crate::runtime::Executor;
-use crate::table::compaction::{Extent, Job, Retention};
-use crate::table::gap::gap_runs;
-use crate::table::source::Source;
-use crate::table::table_set::{Run, TableSet};
-use crate::table::{Progress, Tell};
 
 /// A merge with parts left.
 pub(super) struct Parts {
@@ -110,7 +111,7 @@ impl Keeper {
     }
 
     /// What has expired by this time has expired for every reader.
-    pub fn expiry_horizon(&self) -> crate::now::Now {
+    pub fn expiry_horizon(&self) -> corering_base::now::Now {
         let serving = self.serving();
         serving.snapshots.expiry_horizon(serving.clock.now())
     }

@@ -3,11 +3,12 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use corering_format::manifest::TableMeta;
+use corering_lsm::table_set::Run;
+use corering_runtime::{Executor, IoOp, OpenMode, off_core};
+
 use super::Keeper;
-use crate::format::manifest::TableMeta;
-use crate::runtime::{Executor, IoOp, OpenMode, off_core};
 use crate::shard::pace::Pace;
-use crate::table::table_set::Run;
 
 /// Bytes of a file that is removed which are freed at a time: on a file system that tells the disk what is free, 64 MiB hold up durable writes
 /// for 50 ms and more.

@@ -3,20 +3,21 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use corering_base::error::Result;
+use corering_base::ids::{CommitTs, Keyspace, Lsn, ShardId};
+use corering_base::now::Now;
+use corering_base::ring::Ring;
+use corering_format::manifest::{Manifest, TableMeta};
+use corering_format::placement::placed_by;
+use corering_lsm::Memtable;
+use corering_lsm::compaction::{Job, Retention};
+use corering_lsm::gap::gap_runs;
+use corering_lsm::source::Source;
+use corering_lsm::table_set::{Run, TableSet};
+use corering_runtime::Executor;
+
 use super::named::open_run;
 use super::{Keeper, Keeps, RunOrder};
-use crate::error::Result;
-use crate::format::manifest::{Manifest, TableMeta};
-use crate::format::placement::placed_by;
-use crate::ids::{CommitTs, Keyspace, Lsn, ShardId};
-use crate::now::Now;
-use crate::ring::Ring;
-use crate::runtime::Executor;
-use crate::table::Memtable;
-use crate::table::compaction::{Job, Retention};
-use crate::table::gap::gap_runs;
-use crate::table::source::Source;
-use crate::table::table_set::{Run, TableSet};
 
 /// What a change of the shard count asks of a shard that does not serve.
 impl Keeper {

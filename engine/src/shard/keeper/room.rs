@@ -6,11 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use corering_base::ids::ShardId;
+use corering_lsm::compaction::TABLE_BYTES;
+use corering_runtime::{DiskSpace, Fs};
 use parking_lot::Mutex;
-
-use crate::ids::ShardId;
-use crate::runtime::{DiskSpace, Fs};
-use crate::table::compaction::TABLE_BYTES;
 
 /// One part in so many of the disk is kept for merges.
 const KEPT: u64 = 32;

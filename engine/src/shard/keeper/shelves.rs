@@ -6,10 +6,11 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
+use corering_lsm::shelf::Allowance;
+use corering_lsm::table_set::TableSet;
+use corering_runtime::{Executor, off_core};
+
 use super::Keeper;
-use crate::runtime::{Executor, off_core};
-use crate::table::shelf::Allowance;
-use crate::table::table_set::TableSet;
 
 /// Shelves with about so many bytes are thinned before other tasks run.
 const BYTES_A_STEP: u64 = 16 << 20;

@@ -8,26 +8,27 @@ mod turns;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use corering_base::canary::{Canary, planted};
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, Expiry, FencingToken, Kind, SessionId};
+use corering_base::options::Durability;
+use corering_base::pending::Completer;
+use corering_format::block::Op;
+use corering_format::hold::{HOLDS, StoredHold, hold_key};
+use corering_format::record::OpRef;
+use corering_txn::lock::line::WaiterId;
+use corering_txn::lock::look::Page;
+use corering_txn::lock::sessions::Sessions;
+use corering_txn::lock::table::{Ask, Decision, LockId, LockTable, NewHold, Release, Wanted};
+use corering_txn::lock::{AskId, Grant, Guard, LOCK_NAME_MAX, LockError, WAITERS_MAX};
+use corering_wal::Room;
+
 use super::core::{ShardCore, Stalled, Unwritten};
 use super::line::{Need, Place};
 use super::lock_counts::LockCounts;
 use super::lock_request::{LockRequest, Released, Wait};
 use super::request::Reply;
 use super::waits::Waits;
-use crate::canary::{Canary, planted};
-use crate::error::{Error, Result};
-use crate::format::block::Op;
-use crate::format::hold::{HOLDS, StoredHold, hold_key};
-use crate::format::record::OpRef;
-use crate::ids::{CommitTs, Expiry, FencingToken, Kind, SessionId};
-use crate::lock::line::WaiterId;
-use crate::lock::look::Page;
-use crate::lock::sessions::Sessions;
-use crate::lock::table::{Ask, Decision, LockId, LockTable, NewHold, Release, Wanted};
-use crate::lock::{AskId, Grant, Guard, LOCK_NAME_MAX, LockError, Mode, WAITERS_MAX};
-use crate::options::Durability;
-use crate::pending::Completer;
-use crate::wal::Room;
 
 /// The largest record that one step on a lock logs.
 const RECORD_MAX: usize = 256 + LOCK_NAME_MAX;

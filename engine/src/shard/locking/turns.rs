@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
+use corering_base::ids::SessionId;
+use corering_base::options::Durability;
+use corering_txn::lock::LockError;
+use corering_txn::lock::sessions::LockLost;
+use corering_txn::lock::table::{Due, LockId};
+use corering_wal::Room;
+
 use super::{RECORD_MAX, STEP_MAX};
-use crate::ids::SessionId;
-use crate::lock::LockError;
-use crate::lock::sessions::LockLost;
-use crate::lock::table::{Due, LockId};
-use crate::options::Durability;
 use crate::shard::core::{ShardCore, Unwritten};
 use crate::shard::request::Reply;
-use crate::wal::Room;
 
 impl ShardCore {
     pub(super) fn serve_line(&mut self, place: LockId) {

@@ -4,14 +4,14 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use corering_engine::Error;
-use corering_engine::consensus::store::Store;
-use corering_engine::consensus::{Founding, Group, Node, Place};
-use corering_engine::format::entry_log::{Batch, EntrySegment};
-use corering_engine::format::member::MemberRecord;
+use corering_engine::format::mirror_file::MirrorFile;
 use corering_engine::layout::{ENTRIES_DIR, MEMBER_FILE, parse_segment_name};
-use corering_engine::mirror::MirrorFile;
+use corering_engine::raft::format::entry_log::{Batch, EntrySegment};
+use corering_engine::raft::format::member::MemberRecord;
+use corering_engine::raft::store::Store;
+use corering_engine::raft::{Founding, Group, Node, Place};
 use corering_engine::runtime::BLOCK;
-use corering_engine::runtime::sim::{CrashKind, Link, Rng, Sim, World};
+use corering_simulator::{CrashKind, Link, Rng, Sim, World};
 
 use super::{await_commit_after, committed_term, run_until, setup, with_group};
 use crate::consensus::{CLUSTER, Group3, MS, begin, id, members, options, run_for};

@@ -2,8 +2,8 @@
 //!
 //! This runs on the state machine alone, since the window is a single message.
 
-use corering_engine::consensus::raft::{Ballot, Config, Entry, Log, Message, Payload, Raft, Start, Times};
-use corering_engine::consensus::{CopyId, Index, Member, Members, Place};
+use corering_engine::raft::protocol::{Ballot, Config, Entry, Log, Message, Payload, Raft, Start, Times};
+use corering_engine::raft::{CopyId, Index, Member, Members, Place};
 use corering_engine::runtime::peers::NodeId;
 
 use crate::consensus::options;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use corering_engine::runtime::sim::CrashKind;
+use corering_simulator::CrashKind;
 
 use super::{await_commit_after, committed_term, run_until, run_without_election, setup, with_group};
 use crate::consensus::{MS, crash};

@@ -3,9 +3,9 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use corering_engine::consensus::Group;
+use corering_engine::raft::Group;
 use corering_engine::runtime::peers::NodeId;
-use corering_engine::runtime::sim::{CrashKind, Rng};
+use corering_simulator::{CrashKind, Rng};
 
 use super::{await_commit_after, committed_term, run_until, run_without_election, setup, with_group};
 use crate::consensus::{Group3, MS, crash, id, run_for};

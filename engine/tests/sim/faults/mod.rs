@@ -12,14 +12,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corering_engine::runtime::sim::harness::seeds_asked;
-use corering_engine::runtime::sim::{
-    CrashKind, Disk, Fault, FaultRow, FaultRule, Faults, Rng, Sim, SimConfig, When, faults,
-};
 use corering_engine::runtime::{DurableWay, Host};
 use corering_engine::{
     Acquire, Durability, Engine, Error, Keyspace, LockHandle, Mode, NewSession, Options, ScanRange, Wait, WriteOptions,
 };
+use corering_simulator::harness::seeds_asked;
+use corering_simulator::{CrashKind, Disk, Fault, FaultRow, FaultRule, Faults, Rng, Sim, SimConfig, When, faults};
 
 use crate::support::for_each_seed;
 

@@ -1,0 +1,25 @@
+//! The types that all of Corering's crates share: identifiers, errors, options, values, the hash
+//! ring, the directory layout, and the primitives with which threads wake each other.
+//!
+//! Does not: perform I/O, read a clock, or know any on-disk format.
+
+#![deny(unsafe_code)]
+
+pub mod canary;
+pub mod crowd;
+pub mod error;
+pub mod event;
+pub mod ids;
+pub mod layout;
+pub mod lock_error;
+pub mod lock_mode;
+pub mod mailbox;
+pub mod now;
+pub mod options;
+pub mod pending;
+pub mod prefetch;
+pub mod queue;
+pub mod ring;
+pub mod sync;
+pub mod tx_error;
+pub mod value;

@@ -1,0 +1,343 @@
+//! A cut: what a leader's shards committed since the one before. It travels in entries of the group's log, all of it in one as a rule, else in pieces.
+//!
+//! ```text
+//!  an entry of the log:
+//!  0         1       2   8
+//!  | version | piece | 0 | bytes of the cut ...
+//!
+//!  a cut, its pieces put together:
+//!  0         8          16         23      24
+//!  | through | reserved | clock_ms | backs | set-backs: `backs` pairs (set_backs.rs) ... | commits ...
+//!
+//!  a commit:
+//!  0     4          8           16
+//!  | len | op_count | commit_ts | ops: len bytes (record.rs) ...
+//! ```
+//!
+//! `piece` is 1 for the first piece, 2 for the last, and 3 for a cut that is whole. A first piece ends what came before it without a last one: its leader
+//! died in between, and nothing of that cut has happened. Where a log begins with a later piece, tables have that cut.
+//!
+//! A cut has every commit up to `through`, of all shards, that no cut before it has. It knows neither shards nor positions, so that each copy can
+//! have a number of shards of its own. The commits of one shard stand in their order, one shard behind the other; a commit over several shards comes once
+//! for each of them, with the same number.
+//!
+//! Whoever leads next gives out numbers behind `reserved`. `clock_ms` and the set-backs are the moment by which the leader judged
+//! expiries. The log has checksums; there is none here.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use corering_base::ids::CommitTs;
+use corering_base::now::Now;
+
+use super::damage::Damage;
+use super::le::{fixed_u32, fixed_u64, is_zero};
+use super::record::{RecordKind, RecordRef};
+use super::set_backs::{self, PAIR_LEN};
+
+const VERSION: Range<usize> = 0..1;
+const PIECE: Range<usize> = VERSION.end..VERSION.end + 1;
+const PIECE_HEADER_LEN: usize = PIECE.end + 6;
+
+const THROUGH: Range<usize> = 0..8;
+const RESERVED: Range<usize> = THROUGH.end..THROUGH.end + 8;
+const CLOCK_MS: Range<usize> = RESERVED.end..RESERVED.end + 8;
+/// The highest byte of the former.
+const BACKS: usize = CLOCK_MS.end - 1;
+const CLOCK_MS_MAX: u64 = u64::MAX >> 8;
+const CUT_HEADER_LEN: usize = CLOCK_MS.end;
+
+const LEN: Range<usize> = 0..4;
+const OP_COUNT: Range<usize> = LEN.end..LEN.end + 4;
+const COMMIT_TS: Range<usize> = OP_COUNT.end..OP_COUNT.end + 8;
+const COMMIT_HEADER_LEN: usize = COMMIT_TS.end;
+
+const _: () = assert!(PIECE_HEADER_LEN == 8 && CUT_HEADER_LEN == 24 && COMMIT_HEADER_LEN == 16);
+
+const VERSION_NOW: u8 = 1;
+const FIRST: u8 = 1;
+const LAST: u8 = 2;
+
+/// What a cut says besides its commits.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct CutHead {
+    /// Every commit up to here is in this cut or in one before it.
+    pub through: CommitTs,
+    /// Numbers up to here may have been given out before the next cut is agreed.
+    pub reserved: CommitTs,
+    /// By the leader.
+    pub now: Now,
+}
+
+/// Builds a cut.
+pub struct CutWriter {
+    /// Begins with room for both headers.
+    bytes: Vec<u8>,
+}
+
+impl Default for CutWriter {
+    fn default() -> CutWriter {
+        CutWriter { bytes: vec![0; PIECE_HEADER_LEN + CUT_HEADER_LEN] }
+    }
+}
+
+impl CutWriter {
+    /// Whether it has no commits.
+    pub fn is_empty(&self) -> bool {
+        self.bytes.len() == PIECE_HEADER_LEN + CUT_HEADER_LEN
+    }
+
+    /// What a shard's log has of a commit.
+    pub fn push(&mut self, record: &RecordRef<'_>) {
+        let mut header = [0; COMMIT_HEADER_LEN];
+        let len = u32::try_from(record.ops.len()).expect("a record is far smaller than 4 GiB");
+        header[LEN].copy_from_slice(&len.to_le_bytes());
+        header[OP_COUNT].copy_from_slice(&record.op_count.to_le_bytes());
+        header[COMMIT_TS].copy_from_slice(&record.commit_ts.0.to_le_bytes());
+        self.bytes.extend_from_slice(&header);
+        self.bytes.extend_from_slice(record.ops);
+    }
+
+    /// The entries for the log, in order, each of at most `len_max` bytes.
+    pub fn finish(mut self, head: CutHead, len_max: usize) -> Vec<Arc<[u8]>> {
+        let header = &mut self.bytes[PIECE_HEADER_LEN..];
+        header[THROUGH].copy_from_slice(&head.through.0.to_le_bytes());
+        header[RESERVED].copy_from_slice(&head.reserved.0.to_le_bytes());
+        header[CLOCK_MS].copy_from_slice(&head.now.unix_ms.min(CLOCK_MS_MAX).to_le_bytes());
+        header[BACKS] = head.now.set_backs.iter().count() as u8;
+        if header[BACKS] > 0 {
+            let commits = PIECE_HEADER_LEN + CUT_HEADER_LEN;
+            self.bytes.splice(commits..commits, set_backs::encode(&head.now.set_backs));
+        }
+        if self.bytes.len() <= len_max {
+            begin_piece(&mut self.bytes, FIRST | LAST);
+            return vec![self.bytes.into()];
+        }
+        let chunks = self.bytes[PIECE_HEADER_LEN..].chunks(len_max - PIECE_HEADER_LEN);
+        let last = chunks.len() - 1;
+        let piece = |(at, chunk): (usize, &[u8])| {
+            let mut piece = [&[0; PIECE_HEADER_LEN], chunk].concat();
+            begin_piece(&mut piece, if at == 0 { FIRST } else { 0 } | if at == last { LAST } else { 0 });
+            Arc::from(piece)
+        };
+        chunks.enumerate().map(piece).collect()
+    }
+}
+
+fn begin_piece(piece: &mut [u8], place: u8) {
+    piece[VERSION][0] = VERSION_NOW;
+    piece[PIECE][0] = place;
+}
+
+/// Where the cut ends of which this entry is the first piece.
+pub fn begins_cut(entry: &[u8]) -> Option<CommitTs> {
+    head_of(entry).map(|head| head.through)
+}
+
+/// The head of the cut of which this entry is the first piece.
+pub fn head_of(entry: &[u8]) -> Option<CutHead> {
+    let (header, cut) = entry.split_at_checked(PIECE_HEADER_LEN)?;
+    let cut = CutRef::decode(cut).ok().filter(|_| header[PIECE][0] & FIRST != 0)?;
+    Some(cut.head)
+}
+
+/// Puts the pieces of cuts together, in the order of the log.
+#[derive(Default)]
+pub struct Joiner {
+    /// What came since the last first piece, if that cut has no end yet.
+    begun: Option<Vec<u8>>,
+}
+
+impl Joiner {
+    /// The next entry of the log. Gives the cut that it ends, if it ends one.
+    pub fn add(&mut self, entry: &[u8]) -> Result<Option<Vec<u8>>, Damage> {
+        let header = entry.get(..PIECE_HEADER_LEN).ok_or_else(|| Damage::new(0, "an entry without a header"))?;
+        let (version, place) = (header[VERSION][0], header[PIECE][0]);
+        if version != VERSION_NOW {
+            return Err(Damage::new(0, format!("an entry of version {version}; this program reads {VERSION_NOW}")));
+        }
+        if place > FIRST | LAST || !is_zero(&header[PIECE.end..]) {
+            return Err(Damage::new(PIECE.start, "an entry sets bytes that this version does not know"));
+        }
+        if place & FIRST != 0 {
+            self.begun = Some(Vec::new());
+        }
+        let Some(cut) = &mut self.begun else { return Ok(None) };
+        cut.extend_from_slice(&entry[PIECE_HEADER_LEN..]);
+        Ok(if place & LAST != 0 { self.begun.take() } else { None })
+    }
+}
+
+/// A cut that was read. Its commits are checked while they are walked.
+#[derive(Clone, Copy, Debug)]
+pub struct CutRef<'a> {
+    pub head: CutHead,
+    commits: &'a [u8],
+    len: usize,
+}
+
+impl<'a> CutRef<'a> {
+    pub fn decode(cut: &'a [u8]) -> Result<CutRef<'a>, Damage> {
+        let headless = || Damage::new(0, "a cut without a header");
+        let (header, rest) = cut.split_at_checked(CUT_HEADER_LEN).ok_or_else(headless)?;
+        let (backs, commits) = rest.split_at_checked(usize::from(header[BACKS]) * PAIR_LEN).ok_or_else(headless)?;
+        let set_backs = set_backs::decode(backs).ok_or_else(|| Damage::new(BACKS, "too many set-backs"))?;
+        let head = CutHead {
+            through: CommitTs(fixed_u64(header, THROUGH)),
+            reserved: CommitTs(fixed_u64(header, RESERVED)),
+            now: Now { unix_ms: fixed_u64(header, CLOCK_MS) & CLOCK_MS_MAX, set_backs },
+        };
+        Ok(CutRef { head, commits, len: cut.len() })
+    }
+
+    /// Call `each` with what each shard of the leader had of each commit. Stops at the first that cannot be read.
+    pub fn for_each(&self, mut each: impl FnMut(RecordRef<'a>) -> Result<(), Damage>) -> Result<(), Damage> {
+        let mut left = self.commits;
+        while !left.is_empty() {
+            let at = self.len - left.len();
+            let short = || Damage::new(at, "a commit is shorter than its length says");
+            let (header, rest) = left.split_at_checked(COMMIT_HEADER_LEN).ok_or_else(short)?;
+            let (ops, rest) = rest.split_at_checked(fixed_u32(header, LEN) as usize).ok_or_else(short)?;
+            let commit_ts = CommitTs(fixed_u64(header, COMMIT_TS));
+            if commit_ts > self.head.through {
+                return Err(Damage::new(at, format!("commit {commit_ts} in a cut that ends at {}", self.head.through)));
+            }
+            each(RecordRef { commit_ts, kind: RecordKind::Write, op_count: fixed_u32(header, OP_COUNT), ops })?;
+            left = rest;
+        }
+        Ok(())
+    }
+
+    /// Whether all of it can be read.
+    pub fn check(&self) -> Result<(), Damage> {
+        self.for_each(|record| record.check().map_err(|bad| Damage::new(0, bad.to_string())))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use corering_base::ids::{Keyspace, ShardId};
+    use corering_base::now::{SetBack, SetBacks};
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::block::Op;
+    use crate::record::{OpRef, encode, encoded_len};
+
+    const NOW: Now = Now { unix_ms: 0x0506, set_backs: SetBacks::NONE };
+    const HEAD: CutHead = CutHead { through: CommitTs(0x0102), reserved: CommitTs(0x0304), now: NOW };
+
+    fn record(commit: u64, shards: &[ShardId], keys: &[&[u8]]) -> Vec<u8> {
+        let ops = || keys.iter().map(|key| OpRef { keyspace: Keyspace::DEFAULT, key, change: Op::Delete });
+        let mut out = vec![0; encoded_len(shards, ops())];
+        encode(&mut out, CommitTs(commit), shards, ops());
+        out
+    }
+
+    fn cut(records: &[Vec<u8>]) -> CutWriter {
+        let mut cut = CutWriter::default();
+        assert!(cut.is_empty());
+        records.iter().for_each(|record| cut.push(&RecordRef::decode(record).unwrap()));
+        cut
+    }
+
+    type Commit = (u64, Vec<Vec<u8>>);
+
+    fn commits(cut: &[u8]) -> Result<Vec<Commit>, Damage> {
+        let mut found = Vec::new();
+        CutRef::decode(cut)?.for_each(|record| {
+            let mut keys = Vec::new();
+            record.for_each(|op| keys.push(op.key.to_vec())).map_err(|bad| Damage::new(0, bad.to_string()))?;
+            found.push((record.commit_ts.0, keys));
+            Ok(())
+        })?;
+        Ok(found)
+    }
+
+    #[test]
+    fn golden_bytes() {
+        let part = record(0x0102, &[ShardId(1), ShardId(2)], &[b"k"]);
+        let entries = cut(&[part]).finish(HEAD, 1 << 20);
+        let expected: &[u8] = &[
+            1, 3, 0, 0, 0, 0, 0, 0, // version, piece
+            2, 1, 0, 0, 0, 0, 0, 0, 4, 3, 0, 0, 0, 0, 0, 0, 6, 5, 0, 0, 0, 0, 0, 0, // through, reserved, clock
+            3, 0, 0, 0, 1, 0, 0, 0, 2, 1, 0, 0, 0, 0, 0, 0, 1, 1,
+            b'k', // a delete, without the shards that were named
+        ];
+        assert_eq!(entries.iter().map(|entry| &entry[..]).collect::<Vec<_>>(), [expected]);
+        let joined = Joiner::default().add(&entries[0]).unwrap().expect("it is whole");
+        assert_eq!(CutRef::decode(&joined).unwrap().head, HEAD);
+        assert_eq!(commits(&joined).unwrap(), [(0x0102, vec![b"k".to_vec()])]);
+    }
+
+    #[test]
+    fn set_backs_stand_before_the_commits() {
+        let set_backs = SetBacks::from_iter([SetBack { up_to: CommitTs(7), latest_ms: 0x0908 }]);
+        let head = CutHead { now: Now { set_backs, ..NOW }, ..HEAD };
+        let joined = Joiner::default().add(&cut(&[record(9, &[], &[b"k"])]).finish(head, 1 << 20)[0]).unwrap().unwrap();
+        assert_eq!(joined[16..40], [6, 5, 0, 0, 0, 0, 0, 1, 7, 0, 0, 0, 0, 0, 0, 0, 8, 9, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(CutRef::decode(&joined).unwrap().head, head);
+        assert_eq!(commits(&joined).unwrap(), [(9, vec![b"k".to_vec()])]);
+        assert!(CutRef::decode(&joined[..39]).is_err());
+    }
+
+    #[test]
+    fn a_cut_without_an_end_has_not_happened() {
+        let long = cut(&[record(1, &[], &[b"lost", b"with", b"its", b"leader"])]).finish(HEAD, 40);
+        assert!(long.len() > 2, "{} pieces", long.len());
+        let next = cut(&[record(2, &[], &[b"next"])]).finish(HEAD, 1 << 20);
+        let mut joiner = Joiner::default();
+        for piece in &long[..long.len() - 1] {
+            assert_eq!(joiner.add(piece).unwrap(), None);
+        }
+        let joined = joiner.add(&next[0]).unwrap().expect("it is whole");
+        assert_eq!(commits(&joined).unwrap(), [(2, vec![b"next".to_vec()])]);
+        assert_eq!(joiner.add(long.last().unwrap()).unwrap(), None, "its first piece is gone");
+    }
+
+    #[test]
+    fn what_no_leader_cuts_is_damage() {
+        let whole = Joiner::default().add(&cut(&[record(7, &[], &[b"k"])]).finish(HEAD, 1 << 20)[0]).unwrap().unwrap();
+        for len in 1..whole.len() {
+            // Behind the header alone it is an empty cut.
+            assert_eq!(commits(&whole[..len]).is_err(), len != CUT_HEADER_LEN, "{len} bytes");
+        }
+        let mut late = whole;
+        late[THROUGH][0] = 6;
+        late[THROUGH][1] = 0;
+        assert!(commits(&late).is_err(), "a commit behind the cut's end");
+        for (at, byte) in [(0, 2), (1, 4), (2, 1)] {
+            let mut entry = vec![1, 3, 0, 0, 0, 0, 0, 0];
+            entry[at] = byte;
+            assert!(Joiner::default().add(&entry).is_err(), "{entry:?}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn pieces_of_any_length_give_the_cut_again(
+            keys in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..60), 0..20),
+            len_max in 9usize..300,
+        ) {
+            let records: Vec<Vec<u8>> = keys.iter().enumerate().map(|(at, key)| record(at as u64, &[], &[key])).collect();
+            let entries = cut(&records).finish(HEAD, len_max);
+            prop_assert!(entries.iter().all(|entry| entry.len() <= len_max));
+            let mut joiner = Joiner::default();
+            let (last, before) = entries.split_last().unwrap();
+            for entry in before {
+                prop_assert_eq!(joiner.add(entry).unwrap(), None);
+            }
+            let joined = joiner.add(last).unwrap().expect("it is whole");
+            let expected: Vec<_> = keys.into_iter().enumerate().map(|(at, key)| (at as u64, vec![key])).collect();
+            prop_assert_eq!(commits(&joined).unwrap(), expected);
+        }
+
+        #[test]
+        fn no_bytes_make_it_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+            let _ = Joiner::default().add(&bytes);
+            if let Ok(cut) = CutRef::decode(&bytes) {
+                let _ = cut.check();
+            }
+        }
+    }
+}

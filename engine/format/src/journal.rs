@@ -1,0 +1,236 @@
+//! A record of the journal: what the logs of several shards have to have durable now, in one write.
+//!
+//! ```text
+//!  0       8     12    16     24         32            40
+//!  | magic | crc | len | salt | sequence | needed_from | parts ... | zeros
+//!
+//!  a part:
+//!  0     4       6   8     16         24   32
+//!  | len | shard | 0 | lsn | previous | at | frames: len bytes
+//! ```
+//!
+//! `len` are all bytes but the zeros, which fill the last block; `crc` covers bytes 12 to there. A part holds the frames from position `at` on
+//! of the batch that begins at `lsn`; `previous` is what the stage says of that batch (`wal/stage.rs`). Frames check themselves besides.
+//!
+//! `salt` is the superblock's: drawn for each opening, and told to nobody, so that no value that lies here can be taken for a record.
+//! Some log may lack what records from number `needed_from` on hold.
+
+use std::ops::Range;
+
+use corering_base::ids::{Lsn, ShardId};
+use corering_runtime::BLOCK;
+
+use super::damage::Damage;
+use super::le::{Reader, fixed_u16, fixed_u32, fixed_u64, is_zero};
+
+const MAGIC: Range<usize> = 0..8;
+const CRC: Range<usize> = MAGIC.end..MAGIC.end + 4;
+const LEN: Range<usize> = CRC.end..CRC.end + 4;
+const SALT: Range<usize> = LEN.end..LEN.end + 8;
+const SEQUENCE: Range<usize> = SALT.end..SALT.end + 8;
+const NEEDED_FROM: Range<usize> = SEQUENCE.end..SEQUENCE.end + 8;
+const HEADER_LEN: usize = NEEDED_FROM.end;
+const _: () = assert!(HEADER_LEN == 40);
+const MAGIC_BYTES: [u8; 8] = *b"CRjourn1";
+
+const PART_LEN: Range<usize> = 0..4;
+const PART_SHARD: Range<usize> = PART_LEN.end..PART_LEN.end + 2;
+const PART_LSN: Range<usize> = PART_SHARD.end + 2..PART_SHARD.end + 10;
+const PART_PREVIOUS: Range<usize> = PART_LSN.end..PART_LSN.end + 8;
+const PART_AT: Range<usize> = PART_PREVIOUS.end..PART_PREVIOUS.end + 8;
+const PART_HEADER_LEN: usize = PART_AT.end;
+const _: () = assert!(PART_HEADER_LEN == 32);
+
+/// Some frames of a batch.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Part<'a> {
+    pub shard: ShardId,
+    /// The batch.
+    pub lsn: Lsn,
+    /// Exact end of the batch before, or `lsn`: there was none in this life.
+    pub previous: Lsn,
+    /// Where the first of the frames lies.
+    pub at: Lsn,
+    pub frames: &'a [u8],
+}
+
+/// Bytes a part takes with so many bytes of frames.
+pub fn part_len(frames: usize) -> usize {
+    PART_HEADER_LEN + frames
+}
+
+/// Builds a record in memory of its own.
+pub struct RecordWriter<'a> {
+    out: &'a mut [u8],
+    used: usize,
+}
+
+impl<'a> RecordWriter<'a> {
+    pub fn new(out: &'a mut [u8]) -> RecordWriter<'a> {
+        RecordWriter { out, used: HEADER_LEN }
+    }
+
+    pub fn room(&self) -> usize {
+        self.out.len() - self.used
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.used == HEADER_LEN
+    }
+
+    /// The caller has seen that there is room.
+    pub fn push(&mut self, part: Part<'_>) {
+        let (header, frames) =
+            self.out[self.used..self.used + part_len(part.frames.len())].split_at_mut(PART_HEADER_LEN);
+        header.fill(0);
+        header[PART_LEN].copy_from_slice(&(part.frames.len() as u32).to_le_bytes());
+        header[PART_SHARD].copy_from_slice(&part.shard.0.to_le_bytes());
+        header[PART_LSN].copy_from_slice(&part.lsn.0.to_le_bytes());
+        header[PART_PREVIOUS].copy_from_slice(&part.previous.0.to_le_bytes());
+        header[PART_AT].copy_from_slice(&part.at.0.to_le_bytes());
+        frames.copy_from_slice(part.frames);
+        self.used += part_len(part.frames.len());
+    }
+
+    /// The length of the whole record, zeros included.
+    pub fn finish(self, salt: u64, sequence: u64, needed_from: u64) -> usize {
+        let RecordWriter { out, used } = self;
+        let header = &mut out[..HEADER_LEN];
+        header[MAGIC].copy_from_slice(&MAGIC_BYTES);
+        header[LEN].copy_from_slice(&(used as u32).to_le_bytes());
+        header[SALT].copy_from_slice(&salt.to_le_bytes());
+        header[SEQUENCE].copy_from_slice(&sequence.to_le_bytes());
+        header[NEEDED_FROM].copy_from_slice(&needed_from.to_le_bytes());
+        let crc = crc32fast::hash(&out[CRC.end..used]);
+        out[CRC].copy_from_slice(&crc.to_le_bytes());
+        let whole = used.next_multiple_of(BLOCK);
+        out[used..whole].fill(0);
+        whole
+    }
+}
+
+/// A whole and right record.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct JournalRecord<'a> {
+    pub sequence: u64,
+    pub needed_from: u64,
+    parts: &'a [u8],
+}
+
+/// The record with this salt that begins where `bytes` do, if there is one.
+pub fn decode(bytes: &[u8], salt: u64) -> Option<JournalRecord<'_>> {
+    let header = bytes.get(..HEADER_LEN)?;
+    let len = fixed_u32(header, LEN) as usize;
+    if header[MAGIC] != MAGIC_BYTES || fixed_u64(header, SALT) != salt || len < HEADER_LEN {
+        return None;
+    }
+    let record = bytes.get(..len)?;
+    let (sequence, needed_from) = (fixed_u64(header, SEQUENCE), fixed_u64(header, NEEDED_FROM));
+    let is_right = crc32fast::hash(&record[CRC.end..]) == fixed_u32(header, CRC) && needed_from <= sequence;
+    is_right.then_some(JournalRecord { sequence, needed_from, parts: &record[HEADER_LEN..] })
+}
+
+impl<'a> JournalRecord<'a> {
+    /// Bytes it takes in the file.
+    pub fn len(&self) -> usize {
+        (HEADER_LEN + self.parts.len()).next_multiple_of(BLOCK)
+    }
+
+    /// It has no parts, and only says which others are needed.
+    pub fn is_empty(&self) -> bool {
+        self.parts.is_empty()
+    }
+
+    /// Its parts; damage is told with the place from the record's start.
+    pub fn parts(&self) -> Result<Vec<Part<'a>>, Damage> {
+        let mut parts = Vec::new();
+        let mut reader = Reader::new(self.parts);
+        while reader.left() > 0 {
+            let at = HEADER_LEN + reader.at();
+            let bad = |damage: Damage| Damage { at: damage.at + HEADER_LEN as u64, ..damage };
+            let header = reader.take(PART_HEADER_LEN, "the header of a part").map_err(bad)?;
+            let frames = reader.take(fixed_u32(header, PART_LEN) as usize, "the frames of a part").map_err(bad)?;
+            let lsns = [PART_LSN, PART_PREVIOUS, PART_AT].map(|field| Lsn(fixed_u64(header, field)));
+            let [lsn, previous, first] = lsns;
+            let is_odd = !is_zero(&header[PART_SHARD.end..PART_LSN.start]);
+            if is_odd || lsns.iter().any(|lsn| *lsn > Lsn::LIMIT) || previous > lsn || first <= lsn || frames.is_empty()
+            {
+                return Err(Damage::new(at, "a part that no log has"));
+            }
+            parts.push(Part { shard: ShardId(fixed_u16(header, PART_SHARD)), lsn, previous, at: first, frames });
+        }
+        Ok(parts)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SALT_HERE: u64 = 0x0102_0304_0506_0708;
+
+    fn part(shard: u16, lsn: u64, frames: &[u8]) -> Part<'_> {
+        Part { shard: ShardId(shard), lsn: Lsn(lsn), previous: Lsn(lsn - 100), at: Lsn(lsn + 64), frames }
+    }
+
+    fn record() -> Vec<u8> {
+        let mut out = vec![0xff; 2 * BLOCK];
+        let mut record = RecordWriter::new(&mut out);
+        assert!(record.is_empty());
+        record.push(part(1, 4096, b"ab"));
+        record.push(part(3, 8192, b"cdefg"));
+        let len = record.finish(SALT_HERE, 9, 7);
+        out.truncate(len);
+        out
+    }
+
+    #[test]
+    fn golden_bytes() {
+        let bytes = record();
+        assert_eq!(bytes.len(), BLOCK);
+        assert_eq!(bytes[..8], *b"CRjourn1");
+        assert_eq!(bytes[12..24], [111, 0, 0, 0, 8, 7, 6, 5, 4, 3, 2, 1]);
+        assert_eq!(bytes[24..40], [9, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(bytes[40..56], [2, 0, 0, 0, 1, 0, 0, 0, 0, 16, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(bytes[56..74], [156, 15, 0, 0, 0, 0, 0, 0, 64, 16, 0, 0, 0, 0, 0, 0, b'a', b'b']);
+        assert!(bytes[111..].iter().all(|byte| *byte == 0));
+    }
+
+    #[test]
+    fn what_was_written_is_read_and_nothing_else() {
+        let bytes = record();
+        let found = decode(&bytes, SALT_HERE).unwrap();
+        assert_eq!((found.sequence, found.needed_from, found.len()), (9, 7, BLOCK));
+        assert_eq!(found.parts().unwrap(), [part(1, 4096, b"ab"), part(3, 8192, b"cdefg")]);
+        assert_eq!(decode(&bytes, SALT_HERE + 1), None);
+        assert_eq!(decode(&bytes[..110], SALT_HERE), None);
+        for bit in 0..111 * 8 {
+            let mut bytes = bytes.clone();
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(decode(&bytes, SALT_HERE), None, "bit {bit}");
+        }
+    }
+
+    /// Right by its checksum, and yet nothing that a log could have written.
+    #[test]
+    fn parts_that_no_log_has_are_damage() {
+        let right = part(1, 4096, b"ab");
+        let far = Lsn(Lsn::LIMIT.0 + 1);
+        let wrong = [
+            Part { frames: b"", ..right },
+            Part { at: right.lsn, ..right },
+            Part { previous: Lsn(4097), ..right },
+            Part { at: far, ..right },
+            Part { lsn: far, at: Lsn(u64::MAX), ..right },
+        ];
+        for part in wrong {
+            let mut out = vec![0; BLOCK];
+            let mut record = RecordWriter::new(&mut out);
+            record.push(right);
+            record.push(part);
+            record.finish(SALT_HERE, 1, 1);
+            let damage = decode(&out, SALT_HERE).unwrap().parts().unwrap_err();
+            assert_eq!(damage.at, 40 + 34, "{part:?}");
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! A small record on disk in two copies: the superblock and each shard's manifest.
+//!
+//! Guards: [`MirrorFile::save`] returns only when both copies are durable; [`MirrorFile::load`] repairs a copy that a
+//! crash or a bad sector took, and refuses when neither can be read.
+//! Crash leaves: copy A newer than copy B, or A torn and B the record before; `format/mirror.rs` has the table.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use corering_base::error::{Error, Result};
+use corering_runtime::{File, Fs, OpenMode};
+
+use crate::mirror::{COPY_LEN, CopyAt, MIRROR_PAYLOAD_MAX, MirrorState, decode, encode, judge};
+
+/// So much of each copy's room has blocks on the disk at first. The rest is a hole until a record comes
+/// near it: a manifest of about a hundred tables.
+const FIRST_LEN: usize = 32 << 10;
+
+pub struct MirrorFile {
+    file: Arc<dyn File>,
+    path: PathBuf,
+    sequence: u64,
+    /// All of the file is known to have blocks.
+    is_allocated: bool,
+}
+
+impl MirrorFile {
+    /// Create the file and make its name durable. Its record is `NeverWritten` until the first save.
+    pub fn create(fs: &Arc<dyn Fs>, path: &Path) -> Result<MirrorFile> {
+        let shown = fs.root().join(path);
+        let file = fs.open(path, OpenMode::CreateNew).map_err(|e| Error::io("create", &shown, e))?;
+        for at in [0, COPY_LEN as u64] {
+            file.write_blocking(at, &vec![0; FIRST_LEN]).map_err(|e| Error::io_at("write", &shown, at, e))?;
+        }
+        file.sync_data_blocking().map_err(|e| Error::io("sync", &shown, e))?;
+        let parent = path.parent().unwrap_or(Path::new(""));
+        fs.sync_dir(parent).map_err(|e| Error::io("sync directory of", &shown, e))?;
+        Ok(MirrorFile { file, path: shown, sequence: 0, is_allocated: false })
+    }
+
+    /// Both copies as they stand; changes nothing.
+    pub fn copies(fs: &Arc<dyn Fs>, path: &Path) -> Result<[CopyAt; 2]> {
+        let shown = fs.root().join(path);
+        let file = fs.open(path, OpenMode::Read).map_err(|e| Error::io("open", &shown, e))?;
+        Ok([read_copy(&file, &shown, 0)?, read_copy(&file, &shown, COPY_LEN as u64)?])
+    }
+
+    /// Open an existing file for reading its record only.
+    pub fn peek(fs: &Arc<dyn Fs>, path: &Path) -> Result<Option<Vec<u8>>> {
+        let shown = fs.root().join(path);
+        let file = fs.open(path, OpenMode::Read).map_err(|e| Error::io("open", &shown, e))?;
+        match read_both(&file, &shown)? {
+            MirrorState::NeverWritten => Ok(None),
+            MirrorState::Valid { payload, .. } => Ok(Some(payload)),
+            MirrorState::Unreadable => Err(unreadable(&shown)),
+        }
+    }
+
+    /// Open an existing file. `None` as the record means that nothing was ever acknowledged in it.
+    pub fn load(fs: &Arc<dyn Fs>, path: &Path) -> Result<(MirrorFile, Option<Vec<u8>>)> {
+        let shown = fs.root().join(path);
+        let file = fs.open(path, OpenMode::ReadWrite).map_err(|e| Error::io("open", &shown, e))?;
+        let state = read_both(&file, &shown)?;
+        let mut mirror = MirrorFile { file, path: shown, sequence: 0, is_allocated: false };
+        match state {
+            MirrorState::NeverWritten => Ok((mirror, None)),
+            MirrorState::Unreadable => Err(unreadable(&mirror.path)),
+            MirrorState::Valid { sequence, payload, repair } => {
+                mirror.sequence = sequence;
+                if repair {
+                    tracing::warn!(path = %mirror.path.display(), "a copy was torn or damaged; rewriting it from the other");
+                    mirror.save(&payload)?;
+                } else {
+                    // A save whose last sync failed leaves a second copy that reads well and is not durable.
+                    mirror.write_copy(COPY_LEN as u64, &encode(sequence, &payload))?;
+                }
+                Ok((mirror, Some(payload)))
+            }
+        }
+    }
+
+    /// As [`MirrorFile::place`], of a file that is not open.
+    pub fn peek_place(fs: &Arc<dyn Fs>, path: &Path) -> Result<u64> {
+        let file = fs.open(path, OpenMode::Read).map_err(|e| Error::io("open", fs.root().join(path), e))?;
+        Ok(file.place())
+    }
+
+    /// Tells this file from every copy of it; zero where nothing does.
+    pub fn place(&self) -> u64 {
+        self.file.place()
+    }
+
+    /// Replace the record. After an error the old or the new record will be found.
+    pub fn save(&mut self, payload: &[u8]) -> Result<()> {
+        if payload.len() > MIRROR_PAYLOAD_MAX {
+            return Err(Error::invalid(format!(
+                "{}: a record of {} bytes; at most {MIRROR_PAYLOAD_MAX}",
+                self.path.display(),
+                payload.len()
+            )));
+        }
+        // A number of its own for every attempt: what a failed one left must be older than the next.
+        self.sequence += 1;
+        let bytes = encode(self.sequence, payload);
+        self.make_room(bytes.len())?;
+        for copy in [0, COPY_LEN as u64] {
+            self.write_copy(copy, &bytes)?;
+        }
+        Ok(())
+    }
+
+    /// A full disk must not tear a copy. Blocks are asked for well before they are needed.
+    fn make_room(&mut self, len: usize) -> Result<()> {
+        if len > FIRST_LEN / 2 && !self.is_allocated {
+            match self.file.allocate(2 * COPY_LEN as u64) {
+                Err(e) if len > FIRST_LEN => return Err(Error::io("allocate", &self.path, e)),
+                allocated => self.is_allocated = allocated.is_ok(),
+            }
+        }
+        Ok(())
+    }
+
+    fn write_copy(&self, at: u64, bytes: &[u8]) -> Result<()> {
+        self.file.write_blocking(at, bytes).map_err(|e| Error::io_at("write", &self.path, at, e))?;
+        self.file.sync_data_blocking().map_err(|e| Error::io("sync", &self.path, e))
+    }
+}
+
+fn unreadable(path: &Path) -> Error {
+    Error::corrupt(path, 0, "both copies of the record are damaged; restore the file from a backup")
+}
+
+fn read_both(file: &Arc<dyn File>, path: &Path) -> Result<MirrorState> {
+    Ok(judge(read_copy(file, path, 0)?, read_copy(file, path, COPY_LEN as u64)?))
+}
+
+/// One copy; reads the header's block first, so that an opening does not read megabytes.
+fn read_copy(file: &Arc<dyn File>, path: &Path, at: u64) -> Result<CopyAt> {
+    match decode(&read_up_to(file, path, at, 64 << 10)?) {
+        CopyAt::Unreadable => Ok(decode(&read_up_to(file, path, at, COPY_LEN)?)),
+        other => Ok(other),
+    }
+}
+
+/// So many bytes, or what the file has. A read that stops short is an error, not a damaged record.
+fn read_up_to(file: &Arc<dyn File>, path: &Path, at: u64, len: usize) -> Result<Vec<u8>> {
+    let problem = |e| Error::io_at("read", path, at, e);
+    let there = file.size().map_err(problem)?.saturating_sub(at);
+    let mut bytes = vec![0; usize::try_from(there).map_or(len, |there| there.min(len))];
+    file.read_all_blocking(at, &mut bytes).map_err(problem)?;
+    Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use corering_simulator::{Disk, Sim, SimConfig};
+
+    use super::*;
+
+    #[test]
+    fn a_record_that_outgrows_its_blocks_is_saved_or_refused_before_a_copy_is_touched() {
+        let (short, long) = (vec![1; FIRST_LEN * 3 / 4], vec![2; 20 * FIRST_LEN]);
+        for (capacity, fits) in [(1 << 20, false), (3 << 20, true)] {
+            let sim = Sim::with(1, SimConfig { capacity: Some(capacity), ..SimConfig::of_seed(1) }, Disk::new());
+            let (fs, path) = (sim.host().fs(), Path::new("record"));
+            let mut mirror = MirrorFile::create(&fs, path).unwrap();
+            mirror.save(&short).unwrap();
+            assert_eq!(mirror.save(&long).is_ok(), fits);
+            let [a, b] = MirrorFile::copies(&fs, path).unwrap();
+            assert!(a == b && MirrorFile::peek(&fs, path).unwrap().as_ref() == Some(if fits { &long } else { &short }));
+        }
+    }
+}

@@ -1,0 +1,336 @@
+//! A record: what one atomic step did to a shard, as it lies in a frame's payload.
+//!
+//! ```text
+//!  0      1      2        4         8          16
+//!  | type | 0    | shards | op_count| commit_ts | a u16 for each shard ... | ops ...
+//!
+//!  an op:
+//!  0       1
+//!  | flags | what a change has behind them (change.rs) ...
+//! ```
+//!
+//! `WRITE` concerns one shard and names none. `PART` is one shard's part of a commit over several, all of which it names in
+//! ascending order: it counts only if each of them has its part (docs/internals/commits.md). `VOID` has neither shards nor ops: what stands before
+//! it in the log, from `commit_ts` on, never happened.
+//!
+//! A reader that meets a type it does not know refuses the log rather than skip it. So it does with a byte that should be zero
+//! and is not, a flag that it does not know, and what could have been written shorter.
+
+use std::ops::Range;
+
+use corering_base::ids::{CommitTs, Keyspace, ShardId};
+
+use super::block::Op;
+use super::change::{self, Head};
+use super::le::{fixed_u16, fixed_u32, fixed_u64, is_zero};
+
+const TYPE: Range<usize> = 0..1;
+const SHARDS: Range<usize> = 2..4;
+const OP_COUNT: Range<usize> = SHARDS.end..SHARDS.end + 4;
+const COMMIT_TS: Range<usize> = OP_COUNT.end..OP_COUNT.end + 8;
+pub const RECORD_HEADER_LEN: usize = COMMIT_TS.end;
+
+const _: () = assert!(RECORD_HEADER_LEN == 16);
+
+const TYPE_WRITE: u8 = 1;
+const TYPE_PART: u8 = 2;
+const TYPE_VOID: u8 = 3;
+const SHARD_LEN: usize = 2;
+
+/// One change to one key, borrowed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct OpRef<'a> {
+    pub keyspace: Keyspace,
+    pub key: &'a [u8],
+    pub change: Op<'a>,
+}
+
+impl OpRef<'_> {
+    pub fn encoded_len(&self) -> usize {
+        1 + self.head().encoded_len() + self.byte_len()
+    }
+
+    fn head(&self) -> Head {
+        Head::of(self.keyspace, self.key, &self.change)
+    }
+
+    /// Writes it to the front of `out`. Gives what is behind it.
+    #[inline]
+    fn encode(self, out: &mut [u8]) -> &mut [u8] {
+        let head = self.head();
+        let out = head.put(change::put(out, &[head.flags]));
+        change::put(change::put(out, self.key), self.change.value())
+    }
+
+    /// Of its key and its value.
+    pub fn byte_len(&self) -> usize {
+        self.key.len() + self.change.value_len()
+    }
+}
+
+/// The shards that a record of this shard alone names.
+pub const ALONE: &[ShardId] = &[];
+
+/// Bytes that [`encode`] writes for these ops.
+pub fn encoded_len<'a>(shards: &[ShardId], ops: impl Iterator<Item = OpRef<'a>>) -> usize {
+    RECORD_HEADER_LEN + shards.len() * SHARD_LEN + ops.map(|op| op.encoded_len()).sum::<usize>()
+}
+
+fn encode_header(header: &mut [u8], kind: u8, shards: usize, op_count: u32, commit_ts: CommitTs) {
+    header.fill(0);
+    header[TYPE][0] = kind;
+    header[SHARDS].copy_from_slice(&u16::try_from(shards).expect("shards are numbered in 16 bits").to_le_bytes());
+    header[OP_COUNT].copy_from_slice(&op_count.to_le_bytes());
+    header[COMMIT_TS].copy_from_slice(&commit_ts.0.to_le_bytes());
+}
+
+/// Write a record of ops into `out`, which has exactly the right length. `shards`: all that the commit concerns, ascending, or [`ALONE`].
+pub fn encode<'a>(out: &mut [u8], commit_ts: CommitTs, shards: &[ShardId], ops: impl Iterator<Item = OpRef<'a>>) {
+    let (header, rest) = out.split_at_mut(RECORD_HEADER_LEN);
+    let (named, mut rest) = rest.split_at_mut(shards.len() * SHARD_LEN);
+    for (out, shard) in named.chunks_exact_mut(SHARD_LEN).zip(shards) {
+        out.copy_from_slice(&shard.0.to_le_bytes());
+    }
+    let mut count = 0u32;
+    for op in ops {
+        rest = op.encode(rest);
+        count += 1;
+    }
+    assert!(rest.is_empty(), "the length was computed from the same ops");
+    encode_header(header, if shards.is_empty() { TYPE_WRITE } else { TYPE_PART }, shards.len(), count, commit_ts);
+}
+
+/// Bytes of a record that voids others.
+pub const VOID_LEN: usize = RECORD_HEADER_LEN;
+
+/// Write a record that voids everything before it from `first` on.
+pub fn encode_void(out: &mut [u8], first: CommitTs) {
+    encode_header(&mut out[..VOID_LEN], TYPE_VOID, 0, 0, first);
+}
+
+/// What a record is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RecordKind<'a> {
+    /// A commit of this shard alone.
+    Write,
+    /// Part of a commit over several shards.
+    Part(ShardList<'a>),
+    /// What stands before it, from its commit on, never happened.
+    Void,
+}
+
+/// The shards of a commit, ascending.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ShardList<'a> {
+    bytes: &'a [u8],
+}
+
+impl<'a> ShardList<'a> {
+    pub fn iter(self) -> impl Iterator<Item = ShardId> + 'a {
+        self.bytes.chunks_exact(SHARD_LEN).map(|bytes| ShardId(u16::from_le_bytes([bytes[0], bytes[1]])))
+    }
+}
+
+/// A decoded record; the ops are checked while they are walked.
+#[derive(Clone, Copy, Debug)]
+pub struct RecordRef<'a> {
+    pub commit_ts: CommitTs,
+    pub kind: RecordKind<'a>,
+    pub(super) op_count: u32,
+    pub(super) ops: &'a [u8],
+}
+
+/// Why a payload is not a record. Its frame's checksum was right, so this is not a torn write.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum BadRecord {
+    TooShort,
+    UnknownType(u8),
+    UnknownOp(u8),
+    /// A byte that this version leaves zero is not.
+    Reserved,
+    /// A part of a commit that does not name several shards in order.
+    Shards,
+    TrailingBytes,
+}
+
+impl std::fmt::Display for BadRecord {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            BadRecord::TooShort => f.write_str("a record is shorter than its own lengths say"),
+            BadRecord::UnknownType(t) => write!(f, "a record has the unknown type {t}; a newer version wrote it"),
+            BadRecord::UnknownOp(op) => {
+                write!(f, "a record holds the unknown operation {op}; a newer version wrote it")
+            }
+            BadRecord::Reserved => {
+                f.write_str("a record sets bytes that this version does not know; a newer version wrote it")
+            }
+            BadRecord::Shards => f.write_str("a record does not name the shards of its commit in order"),
+            BadRecord::TrailingBytes => f.write_str("a record has bytes behind its last operation"),
+        }
+    }
+}
+
+impl<'a> RecordRef<'a> {
+    pub fn decode(payload: &'a [u8]) -> Result<RecordRef<'a>, BadRecord> {
+        let header = payload.get(..RECORD_HEADER_LEN).ok_or(BadRecord::TooShort)?;
+        let (kind, shards) = (header[TYPE][0], usize::from(fixed_u16(header, SHARDS)));
+        if !matches!(kind, TYPE_WRITE | TYPE_PART | TYPE_VOID) {
+            return Err(BadRecord::UnknownType(kind));
+        }
+        if !is_zero(&header[TYPE.end..SHARDS.start]) || (kind != TYPE_PART && shards > 0) {
+            return Err(BadRecord::Reserved);
+        }
+        let op_count = fixed_u32(header, OP_COUNT);
+        let rest = &payload[RECORD_HEADER_LEN..];
+        let (named, ops) = rest.split_at_checked(shards * SHARD_LEN).ok_or(BadRecord::TooShort)?;
+        let named = ShardList { bytes: named };
+        let kind = match kind {
+            TYPE_WRITE => RecordKind::Write,
+            TYPE_PART if shards < 2 || !named.iter().is_sorted_by(|a, b| a < b) => return Err(BadRecord::Shards),
+            TYPE_PART => RecordKind::Part(named),
+            _ if op_count == 0 => RecordKind::Void,
+            _ => return Err(BadRecord::Reserved),
+        };
+        Ok(RecordRef { commit_ts: CommitTs(fixed_u64(header, COMMIT_TS)), kind, op_count, ops })
+    }
+
+    /// Call `each` with every op in order; stops at the first that cannot be read.
+    pub fn for_each(&self, mut each: impl FnMut(OpRef<'a>)) -> Result<(), BadRecord> {
+        let mut bytes = self.ops;
+        for _ in 0..self.op_count {
+            let (flags, rest) = bytes.split_first().ok_or(BadRecord::TooShort)?;
+            if !change::knows(*flags) {
+                return Err(BadRecord::UnknownOp(*flags));
+            }
+            let (keyspace, key, change, rest) = change::split(*flags, rest).ok_or(BadRecord::TooShort)?;
+            let op = OpRef { keyspace, key, change };
+            if op.head().flags != *flags {
+                return Err(BadRecord::Reserved);
+            }
+            bytes = rest;
+            each(op);
+        }
+        if bytes.is_empty() { Ok(()) } else { Err(BadRecord::TrailingBytes) }
+    }
+
+    /// Whether every op can be read.
+    pub fn check(&self) -> Result<(), BadRecord> {
+        self.for_each(|_| ())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use corering_base::ids::{Expiry, Kind};
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn encoded(ts: u64, shards: &[ShardId], ops: &[OpRef<'_>]) -> Vec<u8> {
+        let mut out = vec![0xff; encoded_len(shards, ops.iter().copied())];
+        encode(&mut out, CommitTs(ts), shards, ops.iter().copied());
+        out
+    }
+
+    #[test]
+    fn golden_bytes_of_a_put_and_a_delete() {
+        let put = OpRef {
+            keyspace: Keyspace(2),
+            key: b"k",
+            change: Op::Put { value: b"vv", kind: Kind(3), expiry: Expiry(9) },
+        };
+        let delete = OpRef { keyspace: Keyspace(0), key: b"d", change: Op::Delete };
+        let expected: &[u8] = &[
+            1, 0, 0, 0, 3, 0, 0, 0, 77, 0, 0, 0, 0, 0, 0, 0, // record: type, ops, commit
+            14, 3, 2, 0, 9, 0, 0, 0, 0, 0, 0, 0, 1, 2, b'k', b'v', b'v', // put
+            0, 1, 0, b'p', // plain put
+            1, 1, b'd', // delete
+        ];
+        let plain = OpRef {
+            keyspace: Keyspace(0),
+            key: b"p",
+            change: Op::Put { value: b"", kind: Kind(0), expiry: Expiry(0) },
+        };
+        assert_eq!(encoded(77, &[], &[put, plain, delete]), expected);
+    }
+
+    #[test]
+    fn golden_bytes_of_a_part_and_a_void() {
+        let delete = OpRef { keyspace: Keyspace(0), key: b"d", change: Op::Delete };
+        let expected: &[u8] = &[
+            2, 0, 2, 0, 1, 0, 0, 0, 78, 0, 0, 0, 0, 0, 0, 0, // record: type, shards, ops, commit
+            1, 0, 4, 1, // shards
+            1, 1, b'd', // delete
+        ];
+        assert_eq!(encoded(78, &[ShardId(1), ShardId(260)], &[delete]), expected);
+        let mut void = [0xff; VOID_LEN];
+        encode_void(&mut void, CommitTs(78));
+        assert_eq!(void, [3, 0, 0, 0, 0, 0, 0, 0, 78, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(RecordRef::decode(&void).unwrap().kind, RecordKind::Void);
+    }
+
+    #[test]
+    fn what_is_no_list_of_several_shards_is_refused() {
+        for shards in [&[3][..], &[3, 3], &[4, 3], &[]] {
+            let shards: Vec<ShardId> = shards.iter().map(|n| ShardId(*n)).collect();
+            let mut bytes = encoded(1, &shards, &[]);
+            bytes[0] = TYPE_PART;
+            assert_eq!(RecordRef::decode(&bytes).unwrap_err(), BadRecord::Shards, "{shards:?}");
+        }
+        let mut write = encoded(1, &[ShardId(1), ShardId(2)], &[]);
+        write[0] = TYPE_WRITE;
+        assert_eq!(RecordRef::decode(&write).unwrap_err(), BadRecord::Reserved);
+    }
+
+    proptest! {
+        #[test]
+        fn encode_and_decode_agree(ops in proptest::collection::vec(
+            (any::<u16>(), proptest::collection::vec(any::<u8>(), 0..40),
+             proptest::option::of((proptest::collection::vec(any::<u8>(), 0..60), any::<u8>(), any::<u64>()))), 0..8),
+            shards in proptest::collection::btree_set(any::<u16>(), 2..6), alone in any::<bool>()) {
+            let refs: Vec<OpRef<'_>> = ops.iter().map(|(ks, key, put)| OpRef {
+                keyspace: Keyspace(*ks),
+                key,
+                change: match put {
+                    Some((value, kind, expiry)) => Op::Put { value, kind: Kind(*kind), expiry: Expiry(*expiry) },
+                    None => Op::Delete,
+                },
+            }).collect();
+            let shards: Vec<ShardId> = if alone { Vec::new() } else { shards.into_iter().map(ShardId).collect() };
+            let bytes = encoded(5, &shards, &refs);
+            let record = RecordRef::decode(&bytes).unwrap();
+            match record.kind {
+                RecordKind::Write => prop_assert!(alone),
+                RecordKind::Part(named) => prop_assert!(named.iter().eq(shards.iter().copied())),
+                RecordKind::Void => prop_assert!(false),
+            }
+            prop_assert_eq!(record.commit_ts, CommitTs(5));
+            let mut seen = Vec::new();
+            record.for_each(|op| seen.push(op)).unwrap();
+            prop_assert_eq!(seen, refs);
+        }
+
+        #[test]
+        fn other_bytes_are_refused_or_say_the_same(at in 0usize..60, byte in any::<u8>(), key in 0usize..3, expiry in 0u64..2) {
+            let ops = [
+                OpRef { keyspace: Keyspace(0), key: &[7; 3][..key], change: Op::Delete },
+                OpRef { keyspace: Keyspace(1), key: b"k", change: Op::Put { value: b"vv", kind: Kind(1), expiry: Expiry(expiry) } },
+                OpRef { keyspace: Keyspace(0), key: b"", change: Op::Put { value: &[1; 5], kind: Kind(0), expiry: Expiry(0) } },
+            ];
+            let mut bytes = encoded(5, &[], &ops);
+            let at = at % bytes.len();
+            bytes[at] = byte;
+            let mut seen = Vec::new();
+            if let Ok(record) = RecordRef::decode(&bytes) && record.for_each(|op| seen.push(op)).is_ok() {
+                prop_assert_eq!(encoded(record.commit_ts.0, &[], &seen), bytes);
+            }
+        }
+
+        #[test]
+        fn no_bytes_make_it_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+            if let Ok(record) = RecordRef::decode(&bytes) {
+                let _ = record.check();
+            }
+        }
+    }
+}

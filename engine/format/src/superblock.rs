@@ -1,0 +1,234 @@
+//! The root record of a database: who it is, how often it was opened, how its keys lie on the ring. Saving it with another
+//! shard count and the next ring version is the one commit point of resharding (docs/internals/resharding.md).
+//!
+//! ```text
+//!  0         2        4   8       16     24            32       34  40                 48               56     64              72              80                   88             96      104         112         144
+//!  | version | vnodes | 0 | db_id | life | ring_version | shards | 0 | reserved_commits | unsynced_lease | boot | history_after | sessions_lost | sessions_lost_boot | journal_salt | place | latest_ms | set_backs |
+//! ```
+//!
+//! `set_backs` (`set_backs.rs`) are filled up with zeros to two pairs; further ones make the record longer. Version 4 is that of a copy of a group (`copy/`), laid out as 3: builds
+//! that know nothing of groups refuse it. Version 2 ends before `place`. Builds that wrote it made no notes of the segments that logs began (`format/begun.rs`).
+//!
+//! Kept by `format/mirror.rs`, which checks it.
+
+use std::ops::Range;
+
+use corering_base::ids::{CommitTs, Life};
+use corering_base::now::SetBacks;
+
+use super::le::{fixed_u16, fixed_u64, is_zero};
+use super::set_backs::{self, PAIR_LEN};
+
+const VERSION: Range<usize> = 0..2;
+const VNODES: Range<usize> = VERSION.end..VERSION.end + 2;
+const DB_ID: Range<usize> = VNODES.end + 4..VNODES.end + 12;
+const LIFE: Range<usize> = DB_ID.end..DB_ID.end + 8;
+const RING_VERSION: Range<usize> = LIFE.end..LIFE.end + 8;
+const SHARDS: Range<usize> = RING_VERSION.end..RING_VERSION.end + 2;
+const RESERVED_COMMITS: Range<usize> = SHARDS.end + 6..SHARDS.end + 14;
+const UNSYNCED_LEASE: Range<usize> = RESERVED_COMMITS.end..RESERVED_COMMITS.end + 8;
+const BOOT: Range<usize> = UNSYNCED_LEASE.end..UNSYNCED_LEASE.end + 8;
+const HISTORY_AFTER: Range<usize> = BOOT.end..BOOT.end + 8;
+const SESSIONS_LOST: Range<usize> = HISTORY_AFTER.end..HISTORY_AFTER.end + 8;
+const SESSIONS_LOST_BOOT: Range<usize> = SESSIONS_LOST.end..SESSIONS_LOST.end + 8;
+const JOURNAL_SALT: Range<usize> = SESSIONS_LOST_BOOT.end..SESSIONS_LOST_BOOT.end + 8;
+const PLACE: Range<usize> = JOURNAL_SALT.end..JOURNAL_SALT.end + 8;
+const LATEST_MS: Range<usize> = PLACE.end..PLACE.end + 8;
+const SET_BACKS: Range<usize> = LATEST_MS.end..LATEST_MS.end + 2 * PAIR_LEN;
+const SUPERBLOCK_LEN: usize = 144;
+const _: () = assert!(SHARDS.end == 34 && HISTORY_AFTER.end == 72 && SET_BACKS.end == SUPERBLOCK_LEN);
+const FORMAT_VERSION: u16 = 3;
+/// Of a copy of a group.
+const VERSION_OF_COPY: u16 = 4;
+/// The version before, and its length.
+const VERSION_BEFORE: u16 = 2;
+const LEN_BEFORE: usize = JOURNAL_SALT.end;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Superblock {
+    pub db_id: u64,
+    pub life: Life,
+    pub ring_version: u64,
+    pub vnodes: u16,
+    pub shards: u16,
+    /// Commits up to this one may have been given out without being on disk.
+    pub reserved_commits: CommitTs,
+    /// The longest lease, in milliseconds, of a lock that may be held without being on disk; zero if there can be none.
+    pub unsynced_lease_ms: u64,
+    /// The boot of the machine in which that was so.
+    pub boot: u64,
+    /// The logs tell nothing of commits up to here that a watch could use: they were of another ring.
+    pub history_after: CommitTs,
+    /// Sessions made up to this commit may have been told of locks that a crash of the machine took; zero if there are none.
+    pub sessions_lost: CommitTs,
+    /// The boot of the machine that found that.
+    pub sessions_lost_boot: u64,
+    /// What records of the journal carry that may hold what the logs lack; zero if there can be none.
+    pub journal_salt: u64,
+    /// Tells the file of this record from every copy of it, unless the database was closed; zero if it was, or where nothing does.
+    pub place: u64,
+    /// The latest time, in milliseconds since 1970, that the wall clock had shown when this was written.
+    pub latest_ms: u64,
+    pub set_backs: SetBacks,
+    /// Each log has a note of the segment that it began last.
+    pub is_noted: bool,
+    /// It is a copy of a group: what is not in its tables is in the group's log of entries, and its own logs stand still. It is noted, too.
+    pub is_copy_of_group: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum BadSuperblock {
+    Length(usize),
+    Version(u16),
+    Fields(&'static str),
+}
+
+impl std::fmt::Display for BadSuperblock {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            BadSuperblock::Length(len) => write!(f, "a superblock of {len} bytes; {SUPERBLOCK_LEN} expected"),
+            BadSuperblock::Version(v) => {
+                write!(f, "format version {v}; this program reads versions {VERSION_BEFORE} to {VERSION_OF_COPY}")
+            }
+            BadSuperblock::Fields(what) => f.write_str(what),
+        }
+    }
+}
+
+impl Superblock {
+    /// The database was copied, file by file, to `place`, and had not been closed.
+    pub fn is_copied_to(&self, place: u64) -> bool {
+        self.place != 0 && place != 0 && self.place != place
+    }
+
+    pub fn encode(&self) -> Vec<u8> {
+        let version = match (self.is_noted, self.is_copy_of_group) {
+            (true, false) => FORMAT_VERSION,
+            (true, true) => VERSION_OF_COPY,
+            (false, _) => VERSION_BEFORE,
+        };
+        let mut out = vec![0; SET_BACKS.start];
+        out[VERSION].copy_from_slice(&version.to_le_bytes());
+        out[VNODES].copy_from_slice(&self.vnodes.to_le_bytes());
+        out[DB_ID].copy_from_slice(&self.db_id.to_le_bytes());
+        out[LIFE].copy_from_slice(&self.life.0.to_le_bytes());
+        out[RING_VERSION].copy_from_slice(&self.ring_version.to_le_bytes());
+        out[SHARDS].copy_from_slice(&self.shards.to_le_bytes());
+        out[RESERVED_COMMITS].copy_from_slice(&self.reserved_commits.0.to_le_bytes());
+        out[UNSYNCED_LEASE].copy_from_slice(&self.unsynced_lease_ms.to_le_bytes());
+        out[BOOT].copy_from_slice(&self.boot.to_le_bytes());
+        out[HISTORY_AFTER].copy_from_slice(&self.history_after.0.to_le_bytes());
+        out[SESSIONS_LOST].copy_from_slice(&self.sessions_lost.0.to_le_bytes());
+        out[SESSIONS_LOST_BOOT].copy_from_slice(&self.sessions_lost_boot.to_le_bytes());
+        out[JOURNAL_SALT].copy_from_slice(&self.journal_salt.to_le_bytes());
+        out[PLACE].copy_from_slice(&self.place.to_le_bytes());
+        out[LATEST_MS].copy_from_slice(&self.latest_ms.to_le_bytes());
+        out.extend(set_backs::encode(&self.set_backs));
+        out.resize(if self.is_noted { out.len().max(SUPERBLOCK_LEN) } else { LEN_BEFORE }, 0);
+        out
+    }
+
+    pub fn decode(bytes: &[u8]) -> Result<Superblock, BadSuperblock> {
+        if bytes.len() < LEN_BEFORE {
+            return Err(BadSuperblock::Length(bytes.len()));
+        }
+        let version = fixed_u16(bytes, VERSION);
+        let set_backs = match version {
+            FORMAT_VERSION | VERSION_OF_COPY if bytes.len() < SUPERBLOCK_LEN => None,
+            FORMAT_VERSION | VERSION_OF_COPY => set_backs::decode(&bytes[SET_BACKS.start..]),
+            VERSION_BEFORE => (bytes.len() == LEN_BEFORE).then_some(SetBacks::NONE),
+            _ => return Err(BadSuperblock::Version(version)),
+        };
+        let set_backs = set_backs.ok_or(BadSuperblock::Length(bytes.len()))?;
+        let is_noted = version != VERSION_BEFORE;
+        let found = Superblock {
+            db_id: fixed_u64(bytes, DB_ID),
+            life: Life(fixed_u64(bytes, LIFE)),
+            ring_version: fixed_u64(bytes, RING_VERSION),
+            vnodes: fixed_u16(bytes, VNODES),
+            shards: fixed_u16(bytes, SHARDS),
+            reserved_commits: CommitTs(fixed_u64(bytes, RESERVED_COMMITS)),
+            unsynced_lease_ms: fixed_u64(bytes, UNSYNCED_LEASE),
+            boot: fixed_u64(bytes, BOOT),
+            history_after: CommitTs(fixed_u64(bytes, HISTORY_AFTER)),
+            sessions_lost: CommitTs(fixed_u64(bytes, SESSIONS_LOST)),
+            sessions_lost_boot: fixed_u64(bytes, SESSIONS_LOST_BOOT),
+            journal_salt: fixed_u64(bytes, JOURNAL_SALT),
+            place: if is_noted { fixed_u64(bytes, PLACE) } else { 0 },
+            latest_ms: if is_noted { fixed_u64(bytes, LATEST_MS) } else { 0 },
+            set_backs,
+            is_noted,
+            is_copy_of_group: version == VERSION_OF_COPY,
+        };
+        if found.shards == 0 || found.vnodes == 0 {
+            return Err(BadSuperblock::Fields("a ring without shards or virtual nodes"));
+        }
+        let unknown = [VNODES.end..DB_ID.start, SHARDS.end..RESERVED_COMMITS.start];
+        if unknown.into_iter().any(|range| !is_zero(&bytes[range])) {
+            return Err(BadSuperblock::Fields("bytes that this version does not know are not zero"));
+        }
+        Ok(found)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use corering_base::now::SetBack;
+
+    use super::*;
+
+    #[test]
+    fn golden_bytes() {
+        let superblock = Superblock {
+            db_id: 0x0807_0605_0403_0201,
+            life: Life(3),
+            ring_version: 2,
+            vnodes: 512,
+            shards: 4,
+            reserved_commits: CommitTs(0x0a0b),
+            unsynced_lease_ms: 5,
+            boot: 6,
+            history_after: CommitTs(7),
+            sessions_lost: CommitTs(8),
+            sessions_lost_boot: 9,
+            journal_salt: 0x0c0b,
+            place: 0x0e0d,
+            latest_ms: 0x0f,
+            set_backs: SetBacks::from_iter([
+                SetBack { up_to: CommitTs(0x10), latest_ms: 0x11 },
+                SetBack { up_to: CommitTs(0x12), latest_ms: 0x13 },
+            ]),
+            is_noted: true,
+            is_copy_of_group: false,
+        };
+        let mut expected = vec![3, 0, 0, 2, 0, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8, 3, 0, 0, 0, 0, 0, 0, 0];
+        expected.extend([2, 0, 0, 0, 0, 0, 0, 0, 4, 0]);
+        expected.resize(40, 0);
+        expected.extend([0x0b, 0x0a, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 6, 0, 0, 0, 0, 0, 0, 0]);
+        expected.extend([7, 0, 0, 0, 0, 0, 0, 0, 8, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0x0b, 0x0c]);
+        expected.resize(96, 0);
+        expected.extend([0x0d, 0x0e, 0, 0, 0, 0, 0, 0]);
+        expected.extend([0x0f, 0x10, 0x11, 0x12, 0x13].into_iter().flat_map(u64::to_le_bytes));
+        assert_eq!(superblock.encode(), expected);
+        assert_eq!(Superblock::decode(&expected), Ok(superblock));
+        for cut in 0..144 {
+            assert_eq!(Superblock::decode(&expected[..cut]), Err(BadSuperblock::Length(cut)));
+        }
+        let third = SetBack { up_to: CommitTs(0x14), latest_ms: 0x15 };
+        let longer = Superblock { set_backs: superblock.set_backs.iter().chain([third]).collect(), ..superblock };
+        assert_eq!(longer.encode(), [&expected[..], &0x14_u64.to_le_bytes(), &0x15_u64.to_le_bytes()].concat());
+        assert_eq!(Superblock::decode(&longer.encode()), Ok(longer));
+        assert_eq!(Superblock::decode(&longer.encode()[..150]), Err(BadSuperblock::Length(150)));
+        let mut before = expected[..96].to_vec();
+        before[0] = 2;
+        let superblock =
+            Superblock { place: 0, latest_ms: 0, set_backs: SetBacks::default(), is_noted: false, ..superblock };
+        assert_eq!(Superblock::decode(&before), Ok(superblock));
+        assert_eq!(superblock.encode(), before);
+        expected[0] = 4;
+        let superblock = Superblock { is_copy_of_group: true, ..Superblock::decode(&expected).unwrap() };
+        assert_eq!((Superblock::decode(&expected), superblock.encode()), (Ok(superblock), expected.clone()));
+        expected[0] = 9;
+        assert_eq!(Superblock::decode(&expected), Err(BadSuperblock::Version(9)));
+    }
+}

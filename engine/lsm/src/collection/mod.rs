@@ -1,0 +1,79 @@
+//! Collections: many entries under one key, in order, found by their key or their place (docs/internals/collections.md).
+//!
+//! Guards: an operation on one of n entries reads and writes O(log n) small values, all in one record with the key's own. What is
+//! small is that value alone.
+
+mod change;
+pub mod edit;
+pub mod held;
+pub mod pieces;
+pub mod recent;
+pub mod tree;
+mod view;
+
+#[cfg(test)]
+mod tests;
+
+pub use edit::Edit;
+pub use held::Held;
+pub use pieces::Bytes;
+pub use tree::{Pages, Tree};
+pub use view::{PagesOf, View};
+
+use corering_base::error::{Error, Result};
+use corering_format::page::{Generation, PageRef, Root, Stub, TOP, TREES_MAX, Top};
+
+/// The trees of a collection, to read.
+pub struct Collection<'a> {
+    root: Root<PageRef<'a>>,
+    pages: &'a dyn Pages,
+}
+
+impl<'a> Collection<'a> {
+    /// `value` is that of its key.
+    pub fn open(value: &'a [u8], pages: &'a dyn Pages) -> Result<Collection<'a>> {
+        let root = match Stub::decode(value) {
+            None => Root::decode(value).map_err(|damage| pages.damaged(damage.what))?,
+            Some(stub) => match read_top(pages, stub)? {
+                top if top.edits == stub.edits => top.root,
+                top => return Err(not_reached(pages, stub, top.edits)),
+            },
+        };
+        Ok(Collection { root, pages })
+    }
+
+    /// That of a key which is not there.
+    pub fn empty(pages: &'a dyn Pages) -> Collection<'a> {
+        let trees = vec![PageRef::EMPTY; TREES_MAX];
+        Collection { root: Root { generation: Generation::default(), next: 0, trees }, pages }
+    }
+
+    /// How many trees it has.
+    pub fn trees(&self) -> usize {
+        self.root.trees.len()
+    }
+
+    pub fn tree(&self, number: usize) -> Result<Tree<'a>> {
+        let root = self.root.trees.get(number).ok_or_else(|| self.missing(number))?;
+        Ok(Tree::new(*root, self.pages))
+    }
+
+    fn missing(&self, number: usize) -> Error {
+        self.pages.damaged(format!("it has no tree {number}"))
+    }
+}
+
+/// The top page of the collection with this stub.
+pub fn read_top(pages: &dyn Pages, stub: Stub) -> Result<Top<'_>> {
+    let page = pages.page(TOP)?.ok_or_else(|| pages.damaged("its top page is missing".into()))?;
+    let top = Top::decode(page).map_err(|damage| pages.damaged(damage.what))?;
+    if top.root.generation != stub.generation || top.root.next == 0 {
+        return Err(pages.damaged("its top page is that of another".into()));
+    }
+    Ok(top)
+}
+
+/// The error for pages that have come to another edit than their stub.
+pub fn not_reached(pages: &dyn Pages, stub: Stub, reached: u64) -> Error {
+    pages.damaged(format!("its pages have {reached} edits of {}, and the opening could not do the others", stub.edits))
+}

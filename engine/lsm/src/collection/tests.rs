@@ -1,0 +1,288 @@
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use corering_base::error::{Error, Result};
+use corering_base::ids::CommitTs;
+use corering_format::page::{Generation, PageRef, Root};
+use proptest::prelude::*;
+
+use super::edit::page_bytes;
+use super::{Collection, Edit, Held, Pages, Tree};
+use crate::merge::Direction;
+
+/// What a key and its pages have in a database.
+#[derive(Default)]
+struct Stored {
+    value: Option<Vec<u8>>,
+    generation: Generation,
+    pages: HashMap<(Generation, u64), Vec<u8>>,
+    asked: RefCell<u64>,
+    held: Option<Held>,
+}
+
+impl Pages for Stored {
+    fn page(&self, number: u64) -> Result<Option<&[u8]>> {
+        *self.asked.borrow_mut() += 1;
+        Ok(self.pages.get(&(self.generation, number)).map(Vec::as_slice))
+    }
+
+    fn damaged(&self, what: String) -> Error {
+        Error::corrupt("collection", 0, what)
+    }
+}
+
+impl Stored {
+    fn edit<T>(&mut self, trees: usize, nth: u32, f: impl FnOnce(&mut Edit<'_>) -> T) -> T {
+        let fresh = Generation { after: CommitTs(1), nth };
+        let held = match (self.held.take(), &self.value) {
+            // Every other time it goes on with what the last change left, as steps do.
+            (Some(held), Some(_)) if nth.is_multiple_of(2) => held,
+            (_, Some(value)) => Held::open(value).unwrap(),
+            (_, None) => Held::new(trees),
+        };
+        let mut edit = Edit::new(held.begin(fresh), self);
+        let done = f(&mut edit);
+        let mut held = edit.finish();
+        (self.generation, self.value) = (held.generation(), held.value());
+        for (number, page) in held.changed() {
+            match page {
+                Some(page) => drop(self.pages.insert((self.generation, number), page.to_vec())),
+                None => assert!(self.pages.remove(&(self.generation, number)).is_some(), "{number} was there"),
+            }
+        }
+        held.written();
+        self.held = Some(held);
+        self.check();
+        done
+    }
+
+    fn with<T>(&self, tree: usize, f: impl FnOnce(Tree<'_>) -> T) -> Option<T> {
+        let collection = Collection::open(self.value.as_ref()?, self).unwrap();
+        Some(f(collection.tree(tree).unwrap()))
+    }
+
+    /// Every page is where it has to be, no larger than it may be, and there are no others.
+    fn check(&self) {
+        let mut seen = BTreeSet::new();
+        let root = self.value.as_ref().map(|value| Root::decode(value).unwrap());
+        for tree in root.iter().flat_map(|root| &root.trees) {
+            self.check_page(*tree, None, &mut seen);
+        }
+        let all: BTreeSet<_> = self.pages.keys().copied().collect();
+        assert_eq!(all, seen.into_iter().map(|number| (self.generation, number)).collect::<BTreeSet<_>>());
+    }
+
+    fn check_page(&self, page: PageRef<'_>, lower: Option<&[u8]>, seen: &mut BTreeSet<u64>) -> u64 {
+        assert_eq!(page.entries().count(), page.count());
+        let fewest = if page.level() == 0 { 2 } else { 4 };
+        assert!(page.byte_len() <= page_bytes(page.level()) || page.count() < fewest, "{} bytes", page.byte_len());
+        // What the first entry above level 0 says of its keys counts for nothing.
+        let from = usize::from(page.level() > 0);
+        assert!(page.entries().skip(from).zip(page.entries().skip(from + 1)).all(|(a, b)| a.key <= b.key));
+        if page.level() == 0 {
+            assert!(page.entries().all(|entry| lower.is_none_or(|lower| lower <= entry.key)));
+            return page.count() as u64;
+        }
+        let mut all = 0;
+        for (at, entry) in page.entries().enumerate() {
+            let child = entry.child().unwrap();
+            assert!(seen.insert(child.number));
+            let below = PageRef::open(&self.pages[&(self.generation, child.number)]).unwrap();
+            assert!(below.count() > 0 && below.level() + 1 == page.level());
+            let lower = if at == 0 { lower } else { Some(entry.key) };
+            assert_eq!(self.check_page(below, lower, seen), child.entries);
+            all += child.entries;
+        }
+        all
+    }
+}
+
+#[derive(Clone, Debug)]
+enum KeyedOp {
+    Put(u16, u16),
+    Remove(u16),
+    Cut(u16, u16),
+}
+
+/// Long enough that pages of every level are divided by a few hundred of them.
+fn key(n: u16) -> Vec<u8> {
+    format!("{:0>1$}", n % 600, if n.is_multiple_of(7) { 400 } else { 90 }).into_bytes()
+}
+
+fn keyed_op() -> impl Strategy<Value = KeyedOp> {
+    prop_oneof![
+        6 => (any::<u16>(), prop_oneof![0u16..300, 2000u16..2100]).prop_map(|(k, len)| KeyedOp::Put(k, len)),
+        4 => any::<u16>().prop_map(KeyedOp::Remove),
+        1 => (any::<u16>(), 0u16..80).prop_map(|(from, len)| KeyedOp::Cut(from, len)),
+    ]
+}
+
+#[derive(Clone, Debug)]
+enum PlacedOp {
+    Insert(u16, u16),
+    Append(u16),
+    Prepend(u16),
+    Replace(u16, u16),
+    Remove(u16),
+    Cut(u16, u16),
+}
+
+fn placed_op() -> impl Strategy<Value = PlacedOp> {
+    prop_oneof![
+        3 => (any::<u16>(), 0u16..400).prop_map(|(at, len)| PlacedOp::Insert(at, len)),
+        4 => (0u16..400).prop_map(PlacedOp::Append),
+        4 => (0u16..400).prop_map(PlacedOp::Prepend),
+        2 => (any::<u16>(), 0u16..3000).prop_map(|(at, len)| PlacedOp::Replace(at, len)),
+        3 => any::<u16>().prop_map(PlacedOp::Remove),
+        1 => (any::<u16>(), 0u16..60).prop_map(|(from, len)| PlacedOp::Cut(from, len)),
+    ]
+}
+
+fn filled(len: u16, seed: usize) -> Vec<u8> {
+    (0..usize::from(len)).map(|at| (at + seed) as u8).collect()
+}
+
+fn entries(tree: Tree<'_>, direction: Direction) -> Vec<(Vec<u8>, Vec<u8>)> {
+    let mut all = Vec::new();
+    tree.walk(0..u64::MAX, direction, |key, value| {
+        all.push((key.to_vec(), value.to_vec()));
+        true
+    })
+    .unwrap();
+    all
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
+
+    #[test]
+    fn by_key_it_is_an_ordered_map(steps in prop::collection::vec(prop::collection::vec(keyed_op(), 1..40), 1..40)) {
+        let (mut stored, mut model) = (Stored::default(), BTreeMap::new());
+        for (step, ops) in steps.into_iter().enumerate() {
+            stored.edit(1, step as u32 + 1, |edit| {
+                for (at, op) in ops.into_iter().enumerate() {
+                    match op {
+                        KeyedOp::Put(n, len) => {
+                            let value = filled(len, at);
+                            assert_eq!(edit.put(0, &key(n), &value).unwrap(), model.insert(key(n), value));
+                        }
+                        KeyedOp::Remove(n) => assert_eq!(edit.remove(0, &key(n)).unwrap(), model.remove(&key(n))),
+                        KeyedOp::Cut(from, len) => {
+                            let from = usize::from(from) % (model.len() + 1);
+                            let gone: Vec<_> = model.keys().skip(from).take(len.into()).cloned().collect();
+                            edit.remove_range(0, from as u64..from as u64 + u64::from(len)).unwrap();
+                            gone.iter().for_each(|key| drop(model.remove(key)));
+                        }
+                    }
+                    assert_eq!(edit.tree(0).len(), model.len() as u64);
+                }
+            });
+            let all: Vec<_> = model.clone().into_iter().collect();
+            prop_assert_eq!(stored.with(0, |tree| entries(tree, Direction::Forward)).unwrap_or_default(), all);
+        }
+        for n in 0..600 {
+            let found = stored.with(0, |tree| (tree.get(&key(n)).unwrap().map(<[u8]>::to_vec), tree.rank(&key(n)).unwrap()));
+            let before = model.range(..key(n)).count() as u64;
+            let expected = (model.get(&key(n)).cloned(), (before, model.contains_key(&key(n))));
+            prop_assert_eq!(found.unwrap_or((None, (0, false))), expected);
+        }
+    }
+
+    #[test]
+    fn by_place_it_is_a_list(steps in prop::collection::vec(prop::collection::vec(placed_op(), 1..40), 1..40)) {
+        let (mut stored, mut model) = (Stored::default(), Vec::<Vec<u8>>::new());
+        for (step, ops) in steps.into_iter().enumerate() {
+            stored.edit(2, step as u32 + 1, |edit| {
+                for (nth, op) in ops.into_iter().enumerate() {
+                    let place = |at: u16, len: usize| usize::from(at) % len.max(1);
+                    match op {
+                        PlacedOp::Insert(at, len) => {
+                            let (at, value) = (place(at, model.len() + 1), filled(len, nth));
+                            edit.insert_at(1, at as u64, &value).unwrap();
+                            model.insert(at, value);
+                        }
+                        PlacedOp::Append(len) => {
+                            edit.insert_at(1, model.len() as u64, &filled(len, nth)).unwrap();
+                            model.push(filled(len, nth));
+                        }
+                        PlacedOp::Prepend(len) => {
+                            edit.insert_at(1, 0, &filled(len, nth)).unwrap();
+                            model.insert(0, filled(len, nth));
+                        }
+                        PlacedOp::Replace(at, len) => {
+                            let at = place(at, model.len());
+                            let before = edit.replace_at(1, at as u64, &filled(len, nth)).unwrap();
+                            let old = model.get_mut(at).map(|old| std::mem::replace(old, filled(len, nth)));
+                            assert_eq!(before, old);
+                        }
+                        PlacedOp::Remove(at) => {
+                            let at = place(at, model.len() + 1);
+                            let old = (at < model.len()).then(|| model.remove(at));
+                            assert_eq!(edit.remove_at(1, at as u64).unwrap(), old);
+                        }
+                        PlacedOp::Cut(from, len) => {
+                            let from = place(from, model.len() + 1);
+                            let to = (from + usize::from(len)).min(model.len());
+                            edit.remove_range(1, from as u64..from as u64 + u64::from(len)).unwrap();
+                            drop(model.drain(from..to));
+                        }
+                    }
+                }
+            });
+            let reversed: Vec<Vec<u8>> = model.iter().rev().cloned().collect();
+            let found = stored.with(1, |tree| entries(tree, Direction::Reverse)).unwrap_or_default();
+            prop_assert_eq!(found.into_iter().map(|(_, value)| value).collect::<Vec<_>>(), reversed);
+        }
+        for (at, value) in model.iter().enumerate() {
+            let found = stored.with(1, |tree| tree.at(at as u64).unwrap().map(|(_, value)| value.to_vec()));
+            prop_assert_eq!(found.flatten(), Some(value.clone()));
+        }
+        prop_assert_eq!(stored.with(1, |tree| tree.at(model.len() as u64).unwrap().is_some()), model.first().map(|_| false));
+    }
+}
+
+#[test]
+fn what_is_filled_in_order_has_full_pages_and_is_found_by_few() {
+    for direction in [Direction::Forward, Direction::Reverse] {
+        let mut stored = Stored::default();
+        for n in 0..100u32 {
+            stored.edit(1, 1, |edit| {
+                for m in 0..1000 {
+                    let place = if direction == Direction::Forward { u64::from(n * 1000 + m) } else { 0 };
+                    edit.insert_at(0, place, &[7; 20]).unwrap();
+                }
+            });
+        }
+        let bytes: usize = stored.pages.values().map(Vec::len).sum();
+        let room: usize = stored.pages.values().map(|page| page_bytes(page[0])).sum();
+        assert!(bytes < room && bytes > room * 9 / 10);
+        *stored.asked.borrow_mut() = 0;
+        assert_eq!(stored.with(0, |tree| tree.at(54_321).unwrap().map(|(_, value)| value.len())).flatten(), Some(20));
+        assert!(*stored.asked.borrow() <= 3);
+    }
+}
+
+#[test]
+fn damage_is_told_and_no_walk_is_endless() {
+    let mut stored = Stored::default();
+    stored.edit(1, 1, |edit| {
+        for n in 0..200u16 {
+            edit.put(0, &key(n), b"value").unwrap();
+        }
+    });
+    let (place, first) = stored.pages.iter().map(|(place, page)| (*place, page.clone())).min().unwrap();
+    // A page that names itself.
+    let mut root = Root::decode(stored.value.as_ref().unwrap()).unwrap().trees[0].to_page();
+    let end = root.view().entries().next().unwrap().end;
+    root.overwrite(end, &corering_format::page::Child { number: place.1, entries: 1 << 40 }.encode());
+    for page in [None, Some(Vec::new()), Some(root.into_bytes())] {
+        match page {
+            None => drop(stored.pages.remove(&place)),
+            Some(page) => drop(stored.pages.insert(place, page)),
+        }
+        let outcome = stored.with(0, |tree| tree.walk(0..u64::MAX, Direction::Forward, |_, _| true));
+        assert!(matches!(outcome, Some(Err(Error::Corrupt { .. }))), "{outcome:?}");
+    }
+    stored.pages.insert(place, first);
+    stored.check();
+}

@@ -1,0 +1,577 @@
+//! A sorted table on disk, read through a mapping.
+//!
+//! Guards: no byte is used before its checksum was checked: footer, index and filter when the table is opened, each
+//! data block at its first use. What is wrong is said with the file and the byte.
+//! Does not: notice what rots under the mapping after that first use; `verify` reads everything again.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, Keyspace, ShardId};
+use corering_format::block::{BlockId, BlockRef, Entries};
+use corering_format::bloom;
+use corering_format::bloom::BloomRef;
+use corering_format::damage::Damage;
+use corering_format::footer::{FOOTER_LEN, Footer, FooterFault, TABLE_VERSION};
+use corering_format::manifest::TableMeta;
+use corering_format::packed::{Opened, Packed, Unpacked, is_packed};
+use corering_format::table_index::{BlockPlace, IndexEntry, IndexRef};
+use parking_lot::Mutex;
+
+use super::Lookup;
+use super::fence::Fences;
+use super::merge::Direction;
+use super::shelf::Shelf;
+pub use corering_base::layout::table_name as file_name;
+use corering_base::prefetch::{CACHE_LINE, prefetch, prefetch_lines};
+use corering_runtime::{BLOCK, File, Mapping};
+
+/// So much of an entry is asked for before its block is searched: its fixed part and a short key.
+const TOUCHED_LINES: usize = 2;
+/// Who reads in order has the disk begin with so much at a time.
+const STEP: u64 = 256 << 10;
+/// And so far ahead, so that several such requests are under way.
+const AHEAD: u64 = 8 * STEP;
+/// So much of an entry is asked for before it is read; the processor sees by itself that a longer one is read in order.
+const ENTRY_LINES_MAX: usize = 8;
+/// So much of a block is asked for before it is read: its header, and behind that the tags and places of its entries, if they are short.
+const BLOCK_LINES: usize = 3;
+/// One of so many gets looks whether the block is still in memory, while there seems to be enough.
+const LOOKS: u64 = 256;
+/// One of so many guesses notes whether it was right, so that threads seldom write where others read.
+const NOTES: u64 = 16;
+/// After so many that were, the next one likely is.
+const SURE: u8 = 4;
+
+/// What whoever opens a table knows of it already.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct TableIdentity {
+    pub db_id: u64,
+    pub shard: ShardId,
+    pub id: u64,
+}
+
+/// An open table. Shared by all readers; its file may be removed while they read.
+pub struct Table {
+    file: Arc<TableFile>,
+    shelf: Shelf,
+}
+
+impl std::ops::Deref for Table {
+    type Target = TableFile;
+
+    #[inline(always)]
+    fn deref(&self) -> &TableFile {
+        &self.file
+    }
+}
+
+/// What stays the same when a table gets another shelf.
+pub struct TableFile {
+    path: PathBuf,
+    map: Mapping,
+    footer: Footer,
+    fences: Fences,
+    /// One bit for each block whose checksum was found right.
+    checked: Box<[AtomicU64]>,
+    /// Blocks that were found damaged.
+    damaged: Mutex<BTreeSet<usize>>,
+    /// The filter had so many of the last keys for which that was noted, and all of them; at most [`SURE`].
+    found: AtomicU8,
+}
+
+impl Table {
+    /// Maps the table and checks everything but its data blocks. Reads index and filter, so some 2 % of the file.
+    pub fn open(file: &dyn File, expected: TableIdentity) -> Result<Table> {
+        let path = file.path().to_path_buf();
+        let map = file.map().map_err(|error| Error::io("map", &path, error))?;
+        map.fetch(map.len().saturating_sub(FOOTER_LEN)..map.len());
+        let footer = read_footer(&map, &path, expected)?;
+        map.fetch_ahead(footer.index.start.min(footer.bloom.start) as usize..map.len());
+        let blocks = footer.blocks as usize;
+        let checked = (0..blocks.div_ceil(64)).map(|_| AtomicU64::new(0)).collect();
+        let file = TableFile {
+            path,
+            map,
+            footer,
+            fences: Fences::default(),
+            checked,
+            damaged: Mutex::default(),
+            found: AtomicU8::new(0),
+        };
+        let mut table = Table { file: Arc::new(file), shelf: Shelf::new(0) };
+        let TableIdentity { db_id, id, .. } = expected;
+        let at = &table.footer;
+        let index = IndexRef::open(table.part(&at.index), db_id, id).map_err(|e| table.damaged(at.index.start, e))?;
+        BloomRef::open(table.part(&at.bloom), db_id, id).map_err(|e| table.damaged(at.bloom.start, e))?;
+        if index.count() != blocks || blocks == 0 {
+            let what = format!("the index has {} blocks, the footer {blocks}", index.count());
+            return Err(Error::corrupt(&table.path, at.index.start, what));
+        }
+        let mut fenced = Vec::with_capacity(blocks);
+        for i in 0..blocks {
+            let (place, (keyspace, key, _)) = table.index_entry(&index, i)?;
+            fenced.push((place, (keyspace, key)));
+            if place.at.checked_add(u64::from(place.len)).is_none_or(|end| end > at.data_len) {
+                let what = format!("block {i} ends behind the data: {place:?}");
+                return Err(Error::corrupt(&table.path, at.index.start, what));
+            }
+        }
+        let lower = (at.meta.lower.keyspace, at.meta.lower.prefix());
+        let fences = Fences::new(lower, &fenced);
+        Arc::get_mut(&mut table.file).expect("it is new").fences = fences;
+        table.shelf = Shelf::new(blocks);
+        Ok(table)
+    }
+
+    pub fn shelf(&self) -> &Shelf {
+        &self.shelf
+    }
+
+    /// The same table with other unpacked blocks.
+    pub fn with_shelf(&self, shelf: Shelf) -> Arc<Table> {
+        Arc::new(Table { file: Arc::clone(&self.file), shelf })
+    }
+
+    /// Whether both are one table, whatever their shelves.
+    pub(super) fn is(&self, other: &Table) -> bool {
+        Arc::ptr_eq(&self.file, &other.file)
+    }
+
+    /// Whether nobody has it with another shelf.
+    pub(super) fn is_unshared(&mut self) -> bool {
+        Arc::get_mut(&mut self.file).is_some()
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    pub fn meta(&self) -> &TableMeta {
+        &self.footer.meta
+    }
+
+    pub fn identity(&self) -> TableIdentity {
+        TableIdentity { db_id: self.footer.db_id, shard: self.footer.shard, id: self.footer.meta.id }
+    }
+
+    /// Tells the table from every other, also from one of the same identity that was made in its place.
+    pub fn print(&self) -> u64 {
+        print_of(&self.map[self.map.len() - FOOTER_LEN..])
+    }
+
+    pub fn block_count(&self) -> usize {
+        self.footer.blocks as usize
+    }
+
+    pub(super) fn footer(&self) -> &Footer {
+        &self.footer
+    }
+
+    pub(super) fn map(&self) -> &[u8] {
+        &self.map
+    }
+
+    /// A part that the footer names; empty if the mapping is shorter than it was.
+    fn part(&self, range: &Range<u64>) -> &[u8] {
+        self.map.get(range.start as usize..range.end as usize).unwrap_or_default()
+    }
+
+    pub(super) fn damaged(&self, base: u64, damage: Damage) -> Error {
+        damage.in_file(&self.path, base)
+    }
+
+    pub(super) fn index(&self) -> Result<IndexRef<'_>> {
+        let part = self.part(&self.footer.index);
+        IndexRef::reopen(part).ok_or_else(|| self.damaged(self.footer.index.start, Damage::new(0, "no index")))
+    }
+
+    pub(super) fn index_entry<'a>(&self, index: &IndexRef<'a>, i: usize) -> Result<IndexEntry<'a>> {
+        index.entry(i).ok_or_else(|| self.damaged(self.footer.index.start, index.broken_entry(i)))
+    }
+
+    /// Where block `number` lies.
+    pub(super) fn place(&self, number: usize) -> Result<BlockPlace> {
+        let outside = || Damage::new(0, format!("block {number} of {}", self.footer.blocks));
+        self.fences.place(number).ok_or_else(|| self.damaged(self.footer.index.start, outside()))
+    }
+
+    fn block_id(&self, number: usize) -> BlockId {
+        BlockId { db_id: self.footer.db_id, table_id: self.footer.meta.id, number: number as u32 }
+    }
+
+    /// A block for a read of one key. It was checked, and stays where it is as long as the table lives.
+    #[inline(always)]
+    pub(super) fn block_at(&self, place: BlockPlace, number: usize) -> Result<BlockRef<'_>> {
+        match self.shelf.get(number) {
+            Some(unpacked) => Ok(unpacked.block()),
+            None if self.fetch(place, number) => Ok(self.shelf.put(number, self.unpack(place, number)?).block()),
+            None => self.plain_block(place, number),
+        }
+    }
+
+    /// A block for a reader that soon goes on to the next. Unpacked, it may be that reader's alone.
+    #[inline]
+    pub(super) fn block_in_passing(&self, place: BlockPlace, number: usize, by: Passer) -> Result<Opened<'_>> {
+        let shelved = if by == Passer::Scan { self.shelf.get(number) } else { self.shelf.peek(number) };
+        if let Some(unpacked) = shelved {
+            return Ok(Opened::InPlace(unpacked.block()));
+        }
+        if !self.fetch(place, number) {
+            return self.plain_block(place, number).map(Opened::InPlace);
+        }
+        let unpacked = self.unpack(place, number)?;
+        if by == Passer::Scan && self.shelf.takes_from_scan(number) {
+            return Ok(Opened::InPlace(self.shelf.put(number, unpacked).block()));
+        }
+        Ok(Opened::Own(unpacked))
+    }
+
+    /// A block as the file has it now, whatever was found of it before.
+    pub(super) fn block_anew(&self, place: BlockPlace, number: usize) -> Result<Opened<'_>> {
+        self.fetch(place, number);
+        let opened = Opened::of(self.stored(place), place.len, self.block_id(number));
+        opened.map_err(|damage| self.note_damage(number, self.damaged(place.at, damage)))
+    }
+
+    /// The bytes of the file from a block on.
+    #[inline(always)]
+    pub(super) fn stored(&self, place: BlockPlace) -> &[u8] {
+        self.map.get(place.at as usize..).unwrap_or_default()
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn note_damage(&self, number: usize, error: Error) -> Error {
+        if self.is_gap() {
+            return self.gap_error();
+        }
+        if self.damaged.lock().insert(number) {
+            tracing::error!(%error, "a block of a table is damaged; its keys answer errors until they are written anew or deleted");
+        }
+        error
+    }
+
+    /// How many blocks were found damaged, here or in the table that this one stands for.
+    pub fn damaged_blocks(&self) -> u64 {
+        if self.is_gap() { 1 } else { self.damaged.lock().len() as u64 }
+    }
+
+    /// Has a block's bytes in memory. Says whether it is packed.
+    #[inline(always)]
+    fn fetch(&self, place: BlockPlace, number: usize) -> bool {
+        if !self.is_checked(number) || self.map.is_short_of_memory() {
+            self.map.fetch(bytes_of(place));
+        }
+        is_packed(self.stored(place))
+    }
+
+    #[inline(always)]
+    fn plain_block(&self, place: BlockPlace, number: usize) -> Result<BlockRef<'_>> {
+        if !self.is_checked(number) {
+            self.check_crc(place, number).map_err(|error| self.note_damage(number, error))?;
+        }
+        let block = BlockRef::open(self.stored(place), place.len, self.block_id(number));
+        block.map_err(|damage| self.note_damage(number, self.damaged(place.at, damage)))
+    }
+
+    #[inline(never)]
+    fn unpack(&self, place: BlockPlace, number: usize) -> Result<Unpacked> {
+        let unpacked = Packed::open(self.stored(place), place.len, self.block_id(number)).and_then(|it| it.unpack());
+        let unpacked = unpacked.map_err(|damage| self.note_damage(number, self.damaged(place.at, damage)))?;
+        self.set_checked(number);
+        Ok(unpacked)
+    }
+
+    #[inline(never)]
+    fn check_crc(&self, place: BlockPlace, number: usize) -> Result<()> {
+        let (bytes, id) = (self.stored(place), self.block_id(number));
+        let checked = match is_packed(bytes) {
+            true => Packed::open(bytes, place.len, id).map(drop),
+            false => BlockRef::open(bytes, place.len, id).and_then(|block| block.verify_crc()),
+        };
+        checked.map(|()| self.set_checked(number)).map_err(|damage| self.damaged(place.at, damage))
+    }
+
+    fn set_checked(&self, number: usize) {
+        if let Some(word) = self.checked.get(number / 64) {
+            word.fetch_or(1 << (number % 64), Ordering::Relaxed);
+        }
+    }
+
+    fn is_checked(&self, number: usize) -> bool {
+        self.checked.get(number / 64).is_some_and(|word| word.load(Ordering::Relaxed) & (1 << (number % 64)) != 0)
+    }
+
+    /// For whoever reads in order and comes to this block: has the disk begin with what lies `ahead`.
+    pub(super) fn fetch_ahead(&self, number: usize, ahead: Direction) {
+        let Some(BlockPlace { at, .. }) = self.fences.place(number) else { return };
+        // With what is left empty behind it: few blocks end just with their page.
+        let end = self.fences.place(number + 1).map_or(self.footer.data_len, |next| next.at);
+        if at / STEP == end / STEP && at > 0 && end < self.footer.data_len {
+            return;
+        }
+        let range = match ahead {
+            Direction::Forward => at..(end + AHEAD).min(self.footer.data_len),
+            Direction::Reverse => at.saturating_sub(AHEAD)..end,
+        };
+        self.map.fetch_ahead(range.start as usize..range.end as usize);
+    }
+
+    /// Asks memory for the front of a block, if there is one of this number: it will likely be read soon.
+    pub(super) fn prefetch_block(&self, number: usize) {
+        let shelved = self.shelf.peek(number).map(Unpacked::bytes);
+        if let Some(bytes) = shelved.or_else(|| Some(self.stored(self.fences.place(number)?))) {
+            prefetch_front(bytes);
+        }
+    }
+
+    /// How far the next block that way likely lies from this one in memory. It wraps where that is before.
+    pub(super) fn distance(&self, number: usize, place: BlockPlace, moving: Direction) -> usize {
+        let len = (place.len as usize).next_multiple_of(BLOCK);
+        let (next, in_file) = match moving {
+            Direction::Forward => (number + 1, len),
+            Direction::Reverse => (number.wrapping_sub(1), len.wrapping_neg()),
+        };
+        let address = |number| Some(self.shelf.peek(number)?.bytes().as_ptr().addr());
+        address(number).and_then(|here| Some(address(next)?.wrapping_sub(here))).unwrap_or(in_file)
+    }
+
+    /// The second step: asks for the entries themselves.
+    pub(super) fn prefetch_entries(&self, number: usize) {
+        if self.is_checked(number)
+            && !self.map.is_short_of_memory()
+            && let Some(block) = self.used_block(number)
+        {
+            prefetch_entries(block.entries());
+        }
+    }
+
+    /// Have these bytes from the disk, and return once they are in memory.
+    pub fn load_blocking(&self, bytes: Range<u64>) -> Result<()> {
+        let loaded = self.map.load_blocking(bytes.start as usize..(bytes.end as usize).min(self.map.len()));
+        loaded.map_err(|error| Error::io_at("read back", &self.path, bytes.start, error))
+    }
+
+    /// Check the checksums of the blocks from `first` on that end before the byte `upto`, all of which is in memory. Gives the first that does
+    /// not.
+    pub fn check_blocks(&self, first: usize, upto: u64) -> Result<usize> {
+        let mut number = first;
+        while let Some(place) = self.fences.place(number).filter(|place| place.at + u64::from(place.len) <= upto) {
+            self.prefetch_block(number + 1);
+            self.check_crc(place, number)?;
+            number += 1;
+        }
+        Ok(number)
+    }
+
+    /// The number of the block that holds the first version not before this one, which lies within the table's bounds; that behind the last if
+    /// all are before it.
+    fn search(&self, keyspace: Keyspace, key: &[u8], ts: CommitTs) -> Result<usize> {
+        let among = self.fences.narrow(keyspace, key);
+        if among.is_empty() {
+            return Ok(among.start);
+        }
+        let found = self.index()?.lower_bound(among, keyspace, key, ts);
+        found.map_err(|e| self.damaged(self.footer.index.start, e))
+    }
+
+    /// The number of the block that has the first version not before this one; none behind the last.
+    pub(super) fn block_for(&self, keyspace: Keyspace, key: &[u8], ts: CommitTs) -> Result<Option<usize>> {
+        if self.footer.meta.upper.cmp_key(keyspace, key).is_lt() {
+            return Ok(None);
+        }
+        if self.footer.meta.lower.cmp_key(keyspace, key).is_gt() {
+            return Ok(Some(0));
+        }
+        Ok(Some(self.search(keyspace, key, ts)?).filter(|number| *number < self.block_count()))
+    }
+
+    /// The newest version not after `at` of a key within the table's bounds. `hash` is [`bloom::hash`] of the key.
+    pub fn get(&self, keyspace: Keyspace, key: &[u8], hash: u64, at: CommitTs) -> Result<Lookup<'_>> {
+        if at < self.footer.meta.min_ts || !self.may_hold(hash) {
+            return Ok(Lookup::Missing);
+        }
+        let number = self.search(keyspace, key, at)?;
+        self.prefetch_block(number);
+        self.get_in(number, keyspace, key, hash, at)
+    }
+
+    /// The newest version of a key within the table's bounds. None: its block may not be in memory, or is damaged.
+    pub(super) fn peek(&self, keyspace: Keyspace, key: &[u8], hash: u64) -> Option<Lookup<'_>> {
+        if !self.may_hold(hash) {
+            return Some(Lookup::Missing);
+        }
+        let number = self.search(keyspace, key, CommitTs::MAX).ok()?;
+        let is_in_memory = self.is_checked(number) && !self.map.is_short_of_memory();
+        if is_in_memory { self.get_in(number, keyspace, key, hash, CommitTs::MAX).ok() } else { None }
+    }
+
+    /// As [`Table::get`], of a key that likely is here: memory brings its block while the filter is on its way.
+    pub(super) fn get_likely(&self, keyspace: Keyspace, key: &[u8], hash: u64, at: CommitTs) -> Result<Lookup<'_>> {
+        self.prefetch_filter(hash);
+        let number = self.search(keyspace, key, at)?;
+        self.prefetch_block(number);
+        if !self.may_hold(hash) {
+            return Ok(Lookup::Missing);
+        }
+        self.get_in(number, keyspace, key, hash, at)
+    }
+
+    /// A guess at what the filter will say, by the keys that were asked for before.
+    pub(super) fn likely_has(&self, hash: u64) -> bool {
+        let before = self.found.load(Ordering::Relaxed);
+        if hash.is_multiple_of(NOTES) {
+            let found = if self.may_hold(hash) { SURE.min(before + 1) } else { 0 };
+            if found != before {
+                self.found.store(found, Ordering::Relaxed);
+            }
+        }
+        before == SURE
+    }
+
+    /// As [`Table::get`], of a key that lies in this block if it is there.
+    #[inline(always)]
+    pub(super) fn get_in(
+        &self,
+        number: usize,
+        keyspace: Keyspace,
+        key: &[u8],
+        hash: u64,
+        at: CommitTs,
+    ) -> Result<Lookup<'_>> {
+        let Some(place) = self.fences.place(number) else { return Ok(Lookup::Missing) };
+        if hash.is_multiple_of(LOOKS) && self.shelf.peek(number).is_none() {
+            self.map.fetch(bytes_of(place));
+        }
+        let block = self.block_at(place, number)?;
+        let found = block.find(keyspace, key, hash, at).map_err(|e| self.damaged(place.at, e))?;
+        Ok(found.map_or(Lookup::Missing, |entry| Lookup::of(entry.ts, entry.op)))
+    }
+
+    /// Asks memory for what decides whether the table may have a key; for [`Table::may_hold`].
+    pub(super) fn prefetch_filter(&self, hash: u64) {
+        if let Some(group) = self.filter().group(hash) {
+            prefetch(group.as_ptr());
+        }
+    }
+
+    pub(super) fn filter(&self) -> BloomRef<'_> {
+        BloomRef::reopen(self.part(&self.footer.bloom))
+    }
+
+    pub(super) fn may_hold(&self, hash: u64) -> bool {
+        self.filter().may_hold(hash)
+    }
+
+    /// The number of the block that would have a key within the table's bounds.
+    pub(super) fn block_of(&self, keyspace: Keyspace, key: &[u8]) -> Option<usize> {
+        // What is wrong will be told by `get`.
+        self.search(keyspace, key, CommitTs::MAX).ok()
+    }
+
+    /// A block that is read soon: what of it memory is to be asked for first, with [`prefetch_front`]. None if the disk was asked for all of it.
+    pub(super) fn expect_block(&self, number: usize) -> Option<&[u8]> {
+        if let Some(unpacked) = self.shelf.peek(number) {
+            return Some(unpacked.bytes());
+        }
+        let place = self.fences.place(number)?;
+        if self.is_checked(number) && !self.map.is_short_of_memory() {
+            return self.map.get(place.at as usize..);
+        }
+        self.map.begin_fetch(bytes_of(place));
+        None
+    }
+
+    /// Asks memory for where the entry of a key lies in its block, for [`Table::prefetch_entry`].
+    pub(super) fn prefetch_offset(&self, number: usize, hash: u64) -> Option<usize> {
+        let (entry, offset) = self.used_block(number)?.offset_of(hash)?;
+        prefetch(offset.as_ptr());
+        Some(entry)
+    }
+
+    /// Asks memory for an entry, as long as they are there on average.
+    pub(super) fn prefetch_entry(&self, number: usize, entry: usize) {
+        let entry = self
+            .used_block(number)
+            .and_then(|block| Some((block.entries().bytes_from(entry)?, block.bytes().len() / block.count())));
+        if let Some((bytes, len)) = entry {
+            prefetch_lines(bytes.as_ptr(), (len / CACHE_LINE + 2).min(ENTRY_LINES_MAX));
+        }
+    }
+
+    /// A block that was checked before, unless it would have to be unpacked.
+    fn used_block(&self, number: usize) -> Option<BlockRef<'_>> {
+        if let Some(unpacked) = self.shelf.peek(number) {
+            return Some(unpacked.block());
+        }
+        BlockRef::reopen_whole(self.map.get(bytes_of(self.fences.place(number)?)).filter(|bytes| !is_packed(bytes))?)
+    }
+
+    /// [`bloom::hash`], for `get`.
+    pub fn hash(keyspace: Keyspace, key: &[u8]) -> u64 {
+        bloom::hash(keyspace, key)
+    }
+}
+
+/// [`Table::print`] of the table with this footer.
+pub fn print_of(footer: &[u8]) -> u64 {
+    xxhash_rust::xxh3::xxh3_64(footer)
+}
+
+fn bytes_of(place: BlockPlace) -> Range<usize> {
+    place.at as usize..place.at as usize + place.len as usize
+}
+
+/// Asks memory for the front of the block with which these bytes begin.
+#[inline]
+pub(super) fn prefetch_front(block: &[u8]) {
+    prefetch_lines(block.as_ptr(), BLOCK_LINES);
+}
+
+/// Asks memory for what a search among a block's entries may touch, so that it does not wait at each step.
+pub(super) fn prefetch_entries(entries: Entries<'_>) {
+    let (count, lines) = (entries.offsets.len(), entries.bytes.len().div_ceil(CACHE_LINE));
+    if count <= lines {
+        let starts = (0..count).filter_map(|entry| entries.bytes_from(entry));
+        starts.for_each(|entry| prefetch_lines(entry.as_ptr(), TOUCHED_LINES));
+    } else {
+        prefetch_lines(entries.bytes.as_ptr(), lines);
+    }
+}
+
+/// Who passes through blocks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Passer {
+    /// Others like it may follow.
+    Scan,
+    /// A merge or a sample, which says nothing of what readers want.
+    Background,
+}
+
+fn read_footer(map: &[u8], path: &Path, expected: TableIdentity) -> Result<Footer> {
+    let Some(at) = map.len().checked_sub(FOOTER_LEN) else {
+        return Err(Error::corrupt(path, 0, format!("a table of {} bytes", map.len())));
+    };
+    let footer = match Footer::decode(&map[at..], map.len() as u64) {
+        Ok(footer) => footer,
+        Err(FooterFault::Damaged(damage)) => return Err(damage.in_file(path, at as u64)),
+        Err(FooterFault::Version(version)) => {
+            let what = format!("a table of version {version}; this program reads {TABLE_VERSION}");
+            return Err(Error::Incompatible { path: path.to_path_buf(), what });
+        }
+    };
+    let found = TableIdentity { db_id: footer.db_id, shard: footer.shard, id: footer.meta.id };
+    if found != expected {
+        let what = format!(
+            "table {} of shard {} of database {:016x} where table {} of shard {} of {:016x} belongs",
+            found.id, found.shard, found.db_id, expected.id, expected.shard, expected.db_id
+        );
+        return Err(Error::corrupt(path, at as u64, what));
+    }
+    Ok(footer)
+}

@@ -1,0 +1,321 @@
+//! Keys whose versions were in a damaged block: where they lie, and the small tables that stand for them once the rest of their table was merged.
+//!
+//! Guards: a key in a gap answers an error until a newer table or memtable has it, never an older value; what is beside it is merged as ever, and so
+//! are keys between its ends that the damaged table never had, by its filter. That filter goes with the gap.
+//! A table that stands for a gap has no entries and one block that nobody can read, so that whoever reads tables comes to the same error there as
+//! at the damaged block itself.
+
+use std::fmt;
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, Keyspace};
+use corering_format::bloom;
+use corering_format::bloom::{BloomBuilder, BloomRef};
+use corering_format::lost_keys::LostKeys;
+use corering_format::manifest::{KeyBound, TableMeta};
+use corering_format::table_index::{BlockPlace, IndexBuilder};
+use corering_runtime::{Executor, Fs};
+
+use super::file::{Table, TableIdentity};
+use super::lost_keys::lost_keys_of;
+use super::table_set::Run;
+use super::writer::write_parts;
+
+/// So many keys set every bit of a filter with one group.
+const FILTER_KEYS: u64 = 4096;
+
+/// The table that the keys were in, whose filter knows which it may have had. Without one they may be any.
+#[derive(Clone, Default)]
+pub struct Held(Option<Arc<Table>>);
+
+impl Held {
+    fn filter(&self) -> Option<BloomRef<'_>> {
+        self.0.as_ref().map(|table| table.filter())
+    }
+
+    fn is_same_table(&self, other: &Held) -> bool {
+        self.0.as_ref().zip(other.0.as_ref()).is_some_and(|(one, other)| one.is(other))
+    }
+
+    /// The block of a gap table for this table's lost keys.
+    async fn block(&self, executor: &dyn Executor) -> Result<Vec<u8>> {
+        let lost = match &self.0 {
+            Some(table) => lost_keys_of(executor, table).await?,
+            None => None,
+        };
+        Ok(LostKeys::encode(lost.as_ref()))
+    }
+}
+
+impl PartialEq for Held {
+    fn eq(&self, other: &Held) -> bool {
+        match (&self.0, &other.0) {
+            (Some(one), Some(other)) => Arc::ptr_eq(one, other) || one.filter() == other.filter(),
+            (one, other) => one.is_none() && other.is_none(),
+        }
+    }
+}
+
+impl Eq for Held {}
+
+impl fmt::Debug for Held {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Held").field(&self.0.as_ref().map(|table| table.path())).finish()
+    }
+}
+
+/// The keys from `lower` to `upper`, both included, that were in one table.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Gap {
+    pub lower: (Keyspace, Vec<u8>),
+    pub upper: (Keyspace, Vec<u8>),
+    /// No version in it is later.
+    pub newest: CommitTs,
+    /// The last key's newest versions were in it: what its source has of that key elsewhere is old.
+    pub has_newest: bool,
+    pub held: Held,
+}
+
+impl Gap {
+    /// Of a block that cannot be read, by the table's index. `None` if the block has only older versions of a key that begins before it.
+    pub fn of_block(table: &Arc<Table>, number: usize) -> Result<Option<Gap>> {
+        let index = table.index()?;
+        let last = |number| table.index_entry(&index, number).map(|(_, (keyspace, key, _))| (keyspace, key.to_vec()));
+        let meta = table.meta();
+        let lower = match number.checked_sub(1) {
+            Some(before) => first_behind(last(before)?),
+            None => (meta.lower.keyspace, meta.lower.prefix().to_vec()),
+        };
+        let upper = last(number)?;
+        let held = Held(Some(Arc::clone(table)));
+        Ok((lower <= upper).then_some(Gap { lower, upper, newest: meta.max_ts, has_newest: true, held }))
+    }
+
+    /// Of a key whose older versions cannot be read.
+    pub(super) fn of_older(table: &Arc<Table>, key: (Keyspace, Vec<u8>)) -> Gap {
+        let held = Held(Some(Arc::clone(table)));
+        Gap { lower: key.clone(), upper: key, newest: table.meta().max_ts, has_newest: false, held }
+    }
+
+    /// Whether a source older than the gap's must not speak of the key.
+    pub fn covers(&self, keyspace: Keyspace, key: &[u8]) -> bool {
+        (self.lower.0, &self.lower.1[..]) <= (keyspace, key)
+            && (keyspace, key) <= (self.upper.0, &self.upper.1[..])
+            && self.held.filter().is_none_or(|filter| filter.may_hold(bloom::hash(keyspace, key)))
+    }
+
+    /// Whether what the gap's own source still has of the key is old.
+    pub(super) fn begins(&self, keyspace: Keyspace, key: &[u8]) -> bool {
+        self.has_newest && (self.upper.0, &self.upper.1[..]) == (keyspace, key)
+    }
+
+    /// The part up to a key; none if it begins behind that.
+    pub fn up_to(mut self, keyspace: Keyspace, key: &[u8]) -> Option<Gap> {
+        if (self.lower.0, &self.lower.1[..]) > (keyspace, key) {
+            return None;
+        }
+        if (self.upper.0, &self.upper.1[..]) > (keyspace, key) {
+            self.upper = (keyspace, key.to_vec());
+        }
+        Some(self)
+    }
+
+    /// The part behind a key; none if it ends there.
+    pub fn behind(mut self, keyspace: Keyspace, key: &[u8]) -> Option<Gap> {
+        if (self.lower.0, &self.lower.1[..]) <= (keyspace, key) {
+            self.lower = first_behind((keyspace, key.to_vec()));
+        }
+        (self.lower <= self.upper).then_some(self)
+    }
+
+    /// Nothing is between the two, the other of which does not begin before this one.
+    fn touches(&self, other: &Gap) -> bool {
+        let (keyspace, key) = &other.lower;
+        other.lower <= self.upper || (*keyspace == self.upper.0 && key.strip_suffix(&[0]) == Some(&self.upper.1[..]))
+    }
+}
+
+fn first_behind((keyspace, mut key): (Keyspace, Vec<u8>)) -> (Keyspace, Vec<u8>) {
+    key.push(0);
+    (keyspace, key)
+}
+
+/// The same keys in as few gaps as can be. Those of different tables stay apart: each has its own filter.
+pub fn united(mut gaps: Vec<Gap>) -> Vec<Gap> {
+    gaps.sort_by(|one, other| one.lower.cmp(&other.lower));
+    let mut united: Vec<Gap> = Vec::new();
+    for gap in gaps {
+        match united.iter_mut().rev().find(|other| other.touches(&gap) && other.held == gap.held) {
+            Some(other) => {
+                other.newest = other.newest.max(gap.newest);
+                if gap.upper > other.upper {
+                    other.upper = gap.upper;
+                }
+            }
+            None => united.push(gap),
+        }
+    }
+    united
+}
+
+/// Tables that stand for gaps, as runs: those in one do not overlap.
+pub fn gap_runs(mut tables: Vec<Arc<Table>>) -> Vec<Run> {
+    fn begins(table: &Table) -> (Keyspace, &[u8]) {
+        (table.meta().lower.keyspace, table.meta().lower.prefix())
+    }
+    fn ends(table: &Table) -> (Keyspace, &[u8]) {
+        (table.meta().upper.keyspace, table.meta().upper.prefix())
+    }
+    tables.sort_by(|one, other| begins(one).cmp(&begins(other)));
+    let mut runs: Vec<Vec<Arc<Table>>> = Vec::new();
+    for table in tables {
+        // Where one ends with the key that the next begins with, or may by their bounds, readers ask both.
+        match runs.iter_mut().find(|run| run.last().is_some_and(|last| ends(last) <= begins(&table))) {
+            Some(run) => run.push(table),
+            None => runs.push(vec![table]),
+        }
+    }
+    runs.into_iter().map(Run::new).collect()
+}
+
+/// Writes the table that stands for a gap.
+pub async fn write_gap(
+    executor: Rc<dyn Executor>,
+    fs: &dyn Fs,
+    dir: &Path,
+    identity: TableIdentity,
+    ring_version: u64,
+    gap: &Gap,
+) -> Result<TableMeta> {
+    let block = gap.held.block(&*executor).await?;
+    write_with_block(executor, fs, dir, identity, ring_version, gap, &block).await
+}
+
+/// Writes a table for each gap. A damaged table is read once, however many gaps it has.
+pub async fn write_gaps(
+    executor: &Rc<dyn Executor>,
+    fs: &dyn Fs,
+    dir: &Path,
+    next_identity: &mut dyn FnMut() -> TableIdentity,
+    ring_version: u64,
+    gaps: &[Gap],
+) -> Result<Vec<TableMeta>> {
+    let mut blocks: Vec<(&Held, Vec<u8>)> = Vec::new();
+    let mut written = Vec::with_capacity(gaps.len());
+    for gap in gaps {
+        let at = blocks.iter().position(|(held, _)| held.is_same_table(&gap.held)).unwrap_or(blocks.len());
+        if at == blocks.len() {
+            blocks.push((&gap.held, gap.held.block(&**executor).await?));
+        }
+        let (executor, block) = (Rc::clone(executor), &blocks[at].1);
+        written.push(write_with_block(executor, fs, dir, next_identity(), ring_version, gap, block).await?);
+        // The block of a gap table is cheap to read again.
+        if gap.held.0.as_ref().is_none_or(|table| table.is_gap()) {
+            blocks.pop();
+        }
+    }
+    Ok(written)
+}
+
+async fn write_with_block(
+    executor: Rc<dyn Executor>,
+    fs: &dyn Fs,
+    dir: &Path,
+    identity: TableIdentity,
+    ring_version: u64,
+    gap: &Gap,
+    block: &[u8],
+) -> Result<TableMeta> {
+    let TableIdentity { db_id, id, .. } = identity;
+    let mut index = IndexBuilder::default();
+    index.push(BlockPlace { at: 0, len: block.len() as u32 }, (gap.upper.0, &gap.upper.1, CommitTs::ZERO));
+    let filter = match gap.held.filter() {
+        Some(filter) => BloomBuilder::like(filter, db_id, id),
+        None => {
+            let mut filter = BloomBuilder::new(1, db_id, id);
+            let hashes: Vec<u64> = (0..FILTER_KEYS).map(|key| bloom::hash(Keyspace(0), &key.to_le_bytes())).collect();
+            filter.add(&hashes);
+            filter
+        }
+    };
+    let meta = TableMeta {
+        id,
+        bytes: 0,
+        entries: 0,
+        keys: 0,
+        deletes: 0,
+        min_ts: CommitTs::ZERO,
+        max_ts: gap.newest,
+        ring_version,
+        lower: KeyBound::of(gap.lower.0, &gap.lower.1),
+        upper: KeyBound::of(gap.upper.0, &gap.upper.1),
+    };
+    write_parts(executor, fs, dir, identity, (block, index, filter), meta).await
+}
+
+impl Table {
+    /// It stands for keys that were damaged.
+    pub fn is_gap(&self) -> bool {
+        self.meta().entries == 0
+    }
+
+    /// Reads a block, whatever was found of it before. Says where it lies and what is wrong with it, if something is.
+    pub fn check_block(&self, number: usize) -> std::result::Result<(), (u64, String)> {
+        let place = self.place(number).map_err(|error| (0, error.to_string()))?;
+        match self.block_anew(place, number) {
+            Ok(block) => block.block().verify_entries().map_err(|damage| (place.at, damage.what)),
+            Err(Error::Corrupt { what, .. }) => Err((place.at, what)),
+            Err(error) => Err((place.at, error.to_string())),
+        }
+    }
+
+    /// What a check reports of a gap table.
+    pub(super) fn lost_keys_error(&self) -> Error {
+        let (first, last) = (self.meta().lower.prefix().escape_ascii(), self.meta().upper.prefix().escape_ascii());
+        let what = format!(
+            "keys from \"{first}\" to \"{last}\" were lost with a damaged block; write or delete them, then compact"
+        );
+        Error::corrupt(self.path(), 0, what)
+    }
+
+    /// What is told of a key in it.
+    pub(super) fn gap_error(&self) -> Error {
+        Error::corrupt(self.path(), 0, "the key's block was damaged earlier; write the key anew, or delete it")
+    }
+}
+
+#[cfg(test)]
+#[path = "gap_tests.rs"]
+mod merges;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn gap(lower: &str, upper: &str, newest: u64) -> Gap {
+        let key = |key: &str| (Keyspace(1), key.as_bytes().to_vec());
+        Gap { lower: key(lower), upper: key(upper), newest: CommitTs(newest), has_newest: true, held: Held::default() }
+    }
+
+    #[test]
+    fn gaps_that_touch_become_one() {
+        let gaps = vec![gap("m", "p", 1), gap("a", "c", 7), gap("b", "d", 9), gap("d", "e", 2)];
+        assert_eq!(united(gaps), [gap("a", "e", 9), gap("m", "p", 1)]);
+    }
+
+    #[test]
+    fn a_gap_is_cut_where_a_merge_has_come_to() {
+        assert_eq!(gap("b", "d", 1).up_to(Keyspace(1), b"c"), Some(gap("b", "c", 1)));
+        assert_eq!(gap("b", "d", 1).up_to(Keyspace(1), b"x"), Some(gap("b", "d", 1)));
+        assert_eq!(gap("b", "d", 1).up_to(Keyspace(1), b"a"), None);
+    }
+
+    #[test]
+    fn the_key_that_ends_a_gap_is_old_in_what_follows() {
+        assert!(gap("b", "d", 1).begins(Keyspace(1), b"d") && !gap("b", "d", 1).begins(Keyspace(1), b"b"));
+        assert!(gap("b", "d", 1).covers(Keyspace(1), b"b") && !gap("b", "d", 1).covers(Keyspace(2), b"c"));
+    }
+}

@@ -1,0 +1,198 @@
+//! Blocks damaged in turn: reads, scans and merges tell of every key the newest value or an error, and nothing old; and of keys that were not in the
+//! block, what they told before.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use corering_base::error::Error;
+use corering_base::ids::{CommitTs, Expiry, Keyspace, Kind};
+use corering_base::now::{Now, SetBacks};
+use corering_format::block::Op;
+
+use crate::compaction::{Limits, Retention, pick};
+use crate::file::file_name;
+use crate::gap::Gap;
+use crate::merge::Direction;
+use crate::merged_scan::MergedScan;
+use crate::range::Range;
+use crate::read_state::ReadState;
+use crate::source::Source;
+use crate::table_set::{Run, TableSet};
+use crate::testing::{Bench, DB, SHARD, keep_all};
+use crate::{Lookup, MemWriter, NewVersion, Order};
+
+const KS: Keyspace = Keyspace(1);
+const KEYS: u64 = 300;
+const AT_FIRST: Now = Now { unix_ms: 0, set_backs: SetBacks::NONE };
+const ALL: Retention<'_> = Retention { snapshots: &[], bottom: true, now: AT_FIRST, keep: None };
+
+fn name(key: u64) -> Vec<u8> {
+    format!("key:{key:04}").into_bytes()
+}
+
+/// What run `age`, the oldest being 0, says of a key: nothing, a delete, or a value.
+fn said(age: u64, key: u64) -> Option<Option<Vec<u8>>> {
+    let says = [true, key.is_multiple_of(2), key.is_multiple_of(5)][age as usize];
+    let deletes = age > 0 && key.is_multiple_of(3);
+    says.then(|| (!deletes).then(|| format!("{age}:{key}").into_bytes().repeat(40)))
+}
+
+fn write(bench: &mut Bench, age: u64, says: impl Fn(u64) -> Option<Option<Vec<u8>>>) -> Run {
+    let mut memory = MemWriter::new(Order::Kept, 7);
+    for key in 0..KEYS {
+        let Some(value) = says(key) else { continue };
+        let op = match &value {
+            Some(value) => Op::Put { kind: Kind::BYTES, expiry: Expiry::NEVER, value },
+            None => Op::Delete,
+        };
+        let ts = CommitTs(1 + age * KEYS + key);
+        memory.insert(KS, &name(key), NewVersion { ts, op });
+    }
+    bench.write(&[Source::Memtable(memory.seal())], &keep_all(&[])).unwrap()
+}
+
+fn write_run(bench: &mut Bench, age: u64) -> Run {
+    write(bench, age, |key| said(age, key))
+}
+
+fn damaged(bench: &Bench, run: &Run, block: usize) -> (Run, Gap) {
+    let table = &run.tables()[0];
+    let gap = Gap::of_block(table, block).unwrap().unwrap();
+    let path = file_name(table.meta().id);
+    let mut bytes = bench.fs.contents(Path::new(&path));
+    bytes[table.place(block).unwrap().at as usize + 300] ^= 4;
+    bench.fs.put(Path::new(&path), bytes);
+    (reopened(bench, run), gap)
+}
+
+fn reopened(bench: &Bench, run: &Run) -> Run {
+    Run::open(&bench.fs, Path::new(""), DB, SHARD, &run.metas()).unwrap()
+}
+
+fn state(runs: Vec<Run>) -> ReadState {
+    let active = MemWriter::new(Order::Kept, 7).seal();
+    ReadState { active, sealed: Vec::new(), tables: Arc::new(TableSet::new(runs)) }
+}
+
+fn merged(bench: &mut Bench, runs: &[Run], retention: &Retention<'_>) -> Vec<Run> {
+    let sources: Vec<Source> = runs.iter().cloned().map(Source::Run).collect();
+    let merged = bench.write_with_gaps(&sources, retention).unwrap();
+    merged.iter().map(|run| reopened(bench, run)).collect()
+}
+
+/// The newest word on a key; none if it may have been in a gap, which stand with the ages of their runs.
+fn expected(key: u64, gaps: &[(u64, Gap)]) -> Option<Option<Vec<u8>>> {
+    for age in (0..3).rev() {
+        if gaps.iter().any(|(damaged, gap)| *damaged == age && gap.covers(KS, &name(key))) {
+            return None;
+        }
+        if let Some(said) = said(age, key) {
+            return Some(said);
+        }
+    }
+    Some(None)
+}
+
+fn found(state: &ReadState, key: u64) -> Option<Option<Vec<u8>>> {
+    match state.get(KS, &name(key), CommitTs::MAX) {
+        Ok(Lookup::Found(value)) => Some(Some(value.bytes.to_vec())),
+        Ok(Lookup::Deleted { .. } | Lookup::Missing) => Some(None),
+        Err(Error::Corrupt { .. }) => None,
+        Err(error) => panic!("{error}"),
+    }
+}
+
+fn look(state: &ReadState, gaps: &[(u64, Gap)], when: &str) {
+    for key in 0..KEYS {
+        let found = found(state, key);
+        assert!(found == expected(key, gaps), "key {key}, {gaps:?}, {when}: {found:?}");
+    }
+    for direction in [Direction::Forward, Direction::Reverse] {
+        let mut scan = MergedScan::of(state, Range::all(KS, direction), CommitTs::MAX).unwrap();
+        let mut found = Vec::new();
+        while let Some((key, value)) = scan.next().unwrap() {
+            found.push((key.to_vec(), value.bytes.to_vec()));
+        }
+        let mut rows: Vec<_> = (0..KEYS).filter_map(|key| Some((name(key), expected(key, gaps)??))).collect();
+        if direction == Direction::Reverse {
+            rows.reverse();
+        }
+        assert!(found == rows, "{direction:?}, {gaps:?}, {when}: {} of {}", found.len(), rows.len());
+    }
+}
+
+/// Before a merge, after merges of all and of some, and after another.
+fn look_through_merges(bench: &mut Bench, runs: &[Run], gaps: &[(u64, Gap)]) {
+    look(&state(runs.to_vec()), gaps, "before");
+    let some = Retention { bottom: false, ..ALL };
+    let newest = merged(bench, &runs[..2], &some);
+    let upper: Vec<Run> = newest.into_iter().chain([runs[2].clone()]).collect();
+    look(&state(upper.clone()), gaps, "the newest merged");
+    look(&state(merged(bench, &upper, &ALL)), gaps, "and then all");
+    let once = merged(bench, runs, &ALL);
+    look(&state(once.clone()), gaps, "all merged");
+    let twice = merged(bench, &once, &ALL);
+    look(&state(twice.clone()), gaps, "all merged twice");
+    assert_eq!(twice.len(), once.len());
+    assert!(pick(&TableSet::new(twice), Limits::SCANNED).is_none(), "a merge that changes nothing");
+}
+
+#[test]
+fn a_damaged_block_costs_its_keys_and_brings_back_nothing_old() {
+    for age in 0..3 {
+        let blocks = write_run(&mut Bench::new(1 << 20), age).tables()[0].block_count();
+        assert!(blocks > 1);
+        for block in 0..blocks {
+            let mut bench = Bench::new(1 << 20);
+            let mut runs: Vec<Run> = (0..3).map(|age| write_run(&mut bench, age)).collect();
+            let (run, gap) = damaged(&bench, &runs[age as usize], block);
+            runs[age as usize] = run;
+            runs.reverse();
+            let is_lost = |key: &u64| gap.covers(KS, &name(*key)) && said(age, *key).is_none();
+            assert!((0..KEYS).filter(is_lost).count() <= 8, "the filter knows most keys that were not there");
+            look_through_merges(&mut bench, &runs, &[(age, gap)]);
+        }
+    }
+}
+
+#[test]
+fn damaged_blocks_of_different_tables_overlap() {
+    let mut bench = Bench::new(1 << 20);
+    let mut runs: Vec<Run> = (0..3).map(|age| write_run(&mut bench, age)).collect();
+    let mut gaps = Vec::new();
+    for age in [0, 1, 2] {
+        for block in [0, 2] {
+            let (run, gap) = damaged(&bench, &runs[age as usize], block);
+            runs[age as usize] = run;
+            gaps.push((age, gap));
+        }
+    }
+    runs.reverse();
+    look_through_merges(&mut bench, &runs, &gaps);
+}
+
+#[test]
+fn a_small_table_that_spans_many_keys_costs_few() {
+    let mut bench = Bench::new(1 << 20);
+    let old = write_run(&mut bench, 0);
+    let ends = [0, KEYS - 1];
+    let new = write(&mut bench, 1, |key| ends.contains(&key).then(|| Some(vec![7; 400])));
+    let (new, _) = damaged(&bench, &new, 0);
+    let mut runs = vec![new, old];
+    for _ in 0..3 {
+        let state = state(runs.clone());
+        for key in 0..KEYS {
+            let expected = if ends.contains(&key) { None } else { said(0, key) };
+            assert!(found(&state, key) == expected, "key {key}");
+        }
+        runs = merged(&mut bench, &runs, &ALL);
+    }
+    // Written anew, and deleted.
+    let again = write(&mut bench, 2, |key| ends.contains(&key).then(|| (key == 0).then(|| vec![8; 9])));
+    runs.insert(0, again);
+    for _ in 0..2 {
+        let state = state(runs.clone());
+        assert_eq!((found(&state, 0), found(&state, KEYS - 1)), (Some(Some(vec![8; 9])), Some(None)));
+        runs = merged(&mut bench, &runs, &ALL);
+    }
+}

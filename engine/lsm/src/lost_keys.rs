@@ -1,0 +1,95 @@
+//! Decides when all keys of a damaged block have been written or deleted again, so that its gap table can be dropped.
+//!
+//! Guards: a gap is dropped only when newer keys account for both the number of lost keys and their bits in the damaged table's filter.
+//! Does not: drop a gap that an earlier version wrote, because that records neither.
+
+use std::sync::Arc;
+
+use corering_base::error::Result;
+use corering_base::ids::{CommitTs, Keyspace};
+use corering_format::lost_keys::LostKeys;
+use corering_runtime::Executor;
+
+use super::file::Table;
+use super::gap::{Gap, gap_runs};
+use super::source::Source;
+use super::table_set::Run;
+
+/// Keys read between two yields.
+const YIELD_KEYS: u64 = 256;
+
+/// What a gap table records, or what a damaged table lacks. The latter is read completely.
+pub(super) async fn lost_keys_of(executor: &dyn Executor, table: &Arc<Table>) -> Result<Option<LostKeys>> {
+    if table.is_gap() {
+        return Ok(LostKeys::decode(table.map()));
+    }
+    let mut lost = LostKeys { count: table.meta().keys, bits: table.filter().groups().to_vec() };
+    let mut cursor = Source::Run(Run::new(vec![Arc::clone(table)])).cursor()?;
+    cursor.pass_damage();
+    cursor.seek(Keyspace(0), &[])?;
+    let mut read = 0_u64;
+    while let Some((keyspace, key)) = cursor.key() {
+        // Old versions of the last key of a damaged block may follow in the next block.
+        if !cursor.gaps().last().is_some_and(|gap| gap.begins(keyspace, key)) {
+            lost.remove(Table::hash(keyspace, key));
+        }
+        cursor.next_key()?;
+        read += 1;
+        if read.is_multiple_of(YIELD_KEYS) {
+            executor.yield_now().await;
+        }
+    }
+    Ok(Some(lost))
+}
+
+/// The gap tables of a compaction, by whether they are still needed.
+pub struct Gaps {
+    pub open: Vec<Run>,
+    pub closed: Vec<Run>,
+}
+
+/// Sorts the gaps of a compaction that included the oldest run and wrote `run`. Versions after `oldest_snapshot` do not count: that snapshot
+/// would still reach the gap.
+pub async fn close_gaps(executor: &dyn Executor, run: &Run, gaps: Vec<Run>, oldest_snapshot: CommitTs) -> Result<Gaps> {
+    if gaps.is_empty() || run.tables().is_empty() {
+        return Ok(Gaps { open: gaps, closed: Vec::new() });
+    }
+    let mut left: Vec<Arc<Table>> = gaps.iter().flat_map(Run::tables).cloned().collect();
+    let (mut open, mut closed) = (Vec::new(), Vec::new());
+    while let Some(first) = left.first().cloned() {
+        // The gaps of one damaged table share its filter and its record of lost keys.
+        let group: Vec<_> = left.extract_if(.., |table| table.filter() == first.filter()).collect();
+        let is_closed = is_rewritten(executor, run, &group, oldest_snapshot).await?;
+        if is_closed { &mut closed } else { &mut open }.extend(group);
+    }
+    Ok(Gaps { open: gap_runs(open), closed: gap_runs(closed) })
+}
+
+async fn is_rewritten(executor: &dyn Executor, run: &Run, group: &[Arc<Table>], up_to: CommitTs) -> Result<bool> {
+    let mut lost = LostKeys { count: 0, bits: Vec::new() };
+    for table in group {
+        let Some(recorded) = LostKeys::decode(table.map()) else { return Ok(false) };
+        lost.count = lost.count.max(recorded.count);
+        lost.bits.resize(recorded.bits.len(), 0);
+        lost.bits.iter_mut().zip(recorded.bits).for_each(|(bits, more)| *bits |= more);
+        executor.yield_now().await;
+    }
+    let mut cursor = Source::Run(run.clone()).cursor()?;
+    let mut read = 0_u64;
+    for table in group {
+        let Some(gap) = Gap::of_block(table, 0)? else { return Ok(false) };
+        cursor.seek(gap.lower.0, &gap.lower.1)?;
+        // The compaction has dropped older versions of the keys that the gap covers, so these are newer.
+        while let Some(entry) = cursor.entry().filter(|it| (it.keyspace, it.key) <= (gap.upper.0, &gap.upper.1[..])) {
+            if entry.ts <= up_to && gap.covers(entry.keyspace, entry.key) {
+                lost.remove(Table::hash(entry.keyspace, entry.key));
+            }
+            cursor.next_key()?;
+            read += 1;
+            if read.is_multiple_of(YIELD_KEYS) {
+                executor.yield_now().await;
+            }
+        }
+    }
+    Ok(lost.is_empty())
+}

@@ -1,0 +1,139 @@
+//! Everything a shard's data is read from, at one moment.
+//!
+//! Guards: it never changes; a reader takes the current one, and what it borrows from it stays valid as long as it
+//! keeps it, whatever is sealed, checkpointed or merged meanwhile.
+
+use std::sync::Arc;
+
+use corering_base::error::Result;
+use corering_base::ids::{CommitTs, Keyspace};
+
+use super::Lookup;
+use super::file::Passer;
+use super::mem_cursor::MemCursor;
+use super::memtable::Memtable;
+use super::merge::Placed;
+use super::range::Range;
+use super::source::{Cursor, Source};
+use super::table_cursor::RunCursor;
+use super::table_set::TableSet;
+
+/// The sources of a shard, newest first: the memtable being written, those sealed before, the tables. All memtables hash alike.
+#[derive(Clone)]
+pub struct ReadState {
+    pub active: Arc<Memtable>,
+    /// Newest first.
+    pub sealed: Vec<Arc<Memtable>>,
+    pub tables: Arc<TableSet>,
+}
+
+impl ReadState {
+    /// The newest version of the key not after `at`, whichever source has it.
+    #[inline(always)]
+    pub fn get(&self, keyspace: Keyspace, key: &[u8], at: CommitTs) -> Result<Lookup<'_>> {
+        self.get_hashed(keyspace, key, self.hash(keyspace, key), at)
+    }
+
+    /// The key's hash in the memtables.
+    #[inline]
+    pub(super) fn hash(&self, keyspace: Keyspace, key: &[u8]) -> u64 {
+        debug_assert!(self.sealed.iter().all(|table| table.hash_seed() == self.active.hash_seed()), "they hash alike");
+        self.active.hash(keyspace, key)
+    }
+
+    /// As `get`, with that hash.
+    #[inline(always)]
+    pub(super) fn get_hashed(&self, keyspace: Keyspace, key: &[u8], hash: u64, at: CommitTs) -> Result<Lookup<'_>> {
+        match self.active.get_hashed(keyspace, key, hash, at) {
+            Lookup::Missing => self.get_older(keyspace, key, hash, at),
+            found => Ok(found),
+        }
+    }
+
+    /// The same of what the newest memtable has not.
+    #[inline(never)]
+    fn get_older(&self, keyspace: Keyspace, key: &[u8], hash: u64, at: CommitTs) -> Result<Lookup<'_>> {
+        for table in &self.sealed {
+            let found = table.get_hashed(keyspace, key, hash, at);
+            if found != Lookup::Missing {
+                return Ok(found);
+            }
+        }
+        self.tables.get(keyspace, key, at)
+    }
+
+    /// The newest version of the key, with its [hash](ReadState::hash). None: the disk may have to be asked.
+    pub(super) fn peek(&self, keyspace: Keyspace, key: &[u8], hash: u64) -> Option<Lookup<'_>> {
+        // Each write asks, mostly of a key that was written lately.
+        let newest = self.active.get_hashed(keyspace, key, hash, CommitTs::MAX);
+        if newest != Lookup::Missing {
+            return Some(newest);
+        }
+        match self.get_in_memory(keyspace, key, hash, CommitTs::MAX) {
+            Lookup::Missing if !self.tables.is_empty() => self.tables.peek(keyspace, key),
+            found => Some(found),
+        }
+    }
+
+    /// As `get_hashed`, of the memtables alone.
+    pub(super) fn get_in_memory(&self, keyspace: Keyspace, key: &[u8], hash: u64, at: CommitTs) -> Lookup<'_> {
+        let mut found = self.memtables(at).map(|table| table.get_hashed(keyspace, key, hash, at));
+        found.find(|found| *found != Lookup::Missing).unwrap_or(Lookup::Missing)
+    }
+
+    /// The last change of the key, if that is still in memory, where all is that is not visible yet.
+    pub fn changed_in_memory(&self, keyspace: Keyspace, key: &[u8]) -> CommitTs {
+        let last = self.get_in_memory(keyspace, key, self.hash(keyspace, key), CommitTs::MAX);
+        last.version().unwrap_or(CommitTs::ZERO)
+    }
+
+    /// Of the memtables, the one with this place from the newest on.
+    pub(super) fn memtable(&self, age: usize) -> Option<&Memtable> {
+        match age.checked_sub(1) {
+            None => Some(&self.active),
+            Some(sealed) => self.sealed.get(sealed).map(|table| &**table),
+        }
+    }
+
+    /// Whether a key of `range` has a version, or was deleted, after `since`.
+    pub fn changed_since(&self, range: &Range, since: CommitTs) -> Result<bool> {
+        for source in self.sources().iter().filter(|source| source.max_ts() > since) {
+            let mut cursor = source.cursor()?;
+            range.start(&mut cursor)?;
+            while let Some(place) = cursor.place()
+                && range.is_before_end(place.keyspace, place.key())
+            {
+                // Moves arrive at the newest version.
+                if place.ts > since {
+                    return Ok(true);
+                }
+                cursor.step(range.direction)?;
+            }
+        }
+        Ok(false)
+    }
+
+    /// The sources, newest first.
+    fn sources(&self) -> Vec<Source> {
+        let runs = self.tables.runs().iter().cloned().map(Source::Run);
+        self.memtables(CommitTs::MAX).cloned().map(Source::Memtable).chain(runs).collect()
+    }
+
+    /// Cursors over the sources that may have a version not after `at`, newest first. A memtable that is written and keeps no
+    /// order is left out when all of it is later; otherwise a cursor over it is refused.
+    pub fn cursors(&self, at: CommitTs) -> Result<Vec<Cursor>> {
+        let runs = self.tables.runs();
+        let mut cursors = Vec::with_capacity(1 + self.sealed.len() + runs.len());
+        for table in self.memtables(at) {
+            cursors.push(Cursor::Mem(MemCursor::new(Arc::clone(table))?));
+        }
+        cursors.extend(runs.iter().map(|run| Cursor::Run(RunCursor::new(run.clone(), Passer::Scan))));
+        Ok(cursors)
+    }
+
+    /// Those that may have a version not after `at`, newest first.
+    pub(super) fn memtables(&self, at: CommitTs) -> impl Iterator<Item = &Arc<Memtable>> {
+        let all = std::iter::once(&self.active).chain(&self.sealed);
+        all.filter(move |table| table.min_ts() <= at && !table.is_empty())
+    }
+}

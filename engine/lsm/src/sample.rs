@@ -1,0 +1,107 @@
+//! A key chosen by chance, without a look at all keys.
+//!
+//! Guards: each key that has a value is as likely as any other: a place is drawn among all where a version may lie, and counts only if it has the
+//! newest one of its key. Tables whose blocks have very different numbers of entries bend that a little.
+
+use corering_base::error::Result;
+use corering_base::ids::{CommitTs, Keyspace};
+use corering_format::block::EntryRef;
+
+use super::file::Table;
+use super::memtable::Memtable;
+use super::read_state::ReadState;
+
+/// Draws a number below the one given.
+pub type Draw<'a> = dyn FnMut(u64) -> u64 + 'a;
+
+/// Where versions lie.
+enum Origin<'a> {
+    Memtable(&'a Memtable),
+    /// So many places are counted for each block from the first on that may have the keyspace.
+    Table {
+        table: &'a Table,
+        first: usize,
+        per_block: u64,
+    },
+}
+
+/// All places of a keyspace in some shards, each of which is given with what is visible of it.
+pub struct Places<'a> {
+    /// Each with the shard, and where its places end among all.
+    origins: Vec<(usize, Origin<'a>, u64)>,
+    shards: &'a [(&'a ReadState, CommitTs)],
+    keyspace: Keyspace,
+}
+
+impl<'a> Places<'a> {
+    pub fn of(shards: &'a [(&'a ReadState, CommitTs)], keyspace: Keyspace) -> Places<'a> {
+        let mut places = Places { origins: Vec::new(), shards, keyspace };
+        for (shard, (state, at)) in shards.iter().enumerate() {
+            for memtable in state.memtables(*at) {
+                places.push(shard, Origin::Memtable(memtable), memtable.place_count() as u64);
+            }
+            for table in state.tables.runs().iter().flat_map(|run| run.tables()) {
+                let meta = table.meta();
+                if !(meta.lower.keyspace..=meta.upper.keyspace).contains(&keyspace) || table.is_gap() {
+                    continue;
+                }
+                let block_for = |keyspace| table.block_for(keyspace, &[], CommitTs::MAX).ok().flatten();
+                let first = block_for(keyspace).unwrap_or(0);
+                let next = Keyspace(keyspace.0.saturating_add(1));
+                let end = block_for(next).map_or(table.block_count(), |last| last + 1);
+                let per_block = 2 * meta.entries / table.block_count() as u64 + 1;
+                let blocks = end.saturating_sub(first) as u64;
+                places.push(shard, Origin::Table { table, first, per_block }, blocks * per_block);
+            }
+        }
+        places
+    }
+
+    fn push(&mut self, shard: usize, origin: Origin<'a>, places: u64) {
+        let end = self.len() + places;
+        self.origins.push((shard, origin, end));
+    }
+
+    fn len(&self) -> u64 {
+        self.origins.last().map_or(0, |(_, _, end)| *end)
+    }
+
+    /// A key that `counts`, if one of so many draws finds one.
+    pub fn draw(
+        &self,
+        tries: usize,
+        draw: &mut Draw<'_>,
+        counts: impl Fn(usize, &EntryRef<'_>) -> bool,
+    ) -> Result<Option<&'a [u8]>> {
+        if self.len() == 0 {
+            return Ok(None);
+        }
+        for _ in 0..tries {
+            let place = draw(self.len());
+            let of = self.origins.partition_point(|(_, _, end)| *end <= place);
+            let begin = of.checked_sub(1).map_or(0, |before| self.origins[before].2);
+            let (shard, origin, _) = &self.origins[of];
+            let Some(found) = origin.version_at(place - begin)? else { continue };
+            let (state, at) = self.shards[*shard];
+            if found.keyspace == self.keyspace
+                && state.get(found.keyspace, found.key, at)?.version() == Some(found.ts)
+                && counts(*shard, &found)
+            {
+                return Ok(Some(found.key));
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl<'a> Origin<'a> {
+    fn version_at(&self, place: u64) -> Result<Option<EntryRef<'a>>> {
+        match *self {
+            Origin::Memtable(memtable) => Ok(memtable.newest_at(place as usize)),
+            Origin::Table { table, first, per_block } => {
+                let (number, entry) = (first + (place / per_block) as usize, (place % per_block) as usize);
+                Ok(table.block_at(table.place(number)?, number)?.entry(entry))
+            }
+        }
+    }
+}

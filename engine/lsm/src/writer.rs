@@ -1,0 +1,364 @@
+//! Writes one sorted table, through the shard's executor, without blocking its core.
+//!
+//! Guards: `finish` returns only after a sync that covers every byte. The directory is the caller's to sync, and the
+//! manifest's to name the table; until then a crash leaves a file that nobody refers to.
+//! Does not: choose entries (`compaction.rs`); they come in order, all versions of a key in one table.
+
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use corering_base::error::{Error, Result};
+use corering_base::ids::CommitTs;
+use corering_base::options::Compression;
+use corering_format::block::{BlockBuilder, BlockId, EntryRef, HEADER_LEN, Op, large_block_head};
+use corering_format::bloom;
+use corering_format::bloom::BloomBuilder;
+use corering_format::footer::{FOOTER_LEN, Footer};
+use corering_format::manifest::{KeyBound, TableMeta};
+use corering_format::packed::Packer;
+use corering_format::table_index::{BlockPlace, IndexBuilder};
+use corering_runtime::{
+    AlignedBuf, BLOCK, Executor, File, Fs, IoBuf, IoDone, IoOp, LocalFuture, OpenMode, UNSYNCED_MAX,
+};
+
+use super::file::{TableIdentity, file_name};
+
+/// Bytes of one write: large enough for the disk's full rate, small enough not to hold up others' syncs.
+const WRITE_LEN: usize = 256 << 10;
+/// A block ends with the entry before it would outgrow this…
+const BLOCK_LEN: usize = 4 << 10;
+/// …unless much of its last page would be left empty; then it may grow to this.
+const BLOCK_LEN_MAX: usize = 16 << 10;
+/// Values from here on get a block of their own, and are written without being gathered first.
+const LARGE_VALUE: usize = 256 << 10;
+
+/// Keys put into the filter between two yields.
+const HASHES_A_STEP: usize = 4096;
+
+const _: () = assert!(WRITE_LEN.is_multiple_of(BLOCK));
+const _: () = assert!(FOOTER_LEN == BLOCK);
+
+/// Gathers bytes and writes them in large pieces, one behind the other. While one is written the next is filled.
+struct Output {
+    executor: Rc<dyn Executor>,
+    file: Arc<dyn File>,
+    buf: AlignedBuf,
+    filled: usize,
+    /// Where `buf` will be written.
+    offset: u64,
+    /// The piece before, and its place.
+    written: Option<(u64, LocalFuture<'static, IoDone>)>,
+    /// What makes everything before `to_sync` durable.
+    synced: Option<LocalFuture<'static, IoDone>>,
+    to_sync: u64,
+}
+
+impl Output {
+    fn new(executor: Rc<dyn Executor>, file: Arc<dyn File>) -> Output {
+        let buf = AlignedBuf::zeroed(WRITE_LEN);
+        Output { executor, file, buf, filled: 0, offset: 0, written: None, synced: None, to_sync: 0 }
+    }
+
+    fn position(&self) -> u64 {
+        self.offset + self.filled as u64
+    }
+
+    async fn append(&mut self, mut bytes: &[u8]) -> Result<()> {
+        while !bytes.is_empty() {
+            let len = bytes.len().min(self.buf.len() - self.filled);
+            let (now, later) = bytes.split_at(len);
+            self.buf[self.filled..self.filled + len].copy_from_slice(now);
+            self.filled += len;
+            bytes = later;
+            if self.filled == self.buf.len() {
+                self.write().await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Zeroes up to a multiple of `BLOCK`.
+    async fn pad(&mut self) -> Result<()> {
+        let end = self.filled.next_multiple_of(BLOCK);
+        self.buf[self.filled..end].fill(0);
+        self.filled = end;
+        if self.filled == self.buf.len() {
+            self.write().await?;
+        }
+        Ok(())
+    }
+
+    /// Begins to write what is gathered, which is a multiple of `BLOCK`, once the piece before is written.
+    async fn write(&mut self) -> Result<()> {
+        if self.filled == 0 {
+            return Ok(());
+        }
+        assert!(self.filled.is_multiple_of(BLOCK));
+        let next = self.settle().await?.unwrap_or_else(|| AlignedBuf::zeroed(WRITE_LEN));
+        if self.offset - self.to_sync >= UNSYNCED_MAX {
+            self.begin_sync();
+        }
+        let buf = std::mem::replace(&mut self.buf, next);
+        let op = IoOp::Write { offset: self.offset, buf: IoBuf::heap(buf, self.filled) };
+        self.written = Some((self.offset, self.executor.io(&self.file, op)));
+        self.offset += self.filled as u64;
+        self.filled = 0;
+        Ok(())
+    }
+
+    /// Awaits what is under way. Gives the memory of the piece that was written. Of two errors that of the sync is told, for it is final.
+    async fn settle(&mut self) -> Result<Option<AlignedBuf>> {
+        let written = match self.written.take() {
+            Some((at, written)) => Some((at, written.await.written())),
+            None => None,
+        };
+        if let Some(synced) = self.synced.take() {
+            synced.await.result.map_err(|error| Error::io("sync", self.file.path(), error))?;
+        }
+        let Some((at, buf)) = written else { return Ok(None) };
+        let buf = buf.map_err(|error| Error::io_at("write", self.file.path(), at, error))?;
+        Ok(Some(buf.into_heap()))
+    }
+
+    /// Begins to make durable what is written.
+    fn begin_sync(&mut self) {
+        self.synced = Some(self.executor.io(&self.file, IoOp::SyncData));
+        self.to_sync = self.offset;
+    }
+
+    /// Writes the rest, and makes all of it durable.
+    async fn finish(&mut self) -> Result<()> {
+        self.write().await?;
+        self.settle().await?;
+        self.begin_sync();
+        self.settle().await.map(drop)
+    }
+}
+
+/// Numbers of the entries written so far.
+struct Totals {
+    entries: u64,
+    keys: u64,
+    deletes: u64,
+    min_ts: CommitTs,
+    max_ts: CommitTs,
+    lower: Option<KeyBound>,
+}
+
+/// See the module.
+pub struct TableWriter {
+    out: Output,
+    identity: TableIdentity,
+    ring_version: u64,
+    block: BlockBuilder,
+    packer: Packer,
+    /// What the blocks that ended would take if none was packed.
+    plain_bytes: u64,
+    index: IndexBuilder,
+    /// The last key of the last block that ended.
+    upper: Option<KeyBound>,
+    hashes: Vec<u64>,
+    totals: Totals,
+}
+
+impl TableWriter {
+    /// Creates the file, which must not exist.
+    pub fn create(
+        executor: Rc<dyn Executor>,
+        fs: &dyn Fs,
+        dir: &Path,
+        identity: TableIdentity,
+        ring_version: u64,
+        compression: Compression,
+    ) -> Result<TableWriter> {
+        let path: PathBuf = dir.join(file_name(identity.id));
+        let file = fs.open(&path, OpenMode::CreateNewDirect).map_err(|error| Error::io("create", &path, error))?;
+        Ok(TableWriter {
+            out: Output::new(executor, file),
+            identity,
+            ring_version,
+            block: BlockBuilder::new(),
+            packer: Packer::new(compression),
+            plain_bytes: 0,
+            index: IndexBuilder::default(),
+            upper: None,
+            hashes: Vec::new(),
+            totals: Totals {
+                entries: 0,
+                keys: 0,
+                deletes: 0,
+                min_ts: CommitTs::MAX,
+                max_ts: CommitTs::ZERO,
+                lower: None,
+            },
+        })
+    }
+
+    /// Whether data and index take `stored` bytes of the disk, or `plain` before packing. The second
+    /// bounds the memory for its filter.
+    pub fn has_reached(&self, stored: u64, plain: u64) -> bool {
+        let rest = (self.block.len() + self.index.len()) as u64;
+        self.out.position() + rest >= stored || self.plain_bytes + rest >= plain
+    }
+
+    /// Adds a version behind the one before, which is of the same key, or else the first of its key.
+    pub async fn add(&mut self, entry: &EntryRef<'_>, is_first: bool) -> Result<()> {
+        if self.block_is_full(entry) {
+            self.end_block().await?;
+        }
+        match entry.op {
+            Op::Put { value, .. } if value.len() >= LARGE_VALUE => {
+                self.end_block().await?;
+                self.count(entry, is_first);
+                self.add_large(entry, value).await
+            }
+            Op::Put { .. } | Op::Delete => {
+                self.count(entry, is_first);
+                self.block.push(entry, self.last_hash());
+                Ok(())
+            }
+        }
+    }
+
+    fn block_is_full(&self, entry: &EntryRef<'_>) -> bool {
+        if self.block.is_empty() {
+            return false;
+        }
+        let (now, then) = (self.block.len(), self.block.len() + entry.encoded_len());
+        let empty = now.next_multiple_of(BLOCK) - now;
+        then > BLOCK_LEN && (then > BLOCK_LEN_MAX || empty <= now / 8)
+    }
+
+    fn count(&mut self, entry: &EntryRef<'_>, is_first: bool) {
+        let totals = &mut self.totals;
+        totals.entries += 1;
+        totals.deletes += u64::from(entry.op == Op::Delete);
+        totals.min_ts = totals.min_ts.min(entry.ts);
+        totals.max_ts = totals.max_ts.max(entry.ts);
+        totals.lower.get_or_insert_with(|| KeyBound::of(entry.keyspace, entry.key));
+        if is_first {
+            totals.keys += 1;
+            self.hashes.push(bloom::hash(entry.keyspace, entry.key));
+        }
+    }
+
+    fn last_hash(&self) -> u64 {
+        *self.hashes.last().expect("an entry was counted")
+    }
+
+    fn next_block(&self) -> BlockId {
+        let number = self.index.count() as u32;
+        BlockId { db_id: self.identity.db_id, table_id: self.identity.id, number }
+    }
+
+    /// `last` is the block's last entry.
+    fn index_block(index: &mut IndexBuilder, at: u64, len: usize, last: &EntryRef<'_>) -> KeyBound {
+        let place = BlockPlace { at, len: u32::try_from(len).expect("a block is smaller than 4 GiB") };
+        index.push(place, (last.keyspace, last.key, last.ts));
+        KeyBound::of(last.keyspace, last.key)
+    }
+
+    async fn end_block(&mut self) -> Result<()> {
+        if self.block.is_empty() {
+            return Ok(());
+        }
+        let id = self.next_block();
+        let plain = self.block.finish(id);
+        self.plain_bytes += plain.len().next_multiple_of(BLOCK) as u64;
+        let bytes = match self.packer.pack(plain) {
+            Some(packed) => packed,
+            // It is read where it lies, from as few pages as can be.
+            None => self.out.pad().await.map(|()| plain)?,
+        };
+        let (at, len) = (self.out.position(), bytes.len());
+        self.out.append(bytes).await?;
+        let last = self.block.last().expect("a block has an entry");
+        self.upper = Some(Self::index_block(&mut self.index, at, len, &last));
+        self.block.clear();
+        Ok(())
+    }
+
+    async fn add_large(&mut self, entry: &EntryRef<'_>, value: &[u8]) -> Result<()> {
+        // The checksum stands before the value, so that it is computed first, in steps between which others run.
+        let mut crc = crc32fast::Hasher::new();
+        for piece in value.chunks(WRITE_LEN) {
+            crc.update(piece);
+            self.out.executor.yield_now().await;
+        }
+        let head = large_block_head(self.next_block(), entry, self.last_hash(), |whole| whole.combine(&crc));
+        self.out.pad().await?;
+        let at = self.out.position();
+        self.out.append(&head).await?;
+        self.out.append(value).await?;
+        self.plain_bytes += (head.len() + value.len()).next_multiple_of(BLOCK) as u64;
+        self.upper = Some(Self::index_block(&mut self.index, at, HEADER_LEN + entry.encoded_len(), entry));
+        Ok(())
+    }
+
+    /// Writes index, filter and footer, and makes all of it durable. There was at least one entry.
+    pub async fn finish(mut self) -> Result<TableMeta> {
+        self.end_block().await?;
+        let TableIdentity { db_id, id, .. } = self.identity;
+        let index = std::mem::take(&mut self.index);
+        let mut bloom = BloomBuilder::new(self.hashes.len(), db_id, id);
+        for hashes in self.hashes.chunks(HASHES_A_STEP) {
+            bloom.add(hashes);
+            self.out.executor.yield_now().await;
+        }
+        let totals = self.totals;
+        let meta = TableMeta {
+            id,
+            bytes: 0,
+            entries: totals.entries,
+            keys: totals.keys,
+            deletes: totals.deletes,
+            min_ts: totals.min_ts,
+            max_ts: totals.max_ts,
+            ring_version: self.ring_version,
+            lower: totals.lower.expect("a table has an entry"),
+            upper: self.upper.expect("a table has an entry"),
+        };
+        finish(self.out, self.identity, index, bloom, meta).await
+    }
+}
+
+/// Writes what stands behind the data, and makes all durable. `meta` lacks the file's length.
+async fn finish(
+    mut out: Output,
+    identity: TableIdentity,
+    index: IndexBuilder,
+    bloom: BloomBuilder,
+    meta: TableMeta,
+) -> Result<TableMeta> {
+    let TableIdentity { db_id, id, shard } = identity;
+    out.pad().await?;
+    let data_len = out.position();
+    let blocks = index.count() as u32;
+    out.append(&index.finish(db_id, id)).await?;
+    let bloom_at = out.position();
+    out.append(&bloom.finish()).await?;
+    let bloom_end = out.position();
+    out.pad().await?;
+    let meta = TableMeta { bytes: out.position() + FOOTER_LEN as u64, ..meta };
+    let footer = Footer { db_id, shard, blocks, data_len, index: data_len..bloom_at, bloom: bloom_at..bloom_end, meta };
+    out.append(&footer.encode()).await?;
+    out.finish().await?;
+    Ok(footer.meta)
+}
+
+/// A table of one block, index and filter that others made.
+pub(super) async fn write_parts(
+    executor: Rc<dyn Executor>,
+    fs: &dyn Fs,
+    dir: &Path,
+    identity: TableIdentity,
+    (block, index, bloom): (&[u8], IndexBuilder, BloomBuilder),
+    meta: TableMeta,
+) -> Result<TableMeta> {
+    let path = dir.join(file_name(identity.id));
+    let file = fs.open(&path, OpenMode::CreateNewDirect).map_err(|error| Error::io("create", &path, error))?;
+    let mut out = Output::new(executor, file);
+    out.append(block).await?;
+    finish(out, identity, index, bloom, meta).await
+}

@@ -1,0 +1,195 @@
+//! The log of entries on disk: segment files of batches, each of which was one write.
+//!
+//! ```text
+//!  the first block of a segment:
+//!  0       8     12        14  16        24     32        40      48            56             64 ... 4096
+//!  | magic | crc | version | 0 | cluster | copy | segment | batch | before_term | before_index | zeros
+//!
+//!  a batch, at the start of a block:
+//!  0     4     8         16      24            32             40       48      52
+//!  | crc | len | segment | batch | before_term | before_index | agreed | count | entries (`entry.rs`) ... | zeros
+//! ```
+//!
+//! Both `crc` cover what follows them, that of a batch up to `len`, which counts from the start of the batch. Batches are numbered over all segments, and a segment's header has the
+//! number of its first. So what an earlier use of the file left is none of its batches, and a batch that is missing is noticed.
+//! The entries of a batch come behind `before`, in place of whatever the log had there.
+
+use std::ops::Range;
+
+use corering_format::damage::Damage;
+use corering_format::le::{Reader, fixed_u16, fixed_u32, fixed_u64, is_zero};
+use corering_runtime::{AlignedBuf, BLOCK, IoBuf};
+
+use super::entry::{entry_len, put_entry, read_entry};
+use crate::protocol::Entry;
+use crate::{CopyId, Index, Place, Term};
+
+const MAGIC: Range<usize> = 0..8;
+const CRC: Range<usize> = MAGIC.end..MAGIC.end + 4;
+const VERSION: Range<usize> = CRC.end..CRC.end + 2;
+const CLUSTER: Range<usize> = VERSION.end + 2..VERSION.end + 10;
+const COPY: Range<usize> = CLUSTER.end..CLUSTER.end + 8;
+const SEGMENT: Range<usize> = COPY.end..COPY.end + 8;
+const BATCH: Range<usize> = SEGMENT.end..SEGMENT.end + 8;
+const BEFORE_TERM: Range<usize> = BATCH.end..BATCH.end + 8;
+const BEFORE_INDEX: Range<usize> = BEFORE_TERM.end..BEFORE_TERM.end + 8;
+const _: () = assert!(BEFORE_INDEX.end == 64);
+const MAGIC_BYTES: [u8; 8] = *b"CRentseg";
+const VERSION_NOW: u16 = 1;
+
+const BATCH_CRC: Range<usize> = 0..4;
+const BATCH_LEN: Range<usize> = BATCH_CRC.end..BATCH_CRC.end + 4;
+const BATCH_SEGMENT: Range<usize> = BATCH_LEN.end..BATCH_LEN.end + 8;
+const BATCH_NUMBER: Range<usize> = BATCH_SEGMENT.end..BATCH_SEGMENT.end + 8;
+const BATCH_HEADER_LEN: usize = 52;
+const _: () = assert!(BATCH_NUMBER.end == 24);
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct EntrySegment {
+    pub cluster: u64,
+    pub copy: CopyId,
+    /// The number in the file's name.
+    pub segment: u64,
+    /// The number of the first batch.
+    pub batch: u64,
+    /// What was in front of the first entry written here. When the segments before are gone the log begins behind it.
+    pub before: Place,
+}
+
+impl EntrySegment {
+    /// The whole first block.
+    pub fn encode(&self) -> IoBuf {
+        let mut out = AlignedBuf::zeroed(BLOCK);
+        out[MAGIC].copy_from_slice(&MAGIC_BYTES);
+        out[VERSION].copy_from_slice(&VERSION_NOW.to_le_bytes());
+        let numbers = [self.cluster, self.copy.0, self.segment, self.batch, self.before.term.0, self.before.index.0];
+        for (range, number) in [CLUSTER, COPY, SEGMENT, BATCH, BEFORE_TERM, BEFORE_INDEX].into_iter().zip(numbers) {
+            out[range].copy_from_slice(&number.to_le_bytes());
+        }
+        let crc = crc32fast::hash(&out[CRC.end..]);
+        out[CRC].copy_from_slice(&crc.to_le_bytes());
+        IoBuf::heap(out, BLOCK)
+    }
+
+    /// `None`: no header, or a torn or damaged one.
+    pub fn decode(block: &[u8]) -> Option<EntrySegment> {
+        let is_whole = block.len() == BLOCK
+            && block[MAGIC] == MAGIC_BYTES
+            && fixed_u16(block, VERSION) == VERSION_NOW
+            && crc32fast::hash(&block[CRC.end..]) == fixed_u32(block, CRC)
+            && is_zero(&block[BEFORE_INDEX.end..]);
+        is_whole.then(|| EntrySegment {
+            cluster: fixed_u64(block, CLUSTER),
+            copy: CopyId(fixed_u64(block, COPY)),
+            segment: fixed_u64(block, SEGMENT),
+            batch: fixed_u64(block, BATCH),
+            before: Place { term: Term(fixed_u64(block, BEFORE_TERM)), index: Index(fixed_u64(block, BEFORE_INDEX)) },
+        })
+    }
+}
+
+/// What one write adds to the log.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Batch {
+    pub segment: u64,
+    pub number: u64,
+    pub before: Place,
+    /// What was known to be agreed when it was written.
+    pub agreed: Index,
+    pub entries: Vec<Entry>,
+}
+
+impl Batch {
+    /// Bytes of whole blocks that it takes.
+    pub fn disk_len(entries: &[Entry]) -> usize {
+        (BATCH_HEADER_LEN + entries.iter().map(entry_len).sum::<usize>()).next_multiple_of(BLOCK)
+    }
+
+    /// Whole blocks.
+    pub fn encode(&self) -> IoBuf {
+        let mut out = vec![0; 8];
+        let numbers = [self.segment, self.number, self.before.term.0, self.before.index.0, self.agreed.0];
+        numbers.iter().for_each(|number| out.extend_from_slice(&number.to_le_bytes()));
+        out.extend_from_slice(&(self.entries.len() as u32).to_le_bytes());
+        self.entries.iter().for_each(|entry| put_entry(&mut out, entry));
+        let len = out.len() as u32;
+        out[BATCH_LEN].copy_from_slice(&len.to_le_bytes());
+        let crc = crc32fast::hash(&out[BATCH_CRC.end..]);
+        out[BATCH_CRC].copy_from_slice(&crc.to_le_bytes());
+        let mut blocks = AlignedBuf::zeroed(out.len());
+        blocks[..out.len()].copy_from_slice(&out);
+        let len = blocks.len();
+        IoBuf::heap(blocks, len)
+    }
+
+    /// The whole and right batch of that segment at the start of `bytes`, and how many bytes of blocks it takes. `None`: there is none.
+    pub fn decode(bytes: &[u8], segment: u64) -> Option<Result<(Batch, usize), Damage>> {
+        let header = bytes.get(..BATCH_HEADER_LEN)?;
+        let len = fixed_u32(header, BATCH_LEN) as usize;
+        if len < BATCH_HEADER_LEN || fixed_u64(header, BATCH_SEGMENT) != segment {
+            return None;
+        }
+        let checked = bytes.get(BATCH_CRC.end..len)?;
+        if crc32fast::hash(checked) != fixed_u32(header, BATCH_CRC) {
+            return None;
+        }
+        Some(read_batch(&bytes[..len]).map(|batch| (batch, len.next_multiple_of(BLOCK))))
+    }
+}
+
+fn read_batch(bytes: &[u8]) -> Result<Batch, Damage> {
+    let mut reader = Reader::new(bytes);
+    reader.take(BATCH_LEN.end, "a checksum")?;
+    let (segment, number) = (reader.u64("the segment")?, reader.u64("the batch's number")?);
+    let before = Place { term: Term(reader.u64("a term")?), index: Index(reader.u64("an index")?) };
+    let agreed = Index(reader.u64("what is agreed")?);
+    let count = reader.u32("how many entries")?;
+    let mut entries = Vec::new();
+    for _ in 0..count {
+        entries.push(read_entry(&mut reader)?);
+    }
+    Ok(Batch { segment, number, before, agreed, entries })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::Payload;
+
+    const BEFORE: Place = Place { term: Term(5), index: Index(6) };
+
+    #[test]
+    fn golden_bytes_of_a_segment_and_every_bit_flip() {
+        let header = EntrySegment { cluster: 1, copy: CopyId(2), segment: 3, batch: 4, before: BEFORE };
+        let block = header.encode();
+        assert_eq!(block[..8], *b"CRentseg");
+        assert_eq!(block[12..32], [1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(block[32..48], [3, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(block[48..64], [5, 0, 0, 0, 0, 0, 0, 0, 6, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(EntrySegment::decode(&block), Some(header));
+        for bit in 0..block.len() * 8 {
+            let mut bytes = block.to_vec();
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(EntrySegment::decode(&bytes), None, "bit {bit}");
+        }
+    }
+
+    #[test]
+    fn golden_bytes_of_a_batch_and_every_bit_flip() {
+        let entries = vec![Entry { term: Term(7), payload: Payload::Data(b"hi".as_slice().into()) }];
+        let batch = Batch { segment: 3, number: 4, before: BEFORE, agreed: Index(2), entries };
+        let blocks = batch.encode();
+        assert_eq!((blocks.len(), Batch::disk_len(&batch.entries)), (BLOCK, BLOCK));
+        assert_eq!(blocks[4..24], [70, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(blocks[24..40], [5, 0, 0, 0, 0, 0, 0, 0, 6, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(blocks[40..52], [2, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0]);
+        assert_eq!(blocks[52..70], [7, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, b'h', b'i']);
+        assert_eq!(Batch::decode(&blocks, 3), Some(Ok((batch, BLOCK))));
+        assert_eq!(Batch::decode(&blocks, 2), None);
+        for bit in 0..70 * 8 {
+            let mut bytes = blocks.to_vec();
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(Batch::decode(&bytes, 3), None, "bit {bit}");
+        }
+    }
+}

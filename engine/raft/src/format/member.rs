@@ -1,0 +1,147 @@
+//! What a copy promised its group, and who it is in it: the file `member`.
+//!
+//! ```text
+//!  0         2   8         16   24     32      40     48     56           64
+//!  | version | 0 | cluster | id | life | place | term | vote | members_at | members (`entry.rs`)
+//!
+//!  after the members:
+//!  0            8               16             24                   32           40
+//!  | silence_ns | first_segment | last_segment | last_segment_bytes | next_batch | latest members
+//! ```
+//!
+//! `life` counts openings. `vote` is the id of the copy that got this copy's vote in `term`; zero: nobody did. `place` tells this file from every copy of it. `members_at`
+//! is the index of the entry that made the members so. Kept by `format/mirror.rs`, which checks it.
+//! Release 2d3b80d neither writes nor reads the part after the members.
+
+use corering_format::damage::Damage;
+use corering_format::le::Reader;
+
+use super::entry::{put_config, read_config};
+use crate::protocol::{Ballot, Config};
+use crate::{CopyId, Index, Term};
+
+const VERSION: u16 = 1;
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct MemberRecord {
+    pub cluster: u64,
+    pub id: CopyId,
+    pub life: u64,
+    pub place: u64,
+    pub ballot: Ballot,
+    pub config: (Index, Config),
+    /// The longest time without a vote that this replica may have promised a leader. Zero: unknown.
+    pub silence_ns: u64,
+    /// `None` in a record of release 2d3b80d.
+    pub extent: Option<LogExtent>,
+}
+
+/// What the Raft log held durably when the record was saved. A log with less has lost data.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LogExtent {
+    pub first_segment: u64,
+    pub last_segment: u64,
+    pub last_segment_bytes: u64,
+    /// All batches with a lower number were durable.
+    pub next_batch: u64,
+    /// The latest membership written to the log: whom to ask for a snapshot if the log is lost.
+    pub members: Config,
+}
+
+impl LogExtent {
+    fn put(&self, out: &mut Vec<u8>) {
+        for number in [self.first_segment, self.last_segment, self.last_segment_bytes, self.next_batch] {
+            out.extend_from_slice(&number.to_le_bytes());
+        }
+        put_config(out, &self.members);
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Result<LogExtent, Damage> {
+        Ok(LogExtent {
+            first_segment: reader.u64("the first segment")?,
+            last_segment: reader.u64("the last segment")?,
+            last_segment_bytes: reader.u64("the size of the last segment")?,
+            next_batch: reader.u64("the next batch")?,
+            members: read_config(reader)?,
+        })
+    }
+}
+
+impl MemberRecord {
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        out.extend_from_slice(&VERSION.to_le_bytes());
+        out.extend_from_slice(&[0; 6]);
+        let vote = self.ballot.vote.map_or(0, |vote| vote.0);
+        for number in [self.cluster, self.id.0, self.life, self.place, self.ballot.term.0, vote, self.config.0.0] {
+            out.extend_from_slice(&number.to_le_bytes());
+        }
+        put_config(&mut out, &self.config.1);
+        out.extend_from_slice(&self.silence_ns.to_le_bytes());
+        if let Some(extent) = &self.extent {
+            extent.put(&mut out);
+        }
+        out
+    }
+
+    pub fn decode(bytes: &[u8]) -> Result<MemberRecord, Damage> {
+        let mut reader = Reader::new(bytes);
+        let version = reader.u16("the version")?;
+        if version != VERSION {
+            return Err(Damage::new(0, format!("version {version} of a member; this build knows {VERSION}")));
+        }
+        reader.take(6, "zeros")?;
+        let cluster = reader.u64("the cluster")?;
+        let id = CopyId(reader.u64("the copy's id")?);
+        let life = reader.u64("the life")?;
+        let place = reader.u64("the file's place")?;
+        let term = Term(reader.u64("the term")?);
+        let vote = Some(reader.u64("the vote")?).filter(|vote| *vote != 0).map(CopyId);
+        let at = Index(reader.u64("the members' index")?);
+        let config = (at, read_config(&mut reader)?);
+        let silence_ns = if reader.left() > 0 { reader.u64("the promised silence")? } else { 0 };
+        let extent = (reader.left() > 0).then(|| LogExtent::read(&mut reader)).transpose()?;
+        Ok(MemberRecord { cluster, id, life, place, ballot: Ballot { term, vote }, config, silence_ns, extent })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::format::entry::tests::some_config;
+
+    #[test]
+    fn golden_bytes_of_a_member() {
+        let record = MemberRecord {
+            cluster: 0x0102,
+            id: CopyId(7),
+            life: 3,
+            place: 8,
+            ballot: Ballot { term: Term(5), vote: Some(CopyId(9)) },
+            config: (Index(4), some_config()),
+            silence_ns: 10,
+            extent: Some(LogExtent {
+                first_segment: 11,
+                last_segment: 12,
+                last_segment_bytes: 13,
+                next_batch: 14,
+                members: Config::default(),
+            }),
+        };
+        let bytes = record.encode();
+        assert_eq!(bytes[..24], [1, 0, 0, 0, 0, 0, 0, 0, 2, 1, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(bytes[24..40], [3, 0, 0, 0, 0, 0, 0, 0, 8, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(bytes[40..64], [5, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(bytes[64..68], [1, 0, 1, 0]);
+        let released_len = bytes.len() - 44;
+        let added = &bytes[released_len..];
+        assert_eq!(added[..24], [10, 0, 0, 0, 0, 0, 0, 0, 11, 0, 0, 0, 0, 0, 0, 0, 12, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(added[24..], [13, 0, 0, 0, 0, 0, 0, 0, 14, 0, 0, 0, 0, 0, 0, 0, 0, 0, 255, 255]);
+        assert_eq!(MemberRecord::decode(&bytes).as_ref(), Ok(&record));
+        let released = MemberRecord { silence_ns: 0, extent: None, ..record };
+        assert_eq!(MemberRecord::decode(&bytes[..released_len]), Ok(released));
+        for len in (0..bytes.len()).filter(|len| ![released_len, released_len + 8].contains(len)) {
+            assert!(MemberRecord::decode(&bytes[..len]).is_err(), "cut to {len}");
+        }
+    }
+}

@@ -1,0 +1,46 @@
+//! Decides at the start whether a replica may use its log.
+//!
+//! Guards: a replica that may lack what it acknowledged never votes or leads under its id.
+//!
+//! | the directory | the other voters are a quorum | they are not |
+//! |---|---|---|
+//! | sound | takes part | takes part |
+//! | log damaged or too short | quarantined | fails with [`Error::Corrupt`] |
+//! | copied or moved | quarantined | fails with [`Error::InvalidArgument`] |
+//!
+//! A quarantined replica keeps its files until it hears a leader, which has every committed entry. It is then
+//! replaced by a snapshot, under a new id.
+
+use std::sync::Arc;
+
+use corering_base::error::{Error, Result};
+use corering_runtime::Fs;
+
+use crate::format::member::MemberRecord;
+use crate::protocol::Config;
+use crate::store::{Found, Store};
+
+pub(super) enum Opened {
+    Sound(Box<Found>),
+    Quarantined { record: Box<MemberRecord>, members: Config, cause: Error },
+}
+
+pub(super) fn open(fs: &Arc<dyn Fs>, segment_bytes: u64) -> Result<Opened> {
+    let cause = match Store::open(fs, segment_bytes) {
+        Ok(found) if !found.store.was_copied() => return Ok(Opened::Sound(Box::new(found))),
+        Ok(_) => Error::invalid(format!(
+            "{} was copied, moved or restored, so it may lack what this node acknowledged. If the cluster cannot \
+             elect a leader without it, `corering cluster alone` makes it a standalone database",
+            fs.root().display()
+        )),
+        Err(error @ Error::Corrupt { .. }) => error,
+        Err(error) => return Err(error),
+    };
+    let record = Store::peek_record(fs)?;
+    let members = record.extent.as_ref().map_or(&record.config.1, |extent| &extent.members).clone();
+    if !members.is_majority(|id| id != record.id) {
+        return Err(cause);
+    }
+    tracing::error!(%cause, "this node does not vote; it gets a new snapshot once the other nodes have a leader");
+    Ok(Opened::Quarantined { record: Box::new(record), members, cause })
+}

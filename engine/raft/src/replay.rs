@@ -1,0 +1,154 @@
+//! Reads the Raft log back from its segments. `store.rs` has the tables of crashes and of damage.
+//!
+//! Guards: nothing is changed on the disk here.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use corering_base::error::{Error, Result};
+use corering_base::layout::{is_old_segment, is_unfinished_segment, parse_segment_name};
+use corering_runtime::{AlignedBuf, BLOCK, File, OpenMode};
+use corering_wal::segments::SegmentDir;
+
+use super::Index;
+use super::shelf::Shelf;
+use crate::format::entry_log::{Batch, EntrySegment};
+use crate::format::member::{LogExtent, MemberRecord};
+use crate::protocol::Log;
+
+const BAD_HEADER: &str = "the header of a segment of the Raft log is damaged";
+
+/// A file with its header.
+type Begun = (Arc<dyn File>, EntrySegment);
+
+/// The files in the log's directory.
+#[derive(Default)]
+pub struct Listing {
+    /// Oldest first.
+    pub segments: Vec<Begun>,
+    /// Unfinished files, spares, and segments that were kept for other replicas.
+    pub unused: Vec<PathBuf>,
+    /// The highest number in a name.
+    pub last_name: u64,
+}
+
+pub fn list(dir: &SegmentDir, record: &MemberRecord) -> Result<Listing> {
+    let names = dir.fs.list(&dir.path).map_err(|e| match e.kind() {
+        std::io::ErrorKind::NotFound => Error::corrupt(dir.shown(&dir.path), 0, "the Raft log is missing"),
+        _ => Error::io("list", dir.shown(&dir.path), e),
+    })?;
+    let mut listing = Listing::default();
+    for name in names {
+        let path = dir.path.join(&name);
+        let Some(sequence) = parse_segment_name(&name) else {
+            listing.unused.extend((is_unfinished_segment(&name) || is_old_segment(&name)).then_some(path));
+            continue;
+        };
+        listing.last_name = sequence;
+        let file = dir.fs.open(&path, OpenMode::Direct).map_err(|e| Error::io("open", dir.shown(&path), e))?;
+        file.await_late_writes();
+        let mut block = AlignedBuf::zeroed(BLOCK);
+        file.read_blocking(0, &mut block).map_err(|e| Error::io("read", dir.shown(&path), e))?;
+        match EntrySegment::decode(&block).filter(|header| header.segment == sequence) {
+            Some(header) if header.cluster == record.cluster && header.copy == record.id => {
+                listing.segments.push((file, header))
+            }
+            Some(_) => return Err(Error::corrupt(dir.shown(&path), 0, "a segment of another copy's log")),
+            None if record.extent.is_none() && has_batch(&read_all(&file)?, BLOCK, sequence, 0) => {
+                return Err(Error::corrupt(dir.shown(&path), 0, BAD_HEADER));
+            }
+            None => listing.unused.push(path),
+        }
+    }
+    Ok(listing)
+}
+
+/// Fails unless the first and the last segment of the extent are there, the last one in full size.
+pub fn check_segments(dir: &SegmentDir, segments: &[Begun], extent: &LogExtent) -> Result<()> {
+    for (sequence, bytes_min) in [(extent.first_segment, 0), (extent.last_segment, extent.last_segment_bytes)] {
+        let path = dir.file_path(sequence);
+        let shown = dir.shown(&path);
+        let Some((file, _)) = segments.iter().find(|(_, header)| header.segment == sequence) else {
+            let exists = dir.fs.exists(&path).map_err(|e| Error::io("look for", &shown, e))?;
+            return Err(Error::corrupt(
+                shown,
+                0,
+                if exists { BAD_HEADER } else { "a segment of the Raft log is missing" },
+            ));
+        };
+        let size = file.size().map_err(|e| Error::io("size of", &shown, e))?;
+        if size < bytes_min {
+            return Err(Error::corrupt(shown, size, format!("a segment of {bytes_min} bytes was truncated")));
+        }
+    }
+    Ok(())
+}
+
+fn read_all(file: &Arc<dyn File>) -> Result<AlignedBuf> {
+    let size = file.size().map_err(|e| Error::io("size of", file.path(), e))?;
+    let mut bytes = AlignedBuf::zeroed(usize::try_from(size).unwrap_or(usize::MAX));
+    file.read_blocking(0, &mut bytes).map_err(|e| Error::io("read", file.path(), e))?;
+    Ok(bytes)
+}
+
+/// Whether a whole batch of this segment with a number above `after` starts at `from` or later.
+fn has_batch(bytes: &[u8], from: usize, segment: u64, after: u64) -> bool {
+    let mut found = (from..bytes.len()).step_by(BLOCK).filter_map(|at| Batch::decode(&bytes[at..], segment)?.ok());
+    found.any(|(batch, _)| batch.number > after)
+}
+
+/// The log as its segments tell it.
+#[derive(Default)]
+pub struct Replay {
+    pub log: Option<Log>,
+    pub agreed: Index,
+    pub next_batch: u64,
+    /// The offset after the last whole batch of the last segment.
+    pub end: u64,
+    pub shelf: Shelf,
+}
+
+impl Replay {
+    /// Read a segment, of which the batches up to `end` count, or all that are whole.
+    pub fn read(&mut self, file: &Arc<dyn File>, header: &EntrySegment, end: Option<u64>) -> Result<()> {
+        let damaged = |at: usize, what: String| Error::corrupt(file.path(), at as u64, what);
+        if self.log.is_some() && header.batch != self.next_batch {
+            return Err(damaged(0, format!("begins with batch {}, and {} comes next", header.batch, self.next_batch)));
+        }
+        self.next_batch = header.batch;
+        self.log.get_or_insert_with(|| Log::behind(header.before));
+        let (bytes, mut at) = (read_all(file)?, BLOCK);
+        while end.is_none_or(|end| self.next_batch < end) {
+            let found = bytes.get(at..).and_then(|rest| Batch::decode(rest, header.segment));
+            let Some(found) = found else { break };
+            let (batch, len) = found.map_err(|damage| damage.in_file(file.path(), at as u64))?;
+            if batch.number != self.next_batch {
+                return Err(damaged(at, format!("is batch {}, and {} comes next", batch.number, self.next_batch)));
+            }
+            self.shelf.note(file, at as u64, len, &batch);
+            self.take(batch).map_err(|what| damaged(at, what.to_owned()))?;
+            at += len;
+        }
+        // Only one write was under way at a time: behind a torn one there is none.
+        let is_short = match end {
+            Some(end) => self.next_batch < end,
+            None => has_batch(&bytes, at + BLOCK, header.segment, self.next_batch),
+        };
+        self.end = at as u64;
+        if is_short { Err(damaged(at, format!("batch {} is damaged", self.next_batch))) } else { Ok(()) }
+    }
+
+    fn take(&mut self, batch: Batch) -> std::result::Result<(), &'static str> {
+        let log = self.log.as_mut().expect("begun with the first segment");
+        if batch.before.index < log.before().index {
+            // All that the first segment calls gone was replaced later.
+            *log = Log::behind(batch.before);
+        }
+        if !log.replace(batch.before, batch.entries) {
+            return Err("its entries come behind one that is not there");
+        }
+        self.agreed = self.agreed.max(batch.agreed);
+        self.next_batch += 1;
+        Ok(())
+    }
+}

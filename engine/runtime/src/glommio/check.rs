@@ -1,0 +1,90 @@
+//! Whether this machine lets a shard's thread start, and what to do where it does not.
+
+use std::io;
+use std::sync::mpsc::channel;
+use std::thread;
+
+use corering_base::error::Error;
+use corering_base::ids::ShardId;
+
+use crate::host::sys;
+
+/// glommio refuses to start below this, whoever the user is.
+const LOCKED_BYTES_MIN: u64 = 512 << 10;
+
+pub fn is_enough_locked_memory() -> bool {
+    !matches!(sys::locked_memory_limit(), Ok(Some(limit)) if limit < LOCKED_BYTES_MIN)
+}
+
+/// glommio starts a thread of its own, and panics where it gets none, as under a limit on tasks. Two are tried at once, because a third
+/// party may start one, too, before it does.
+pub fn has_room_for_threads() -> bool {
+    let (let_go, wait) = channel::<()>();
+    let first = thread::Builder::new().spawn(move || wait.recv().is_ok());
+    let second = thread::Builder::new().spawn(|| ());
+    drop(let_go);
+    let both = [first.map(|thread| thread.join().is_ok()), second.map(|thread| thread.join().is_ok())];
+    both.iter().all(|started| matches!(started, Ok(true)))
+}
+
+/// No thread for a shard.
+pub fn no_thread(shard: ShardId, error: &io::Error) -> Error {
+    let what = if error.raw_os_error() == Some(libc::EAGAIN) {
+        format!(
+            "no more threads may be started here, as shard {shard} needs one ({error}): raise the limit on tasks (`pids.max` of the \
+             control group, `docker run --pids-limit`, TasksMax= in a systemd unit, `ulimit -u`), or use fewer shards"
+        )
+    } else {
+        format!("cannot start a thread for shard {shard}: {error}")
+    };
+    Error::Unsupported { what }
+}
+
+/// No descriptor for what a shard's thread sleeps on.
+pub fn no_descriptor(error: &io::Error) -> Error {
+    let what = match error.raw_os_error() {
+        Some(libc::EMFILE | libc::ENFILE) => {
+            format!(
+                "too many open files to start a shard ({error}); raise the limit with `ulimit -n` (LimitNOFILE= in a systemd unit)"
+            )
+        }
+        _ => format!("cannot set up a shard's thread: {error}"),
+    };
+    Error::Unsupported { what }
+}
+
+/// Why there is no ring, and what to do for one.
+pub fn why_no_ring(error: &io::Error) -> String {
+    match error.raw_os_error() {
+        Some(libc::ENOSYS | libc::EPERM | libc::EACCES) => format!(
+            "io_uring is blocked here ({error}), as the default seccomp profiles of most container runtimes do; to have it, allow \
+             io_uring_setup, io_uring_enter and io_uring_register in the profile; outside a container look at `sysctl kernel.io_uring_disabled`"
+        ),
+        Some(libc::ENOMEM) => {
+            let limit = match sys::locked_memory_limit() {
+                Ok(Some(limit)) => format!("of {} KiB", limit >> 10),
+                _ => "of the user".to_owned(),
+            };
+            format!(
+                "there is no memory for a ring of io_uring ({error}) within the limit {limit} on locked memory, which all processes of the \
+                 user share; raise it with `ulimit -l`, LimitMEMLOCK= in a systemd unit, or `docker run --ulimit memlock=…`"
+            )
+        }
+        _ => format!("there is no ring of io_uring: {error}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_names_the_limit_and_what_to_do() {
+        let of = io::Error::from_raw_os_error;
+        let blocked = why_no_ring(&of(libc::EPERM));
+        assert!(blocked.contains("io_uring is blocked") && blocked.contains("seccomp"), "{blocked}");
+        assert!(why_no_ring(&of(libc::ENOMEM)).contains("ulimit -l"));
+        assert!(no_descriptor(&of(libc::EMFILE)).to_string().contains("ulimit -n"));
+        assert!(no_thread(ShardId(3), &of(libc::EAGAIN)).to_string().contains("pids.max"));
+    }
+}

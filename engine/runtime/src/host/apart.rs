@@ -1,0 +1,67 @@
+//! A directory beside a database's own, in which that can be opened without a change to it.
+//!
+//! Guards: nothing is written to the original. What an opening may write to is copied; tables, which are only read, are links.
+//! Crash leaves: the directory, among the machine's temporary files.
+
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, symlink};
+use std::path::{Path, PathBuf};
+
+use corering_base::error::{Error, Result};
+use corering_base::layout::{TopEntry, is_file_system_name};
+
+use super::sys;
+
+/// The directory. It goes with this.
+pub struct Apart(PathBuf);
+
+impl Apart {
+    /// Files for which `is_only_read` says so are linked.
+    pub fn of(original: &Path, is_only_read: &dyn Fn(&Path) -> bool) -> Result<Apart> {
+        let name = format!("corering-read-{:016x}", sys::random_u64().map_err(failed(original))?);
+        let apart = Apart(std::env::temp_dir().join(name));
+        let original = fs::canonicalize(original).map_err(failed(original))?;
+        fill(&original, &apart.0, |name| TopEntry::parse(name).is_some(), is_only_read)?;
+        Ok(apart)
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+}
+
+impl Drop for Apart {
+    fn drop(&mut self) {
+        if let Err(error) = fs::remove_dir_all(&self.0) {
+            tracing::warn!(path = %self.0.display(), %error, "cannot remove the copy that was made to read a database");
+        }
+    }
+}
+
+fn failed(path: &Path) -> impl Fn(io::Error) -> Error {
+    move |error| Error::io("copy for reading", path, error)
+}
+
+/// Copies the files and directories for whose names `is_needed` holds. Sockets, such as that of a killed server, are left out.
+fn fill(from: &Path, to: &Path, is_needed: fn(&str) -> bool, is_only_read: &dyn Fn(&Path) -> bool) -> Result<()> {
+    DirBuilder::new().mode(0o700).create(to).map_err(|error| Error::io("create", to, error))?;
+    for entry in fs::read_dir(from).map_err(failed(from))? {
+        let entry = entry.map_err(failed(from))?;
+        if !entry.file_name().to_str().is_some_and(is_needed) {
+            continue;
+        }
+        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        let kind = fs::metadata(&from).map_err(failed(&from))?.file_type();
+        if kind.is_dir() {
+            fill(&from, &to, |name| !is_file_system_name(name), is_only_read)?;
+        } else if is_only_read(&from) {
+            symlink(&from, &to).map_err(failed(&from))?;
+        } else if kind.is_file() {
+            // Not its rights: it is written to.
+            let copy = || io::copy(&mut fs::File::open(&from)?, &mut fs::File::create_new(&to)?);
+            copy().map_err(failed(&from))?;
+        }
+    }
+    Ok(())
+}

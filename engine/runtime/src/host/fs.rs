@@ -1,0 +1,300 @@
+//! The directory tree of a database on the machine's own file system.
+//!
+//! Guards: every path begins at the directory that was opened, whatever its name leads to by now: after a rename, or with another file
+//! system mounted there, no file of this database comes into another. No path leaves that directory. Direct I/O is used where the file
+//! system has it, and where it has not, that is found out once, said once, and buffered I/O serves in its place (a durable write is
+//! then still durable).
+
+use std::any::Any;
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+
+use rustix::fs::{
+    AtFlags, CWD, Dir, IFlags, Mode, OFlags, ioctl_ficlone, ioctl_setflags, linkat, mkdirat, openat, renameat, statat,
+    unlinkat,
+};
+
+use super::apart::Apart;
+use super::file::HostFile;
+use super::lock::{Claim, DirLock};
+use super::map::Shortage;
+use super::owner::Owner;
+use super::{region, sys};
+use crate::{BLOCK, DiskSpace, File, Fs, LockError, OpenMode, SharedRegion};
+
+/// Files of a new database are its owner's alone.
+const MODE: u32 = 0o600;
+
+pub struct HostFs {
+    /// As the user named it, for messages.
+    shown: PathBuf,
+    /// The same path, independent of the working directory.
+    absolute: PathBuf,
+    dir: OwnedFd,
+    /// Receives the files that root creates here.
+    owner: Option<Owner>,
+    /// Rights to new files. Those of the lock's file, so that a database which others may read stays so.
+    mode: AtomicU32,
+    direct_refused: AtomicBool,
+    /// It writes what is written again to new blocks, and a full disk has none, unless it is told for each file to write in place.
+    is_btrfs: bool,
+    /// Of memory for its files.
+    shortage: Arc<Shortage>,
+    /// The directory is beside that of a database which must not change: some of its files are links there.
+    apart: Option<(Apart, Box<dyn Any + Send + Sync>)>,
+}
+
+impl HostFs {
+    pub fn new(root: &Path) -> io::Result<HostFs> {
+        let dir = rustix::fs::open(root, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
+        let is_btrfs = rustix::fs::fstatfs(&dir).is_ok_and(|fs| fs.f_type as u32 == 0x9123_683e);
+        Ok(HostFs {
+            shown: root.to_path_buf(),
+            absolute: std::path::absolute(root)?,
+            owner: Owner::of(&dir),
+            dir,
+            is_btrfs,
+            mode: AtomicU32::new(MODE),
+            direct_refused: AtomicBool::new(false),
+            shortage: Arc::default(),
+            apart: None,
+        })
+    }
+
+    /// In a directory made to read the database in `shown`.
+    pub fn apart(shown: &Path, apart: Apart, kept: Box<dyn Any + Send + Sync>) -> io::Result<HostFs> {
+        let fs = HostFs::new(apart.path())?;
+        Ok(HostFs { shown: shown.to_path_buf(), apart: Some((apart, kept)), ..fs })
+    }
+
+    /// As on a file system that has no direct I/O.
+    #[cfg(test)]
+    pub fn without_direct(root: &Path) -> io::Result<HostFs> {
+        let fs = HostFs::new(root)?;
+        fs.direct_refused.store(true, Ordering::Relaxed);
+        Ok(fs)
+    }
+
+    /// The directory and a path that begins there.
+    fn at<'a>(&'a self, path: &'a Path) -> io::Result<(BorrowedFd<'a>, &'a Path)> {
+        let inside = path.components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir));
+        if !inside {
+            let what = format!("{} leaves the database's directory", path.display());
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, what));
+        }
+        Ok((self.dir.as_fd(), if path.as_os_str().is_empty() { Path::new(".") } else { path }))
+    }
+
+    fn open_at(&self, path: &Path, flags: OFlags) -> io::Result<fs::File> {
+        let (dir, path) = self.at(path)?;
+        let mode = Mode::from_raw_mode(self.mode.load(Ordering::Relaxed));
+        let open = |flags| openat(dir, path, flags | OFlags::CLOEXEC, mode).map(fs::File::from);
+        let Some(owner) = self.owner.filter(|_| flags.contains(OFlags::CREATE)) else { return Ok(open(flags)?) };
+        match open(flags | OFlags::EXCL) {
+            Err(rustix::io::Errno::EXIST) if !flags.contains(OFlags::EXCL) => Ok(open(flags - OFlags::CREATE)?),
+            created => Ok(created.inspect(|file| owner.receive(file))?),
+        }
+    }
+
+    fn open_dir(&self, path: &Path) -> io::Result<fs::File> {
+        self.open_at(path, OFlags::RDONLY | OFlags::DIRECTORY)
+    }
+
+    /// Whether `file` got direct I/O.
+    fn make_direct(&self, file: &fs::File, path: &Path) -> io::Result<bool> {
+        if self.direct_refused.load(Ordering::Relaxed) {
+            return Ok(false);
+        }
+        let reason = match sys::set_direct(file, true) {
+            Ok(()) => match sys::direct_alignment(file) {
+                None => return Ok(true),
+                Some((memory, offset)) if fits(memory) && fits(offset) => return Ok(true),
+                Some((memory, offset)) => {
+                    sys::set_direct(file, false)?;
+                    format!("it wants memory aligned to {memory} and offsets to {offset} bytes")
+                }
+            },
+            Err(e) if e.raw_os_error() == Some(libc::EINVAL) => "the file system has none".to_string(),
+            Err(e) => return Err(e),
+        };
+        if !self.direct_refused.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                path = %self.shown.join(path).display(),
+                "no direct I/O here ({reason}); using buffered I/O, which is slower and keeps the log in memory twice"
+            );
+        }
+        Ok(false)
+    }
+
+    fn claim(&self, path: &Path, claim: Claim) -> Result<Box<dyn Any + Send + Sync>, LockError> {
+        if claim == Claim::Alone && self.owner.is_some() {
+            // Usually it exists. Any other failure is reported when the lock is taken.
+            let _ = self.open_at(path, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL);
+        }
+        let (dir, path) = self.at(path).map_err(LockError::Io)?;
+        let lock = DirLock::take(dir, path, claim)?;
+        if let Some(mode) = lock.mode() {
+            self.mode.store(MODE | mode & 0o066, Ordering::Relaxed);
+        }
+        Ok(Box::new(lock))
+    }
+}
+
+/// Make a directory, for its owner alone, and the missing ones above it, each with a name that outlives a crash.
+pub fn create_durably(dir: &Path) -> io::Result<()> {
+    let dir = std::path::absolute(dir)?;
+    let missing: Vec<&Path> = dir.ancestors().take_while(|dir| !dir.is_dir()).collect();
+    for (above, dir) in missing.iter().enumerate().rev() {
+        let mode = if above == 0 { 0o700 } else { 0o777 };
+        match DirBuilder::new().mode(mode).create(dir) {
+            Err(e) if e.kind() == io::ErrorKind::AlreadyExists && dir.is_dir() => {}
+            other => other?,
+        }
+        if let Some(parent) = dir.parent() {
+            sys::sync_once(&fs::File::open(parent)?)?;
+        }
+    }
+    Ok(())
+}
+
+/// Zero says that the kernel has no direct I/O for the file.
+fn fits(alignment: u32) -> bool {
+    alignment != 0 && BLOCK.is_multiple_of(alignment as usize)
+}
+
+impl Fs for HostFs {
+    fn space(&self) -> Option<DiskSpace> {
+        let found = rustix::fs::fstatvfs(&self.dir).ok()?;
+        let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
+        Some(DiskSpace { free: bytes(found.f_bavail), whole: bytes(found.f_blocks) })
+    }
+
+    fn root(&self) -> PathBuf {
+        self.shown.clone()
+    }
+
+    fn replacement(&self) -> io::Result<Option<Arc<dyn Fs>>> {
+        let named = rustix::fs::stat(&self.absolute)?;
+        // A stale handle of a network file system counts as replaced.
+        if rustix::fs::fstat(&self.dir).is_ok_and(|own| (own.st_dev, own.st_ino) == (named.st_dev, named.st_ino)) {
+            return Ok(None);
+        }
+        Ok(Some(Arc::new(HostFs { shown: self.shown.clone(), ..HostFs::new(&self.absolute)? })))
+    }
+
+    fn create_dir(&self, path: &Path) -> io::Result<()> {
+        let (dir, path) = self.at(path)?;
+        let files = self.mode.load(Ordering::Relaxed);
+        // Who may read files may look through directories.
+        mkdirat(dir, path, Mode::from_raw_mode(0o700 | files | (files & 0o044) >> 2))?;
+        if let Some(owner) = self.owner {
+            owner.receive(&self.open_at(path, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW)?);
+        }
+        Ok(())
+    }
+
+    fn list(&self, path: &Path) -> io::Result<Vec<String>> {
+        let mut names = Vec::new();
+        for entry in Dir::new(self.open_dir(path)?)? {
+            // A name that is not Unicode is none of ours.
+            if let Ok(name) = entry?.file_name().to_str()
+                && ![".", ".."].contains(&name)
+            {
+                names.push(name.to_owned());
+            }
+        }
+        names.sort_unstable();
+        Ok(names)
+    }
+
+    fn exists(&self, path: &Path) -> io::Result<bool> {
+        let (dir, path) = self.at(path)?;
+        match statat(dir, path, AtFlags::empty()) {
+            Ok(_) => Ok(true),
+            Err(rustix::io::Errno::NOENT) => Ok(false),
+            Err(e) => Err(e.into()),
+        }
+    }
+
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
+        let (access, want_direct) = match mode {
+            OpenMode::Read => (OFlags::RDONLY, false),
+            OpenMode::ReadWrite => (OFlags::RDWR, false),
+            OpenMode::CreateNew => (OFlags::RDWR | OFlags::CREATE | OFlags::EXCL, false),
+            OpenMode::Direct => (OFlags::RDWR, true),
+            OpenMode::CreateNewDirect => (OFlags::RDWR | OFlags::CREATE | OFlags::EXCL, true),
+        };
+        // Through a link there nothing is written.
+        let links = if self.apart.is_some() && access != OFlags::RDONLY { OFlags::NOFOLLOW } else { OFlags::empty() };
+        let file = self.open_at(path, access | links)?;
+        if access.contains(OFlags::CREATE) && self.is_btrfs {
+            // Only a file without bytes takes this. Where it is refused, a write on a full disk is, too.
+            let _ = ioctl_setflags(&file, IFlags::NOCOW);
+        }
+        // Not by O_DIRECT in `open`: where that is refused, the new file would already have been made.
+        let direct = want_direct && self.make_direct(&file, path)?;
+        Ok(Arc::new(HostFile::new(file, self.shown.join(path), direct, &self.shortage)))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let ((old_dir, from), (new_dir, to)) = (self.at(from)?, self.at(to)?);
+        Ok(renameat(old_dir, from, new_dir, to)?)
+    }
+
+    fn adopt(&self, file: &Arc<dyn File>, path: &Path) -> io::Result<bool> {
+        let Some(file) = file.as_any().downcast_ref::<HostFile>() else { return Ok(false) };
+        // A clone first: what harms one of the two files spares the other.
+        let clone = self.open_at(path, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL)?;
+        if ioctl_ficlone(&clone, file).is_ok() {
+            clone.sync_all()?;
+            return Ok(true);
+        }
+        drop(clone);
+        self.remove_file(path)?;
+        // A link would keep the source's owner.
+        if self.owner.is_some_and(|owner| !owner.owns(file)) {
+            return Ok(false);
+        }
+        let (dir, path) = self.at(path)?;
+        let source = format!("/proc/self/fd/{}", file.fd());
+        Ok(linkat(CWD, source, dir, path, AtFlags::SYMLINK_FOLLOW).is_ok())
+    }
+
+    fn remove_file(&self, path: &Path) -> io::Result<()> {
+        let (dir, path) = self.at(path)?;
+        Ok(unlinkat(dir, path, AtFlags::empty())?)
+    }
+
+    fn remove_dir(&self, path: &Path) -> io::Result<()> {
+        let (dir, path) = self.at(path)?;
+        Ok(unlinkat(dir, path, AtFlags::REMOVEDIR)?)
+    }
+
+    fn sync_dir(&self, path: &Path) -> io::Result<()> {
+        sys::sync_once(&self.open_dir(path)?)
+    }
+
+    fn shared_region_at(&self, path: &Path, from: u64, len: usize) -> io::Result<Arc<SharedRegion>> {
+        if region::stores_always_succeed(&self.dir) {
+            return region::open(from, len, || self.open_at(path, OFlags::RDWR | OFlags::CREATE));
+        }
+        // One of another build, or copied from another file system: nothing will be stored there.
+        match self.remove_file(path) {
+            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
+            _ => region::in_memory(len),
+        }
+    }
+
+    fn lock(&self, path: &Path) -> Result<Box<dyn Any + Send + Sync>, LockError> {
+        self.claim(path, Claim::Alone)
+    }
+
+    fn lock_to_read(&self, path: &Path) -> Result<Box<dyn Any + Send + Sync>, LockError> {
+        self.claim(path, Claim::ToRead)
+    }
+}

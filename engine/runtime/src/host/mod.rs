@@ -1,0 +1,163 @@
+//! The machine: real clocks, real files, a thread and a ring for each shard.
+//!
+//! Guards: nothing above `runtime/` meets the operating system but through here.
+//! Leaves to `glommio/` and `uring/`: what runs inside a shard's thread.
+
+mod apart;
+mod clock;
+mod file;
+mod fs;
+mod lock;
+mod map;
+mod owner;
+mod region;
+pub(crate) mod sys;
+
+use std::any::Any;
+use std::io;
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::Arc;
+
+pub use clock::SystemClock;
+pub use sys::{allowed_processors, keep_this_thread_on, run_this_thread_first};
+
+pub(crate) use file::{HostFile, PIECE_MAX, read_met_end, wrote_nothing};
+
+use corering_base::error::{Error, Result};
+use corering_base::ids::ShardId;
+use corering_base::layout::is_file_system_name;
+
+use crate::glommio::{ThreadPlan, start_thread};
+use crate::rings::Rings;
+use crate::uring::{Disk, DiskFacts};
+use crate::{Clock, Executor, Fs, Host, LocalFuture, RingUse, ShardMain, ShardThread, granted};
+
+/// In messages, a thread that is no shard's.
+const APART: ShardId = ShardId(u16::MAX);
+
+/// Whether a directory, which need not exist, holds anything but what its file system created.
+pub fn has_entries(dir: &Path) -> bool {
+    let is_own = |entry: &std::fs::DirEntry| entry.file_name().to_str().is_some_and(is_file_system_name);
+    std::fs::read_dir(dir).is_ok_and(|mut names| names.any(|entry| !entry.is_ok_and(|entry| is_own(&entry))))
+}
+
+/// The host of an engine whose directory lies on this machine.
+pub struct Machine {
+    clock: Arc<clock::SystemClock>,
+    fs: Arc<fs::HostFs>,
+    disk: Disk,
+    rings: Arc<Rings>,
+}
+
+impl Machine {
+    /// The machine seen from the directory `root`, which is made (with its parents) if it is missing and may be.
+    pub fn new(root: &Path, create_if_missing: bool) -> Result<Machine> {
+        let fs = open_dir(root, create_if_missing)?;
+        Ok(Machine { clock: Arc::new(clock::SystemClock), disk: Disk::probe(root), fs, rings: Arc::default() })
+    }
+
+    /// A machine for an engine that changes nothing in `root`: what it writes goes to a directory among the temporary files, which goes with it.
+    /// Files for which `is_only_read` says so are not copied there, and cannot be written to. `kept` is held as long.
+    pub fn apart_from(
+        root: &Path,
+        is_only_read: &dyn Fn(&Path) -> bool,
+        kept: Box<dyn Any + Send + Sync>,
+    ) -> Result<Machine> {
+        let apart = apart::Apart::of(root, is_only_read)?;
+        let disk = Disk::probe(apart.path());
+        let fs = fs::HostFs::apart(root, apart, kept).map_err(|e| Error::io("open", root, e))?;
+        Ok(Machine { clock: Arc::new(clock::SystemClock), disk, fs: Arc::new(fs), rings: Arc::default() })
+    }
+
+    /// Start a thread beside those of shards, with an executor as they have.
+    pub fn start_thread(
+        &self,
+        name: &str,
+        main: impl FnOnce(Rc<dyn Executor>) -> LocalFuture<'static, ()> + Send + 'static,
+    ) -> Result<Box<dyn ShardThread>> {
+        let (disk, rings, name) = (self.disk.clone(), Arc::clone(&self.rings), name.to_owned());
+        let plan = ThreadPlan { shard: APART, name, processor: None, processors: self.processors(), disk, rings };
+        start_thread(plan, Box::new(main))
+    }
+
+    /// What the kernel says of the device under the directory.
+    pub fn disk_facts(&self) -> &DiskFacts {
+        self.disk.facts()
+    }
+
+    /// As on a file system that has no direct I/O.
+    #[cfg(test)]
+    pub(crate) fn without_direct(root: &Path) -> Machine {
+        let fs = fs::HostFs::without_direct(root).expect("a path");
+        Machine {
+            clock: Arc::new(clock::SystemClock),
+            disk: Disk::probe(root),
+            fs: Arc::new(fs),
+            rings: Arc::default(),
+        }
+    }
+}
+
+fn open_dir(root: &Path, create_if_missing: bool) -> Result<Arc<fs::HostFs>> {
+    match std::fs::metadata(root) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound && create_if_missing => {
+            fs::create_durably(root).map_err(|e| Error::io("create", root, e))?;
+        }
+        Ok(_) | Err(_) => {}
+    }
+    Ok(Arc::new(fs::HostFs::new(root).map_err(|e| Error::io("open", root, e))?))
+}
+
+impl Host for Machine {
+    fn clock(&self) -> Arc<dyn Clock> {
+        Arc::clone(&self.clock) as Arc<dyn Clock>
+    }
+
+    fn random_u64(&self) -> u64 {
+        sys::random_u64().expect("the kernel's random source cannot fail once the machine has started")
+    }
+
+    fn boot(&self) -> u64 {
+        // Where it cannot be read, every opening counts as another boot: that is careful, not wrong.
+        let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id");
+        id.map_or_else(|_| self.random_u64(), |id| xxhash_rust::xxh3::xxh3_64(id.trim().as_bytes()))
+    }
+
+    fn ring_use(&self) -> RingUse {
+        self.rings.found()
+    }
+
+    fn processors(&self) -> Vec<usize> {
+        sys::allowed_processors().unwrap_or_else(|e| {
+            tracing::warn!(error = %e, "cannot ask for the processors to use; using processor 0");
+            vec![0]
+        })
+    }
+
+    fn processor_count(&self) -> usize {
+        granted::processors()
+    }
+
+    fn memory(&self) -> u64 {
+        granted::memory()
+    }
+
+    fn fs(&self) -> Arc<dyn Fs> {
+        Arc::clone(&self.fs) as Arc<dyn Fs>
+    }
+
+    fn fs_at(&self, dir: &Path) -> Result<Arc<dyn Fs>> {
+        Ok(open_dir(dir, true)?)
+    }
+
+    fn start_shard(&self, shard: ShardId, processor: Option<usize>, main: ShardMain) -> Result<Box<dyn ShardThread>> {
+        let (disk, rings) = (self.disk.clone(), Arc::clone(&self.rings));
+        let name = format!("corering-{shard}");
+        start_thread(ThreadPlan { shard, name, processor, processors: self.processors(), disk, rings }, main)
+    }
+
+    fn start_worker(&self, name: &str, main: ShardMain) -> Result<Box<dyn ShardThread>> {
+        self.start_thread(name, main)
+    }
+}

@@ -1,0 +1,110 @@
+//! A stream carries frames in one direction, in pieces:
+//!
+//! ```text
+//!  0     4      5   8     12
+//!  | len | kind | 0 | crc | bytes: len ...
+//! ```
+//!
+//! `kind`: 1 a whole frame, 2 a part that more follow, 3 the last part. `crc` covers everything else. Whole frames may come between parts.
+
+use std::io;
+use std::sync::Arc;
+
+use crate::peers::FRAME_LEN_MAX;
+
+/// A longer frame goes in parts of this length.
+pub const PIECE: usize = 64 << 10;
+pub const HEADER: usize = 12;
+pub const WHOLE: u8 = 1;
+pub const PART: u8 = 2;
+pub const LAST: u8 = 3;
+
+fn crc(header: &[u8], bytes: &[u8]) -> [u8; 4] {
+    let mut crc = crc32fast::Hasher::new();
+    crc.update(header);
+    crc.update(bytes);
+    crc.finalize().to_le_bytes()
+}
+
+pub fn put_piece(out: &mut Vec<u8>, kind: u8, bytes: &[u8]) {
+    let start = out.len();
+    out.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
+    out.extend_from_slice(&[kind, 0, 0, 0]);
+    out.extend_from_slice(&crc(&out[start..], bytes));
+    out.extend_from_slice(bytes);
+}
+
+/// Makes frames of the bytes of one stream.
+#[derive(Default)]
+pub struct Unpacker {
+    /// What has come and is in no frame yet.
+    pub unread: Vec<u8>,
+    /// A frame of which more follows.
+    parts: Vec<u8>,
+}
+
+impl Unpacker {
+    /// Give `each` the frames that have come whole. After an error the stream is of no more use.
+    pub fn unpack(&mut self, mut each: impl FnMut(Arc<[u8]>)) -> io::Result<()> {
+        let wrong = |what: &str| Err(io::Error::new(io::ErrorKind::InvalidData, what.to_owned()));
+        let mut left = &self.unread[..];
+        while let Some((header, rest)) = left.split_first_chunk::<HEADER>() {
+            let [a, b, c, d, kind, ..] = *header;
+            let len = u32::from_le_bytes([a, b, c, d]) as usize;
+            if !(1..=PIECE).contains(&len) || !(WHOLE..=LAST).contains(&kind) || self.parts.len() + len > FRAME_LEN_MAX
+            {
+                return wrong("these bytes are no frame");
+            }
+            let Some((bytes, rest)) = rest.split_at_checked(len) else { break };
+            if header[8..] != crc(&header[..8], bytes) {
+                return wrong("a frame does not check");
+            }
+            if kind == WHOLE {
+                each(bytes.into());
+            } else {
+                self.parts.extend_from_slice(bytes);
+            }
+            if kind == LAST {
+                each(std::mem::take(&mut self.parts).into());
+            }
+            left = rest;
+        }
+        self.unread.drain(..self.unread.len() - left.len());
+        Ok(())
+    }
+}
+
+/// The frames in these bytes, which come so many at a time.
+#[cfg(test)]
+pub fn frames_in(bytes: &[u8], at_a_time: usize) -> io::Result<Vec<Arc<[u8]>>> {
+    let (mut unpacker, mut frames) = (Unpacker::default(), Vec::new());
+    for chunk in bytes.chunks(at_a_time) {
+        unpacker.unread.extend_from_slice(chunk);
+        unpacker.unpack(|frame| frames.push(frame))?;
+    }
+    Ok(frames)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_that_are_no_frames_are_refused() {
+        let mut stream = Vec::new();
+        put_piece(&mut stream, WHOLE, b"hello");
+        assert_eq!(stream[..8], [5, 0, 0, 0, 1, 0, 0, 0]);
+        for len in 1..stream.len() {
+            assert_eq!(*frames_in(&stream, len).unwrap()[0], *b"hello");
+            assert!(frames_in(&stream[..len], 1).unwrap().is_empty(), "cut to {len}");
+        }
+        assert!(frames_in(b"GET / HTTP/1.1\r\n\r\n", 1).is_err());
+        // A length that grew waits for more.
+        stream.resize(HEADER + PIECE, 0);
+        for bit in 0..(HEADER + 5) * 8 {
+            let (mut unpacker, mut frames) = (Unpacker { unread: stream.clone(), parts: Vec::new() }, 0);
+            unpacker.unread[bit / 8] ^= 1 << (bit % 8);
+            assert!(unpacker.unpack(|_| frames += 1).is_err() && frames == 0, "bit {bit}");
+        }
+    }
+}

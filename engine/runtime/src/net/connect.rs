@@ -1,0 +1,117 @@
+//! Connections that this process opens, to other nodes of its cluster.
+//!
+//! Guards: a peer that is gone without a word is noticed within seconds, and little waits in the kernel where nothing can overtake it.
+
+use std::io;
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::time::{Duration, Instant};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::retry_on_intr;
+use socket2::{Domain, Socket, TcpKeepalive, Type};
+
+use super::{Net, Stream};
+use crate::{Executor, off_core};
+
+/// What was sent and not acknowledged for so long breaks the connection.
+const GONE: Duration = Duration::from_secs(5);
+/// Bytes that the kernel takes beyond those that are under way.
+const UNSENT_MAX: u32 = 128 << 10;
+/// How often it is asked whether a connection is still wanted.
+const LOOK: Timespec = Timespec { tv_sec: 0, tv_nsec: 10_000_000 };
+
+/// Set a connection between nodes up, at either end.
+pub fn tune(stream: &TcpStream) -> io::Result<()> {
+    let socket = socket2::SockRef::from(stream);
+    socket.set_tcp_nodelay(true)?;
+    socket.set_tcp_user_timeout(Some(GONE))?;
+    socket.set_tcp_notsent_lowat(UNSENT_MAX)?;
+    let keepalive = TcpKeepalive::new().with_time(GONE).with_interval(Duration::from_secs(1)).with_retries(3);
+    socket.set_tcp_keepalive(&keepalive)
+}
+
+/// Lets a [tuned](tune) connection survive a peer that is alive and does not read for a while, as during a snapshot
+/// transfer to a slow disk. `TCP_USER_TIMEOUT` would end it. Keepalive still notices a peer that is gone.
+pub fn allow_stalls(stream: &TcpStream) -> io::Result<()> {
+    socket2::SockRef::from(stream).set_tcp_user_timeout(None)
+}
+
+/// Connect to `address`, a host and a port. Each address of the host is tried for so long.
+pub fn connect(address: &str, patience: Duration) -> io::Result<TcpStream> {
+    connect_while(address, patience, &|| true)
+}
+
+fn connect_to(address: SocketAddr, patience: Duration, is_wanted: &dyn Fn() -> bool) -> io::Result<TcpStream> {
+    let (socket, until) = (Socket::new(Domain::for_address(address), Type::STREAM, None)?, Instant::now() + patience);
+    socket.set_nonblocking(true)?;
+    match socket.connect(&address.into()) {
+        Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => return Err(error),
+        _ => {}
+    }
+    while retry_on_intr(|| poll(&mut [PollFd::new(&socket, PollFlags::OUT)], Some(&LOOK)))? == 0 {
+        if Instant::now() >= until || !is_wanted() {
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "connection timed out"));
+        }
+    }
+    socket.take_error()?.map_or_else(|| socket.set_nonblocking(false), Err)?;
+    Ok(socket.into())
+}
+
+fn connect_while(address: &str, patience: Duration, is_wanted: &dyn Fn() -> bool) -> io::Result<TcpStream> {
+    let mut failed = io::Error::new(io::ErrorKind::NotFound, format!("{address} has no address"));
+    for address in address.to_socket_addrs()? {
+        let connected = connect_to(address, patience, is_wanted);
+        match connected.and_then(|stream| tune(&stream).and_then(|()| Ok((stream.local_addr()?, stream)))) {
+            // Where nobody listens on this machine, TCP may connect a socket to itself.
+            Ok((local, _)) if local == address => failed = io::ErrorKind::ConnectionRefused.into(),
+            Ok((_, stream)) => return Ok(stream),
+            Err(error) => failed = error,
+        }
+    }
+    Err(failed)
+}
+
+impl Net {
+    /// As [`connect`], for a task of this thread. `executor` is the thread's own. It waits for a silent host only while `is_wanted`.
+    pub async fn connect(
+        &self,
+        executor: &dyn Executor,
+        address: String,
+        patience: Duration,
+        is_wanted: impl Fn() -> bool + Send + 'static,
+    ) -> io::Result<Stream> {
+        let stream = off_core(executor, move || connect_while(&address, patience, &is_wanted)).await?;
+        self.adopt(stream)
+    }
+
+    /// Go on with a connection that was made by calls that block.
+    pub fn adopt(&self, stream: TcpStream) -> io::Result<Stream> {
+        Stream::new(self.ring.clone(), Socket::from(stream))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_that_is_silent_is_given_up_when_nobody_wants_it() {
+        let listener = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+        listener.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
+        let address = listener.local_addr().unwrap().as_socket().unwrap().to_string();
+        let (long, began) = (Duration::from_secs(100), Instant::now());
+        assert_eq!(connect(&address, long).unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
+        // Behind the first connection it answers none.
+        listener.listen(0).unwrap();
+        let _first = connect(&address, long).unwrap();
+        let mut further = Vec::new();
+        let error = loop {
+            match connect_while(&address, long, &|| false) {
+                Ok(stream) => further.push(stream),
+                Err(error) => break error,
+            }
+        };
+        assert!(error.kind() == io::ErrorKind::TimedOut && began.elapsed() < long, "{error}");
+        assert_eq!(connect(&address, Duration::from_millis(30)).unwrap_err().kind(), io::ErrorKind::TimedOut);
+    }
+}

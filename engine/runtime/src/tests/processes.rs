@@ -1,0 +1,180 @@
+//! What two processes see of one directory. The other process is this test program, told by its environment to play
+//! a part.
+
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+use super::{machine, on_shard, seccomp};
+use crate::{AlignedBuf, BLOCK, Fs, Host, IoBuf, IoOp, LockError, OpenMode};
+
+const PART: &str = "CORERING_TEST_PLAYS";
+const DIR: &str = "CORERING_TEST_DIR";
+const WAY: &str = "CORERING_TEST_IO";
+
+/// The other process's side; does nothing in an ordinary run.
+#[test]
+fn the_other_process() {
+    let (Ok(part), Ok(dir)) = (std::env::var(PART), std::env::var(DIR)) else { return };
+    let host = machine(Path::new(&dir));
+    let fs = host.fs();
+    let guard: Box<dyn std::any::Any> = match part.as_str() {
+        "holder" => fs.lock(Path::new("LOCK")).unwrap(),
+        "storer" => {
+            let region = fs.shared_region(Path::new("region"), 8 * BLOCK).unwrap();
+            let mut slots = region.take_slots(4);
+            for (i, slot) in slots.iter_mut().enumerate() {
+                slot.fill(i as u8 + 1);
+            }
+            Box::new(slots)
+        }
+        "blocked" => {
+            seccomp::forbid_rings();
+            println!("{}", way_taken(&host));
+            return;
+        }
+        "short of locked memory" => {
+            println!("{}", way_taken(&host));
+            return;
+        }
+        other => panic!("no such part: {other}"),
+    };
+    println!("ready");
+    // Until it is killed, or the test is.
+    let _ = std::io::stdin().lines().next();
+    drop(guard);
+}
+
+/// How a shard writes here, and why so.
+fn way_taken(host: &dyn Host) -> String {
+    let file = host.fs().open(Path::new("written"), OpenMode::CreateNewDirect).unwrap();
+    let written = on_shard(host, move |executor| {
+        Box::pin(async move {
+            let buf = IoBuf::heap(AlignedBuf::zeroed(BLOCK), BLOCK);
+            executor.io(&file, IoOp::WriteDurable { offset: 0, buf }).await.result
+        })
+    });
+    let used = host.ring_use();
+    format!("wrote {} bytes by {used}: {}", written.unwrap(), used.why_without.as_deref().unwrap_or_default())
+}
+
+#[test]
+fn a_shard_starts_without_a_ring_and_says_why() {
+    let me = std::env::current_exe().unwrap();
+    let cases = [
+        ("blocked", "exec \"$0\" \"$@\"", "seccomp"),
+        ("short of locked memory", "ulimit -l 64; exec \"$0\" \"$@\"", ""),
+    ];
+    for (part, script, text) in cases {
+        let dir = tempfile::tempdir().unwrap();
+        let mut command = Command::new("sh");
+        command.args(["-c", script]).arg(&me);
+        let output = play(command, part, dir.path()).stdin(Stdio::null()).output().unwrap();
+        let said = String::from_utf8_lossy(&output.stdout);
+        assert!(said.contains("wrote 4096 bytes by ") && said.contains(text), "{part}: {said}");
+        assert!(output.stderr.is_empty(), "{part}: {}", String::from_utf8_lossy(&output.stderr));
+    }
+}
+
+/// These tests again, on the ways that this machine does not take by itself.
+#[test]
+fn the_runtime_keeps_its_promises_without_glommio_and_without_io_uring() {
+    if std::env::var_os(WAY).is_some() {
+        return;
+    }
+    for way in ["calls", "turns"] {
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        command.args(["runtime::tests::", "--skip", "runtime::tests::processes"]).env(WAY, way).stdin(Stdio::null());
+        // They judge times, which the tests that run beside these would spoil.
+        command.args(["--skip", "is_seen_soon", "--skip", "soon_interrupts"]);
+        let output = command.output().unwrap();
+        assert!(output.status.success(), "{way}: {}", String::from_utf8_lossy(&output.stdout));
+    }
+}
+
+fn play(mut command: Command, part: &str, dir: &Path) -> Command {
+    command
+        .args(["--exact", "runtime::tests::processes::the_other_process", "--nocapture"])
+        .env(PART, part)
+        .env(DIR, dir);
+    command
+}
+
+fn start(part: &str, dir: &Path) -> Child {
+    let mut child = play(Command::new(std::env::current_exe().unwrap()), part, dir)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let said = BufReader::new(child.stdout.take().unwrap()).lines();
+    let ready = said.map_while(Result::ok).any(|line| line.contains("ready"));
+    assert!(ready, "the other process plays its part");
+    child
+}
+
+fn lock(fs: &dyn Fs) -> Result<Box<dyn std::any::Any + Send + Sync>, LockError> {
+    fs.lock(Path::new("LOCK"))
+}
+
+#[test]
+fn a_directory_is_locked_by_one_process_until_it_dies() {
+    let dir = tempfile::tempdir().unwrap();
+    let fs = machine(dir.path()).fs();
+    let mut holder = start("holder", dir.path());
+    match lock(&*fs) {
+        Err(LockError::Held { pid }) => assert_eq!(pid, Some(holder.id())),
+        other => panic!("locked twice: {:?}", other.map(drop)),
+    }
+    holder.kill().unwrap();
+    holder.wait().unwrap();
+    drop(lock(&*fs).unwrap());
+}
+
+#[test]
+fn a_directory_is_locked_by_one_handle_of_a_process() {
+    let dir = tempfile::tempdir().unwrap();
+    let (one, two) = (machine(dir.path()).fs(), machine(dir.path()).fs());
+    let held = lock(&*one).unwrap();
+    for fs in [&one, &two] {
+        match lock(&**fs) {
+            Err(LockError::Held { pid }) => assert_eq!(pid, Some(std::process::id())),
+            other => panic!("locked twice: {:?}", other.map(drop)),
+        }
+    }
+    drop(held);
+    drop(lock(&*two).unwrap());
+}
+
+#[test]
+fn what_was_stored_in_a_shared_region_outlives_a_kill() {
+    for place in [None, Some("/dev/shm")] {
+        let dir = match place {
+            None => tempfile::tempdir().unwrap(),
+            Some(place) => tempfile::tempdir_in(place).unwrap(),
+        };
+        let mut storer = start("storer", dir.path());
+        storer.kill().unwrap();
+        storer.wait().unwrap();
+        let region = machine(dir.path()).fs().shared_region(Path::new("region"), 8 * BLOCK).unwrap();
+        for (i, slot) in region.take_slots(4).iter().enumerate() {
+            assert!(slot.len() == 2 * BLOCK && slot.iter().all(|b| *b == i as u8 + 1), "slot {i}");
+        }
+    }
+}
+
+#[test]
+fn a_shared_region_has_all_its_blocks() {
+    use std::os::unix::fs::MetadataExt;
+    let dir = tempfile::tempdir().unwrap();
+    let fs = machine(dir.path()).fs();
+    // Shorter, and with a hole, as a tool that copies files may leave it.
+    std::fs::File::create(dir.path().join("region")).unwrap().set_len(3 * BLOCK as u64).unwrap();
+    let region = fs.shared_region(Path::new("region"), 64 * BLOCK).unwrap();
+    assert_eq!(region.len(), 64 * BLOCK);
+    let meta = std::fs::metadata(dir.path().join("region")).unwrap();
+    assert_eq!(meta.len(), 64 * BLOCK as u64);
+    assert!(meta.blocks() * 512 >= meta.len(), "{} blocks of 512 bytes", meta.blocks());
+    for len in [0, 100, BLOCK + 1] {
+        assert!(fs.shared_region(Path::new("odd"), len).is_err());
+    }
+}

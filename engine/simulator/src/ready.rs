@@ -1,0 +1,83 @@
+//! The tasks of a simulation that were woken. It is looked through at every step, so it has all that the choice of one needs.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Wake;
+
+use corering_runtime::TaskClass;
+use parking_lot::Mutex;
+
+use super::state::Lane;
+
+pub(super) type TaskId = u64;
+
+#[derive(Clone, Copy)]
+pub(super) struct Woken {
+    pub id: TaskId,
+    pub lane: Lane,
+    pub class: TaskClass,
+    /// Smaller for who was woken earlier.
+    pub order: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Ready {
+    /// In the order of their ids. None has ended.
+    pub woken: Vec<Woken>,
+    next: u64,
+}
+
+impl Ready {
+    fn find(&self, id: TaskId) -> Result<usize, usize> {
+        self.woken.binary_search_by_key(&id, |task| task.id)
+    }
+
+    pub fn has(&self, id: TaskId) -> bool {
+        self.find(id).is_ok()
+    }
+
+    pub fn remove(&mut self, id: TaskId) {
+        if let Ok(at) = self.find(id) {
+            self.woken.remove(at);
+        }
+    }
+}
+
+pub(super) struct TaskWaker {
+    ready: Arc<Mutex<Ready>>,
+    task: Woken,
+    has_ended: AtomicBool,
+}
+
+impl TaskWaker {
+    pub fn new(ready: &Arc<Mutex<Ready>>, id: TaskId, lane: Lane, class: TaskClass) -> Arc<TaskWaker> {
+        let task = Woken { id, lane, class, order: 0 };
+        Arc::new(TaskWaker { ready: Arc::clone(ready), task, has_ended: AtomicBool::new(false) })
+    }
+}
+
+impl Wake for TaskWaker {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        let mut ready = self.ready.lock();
+        if let (Err(at), false) = (ready.find(self.task.id), self.has_ended.load(Ordering::Relaxed)) {
+            ready.next += 1;
+            let order = ready.next;
+            ready.woken.insert(at, Woken { order, ..self.task });
+        }
+    }
+}
+
+/// A task can be woken for as long as it holds this.
+pub(super) struct Alive(pub Arc<TaskWaker>);
+
+impl Drop for Alive {
+    fn drop(&mut self) {
+        let mut ready = self.0.ready.lock();
+        self.0.has_ended.store(true, Ordering::Relaxed);
+        ready.remove(self.0.task.id);
+    }
+}

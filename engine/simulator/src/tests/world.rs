@@ -1,0 +1,224 @@
+//! Several machines under one seed: what each fault of the network and of clocks does, and that nothing else does it.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use corering_runtime::peers::{Full, NodeId, Peers};
+
+use super::*;
+
+const MS: Duration = Duration::from_millis(1);
+
+fn frame(number: u64) -> Arc<[u8]> {
+    number.to_le_bytes().as_slice().into()
+}
+
+/// Two machines, the ends of a link between them, and what the second one hears: numbers, with its own time.
+struct Pair {
+    world: World,
+    nodes: [NodeId; 2],
+    here: Arc<dyn Peers>,
+    heard: Rc<RefCell<Vec<(u64, u64)>>>,
+}
+
+impl Pair {
+    fn new(seed: u64, link: Link) -> Pair {
+        let world = World::with(seed, link);
+        let nodes = [world.add_machine(), world.add_machine()];
+        let here = world.peers(nodes[0]);
+        let pair = Pair { world, nodes, here, heard: Rc::default() };
+        pair.listen();
+        pair
+    }
+
+    /// A process of the second machine that notes what it hears.
+    fn listen(&self) {
+        let machine = self.world.machine(self.nodes[1]);
+        let (there, clock, heard) = (self.world.peers(self.nodes[1]), machine.host().clock(), Rc::clone(&self.heard));
+        machine.spawn("listener", async move {
+            loop {
+                let number = u64::from_le_bytes(there.receive().await.frame[..].try_into().unwrap());
+                heard.borrow_mut().push((number, clock.monotonic_ns()));
+            }
+        });
+    }
+
+    fn send(&self, numbers: std::ops::Range<u64>) {
+        numbers.for_each(|number| self.here.send(self.nodes[1], frame(number)).unwrap());
+    }
+
+    /// What was heard since this was last asked, once so much time has passed.
+    fn hear(&self, time: Duration) -> Vec<u64> {
+        self.world.run_for(time).unwrap();
+        self.heard.borrow_mut().drain(..).map(|(number, _)| number).collect()
+    }
+}
+
+impl Drop for Pair {
+    fn drop(&mut self) {
+        self.world.power_off();
+    }
+}
+
+#[test]
+fn one_seed_is_one_course_of_all_machines() {
+    let run = |seed| {
+        let pair = Pair::new(seed, Link { lost: 100_000, twice: 100_000, ..Link::of_seed(seed) });
+        pair.send(0..200);
+        let heard = pair.hear(1_000 * MS);
+        (heard, pair.world.carried(), pair.world.trace_hash())
+    };
+    for seed in 0..8 {
+        assert_eq!(run(seed), run(seed), "seed {seed}");
+        assert_ne!(run(seed).2, run(seed + 1).2, "seeds {seed} and {}", seed + 1);
+    }
+}
+
+#[test]
+fn a_calm_network_carries_each_frame_once_in_order() {
+    let pair = Pair::new(1, Link::CALM);
+    pair.send(0..100);
+    assert_eq!(pair.hear(MS), (0..100).collect::<Vec<_>>());
+}
+
+#[test]
+fn frames_are_lost_doubled_late_and_overtaken_as_the_link_says() {
+    let all = |link: Link| {
+        let pair = Pair::new(3, link);
+        pair.send(0..1_000);
+        (pair.hear(10_000 * MS), pair.world.carried())
+    };
+    let (heard, carried) = all(Link { lost: 100_000, ..Link::CALM });
+    assert!(heard.is_sorted() && heard.len() as u64 == 1_000 - carried.lost && (50..200).contains(&carried.lost));
+    let (heard, carried) = all(Link { twice: 100_000, ..Link::CALM });
+    assert!(heard.len() as u64 == 1_000 + carried.twice && (50..200).contains(&carried.twice), "{carried:?}");
+    let (heard, carried) = all(Link { delay_ns: (1_000, 100_000), ..Link::CALM });
+    assert!(heard.len() == 1_000 && !heard.is_sorted() && carried.overtaken > 100, "{carried:?}");
+    let (heard, carried) = all(Link { late_one_in: 100, ..Link::CALM });
+    assert!(heard.len() == 1_000 && (1..1_000).contains(&carried.overtaken), "{carried:?}");
+}
+
+#[test]
+fn a_cut_stops_one_direction_and_what_is_under_way_there() {
+    let pair = Pair::new(1, Link::CALM);
+    let [a, b] = pair.nodes;
+    pair.send(0..1);
+    pair.world.cut(a, b);
+    pair.send(1..2);
+    let back = pair.world.peers(a);
+    // This process of the first machine is another one; the second still sends to it.
+    let there = pair.world.peers(b);
+    there.send(a, frame(7)).unwrap();
+    let heard = pair.world.block_on(async move { back.receive().await }).unwrap();
+    assert_eq!((heard.from, heard.frame), (b, frame(7)));
+    pair.listen();
+    assert_eq!(pair.hear(MS), []);
+    pair.world.heal();
+    pair.world.peers(a).send(b, frame(2)).unwrap();
+    assert_eq!(pair.hear(MS), [2]);
+}
+
+#[test]
+fn a_paused_machine_does_nothing_while_its_clock_goes_on() {
+    let pair = Pair::new(1, Link::CALM);
+    pair.world.pause(pair.nodes[1], 500 * MS);
+    pair.send(0..3);
+    assert_eq!(pair.hear(499 * MS), []);
+    pair.world.run_for(2 * MS).unwrap();
+    let heard = pair.heard.borrow().clone();
+    assert_eq!(heard.iter().map(|(number, _)| *number).collect::<Vec<_>>(), [0, 1, 2]);
+    assert!(heard.iter().all(|(_, at)| *at >= 500_000_000), "{heard:?}");
+}
+
+#[test]
+fn the_monotonic_clock_of_a_sleeping_machine_stands_still_and_its_wall_clock_does_not() {
+    let pair = Pair::new(1, Link::CALM);
+    pair.world.run_for(10 * MS).unwrap();
+    let wall_before = pair.world.machine(pair.nodes[1]).host().clock().wall_ms();
+    pair.world.sleep(pair.nodes[1], 60_000 * MS);
+    pair.send(0..1);
+    pair.world.run_for(60_001 * MS).unwrap();
+    let (_, at) = pair.heard.borrow()[0];
+    assert!((10_000_000..20_000_000).contains(&at), "{at}");
+    let passed = pair.world.machine(pair.nodes[1]).host().clock().wall_ms() - wall_before;
+    assert!((60_000..60_020).contains(&passed), "{passed}");
+}
+
+#[test]
+fn clocks_drift_apart_and_timers_with_them() {
+    let world = World::with(1, Link::CALM);
+    let nodes = [world.add_machine(), world.add_machine()];
+    world.drift(nodes[0], 50_000);
+    world.drift(nodes[1], -50_000);
+    let fired = nodes.map(|node| {
+        let (machine, outside) = (world.machine(node), world.clone());
+        let timer = machine.executor("timer");
+        let fired = Rc::new(Cell::new(0));
+        let note = Rc::clone(&fired);
+        machine.spawn("timer", async move {
+            timer.sleep(1_000 * MS).await;
+            note.set(outside.now_ns() / 1_000_000);
+        });
+        fired
+    });
+    world.run_for(2_000 * MS).unwrap();
+    assert_eq!(fired.map(|at| at.get()), [952, 1052]);
+    world.power_off();
+}
+
+#[test]
+fn the_death_of_one_machine_ends_nothing_elsewhere() {
+    let pair = Pair::new(1, Link::CALM);
+    let [a, b] = pair.nodes;
+    let kept = pair.world.machine(b).host().fs();
+    let file = kept.open(Path::new("kept"), OpenMode::CreateNew).unwrap();
+    file.write_durable_blocking(0, b"kept").unwrap();
+    kept.sync_dir(Path::new("")).unwrap();
+    let ticks = Rc::new(Cell::new(0));
+    let (count, timer) = (Rc::clone(&ticks), pair.world.machine(a).executor("ticker"));
+    pair.world.machine(a).spawn("ticker", async move {
+        loop {
+            timer.sleep(MS).await;
+            count.set(count.get() + 1);
+        }
+    });
+    pair.send(0..1);
+    assert_eq!(pair.hear(MS), [0]);
+    pair.world.crash(b, CrashKind::Machine);
+    pair.send(1..2);
+    assert_eq!(pair.hear(50 * MS), []);
+    assert!(ticks.get() >= 40, "{}", ticks.get());
+    assert_eq!(pair.world.machine(b).disk(|disk| disk.read("kept").unwrap()), b"kept");
+    pair.listen();
+    pair.send(2..3);
+    assert_eq!(pair.hear(MS), [2], "what came while nobody listened is lost");
+}
+
+#[test]
+fn a_machine_dies_where_it_was_told_to_and_the_others_go_on() {
+    let pair = Pair::new(1, Link::CALM);
+    let machine = pair.world.machine(pair.nodes[1]);
+    machine.crash_at(0, Phase::Before);
+    let fs = machine.host().fs();
+    machine.spawn("writer", async move { drop(fs.open(Path::new("a"), OpenMode::CreateNew)) });
+    let stop = pair.world.run_for(MS).unwrap_err();
+    assert_eq!(stop.machine, Some(pair.nodes[1]));
+    assert!(matches!(stop.stop, Stop::Crashed { .. }), "{stop}");
+    pair.world.crash(pair.nodes[1], CrashKind::Process);
+    machine.crash_nowhere();
+    pair.listen();
+    pair.send(0..1);
+    assert_eq!(pair.hear(MS), [0]);
+}
+
+#[test]
+fn a_link_that_is_full_gives_frames_back() {
+    let pair = Pair::new(1, Link { window: 20, ..Link::CALM });
+    pair.send(0..2);
+    assert_eq!(pair.here.send(pair.nodes[1], frame(2)), Err(Full));
+    assert_eq!(pair.hear(MS), [0, 1]);
+    pair.send(3..4);
+    assert_eq!(pair.hear(MS), [3]);
+}

@@ -1,0 +1,96 @@
+//! A replica's health report to the other replicas: its free space, and whether its tables are damaged.
+//!
+//! ```text
+//!  0     4      5      6       7   8      16        24         32       40
+//!  | crc | 0x80 | kind | flags | 0 | from | applied | headroom | resume | refill |
+//! ```
+//!
+//! Reports share the connections of the consensus frames (`peer.rs`). Byte 4 is the version there, so a node that does not know reports drops
+//! them. `crc` covers all that follows it. `kind` is 1, which lets a report overtake log entries. Bit 0 of `flags`: a table is damaged. `refill`
+//! is zero for none. A reader ignores other flags and further bytes.
+
+use std::ops::Range;
+
+use corering_format::le::{fixed_u32, fixed_u64};
+use corering_raft::{CopyId, Index};
+
+const CRC: Range<usize> = 0..4;
+const TAG: Range<usize> = CRC.end..CRC.end + 2;
+const FLAGS: usize = TAG.end;
+const FROM: Range<usize> = FLAGS + 2..FLAGS + 10;
+const APPLIED: Range<usize> = FROM.end..FROM.end + 8;
+const HEADROOM: Range<usize> = APPLIED.end..APPLIED.end + 8;
+const RESUME: Range<usize> = HEADROOM.end..HEADROOM.end + 8;
+const REFILL: Range<usize> = RESUME.end..RESUME.end + 8;
+const LEN: usize = REFILL.end;
+const _: () = assert!(LEN == 48);
+
+const TAG_BYTES: [u8; 2] = [0x80, 1];
+const DAMAGED: u8 = 1;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct HealthReport {
+    pub from: CopyId,
+    pub applied: Index,
+    /// Bytes of writes after `applied` that the replica has space for.
+    pub headroom: u64,
+    /// Once writes are refused, they resume at this headroom.
+    pub resume: u64,
+    pub is_damaged: bool,
+    /// From the leader: this damaged replica has no vote any more, and may discard its data.
+    pub refill: Option<CopyId>,
+}
+
+impl HealthReport {
+    pub fn encode(&self) -> [u8; LEN] {
+        let mut out = [0; LEN];
+        out[TAG].copy_from_slice(&TAG_BYTES);
+        out[FLAGS] = if self.is_damaged { DAMAGED } else { 0 };
+        let numbers = [self.from.0, self.applied.0, self.headroom, self.resume, self.refill.map_or(0, |id| id.0)];
+        for (range, number) in [FROM, APPLIED, HEADROOM, RESUME, REFILL].into_iter().zip(numbers) {
+            out[range].copy_from_slice(&number.to_le_bytes());
+        }
+        let crc = crc32fast::hash(&out[CRC.end..]);
+        out[CRC].copy_from_slice(&crc.to_le_bytes());
+        out
+    }
+
+    /// `None`: the frame is no report.
+    pub fn decode(frame: &[u8]) -> Option<HealthReport> {
+        let is_report = frame.len() >= LEN
+            && frame[TAG] == TAG_BYTES
+            && fixed_u32(frame, CRC) == crc32fast::hash(&frame[CRC.end..]);
+        is_report.then(|| HealthReport {
+            from: CopyId(fixed_u64(frame, FROM)),
+            applied: Index(fixed_u64(frame, APPLIED)),
+            headroom: fixed_u64(frame, HEADROOM),
+            resume: fixed_u64(frame, RESUME),
+            is_damaged: frame[FLAGS] & DAMAGED != 0,
+            refill: Some(CopyId(fixed_u64(frame, REFILL))).filter(|id| id.0 != 0),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use corering_raft::format::peer::{Frame, may_overtake};
+
+    use super::*;
+
+    #[test]
+    fn golden_bytes_and_every_bit_flip() {
+        let (from, refill) = (CopyId(2), Some(CopyId(6)));
+        let report = HealthReport { from, applied: Index(3), headroom: 4, resume: 5, is_damaged: true, refill };
+        let bytes = report.encode();
+        assert_eq!(bytes[4..24], [0x80, 1, 1, 0, 2, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(bytes[24..], [4, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 6, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(HealthReport::decode(&bytes), Some(report));
+        assert!(may_overtake(&bytes) && Frame::decode(&bytes).is_err());
+        assert!((0..LEN).all(|len| HealthReport::decode(&bytes[..len]).is_none()));
+        for bit in 0..LEN * 8 {
+            let mut flipped = bytes;
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(HealthReport::decode(&flipped), None, "bit {bit}");
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! Exchanges health reports between the replicas of a group: free space, and damage in tables.
+//!
+//! Guards: a report counts only if its sender is a member. Reports may be lost or late; each is repeated.
+//! Leaves to `space.rs` and `repair.rs`: what the leader does with them.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use corering_base::error::Error;
+use corering_base::event::Event;
+use corering_raft::{CopyId, Group, Index, NodeOptions, Status};
+use corering_runtime::peers::{Arrived, NodeId, Peers};
+use corering_runtime::{Clock, Executor, Fs, Host, TaskClass};
+use parking_lot::Mutex;
+
+use super::repair;
+use super::space::Space;
+use crate::replication::format::health::HealthReport;
+use crate::shard::following::is_table_damage;
+
+/// The interval of reports to the leader.
+pub(super) const TICK: Duration = Duration::from_millis(100);
+/// Other replicas get every tenth report, so that a new leader knows them. Costly checks run as often.
+pub(super) const SLOW_TICKS: u64 = 10;
+/// The free space of a replica that has been silent for this long no longer limits writes.
+const REPORT_TTL: Duration = Duration::from_secs(5);
+/// How long a replica that cannot run waits for permission to be refilled.
+const REFILL_WAIT_TICKS: u64 = 300;
+
+/// See the module. One for each node, as long as its part in the group lives.
+pub struct Monitor {
+    group: Arc<dyn Group>,
+    peers: Arc<dyn Peers>,
+    fs: Arc<dyn Fs>,
+    clock: Arc<dyn Clock>,
+    log: NodeOptions,
+    own: Mutex<Own>,
+    /// The last report of each node, and when it came.
+    heard: Mutex<BTreeMap<NodeId, (HealthReport, u64)>>,
+    /// Set at each [`TICK`], for the task that follows.
+    pub(super) tick: Event,
+}
+
+#[derive(Default)]
+struct Own {
+    /// The last applied entry, and the bytes of log up to it that are not in tables. `None` until the replica has applied any.
+    applied: Option<(Index, u64)>,
+    is_damaged: bool,
+    refill: Option<CopyId>,
+}
+
+impl Monitor {
+    /// `log`: the options that the group's node was opened with.
+    pub fn new(host: &Arc<dyn Host>, group: Arc<dyn Group>, peers: Arc<dyn Peers>, log: NodeOptions) -> Arc<Monitor> {
+        let (own, heard, tick) = Default::default();
+        Arc::new(Monitor { group, peers, fs: host.fs(), clock: host.clock(), log, own, heard, tick })
+    }
+
+    /// Sends reports from this executor until the monitor is dropped.
+    pub fn start(self: &Arc<Self>, executor: &Rc<dyn Executor>) {
+        let (monitor, sleeper) = (Arc::downgrade(self), Rc::clone(executor));
+        let report = async move {
+            for tick in 0u64.. {
+                let Some(monitor) = monitor.upgrade() else { return };
+                monitor.send(tick.is_multiple_of(SLOW_TICKS));
+                monitor.tick.set();
+                drop(monitor);
+                sleeper.sleep(TICK).await;
+            }
+        };
+        executor.spawn(TaskClass::Foreground, Box::pin(report));
+    }
+
+    /// Takes a frame if it is a health report. Other frames are for the consensus.
+    pub fn arrived(&self, arrived: &Arrived) -> bool {
+        let Some(report) = HealthReport::decode(&arrived.frame) else { return false };
+        self.heard.lock().insert(arrived.from, (report, self.clock.monotonic_ns()));
+        true
+    }
+
+    /// Whether every other replica that reports has a damaged table. No snapshot can be had from them.
+    pub fn are_others_damaged(&self) -> bool {
+        let heard = self.heard.lock();
+        !heard.is_empty() && heard.values().all(|(report, _)| report.is_damaged)
+    }
+
+    /// Whether a damaged table was found in this replica.
+    pub fn is_damaged(&self) -> bool {
+        self.own.lock().is_damaged
+    }
+
+    /// For a replica that could not be opened or has stopped with `error`. True once it may discard its data and be [filled](super::fill) again.
+    /// False if the error is not about a table, or if no sound leader has allowed that within half a minute.
+    pub async fn await_refill(&self, error: &Error, executor: &dyn Executor) -> bool {
+        if !is_table_damage(error) {
+            return false;
+        }
+        self.note_damage(error);
+        let mut handed_in = None;
+        for _ in 0..REFILL_WAIT_TICKS {
+            let status = self.group.status();
+            if self.may_refill() || status.members.len() == 1 {
+                break;
+            }
+            // It may win an election, and cannot serve.
+            if status.leader == Some(status.id) && handed_in != Some(status.term) {
+                let heir = repair::heir(&status, &self.damaged(&status), status.agreed);
+                handed_in = self.group.hand_over(status.term, heir).is_ok().then_some(status.term);
+            }
+            executor.sleep(TICK).await;
+        }
+        self.may_refill()
+    }
+
+    fn send(&self, to_all: bool) {
+        let status = self.group.status();
+        let report = self.own_report(&status);
+        let frame: Arc<[u8]> = report.encode().into();
+        let to_all = to_all || report.is_damaged || report.refill.is_some();
+        for member in status.members.iter().filter(|member| member.id != status.id) {
+            if to_all || Some(member.id) == status.leader {
+                // The next tick sends a newer one.
+                let _ = self.peers.send(member.node, Arc::clone(&frame));
+            }
+        }
+    }
+
+    fn own_report(&self, status: &Status) -> HealthReport {
+        let Own { applied, is_damaged, refill } = *self.own.lock();
+        let (applied, unflushed) = applied.unwrap_or((status.agreed, 0));
+        let space = self.space(unflushed);
+        let refill = refill.filter(|_| status.leader == Some(status.id));
+        HealthReport {
+            from: status.id,
+            applied,
+            headroom: space.headroom(),
+            resume: space.resume(),
+            is_damaged,
+            refill,
+        }
+    }
+
+    pub(super) fn space(&self, unflushed: u64) -> Space {
+        Space::of(self.fs.space(), &self.log, unflushed)
+    }
+
+    pub(super) fn note_applied(&self, applied: Index, unflushed: u64) {
+        self.own.lock().applied = Some((applied, unflushed));
+    }
+
+    pub(super) fn note_damage(&self, error: &Error) {
+        if !std::mem::replace(&mut self.own.lock().is_damaged, true) {
+            tracing::error!(%error, "this replica has a damaged table; it will be refilled once a sound leader allows it");
+        }
+    }
+
+    pub(super) fn allow_refill(&self, replica: Option<CopyId>) {
+        self.own.lock().refill = replica;
+    }
+
+    /// Whether the leader allows this replica to discard its data.
+    pub(super) fn may_refill(&self) -> bool {
+        let allows = |status: Status| {
+            let mut reports = self.reports(&status).into_iter();
+            reports.any(|(_, report)| Some(report.from) == status.leader && report.refill == Some(status.id))
+        };
+        self.is_damaged() && allows(self.group.status())
+    }
+
+    /// The recent reports of the members, this replica's among them.
+    pub(super) fn reports(&self, status: &Status) -> Vec<(NodeId, HealthReport)> {
+        let (own, now) = (self.own_report(status), self.clock.monotonic_ns());
+        let heard = self.heard.lock();
+        let recent = |node| {
+            let (report, at) = heard.get(&node)?;
+            (Duration::from_nanos(now.saturating_sub(*at)) < REPORT_TTL).then_some(*report)
+        };
+        let reports = status.members.iter().filter_map(|member| {
+            let report = if member.id == status.id { own } else { recent(member.node)? };
+            (report.from == member.id).then_some((member.node, report))
+        });
+        reports.collect()
+    }
+
+    /// The replicas whose last report told of damage, however old it is: they fall silent while they are refilled.
+    pub(super) fn damaged(&self, status: &Status) -> Vec<CopyId> {
+        let own = self.is_damaged().then_some(status.id);
+        let heard = self.heard.lock();
+        heard.values().filter(|(report, _)| report.is_damaged).map(|(report, _)| report.from).chain(own).collect()
+    }
+}

@@ -1,0 +1,105 @@
+//! Decides what the leader does about replicas with damaged tables.
+//!
+//! Guards: a replica discards its data only after the group has committed that it has no vote, and only while the leader knows of no damage of
+//! its own. One voter is repaired at a time, and only while all others are up to date. So a repair never costs the quorum.
+//!
+//! | state | next step | after a crash or a failover |
+//! |---|---|---|
+//! | the leader is damaged | it transfers the leadership to a sound voter; without one it keeps serving | the damage is found again by the next read |
+//! | a voter is damaged | the leader removes its vote | the next leader has the same reports |
+//! | a damaged replica has no vote | the leader allows the refill | if it restarts before, it has its data, and gets its vote back |
+//! | it is being refilled | it joins under a new id, and gets a vote (`members.rs`) | `fill.rs` |
+
+use std::time::Duration;
+
+use corering_raft::{CopyId, Index, Member, Members, Status};
+
+/// A replica that has been silent for longer is not relied on.
+const SILENT_MAX: Duration = Duration::from_millis(500);
+
+#[derive(PartialEq, Eq, Debug)]
+pub enum Step {
+    HandOver(CopyId),
+    /// Change to these members, among which a damaged replica has no vote.
+    Demote(Members),
+    /// Allow the refill, once the present members are committed.
+    Refill(CopyId),
+}
+
+/// Whether a follower answers, and has the log up to `index`.
+fn is_current(status: &Status, id: CopyId, index: Index) -> bool {
+    status.behind.iter().any(|(copy, matched)| *copy == id && *matched >= index)
+        && status.silent.iter().any(|(copy, silent)| *copy == id && *silent < SILENT_MAX)
+}
+
+/// A sound voter that has the log up to `recent`.
+pub fn heir(status: &Status, damaged: &[CopyId], recent: Index) -> Option<CopyId> {
+    let voters = status.members.iter().filter(|member| member.votes).map(|member| member.id);
+    voters.into_iter().find(|id| *id != status.id && !damaged.contains(id) && is_current(status, *id, recent))
+}
+
+/// `recent` was committed a moment ago.
+pub fn next(status: &Status, damaged: &[CopyId], recent: Index) -> Option<Step> {
+    if damaged.contains(&status.id) {
+        return heir(status, damaged, recent).map(Step::HandOver);
+    }
+    let is_up = |member: &&Member| member.id == status.id || is_current(status, member.id, recent);
+    let (voters, learners): (Vec<&Member>, Vec<&Member>) = status.members.iter().partition(|member| member.votes);
+    if let Some(learner) = learners.into_iter().filter(is_up).find(|learner| damaged.contains(&learner.id)) {
+        return Some(Step::Refill(learner.id));
+    }
+    let voter = voters.iter().find(|voter| damaged.contains(&voter.id))?.id;
+    // The number of voters is even only while another repair is under way.
+    let can_spare_one = !voters.len().is_multiple_of(2) && voters.iter().all(is_up);
+    let demoted =
+        status.members.iter().map(|member| Member { votes: member.votes && member.id != voter, ..member.clone() });
+    can_spare_one.then(|| Step::Demote(demoted.collect()))
+}
+
+#[cfg(test)]
+mod tests {
+    use corering_raft::Term;
+    use corering_runtime::peers::NodeId;
+
+    use super::*;
+
+    fn members(voters: &[u64]) -> Members {
+        let member =
+            |id: u64| Member { id: CopyId(id), node: NodeId(id as u16), votes: voters.contains(&id), about: [].into() };
+        (1..=3).map(member).collect()
+    }
+
+    /// Replica 1 leads.
+    fn step(voters: &[u64], up: &[u64], damaged: &[u64]) -> Option<Step> {
+        let (id, last) = (CopyId(1), Index(9));
+        let silent = |id| if up.contains(&id) { Duration::ZERO } else { SILENT_MAX };
+        let status = Status {
+            id,
+            term: Term(1),
+            leader: Some(id),
+            members: members(voters),
+            log: (last, last),
+            durable: last,
+            agreed: last,
+            behind: [2, 3].map(|id| (CopyId(id), last)).into(),
+            silent: [2, 3].map(|id| (CopyId(id), silent(id))).into(),
+        };
+        next(&status, &damaged.iter().copied().map(CopyId).collect::<Vec<_>>(), last)
+    }
+
+    #[test]
+    fn a_damaged_leader_hands_over_to_a_sound_voter_or_keeps_serving() {
+        assert_eq!(step(&[1, 2, 3], &[2, 3], &[1, 2]), Some(Step::HandOver(CopyId(3))));
+        assert_eq!(step(&[1, 2, 3], &[2], &[1, 2]), None);
+        assert_eq!(step(&[1, 2, 3], &[2, 3], &[1, 2, 3]), None);
+    }
+
+    #[test]
+    fn one_voter_at_a_time_loses_its_vote_and_then_its_data() {
+        assert_eq!(step(&[1, 2, 3], &[2, 3], &[]), None);
+        assert_eq!(step(&[1, 2, 3], &[2], &[2]), None, "the third voter is down");
+        assert_eq!(step(&[1, 2, 3], &[2, 3], &[2, 3]), Some(Step::Demote(members(&[1, 3]))));
+        assert_eq!(step(&[1, 3], &[2, 3], &[2, 3]), Some(Step::Refill(CopyId(2))));
+        assert_eq!(step(&[1, 3], &[3], &[2, 3]), None, "replica 2 is being refilled");
+    }
+}

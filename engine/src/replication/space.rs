@@ -1,0 +1,160 @@
+//! How much more a replica's disk can take, and how much the leader may therefore accept.
+//!
+//! Guards: the leader refuses puts while every replica that reports still has space to flush its memtables, to compact, to log deletes and to
+//! restart.
+//! Does not: foresee other programs on the same disk, or protect a replica that is down or sends no reports.
+
+use std::collections::VecDeque;
+
+use corering_raft::{Index, NodeOptions};
+use corering_runtime::peers::NodeId;
+use corering_runtime::{BLOCK, DiskSpace, Fs};
+
+use crate::replication::format::health::HealthReport;
+use crate::shard::keeper::room::{as_tables, kept};
+
+/// A log segment takes at most this share of the disk.
+const SEGMENTS_OF_DISK: u64 = 128;
+const SEGMENT_BYTES_MIN: u64 = 256 << 10;
+/// A written byte is in the log, whose segments may stay half empty, and then in a table too.
+const DISK_BYTES_OF_BYTE: u64 = 3;
+/// The leader remembers so many points of its log. At ten a second they cover a minute.
+const MARKS_MAX: usize = 600;
+
+/// Scales the log's segments, and what it keeps for lagging replicas, down to a small disk.
+pub fn fit_to_disk(options: NodeOptions, fs: &dyn Fs) -> NodeOptions {
+    let Some(DiskSpace { whole, .. }) = fs.space() else { return options };
+    let segment = (whole / SEGMENTS_OF_DISK).max(SEGMENT_BYTES_MIN).next_multiple_of(BLOCK as u64);
+    NodeOptions {
+        segment_bytes: options.segment_bytes.min(segment),
+        kept_bytes: options.kept_bytes.min(2 * segment),
+        ..options
+    }
+}
+
+/// A replica's disk at one moment.
+#[derive(Clone, Copy, Debug)]
+pub struct Space {
+    /// Free bytes that the log and the next flush need.
+    needed: u64,
+    /// Free bytes beyond those, and beyond the reserve of compactions.
+    spare: u64,
+    segment_bytes: u64,
+    is_half_full: bool,
+}
+
+impl Space {
+    /// `unflushed`: bytes of log that are not in tables yet.
+    pub fn of(disk: Option<DiskSpace>, log: &NodeOptions, unflushed: u64) -> Space {
+        // One segment is allocated ahead, a restart begins another, and a third fills with deletes before they are flushed.
+        let needed = 3 * log.segment_bytes + log.kept_bytes + as_tables(unflushed);
+        let spare = disk.map_or(u64::MAX, |disk| disk.free.saturating_sub(needed + kept(disk.whole)));
+        let is_half_full = disk.is_some_and(|disk| disk.free < disk.whole / 2);
+        Space { needed, spare, segment_bytes: log.segment_bytes, is_half_full }
+    }
+
+    /// See [`HealthReport::headroom`].
+    pub fn headroom(self) -> u64 {
+        self.spare / DISK_BYTES_OF_BYTE
+    }
+
+    /// See [`HealthReport::resume`].
+    pub fn resume(self) -> u64 {
+        self.segment_bytes
+    }
+
+    /// Whether to flush and compact for space. This starts before writes are refused, and ends after they resume.
+    pub fn is_low(self) -> bool {
+        self.headroom() < 2 * self.resume()
+    }
+
+    /// A follower compacts all its tables when more than one part in so many of them is garbage. It applies nothing meanwhile, so it does not
+    /// while the disk has plenty of space.
+    pub fn garbage_parts(self) -> Option<u64> {
+        if self.is_low() { Some(16) } else { self.is_half_full.then_some(2) }
+    }
+
+    /// With more unflushed log than this, memtables are flushed. So the log shrinks as the disk fills.
+    pub fn unflushed_max(self) -> u64 {
+        (self.spare / 4).max(self.segment_bytes)
+    }
+
+    /// Free bytes that a compaction must leave alone, so that it does not stop writes while it runs.
+    pub fn closed_to_compaction(self) -> u64 {
+        self.needed + self.spare / 2
+    }
+}
+
+/// Turns the replicas' reports into the leader's [quota](corering_wal::quota::Quota).
+#[derive(Default)]
+pub struct Admission {
+    /// Log entries with the quota that had been drawn up to them, oldest first.
+    marks: VecDeque<(Index, u64)>,
+    is_full: bool,
+}
+
+/// The limit of the quota, and the node that sets it. A limit of zero refuses all puts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Limit {
+    pub bytes: u64,
+    pub node: NodeId,
+}
+
+impl Admission {
+    /// The writes for which `drawn` bytes were drawn are in the log up to `last`.
+    pub fn mark(&mut self, last: Index, drawn: u64) {
+        if self.marks.len() == MARKS_MAX {
+            self.marks.pop_front();
+        }
+        self.marks.push_back((last, drawn));
+    }
+
+    fn drawn_at(&self, applied: Index) -> u64 {
+        let reached = self.marks.partition_point(|(last, _)| *last <= applied);
+        self.marks.get(reached.saturating_sub(1)).map_or(0, |(_, drawn)| *drawn)
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.is_full
+    }
+
+    /// `None` if there are no reports.
+    pub fn limit(&mut self, drawn: u64, reports: &[(NodeId, HealthReport)]) -> Option<Limit> {
+        let limit_of = |report: &HealthReport| self.drawn_at(report.applied).saturating_add(report.headroom);
+        let least = |report: &HealthReport| if self.is_full { report.resume } else { report.resume / 4 };
+        let limits = reports.iter().map(|(node, report)| {
+            let has_space = limit_of(report).saturating_sub(drawn) >= least(report).max(1);
+            Limit { bytes: if has_space { limit_of(report) } else { 0 }, node: *node }
+        });
+        let limit = limits.min_by_key(|limit| limit.bytes)?;
+        self.is_full = limit.bytes == 0;
+        Some(limit)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use corering_raft::CopyId;
+
+    use super::*;
+
+    fn report(node: u16, applied: u64, headroom: u64) -> (NodeId, HealthReport) {
+        let (from, applied) = (CopyId(node.into()), Index(applied));
+        (NodeId(node), HealthReport { from, applied, headroom, resume: 100, is_damaged: false, refill: None })
+    }
+
+    #[test]
+    fn writes_that_a_replica_has_not_applied_count_against_its_headroom() {
+        let mut admission = Admission::default();
+        [(10, 0), (20, 5000), (30, 5600)].into_iter().for_each(|(last, drawn)| admission.mark(Index(last), drawn));
+        let limit = admission.limit(5600, &[report(0, 30, 700), report(1, 29, 1000)]);
+        assert_eq!(limit, Some(Limit { bytes: 6000, node: NodeId(1) }));
+    }
+
+    #[test]
+    fn writes_resume_at_more_headroom_than_they_stop_at() {
+        let mut admission = Admission::default();
+        let limits = [25, 24, 99, 100].map(|headroom| admission.limit(0, &[report(0, 0, headroom)]).unwrap().bytes);
+        assert_eq!(limits, [25, 0, 0, 100]);
+    }
+}

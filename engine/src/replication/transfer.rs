@@ -1,0 +1,78 @@
+//! The state of a snapshot transfer that outlives one connection: its progress, and the tables that have arrived.
+//!
+//! Guards: a transfer that is retried in the same process does not fetch a complete table again.
+//! Leaves to `fill.rs`: the protocol.
+
+use std::io;
+
+use corering_base::ids::ShardId;
+use corering_format::image::Image;
+use corering_runtime::LocalFuture;
+use corering_runtime::chunks::Chunks;
+use parking_lot::Mutex;
+
+use crate::backup::Suspended;
+
+/// How far a snapshot transfer is. Both numbers are zero until the leader has listed its tables, and change when it lists them again.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Progress {
+    pub bytes_done: u64,
+    pub bytes_total: u64,
+}
+
+/// One side of a snapshot transfer. Other threads may read its progress.
+///
+/// The receiver passes the same value to every attempt. Between attempts it holds the lock of the directory.
+#[derive(Default)]
+pub struct Transfer {
+    progress: Mutex<Progress>,
+    pub(super) suspended: Mutex<Option<Suspended>>,
+}
+
+impl Transfer {
+    pub fn progress(&self) -> Progress {
+        *self.progress.lock()
+    }
+
+    /// Tables are sent in the order of the image, so the receiver has all before `next`. `None`: it has all.
+    pub(super) fn reach(&self, image: &Image, next: Option<(ShardId, u64)>) {
+        let before = image.tables().take_while(|table| Some((table.shard, table.meta.id)) != next);
+        let bytes_done = before.map(|table| table.meta.bytes).sum();
+        *self.progress.lock() =
+            Progress { bytes_done, bytes_total: image.tables().map(|table| table.meta.bytes).sum() };
+    }
+
+    /// Wraps the connection for one table of `len` bytes.
+    pub(super) fn count<'a>(&'a self, chunks: &'a mut dyn Chunks, len: u64) -> Counted<'a> {
+        Counted { transfer: self, chunks, left: len }
+    }
+}
+
+/// A connection that adds the bytes of a table to the progress.
+pub(super) struct Counted<'a> {
+    transfer: &'a Transfer,
+    chunks: &'a mut dyn Chunks,
+    left: u64,
+}
+
+impl Counted<'_> {
+    fn add(&mut self, len: usize) {
+        // The checksum after the table does not count.
+        let bytes = self.left.min(len as u64);
+        self.left -= bytes;
+        self.transfer.progress.lock().bytes_done += bytes;
+    }
+}
+
+impl Chunks for Counted<'_> {
+    fn send(&mut self, chunk: Vec<u8>) -> LocalFuture<'_, io::Result<()>> {
+        Box::pin(async move {
+            let len = chunk.len();
+            self.chunks.send(chunk).await.inspect(|()| self.add(len))
+        })
+    }
+
+    fn receive(&mut self) -> LocalFuture<'_, io::Result<Vec<u8>>> {
+        Box::pin(async move { self.chunks.receive().await.inspect(|chunk| self.add(chunk.len())) })
+    }
+}

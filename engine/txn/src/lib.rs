@@ -1,0 +1,15 @@
+//! The order of commits, and views of it.
+
+#![deny(unsafe_code)]
+
+pub mod fate;
+pub mod key_locks;
+pub mod lock;
+pub mod owed;
+pub mod snapshots;
+pub mod stats;
+pub mod timestamps;
+pub mod undecided;
+
+pub use corering_base::tx_error::TxError;
+pub use key_locks::{TxLife, TxNumber};

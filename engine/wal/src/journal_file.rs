@@ -1,0 +1,238 @@
+//! The journal's file at an opening: what it has that the logs may lack, by the table in docs/internals/recovery.md; and its making.
+//!
+//! Guards: what some record promised to be there is, or the opening is refused with the byte.
+//! Crash leaves: the last record torn, which is as if it had never been.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::path::Path;
+use std::sync::Arc;
+
+use corering_base::error::{Error, Result};
+use corering_base::ids::{Life, Lsn, ShardId};
+use corering_base::layout::{JOURNAL_FILE, UNFINISHED_JOURNAL_FILE};
+use corering_format::batch::{BATCH_HEADER_LEN, Frames};
+use corering_format::damage::Damage;
+use corering_format::journal::{Part, decode};
+use corering_runtime::{AlignedBuf, BLOCK, File, Fs, OpenMode, Space};
+
+use super::journal::RECORD_MAX;
+use super::stage::StagedBatch;
+
+/// So much is read at once.
+const PART: usize = 512 << 10;
+const _: () = assert!(PART >= RECORD_MAX && RECORD_MAX.is_multiple_of(BLOCK));
+
+/// The shorter it is, the more often the logs take over: at 1 MiB, 64 threads lost a tenth of their writes.
+const BYTES_MIN: u64 = 64 << 10;
+const BYTES_MAX: u64 = 4 << 20;
+/// A new one has no more. It grows with the logs' segments.
+const BYTES_FIRST: u64 = 128 << 10;
+
+/// Bytes of a full-grown journal beside logs with segments of `segment_bytes`.
+pub fn bytes_for(segment_bytes: u64) -> u64 {
+    (segment_bytes / 16).clamp(BYTES_MIN, BYTES_MAX) / BLOCK as u64 * BLOCK as u64
+}
+
+/// A file all of which was written before, so that writing there again costs one write.
+#[derive(Clone)]
+pub struct JournalFile {
+    pub file: Arc<dyn File>,
+    pub bytes: u64,
+}
+
+impl JournalFile {
+    /// The file for the records of the next life, made if there is none. `None` where the file system can neither reserve space nor wait for the last
+    /// writes of a killed process, which might come down on later ones.
+    pub fn prepare(fs: &Arc<dyn Fs>, segment_bytes: u64) -> Result<Option<JournalFile>> {
+        let path = Path::new(JOURNAL_FILE);
+        let shown = fs.root().join(path);
+        let io = |op| {
+            let shown = shown.clone();
+            move |e| Error::io(op, shown, e)
+        };
+        let most = bytes_for(segment_bytes);
+        let first = most.min(BYTES_FIRST);
+        if fs.exists(path).map_err(io("look for"))? {
+            let file = fs.open(path, OpenMode::Direct).map_err(io("open"))?;
+            let bytes = file.size().map_err(io("size of"))?;
+            if (first..=most).contains(&bytes) && bytes.is_multiple_of(BLOCK as u64) {
+                if bytes > first {
+                    // Whoever had it grow may have been killed before its length was durable.
+                    file.sync_data_blocking().map_err(io("sync"))?;
+                }
+                // Whoever made it may have been killed before its name was durable.
+                fs.sync_dir(Path::new("")).map_err(io("sync directory of"))?;
+                let waits = file.await_late_writes() == Space::Reserved;
+                return Ok(waits.then_some(JournalFile { file, bytes }));
+            }
+        }
+        // Until another salt is on record an opening looks for the old file or for this in its place, and the logs have all of it.
+        let unfinished = Path::new(UNFINISHED_JOURNAL_FILE);
+        if fs.exists(unfinished).map_err(io("look for"))? {
+            fs.remove_file(unfinished).map_err(io("remove"))?;
+        }
+        let file = fs.open(unfinished, OpenMode::CreateNewDirect).map_err(io("create"))?;
+        let space = extend(&*file, 0, first)?;
+        file.sync_data_blocking().map_err(io("sync"))?;
+        drop(file);
+        fs.rename(unfinished, path).map_err(io("rename"))?;
+        fs.sync_dir(Path::new("")).map_err(io("sync directory of"))?;
+        let file = fs.open(path, OpenMode::Direct).map_err(io("open"))?;
+        Ok((space == Space::Reserved).then_some(JournalFile { file, bytes: first }))
+    }
+}
+
+/// Makes a file of `from` bytes one of `to` bytes, by zeros that are not durable yet.
+pub fn extend(file: &dyn File, from: u64, to: u64) -> Result<Space> {
+    let space = file.allocate(to).map_err(|e| Error::io("allocate", file.path(), e))?;
+    let zeros = AlignedBuf::zeroed(usize::try_from(BYTES_MIN).unwrap_or(BLOCK));
+    for at in (from..to).step_by(zeros.len()) {
+        let len = zeros.len().min(usize::try_from(to - at).unwrap_or(zeros.len()));
+        file.write_blocking(at, &zeros[..len]).map_err(|e| Error::io("write", file.path(), e))?;
+    }
+    Ok(space)
+}
+
+/// What a journal has, by shard.
+#[derive(Clone, Default, Debug)]
+pub struct Journaled {
+    batches: BTreeMap<ShardId, Vec<StagedBatch>>,
+    /// How far each log must reach once it has them.
+    reach: BTreeMap<ShardId, Lsn>,
+}
+
+impl Journaled {
+    /// Read the records with this salt, which `life` wrote; without a salt there are none. For an opening, `mode` allows to write: so the last
+    /// writes of a killed process can be waited for.
+    pub fn read(fs: &Arc<dyn Fs>, salt: u64, life: Life, mode: OpenMode) -> Result<Journaled> {
+        if salt == 0 {
+            return Ok(Journaled::default());
+        }
+        let path = Path::new(JOURNAL_FILE);
+        let shown = fs.root().join(path);
+        if !fs.exists(path).map_err(|e| Error::io("look for", &shown, e))? {
+            return Err(Error::corrupt(shown, 0, "the journal is missing, and the logs may lack what it has"));
+        }
+        let file = fs.open(path, mode).map_err(|e| Error::io("open", &shown, e))?;
+        if mode != OpenMode::Read {
+            file.await_late_writes();
+        }
+        let len = file.size().map_err(|e| Error::io("size of", &shown, e))?;
+        let len = usize::try_from(len.min(BYTES_MAX)).expect("a few MiB").next_multiple_of(BLOCK);
+        let mut records = Records::default();
+        // A part at a time: memory that is new costs more than the bytes that the disk brings into it.
+        // In front of each part, what a record that ends in it may have before.
+        let mut window = AlignedBuf::zeroed(RECORD_MAX + PART);
+        for at in (0..len).step_by(PART) {
+            let end = RECORD_MAX + PART.min(len - at);
+            let part = &mut window[RECORD_MAX..end];
+            file.read_all_blocking(at as u64, part).map_err(|e| Error::io_at("read", &shown, at as u64, e))?;
+            let before = at.min(RECORD_MAX);
+            records.look(&window[RECORD_MAX - before..end], at - before, salt);
+            window.copy_within(PART.., 0);
+        }
+        records.collect(salt, life).map_err(|damage| damage.in_file(&shown, 0))
+    }
+
+    /// What an opening may add to the log of `shard`, which ends at `end`: what the stage has and what the journal has, of each batch the longer.
+    pub fn join(&self, shard: ShardId, end: Lsn, stage: Vec<StagedBatch>) -> Vec<StagedBatch> {
+        let mut all: BTreeMap<Lsn, StagedBatch> = BTreeMap::new();
+        let journaled = self.batches.get(&shard).into_iter().flatten().filter(|batch| batch.lsn >= end);
+        for batch in stage.into_iter().chain(journaled.cloned()) {
+            match all.entry(batch.lsn) {
+                Entry::Occupied(mut other) if other.get().payload.len() < batch.payload.len() => {
+                    other.insert(batch);
+                }
+                Entry::Occupied(_) => {}
+                Entry::Vacant(free) => {
+                    free.insert(batch);
+                }
+            }
+        }
+        all.into_values().collect()
+    }
+
+    /// The log of `shard`, with all that can be added to it, ends at `end`. Says what is wrong if the journal has more.
+    pub fn missing(&self, shard: ShardId, end: Lsn) -> Option<String> {
+        let reach = self.reach.get(&shard).filter(|reach| **reach > end)?;
+        Some(format!("the log ends here, at position {end}, and was durable up to {reach}, as the journal knows"))
+    }
+}
+
+/// What was seen so far of the records that count.
+#[derive(Default)]
+struct Records {
+    /// What the last one calls needed, from this number on.
+    needed_from: u64,
+    /// These and the one before them, by number: place in the file, and bytes.
+    found: BTreeMap<u64, (usize, Vec<u8>)>,
+}
+
+impl Records {
+    /// Look through a part of the file, which lies at `from`.
+    fn look(&mut self, part: &[u8], from: usize, salt: u64) {
+        for at in (0..part.len()).step_by(BLOCK) {
+            let Some(record) = decode(&part[at..], salt) else { continue };
+            if self.found.last_key_value().is_none_or(|(last, _)| *last < record.sequence) {
+                self.needed_from = record.needed_from;
+                self.found = self.found.split_off(&record.needed_from.saturating_sub(1));
+            }
+            if record.sequence >= self.needed_from.saturating_sub(1) {
+                self.found.insert(record.sequence, (from + at, part[at..at + record.len()].to_vec()));
+            }
+        }
+    }
+
+    /// The batches in those that are needed.
+    fn collect(&self, salt: u64, life: Life) -> std::result::Result<Journaled, Damage> {
+        let mut found = Journaled::default();
+        let Some((last, _)) = self.found.last_key_value() else { return Ok(found) };
+        for sequence in self.needed_from..=*last {
+            let Some((at, record)) = self.found.get(&sequence) else {
+                // It came behind the one before it, unless that was the last in the file.
+                let before = self.found.range(..sequence).next_back();
+                let place = before.map_or(0, |(_, (at, record))| at + record.len());
+                return Err(Damage::new(place, format!("record {sequence} of the journal is damaged or missing")));
+            };
+            let record = decode(record, salt).expect("it was read before");
+            let parts = record.parts().map_err(|damage| Damage { at: damage.at + *at as u64, ..damage })?;
+            for part in parts {
+                found.add(&part, life).map_err(|what| Damage::new(*at, what))?;
+            }
+        }
+        Ok(found)
+    }
+}
+
+impl Journaled {
+    fn add(&mut self, part: &Part<'_>, life: Life) -> std::result::Result<(), String> {
+        let mut frames = Frames::new(part.frames, part.at, life);
+        let count = frames.by_ref().count() as u32;
+        if frames.consumed() != part.frames.len() {
+            return Err(format!("a frame for position {} of shard {} is damaged", part.at, part.shard));
+        }
+        let end = part.at.advance(part.frames.len() as u64);
+        let reach = self.reach.entry(part.shard).or_default();
+        *reach = end.max(*reach);
+        let batches = self.batches.entry(part.shard).or_default();
+        let begins = part.at == part.lsn.advance(BATCH_HEADER_LEN as u64);
+        match batches.last_mut().filter(|batch| batch.lsn == part.lsn) {
+            Some(batch) if batch.exact_end() == part.at => {
+                batch.payload.extend_from_slice(part.frames);
+                batch.frames += count;
+            }
+            None if begins => {
+                let Part { lsn, previous, frames, .. } = *part;
+                batches.push(StagedBatch { life, lsn, previous, frames: count, payload: frames.to_vec() });
+            }
+            // The log has the batch: else the records with its first frames would be needed, too.
+            None => {}
+            Some(batch) => {
+                let ends = batch.exact_end();
+                return Err(format!("shard {}: frames for position {} follow those up to {ends}", part.shard, part.at));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,168 @@
+//! The log of a copy of a group: what is appended leaves in entries of the group's log, and this log's own files stand still.
+//!
+//! Guards: an answer at `sync` waits until its entry is agreed; tables hold only what is agreed *and* durable in this copy's log of entries.
+//! Crash leaves: nothing of what was appended here. The next opening takes it from the entries.
+//!
+//! The log's marks mean something else here, one step for each:
+//!
+//! | mark | a machine alone | a copy |
+//! |---|---|---|
+//! | `journaling` | in a record of the journal | copied into an entry |
+//! | `journaled`, so [`Log::secured`] | durable there | agreed |
+//! | [`Watermarks::durable`](crate::Watermarks::durable) | durable in the log | agreed, and durable here |
+
+use std::sync::Arc;
+
+use corering_base::ids::{CommitTs, Lsn};
+use corering_format::batch::BATCH_HEADER_LEN;
+use corering_format::cut::CutWriter;
+use corering_format::frame::{decode_again, frame_len};
+use corering_format::record::RecordRef;
+use corering_runtime::buffer::Backing;
+
+use super::{Log, SLOT_BATCH_AT, Sealed};
+use crate::quota::Quota;
+
+/// What the log of a copy knows besides.
+pub(super) struct Entries {
+    /// Where the log's files end.
+    files_end: Lsn,
+    /// Everything before this is durable in this copy's log of entries.
+    kept: Lsn,
+    quota: Option<Arc<Quota>>,
+    /// Quota was drawn for the log up to here. A write is checked more than once, and draws once.
+    paid_to: Lsn,
+}
+
+impl Log {
+    /// From now on what is appended leaves in entries. To be called before the first append.
+    pub fn leave_in_entries(&mut self) {
+        let end = self.marks.appended();
+        self.entries = Some(Entries { files_end: end, kept: end, quota: None, paid_to: end });
+        // The files are never free to be written, and whatever waits may go into the next entry.
+        self.in_flight = true;
+        self.journal_part_max = usize::MAX;
+    }
+
+    /// From now on puts draw on this quota.
+    pub fn limit_puts(&mut self, quota: Arc<Quota>) {
+        if let Some(entries) = &mut self.entries {
+            // Only a log with this error set asks `draw_quota`, so a database without replicas pays nothing for it.
+            self.disk_full = Some(quota.refusal());
+            entries.quota = Some(quota);
+        }
+    }
+
+    /// Whether the quota covers a put of `len` bytes. False if there is no quota.
+    #[inline(never)]
+    pub(super) fn draw_quota(&mut self, len: usize) -> bool {
+        let Some(Entries { quota: Some(quota), paid_to, .. }) = &mut self.entries else { return false };
+        let appended = self.marks.appended();
+        let end = appended.advance(len as u64);
+        if end > *paid_to {
+            if !quota.draw(end.bytes_since(appended.max(*paid_to))) {
+                self.disk_full = Some(quota.refusal());
+                return false;
+            }
+            *paid_to = end;
+        }
+        true
+    }
+
+    /// Whether puts are refused for lack of disk space.
+    pub fn refuses_writes(&self) -> bool {
+        let quota = self.entries.as_ref().and_then(|entries| entries.quota.as_ref());
+        quota.map_or_else(|| self.no_spare().is_some(), |quota| quota.refuses_all())
+    }
+
+    pub fn leaves_in_entries(&self) -> bool {
+        self.entries.is_some()
+    }
+
+    /// From where the next opening reads the log's files, once tables have everything before `applied`.
+    pub fn replay_from(&self, applied: Lsn) -> Lsn {
+        self.entries.as_ref().map_or(applied, |entries| entries.files_end)
+    }
+
+    /// Copy what came since the last entry into the next one, up to a commit. Says up to where.
+    pub fn copy_to_entry(&mut self, up_to: CommitTs, cut: &mut CutWriter) -> Lsn {
+        let from = self.journaling;
+        let sealed = self.sealed.iter().map(|Sealed { buf, header, .. }| {
+            (header.lsn, header.end(), &buf[..BATCH_HEADER_LEN + header.payload_len as usize])
+        });
+        let building = self.building.iter().map(|building| {
+            let end = building.lsn.advance(building.used as u64);
+            (building.lsn, end, &building.slot[SLOT_BATCH_AT..SLOT_BATCH_AT + building.used])
+        });
+        let mut copied = from;
+        'batches: for (lsn, end, batch) in sealed.chain(building).filter(|(_, end, _)| *end > from) {
+            let mut at = from.max(lsn.advance(BATCH_HEADER_LEN as u64));
+            while let Some(frames) = batch.get(at.bytes_since(lsn) as usize..).filter(|frames| !frames.is_empty()) {
+                let payload = decode_again(frames).expect("the batch has whole frames");
+                let record = RecordRef::decode(payload).expect("the record was written here");
+                if record.commit_ts > up_to {
+                    break 'batches;
+                }
+                cut.push(&record);
+                at = at.advance(frame_len(payload.len()) as u64);
+                copied = at;
+            }
+            copied = end;
+        }
+        self.journaling = copied;
+        if let Some(entries) = &mut self.entries {
+            // The leader takes all quota drawn before a cut as spent, so a write that still waits draws again.
+            entries.paid_to = Lsn::ZERO;
+        }
+        copied
+    }
+
+    /// A majority has everything before this.
+    pub fn agreed(&mut self, end: Lsn) {
+        self.journaled = self.journaled.max(self.end_of_batch(end));
+        self.retire();
+    }
+
+    /// This copy's log of entries has everything before this.
+    pub fn kept(&mut self, end: Lsn) {
+        if let Some(entries) = &mut self.entries {
+            entries.kept = entries.kept.max(end);
+        }
+        self.retire();
+    }
+
+    /// Somebody waits until everything before `end` may be in tables. Only whole batches are let go, so the one that takes appends ends here.
+    pub(super) fn want_kept(&mut self, end: Lsn) {
+        self.seal_building();
+        self.want_durable(end);
+        self.retire();
+    }
+
+    /// What is written at weaker levels leaves at once, too: memory alone has it.
+    pub(super) fn want_all_agreed(&mut self) {
+        (self.sync_due_ns, self.write_due_ns) = (None, None);
+        self.want_durable(self.marks.appended());
+    }
+
+    /// Whoever has all frames of a batch has all of it: where the next one begins.
+    fn end_of_batch(&self, end: Lsn) -> Lsn {
+        let batch = self.sealed.iter().find(|batch| batch.header.exact_end() == end);
+        batch.map_or(end, |batch| batch.header.end())
+    }
+
+    /// Let go of the batches that may be in tables.
+    fn retire(&mut self) {
+        let Some(entries) = &self.entries else { return };
+        let upto = self.end_of_batch(entries.kept).min(self.journaled);
+        while self.sealed.front().is_some_and(|batch| batch.header.end() <= upto)
+            && let Some(Sealed { buf, header, .. }) = self.sealed.pop_front()
+        {
+            self.marks.set_written(header.end());
+            self.marks.set_durable(header.end());
+            match buf.into_backing() {
+                Backing::Slot(slot) => self.free.push(slot),
+                Backing::Heap(_) => self.heap_batches -= 1,
+            }
+        }
+    }
+}
