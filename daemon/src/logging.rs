@@ -9,6 +9,7 @@ use std::io::{IsTerminal, Write as _};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use corering_exec::config::{LogFormat, LogLevel};
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tracing::field::{Field, Visit};
@@ -19,8 +20,6 @@ use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::registry::Registry;
 use tracing_subscriber::reload;
-
-use crate::config::{LogFormat, LogLevel};
 
 /// The version of ECS whose names are used.
 const ECS_VERSION: &str = "8.11";

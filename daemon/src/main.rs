@@ -3,10 +3,10 @@
 use std::io::Write as _;
 use std::path::PathBuf;
 
-use corering_daemon::exit::{self, Failure};
-use corering_daemon::{
-    backup_cli, bench, chaos_cli, cli, cluster_cli, config, locks_cli, logging, offline, salvage_cli, server,
-};
+use corering_daemon::cli::{backup, bench, chaos, cluster, locks, offline, salvage};
+use corering_daemon::{cli, logging, server};
+use corering_exec::exit::Failure;
+use corering_exec::{config, exit};
 
 /// Writes are made by one thread and freed by another, for which the C library's allocator takes locks.
 #[global_allocator]
@@ -26,12 +26,12 @@ fn main() {
         Some(("serve", matches)) => serve(matches),
         Some(("check", matches)) => offline::run_check(matches),
         Some(("stat", matches)) => offline::run_stat(matches),
-        Some(("backup", matches)) => backup_cli::run_backup(matches),
-        Some(("restore", matches)) => backup_cli::run_restore(matches),
-        Some(("salvage", matches)) => salvage_cli::run(matches),
-        Some(("locks", matches)) => locks_cli::run(matches),
-        Some(("cluster", matches)) => cluster_cli::run(matches),
-        Some(("chaos", matches)) => chaos_cli::run(matches),
+        Some(("backup", matches)) => backup::run_backup(matches),
+        Some(("restore", matches)) => backup::run_restore(matches),
+        Some(("salvage", matches)) => salvage::run(matches),
+        Some(("locks", matches)) => locks::run(matches),
+        Some(("cluster", matches)) => cluster::run(matches),
+        Some(("chaos", matches)) => chaos::run(matches),
         Some(("bench", matches)) => bench::cli::run(matches),
         _ => Err(Failure::usage("no such command")),
     };
@@ -52,7 +52,7 @@ fn serve(matches: &clap::ArgMatches) -> Result<(), Failure> {
         config::load(file.as_deref(), utf8_variables(), cli::flags_given(matches)).map_err(Failure::usage)?;
     if matches.get_flag("check") {
         server::check(&settings)?;
-        backup_cli::check_directories(&settings)?;
+        backup::check_directories(&settings)?;
         let warned: String = warnings.iter().map(|warning| format!("warning: {warning}\n")).collect();
         return exit::print(format_args!("{warned}the settings are right\n"));
     }
@@ -65,7 +65,7 @@ fn serve(matches: &clap::ArgMatches) -> Result<(), Failure> {
             "this build is unoptimised and many times slower than a release; use `make run` or `make` for benchmarks"
         );
     }
-    if let Err(failure) = backup_cli::check_directories(&settings) {
+    if let Err(failure) = backup::check_directories(&settings) {
         tracing::warn!("{failure}");
     }
     let served = server::serve(settings, levels, file.as_deref());

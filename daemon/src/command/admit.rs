@@ -1,14 +1,15 @@
 //! The one door before everything that runs, whichever way it comes.
 
+use corering_exec::errors::{CommandError, Outcome};
+use corering_resp::{Protocol, Request};
+
 use super::admin::monitor;
 use super::admin::pubsub::allowed_while_listening;
 use super::lock::guard;
 use super::rights;
-use super::spec::{Flags, Group};
 use super::table::Entry;
-use crate::client::session::Session;
-use crate::resp::{Protocol, Request};
-use crate::step::errors::{CommandError, Outcome};
+use crate::command::spec::{Flags, Group};
+use crate::connection::session::Session;
 
 /// How a command comes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -1,8 +1,9 @@
 //! From a request to the command that it means, or the reason why there is none.
 
+use corering_exec::errors::CommandError;
+use corering_resp::Request;
+
 use super::table::{self, Entry, LastCommand};
-use crate::resp::Request;
-use crate::step::errors::CommandError;
 
 /// Bytes of a name, and of all arguments, that an error repeats.
 const ECHO_LEN_MAX: usize = 128;

@@ -1,54 +1,68 @@
 //! All commands that there are.
 
+use std::sync::LazyLock;
+
+use corering_types::hash::{fields, hashes};
+use corering_types::key::{databases, dump, keys, object, sort};
+use corering_types::list::{list_pops, lists};
+use corering_types::set::sets;
+use corering_types::stream::{group_reads, groups, info as stream_info, streams};
+use corering_types::string::{bits, lcs, multi_key, sketch_debug, sketches, strings};
+use corering_types::zset::{combined, geo, sorted_sets};
+
 use super::admin::{
     acl, client, config as config_command, connection, debug, docs, latency, memory, modules, monitor, pubsub, scripts,
     server, several, slow_log,
 };
 use super::functions;
-use super::hash::{fields, hashes};
-use super::key::{databases, dump, keys, migrate, object, sort};
-use super::list::{list_pops, lists};
 use super::lock::{guard, locks, sessions};
 use super::script;
-use super::set::sets;
-use super::spec::Command;
-use super::stream::{group_reads, groups, info as stream_info, streams};
-use super::string::{bits, lcs, multi_key, sketch_debug, sketches, strings};
 use super::tx::{interactive as tx, multi as transaction, watches};
-use super::zset::{combined, geo, sorted_sets};
+use crate::command::migrate;
+use crate::command::spec::Command;
 
-/// The rows of all families.
+/// Returns the commands of all families.
 pub fn commands() -> impl Iterator<Item = &'static Command> {
-    let families = [
-        strings::COMMANDS,
-        lcs::COMMANDS,
-        bits::COMMANDS,
-        sketches::COMMANDS,
-        sketch_debug::COMMANDS,
-        multi_key::COMMANDS,
-        hashes::COMMANDS,
-        fields::COMMANDS,
-        lists::COMMANDS,
-        list_pops::COMMANDS,
-        sets::COMMANDS,
-        sorted_sets::COMMANDS,
-        combined::COMMANDS,
-        geo::COMMANDS,
-        streams::COMMANDS,
-        groups::COMMANDS,
-        group_reads::COMMANDS,
-        stream_info::COMMANDS,
-        keys::COMMANDS,
-        databases::COMMANDS,
-        dump::COMMANDS,
+    static FAMILIES: LazyLock<Vec<&'static [Command]>> = LazyLock::new(families);
+    FAMILIES.iter().copied().flatten()
+}
+
+/// Converts commands that do not use the connection to this server's command type.
+fn bind(commands: &[corering_types::spec::Command]) -> &'static [Command] {
+    commands.iter().map(|command| command.for_connection()).collect::<Vec<_>>().leak()
+}
+
+fn families() -> Vec<&'static [Command]> {
+    vec![
+        bind(strings::COMMANDS),
+        bind(lcs::COMMANDS),
+        bind(bits::COMMANDS),
+        bind(sketches::COMMANDS),
+        bind(sketch_debug::COMMANDS),
+        bind(multi_key::COMMANDS),
+        bind(hashes::COMMANDS),
+        bind(fields::COMMANDS),
+        bind(lists::COMMANDS),
+        bind(list_pops::COMMANDS),
+        bind(sets::COMMANDS),
+        bind(sorted_sets::COMMANDS),
+        bind(combined::COMMANDS),
+        bind(geo::COMMANDS),
+        bind(streams::COMMANDS),
+        bind(groups::COMMANDS),
+        bind(group_reads::COMMANDS),
+        bind(stream_info::COMMANDS),
+        bind(keys::COMMANDS),
+        bind(databases::COMMANDS),
+        bind(dump::COMMANDS),
         migrate::COMMANDS,
-        sort::COMMANDS,
+        bind(sort::COMMANDS),
         connection::COMMANDS,
         client::COMMANDS,
         acl::COMMANDS,
         config_command::COMMANDS,
         docs::COMMANDS,
-        object::COMMANDS,
+        bind(object::COMMANDS),
         server::COMMANDS,
         slow_log::COMMANDS,
         monitor::COMMANDS,
@@ -67,6 +81,5 @@ pub fn commands() -> impl Iterator<Item = &'static Command> {
         scripts::COMMANDS,
         functions::COMMANDS,
         watches::COMMANDS,
-    ];
-    families.into_iter().flatten()
+    ]
 }

@@ -2,9 +2,10 @@
 //!
 //! Guards: a rule about one of them grants nothing. Once the daemon has a command of the same name, the entry here is ignored.
 
-use super::spec::Categories;
+use corering_acl::Row;
+
 use super::table;
-use crate::acl::Row;
+use crate::command::spec::Categories;
 
 const COMMANDS: &str = "arcount ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset arnext arop \
     arring arscan arseek arset client|capa client|import-source client|maint_notifications clusterscan cluster|cancelslotmigrations \

@@ -5,22 +5,21 @@
 
 use std::sync::Arc;
 
+use corering_acl::glob;
 use corering_engine::runtime::LocalFuture;
 use corering_engine::{Client, Error, Expiry, Keyspace, ScanRange, WriteBatch};
+use corering_exec::errors::{CommandError, Outcome};
+use corering_lua::functions::{All, Change, Function, Functions, Library, Policy, name_of};
+use corering_lua::{Answer, Ask, Failure, Given, Next, Of, Script, Sha, shebang};
+use corering_rdb as rdb;
+use corering_rdb::Refusal;
+use corering_resp::{Protocol, Reply, Request, Value};
+use corering_types::args::integer;
 use futures_lite::future;
 
 use super::script::{EVAL, EVAL_RO, KEYS, KEYS_RO, Ready, execute, row, setup};
-use crate::client::session::Session;
-use crate::command::args::integer;
-use crate::command::help::reply_help;
 use crate::command::spec::{Command, Flags, Group, Handler};
-use crate::glob;
-use crate::rdb;
-use crate::rdb::Refusal;
-use crate::resp::{Protocol, Reply, Request, Value};
-use crate::script::functions::{All, Change, Function, Functions, Library, Policy, name_of};
-use crate::script::{Answer, Ask, Failure, Given, Next, Of, Script, Sha, shebang};
-use crate::step::errors::{CommandError, Outcome};
+use crate::connection::session::Session;
 
 const WRITE: Flags = Flags::WRITE.or(Flags::NOSCRIPT);
 const ON_ALL: &[&str] = &["request_policy:all_shards", "response_policy:all_succeeded"];
@@ -59,7 +58,7 @@ const SUBCOMMANDS: &[Command] = &[
         .complexity("O(N) where N is the number of functions deleted")
         .summary("Deletes all libraries.")
         .differs("Refused inside `MULTI`."),
-    row("help", 2, "7.0.0", Flags::LOADING.or(Flags::STALE), Handler::Now(help)).summary("Prints this help."),
+    row("help", 2, "7.0.0", Flags::LOADING.or(Flags::STALE), Handler::Help).summary("Prints this help."),
     row("kill", 2, "7.0.0", Flags::NOSCRIPT.or(Flags::ALLOW_BUSY), Handler::Now(kill))
         .tips(&["request_policy:all_shards", "response_policy:one_succeeded"])
         .summary("Ends the function that has run for longest, if it has written nothing."),
@@ -332,11 +331,6 @@ fn describe(function: &Function, reply: &mut Reply<'_>) {
     reply.bulk(b"flags");
     reply.set(function.flags.len());
     function.flags.iter().for_each(|flag| reply.simple(&String::from_utf8_lossy(flag)));
-}
-
-fn help(session: &mut Session, _: Request<'_>) -> Outcome {
-    reply_help(session, "FUNCTION", SUBCOMMANDS);
-    Ok(())
 }
 
 // -- Running

@@ -1,12 +1,17 @@
 //! HELP of commands with subcommands.
 
-use super::spec::Command;
-use crate::client::Session;
+use corering_exec::errors::Outcome;
+use corering_resp::Request;
+
+use super::table;
+use crate::connection::Session;
 
 /// The lines of HELP: usage and summary of each subcommand.
-pub fn reply_help(session: &mut Session, container: &str, subcommands: &[Command]) {
+pub fn reply_help(session: &mut Session, request: Request<'_>) -> Outcome {
+    let parent = table::find(request.arg(0)).expect("the request was resolved to a subcommand").command;
+    let container = parent.name.to_ascii_uppercase();
     let mut lines = vec![format!("{container} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:")];
-    for command in subcommands {
+    for command in parent.subcommands {
         let name = command.name.to_ascii_uppercase();
         lines.push(if command.usage.is_empty() { name } else { format!("{name} {}", command.usage) });
         lines.push(format!("    {}", command.summary));
@@ -16,4 +21,5 @@ pub fn reply_help(session: &mut Session, container: &str, subcommands: &[Command
     for line in lines {
         reply.simple(&line);
     }
+    Ok(())
 }

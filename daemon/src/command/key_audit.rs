@@ -5,13 +5,14 @@
 
 use std::collections::HashSet;
 
+use corering_acl::Target;
+use corering_exec::errors::CommandError;
+use corering_exec::work::{Named, Wanted, Work};
+use corering_resp::Request;
+
 use super::lock::guard;
 use super::rights;
 use super::table::Entry;
-use crate::acl::Target;
-use crate::resp::Request;
-use crate::step::errors::CommandError;
-use crate::step::work::{Named, Wanted, Work};
 
 /// Commands on whole databases. As in Redis, the permission to run them is enough.
 const WHOLE_DATABASE: [&str; 7] = ["keys", "scan", "randomkey", "dbsize", "flushdb", "flushall", "swapdb"];
@@ -44,9 +45,10 @@ fn is_covered(entry: &Entry, request: Request<'_>, work: &Work<'_>) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use corering_resp::KeptRequest;
+
     use super::*;
     use crate::command::table;
-    use crate::resp::KeptRequest;
 
     #[test]
     fn work_on_an_unchecked_key_is_found() {

@@ -4,20 +4,19 @@
 //! tells, of ranges. Commands that only list names, as KEYS does, want none; who may run them sees all names.
 //! Keys that depend on options come from the parser that the handler uses; `key_audit.rs` checks that.
 
-use std::ops::Range;
 use std::sync::{Arc, LazyLock};
+
+use corering_acl::{Attempt, Catalog, Channel, Context, Need, Reason, Refusal, Refused, Row, User, WaitKind, Wanted};
+use corering_exec::errors::{CommandError, Outcome};
+use corering_resp::{KeptRequest, Request};
+use corering_types::string::options::StringOptions;
 
 use super::admit::Way;
 use super::foreign;
 use super::lock::guard;
-use super::spec::{Access, Categories, Flags, Keys};
-use super::stream::streams::ReadOptions;
-use super::string::options::StringOptions;
 use super::table::{self, Entry};
-use crate::acl::{Attempt, Catalog, Channel, Context, Need, Reason, Refusal, Refused, Row, User, WaitKind, Wanted};
-use crate::client::session::Session;
-use crate::resp::{KeptRequest, Request};
-use crate::step::errors::{CommandError, Outcome};
+use crate::command::spec::{Access, Categories, Flags, Keys};
+use crate::connection::session::Session;
 
 /// A command with its arguments.
 #[derive(Clone, Copy)]
@@ -34,13 +33,6 @@ pub(super) fn wanted<'a>(entry: &Entry, request: Request<'a>) -> impl Iterator<I
         keys.positions(request).map(move |place| Wanted::key(place, request.arg(place), need))
     });
     keys.chain(entry.command.extra_keys.into_iter().flat_map(move |extra_keys| extra_keys(request)))
-}
-
-/// The positions of the streams of XREAD and XREADGROUP. A group or a consumer may be called `STREAMS`.
-pub(super) fn stream_keys(request: Request<'_>) -> Option<Range<usize>> {
-    let is_group = request.arg(0).eq_ignore_ascii_case(b"xreadgroup");
-    let count = ReadOptions::parse(request, is_group).ok()?.keys.len();
-    Some(request.len() - 2 * count..request.len() - count)
 }
 
 impl Attempt for Asked<'_> {
@@ -237,8 +229,9 @@ fn refusal_in_exec(denied: &Denied<'_>) -> CommandError {
 
 #[cfg(test)]
 mod tests {
+    use corering_acl::Users;
+
     use super::*;
-    use crate::acl::Users;
 
     #[test]
     fn users_of_redis_are_taken_with_all_of_its_commands() {

@@ -2,18 +2,19 @@
 
 use std::sync::atomic::Ordering;
 
+use corering_exec::cell::Answer;
+use corering_exec::desk::Ran;
+use corering_exec::errors::{CommandError, Outcome};
+use corering_exec::work::{Program, Wanted, Work};
+use corering_resp::Request;
+
 use super::key_audit::audit;
 use super::rights;
 use super::secrets::{REDACTED, secrets};
-use super::spec::{Flags, Handler};
 use super::table::{self, Entry};
-use crate::client::command_times::{Busy, HELD_UP_NS, SLOW_ARG_BYTES_MAX, SLOW_ARGS_MAX, Slow};
-use crate::client::session::Session;
-use crate::resp::Request;
-use crate::step::cell::Answer;
-use crate::step::desk::Ran;
-use crate::step::errors::{CommandError, Outcome};
-use crate::step::work::{Program, Wanted, Work};
+use crate::command::spec::{Flags, Handler};
+use crate::connection::session::Session;
+use crate::connection::stats::command_times::{Busy, HELD_UP_NS, SLOW_ARG_BYTES_MAX, SLOW_ARGS_MAX, Slow};
 
 /// What became of a request at once.
 pub enum Started<'a> {
@@ -129,18 +130,26 @@ fn run_work(
     (ran, busy)
 }
 
+fn run_now(
+    session: &mut Session,
+    entry: &Entry,
+    request: Request<'_>,
+    run: for<'a> fn(&'a mut Session, Request<'a>) -> Outcome,
+) -> Outcome {
+    let began_ns = begin(session);
+    let outcome = run(session, request);
+    if let Some(stats) = session.shard_stats() {
+        let busy = stats.commands_by_name.end(began_ns);
+        count(session, entry, request, busy, outcome.is_err());
+    }
+    outcome
+}
+
 /// Run a command that is not about keys.
 pub async fn run_here(session: &mut Session, entry: &Entry, request: Request<'_>) -> Outcome {
     match entry.command.handler {
-        Handler::Now(run) => {
-            let began_ns = begin(session);
-            let outcome = run(session, request);
-            if let Some(stats) = session.shard_stats() {
-                let busy = stats.commands_by_name.end(began_ns);
-                count(session, entry, request, busy, outcome.is_err());
-            }
-            outcome
-        }
+        Handler::Now(run) => run_now(session, entry, request, run),
+        Handler::Help => run_now(session, entry, request, super::help::reply_help),
         Handler::Later(run) => {
             let (outcome, busy) = Busy::of(run(session, request)).await;
             session.interrupt_timing();

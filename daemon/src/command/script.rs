@@ -6,22 +6,22 @@
 use std::sync::Arc;
 
 use corering_engine::runtime::LocalFuture;
+use corering_exec::attempt::{Attempt, Tried};
+use corering_exec::errors::{CommandError, Outcome};
+use corering_exec::hub::Audience;
+use corering_lua as script;
+use corering_lua::{Answer, Ask, Failure, Given, Next, Of, Script, Setup, Sha, shebang};
+use corering_resp::{KeptRequest, Request, Value};
+use corering_types::args::integer;
 
 use super::admit::{Way, admit};
-use super::args::integer;
 use super::rights;
-use super::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
 use super::table::Entry;
 use super::turns::Turns;
 use super::{functions, run, table};
-use crate::client::registry::ClientFlags;
-use crate::client::session::Session;
-use crate::resp::{KeptRequest, Request, Value};
-use crate::script;
-use crate::script::{Answer, Ask, Failure, Given, Next, Of, Script, Setup, Sha, shebang};
-use crate::step::attempt::{Attempt, Tried};
-use crate::step::errors::{CommandError, Outcome};
-use crate::step::hub::Audience;
+use crate::command::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
+use crate::connection::registry::ClientFlags;
+use crate::connection::session::Session;
 
 pub(super) const EVAL: Flags =
     Flags::NOSCRIPT.or(Flags::STALE).or(Flags::SKIP_MONITOR).or(Flags::NO_MANDATORY_KEYS).or(Flags::MOVABLEKEYS);

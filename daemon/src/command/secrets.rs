@@ -1,8 +1,9 @@
 //! Which words of a request are passwords or secrets of lock sessions. MONITOR and SLOWLOG show none of them.
 
-use super::spec::Group;
+use corering_resp::Request;
+
 use super::table::Entry;
-use crate::resp::Request;
+use crate::command::spec::Group;
 
 /// What is shown in their place.
 pub const REDACTED: &[u8] = b"(redacted)";
@@ -34,9 +35,10 @@ pub fn secrets(entry: &Entry, request: Request<'_>) -> Vec<usize> {
 
 #[cfg(test)]
 mod tests {
+    use corering_resp::KeptRequest;
+
     use super::*;
     use crate::command::table;
-    use crate::resp::KeptRequest;
 
     fn hidden(line: &str) -> Vec<usize> {
         let kept = KeptRequest::of(&line.split(' ').map(|word| word.as_bytes().to_vec()).collect::<Vec<_>>());

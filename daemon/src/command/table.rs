@@ -1,14 +1,14 @@
 //! All commands by name, and what the table itself is asked for.
 
-use crate::command::families;
 use std::cell::Cell;
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
+use corering_resp::Request;
 use hashbrown::DefaultHashBuilder;
 
-use super::spec::Command;
-use crate::resp::Request;
+use crate::command::families;
+use crate::command::spec::Command;
 
 /// Looked up for each request.
 pub type Names = HashMap<&'static [u8], Entry, DefaultHashBuilder>;

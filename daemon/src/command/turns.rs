@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use super::spec::{Flags, Group};
+use corering_exec::errors::{CommandError, Outcome};
+use corering_lua::{Called, Run};
+use corering_resp::KeptRequest;
+
 use super::table::Entry;
-use crate::client::session::Session;
-use crate::resp::KeptRequest;
-use crate::script::{Called, Run};
-use crate::step::errors::{CommandError, Outcome};
+use crate::command::spec::{Flags, Group};
+use crate::connection::session::Session;
 
 /// Milliseconds that a script may have its thread for itself.
 const TURN_MS: u64 = 1;

@@ -11,24 +11,24 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use corering_acl::{DEFAULT_USER, User};
+use corering_cluster::access::{Access, LiveAccess, Protection};
+use corering_cluster::control::{Control, Event};
+use corering_cluster::identity::{hex, unhex};
+use corering_cluster::invitation::invite;
+use corering_cluster::node::{Node, Upstream};
+use corering_cluster::status::Cluster as _;
 use corering_engine::raft::Group as _;
+use corering_exec::errors::CommandError;
+use corering_resp::{KeptRequest, Protocol, Reply, Request};
 use futures_lite::future::block_on;
 use serde_json::{Value, json};
 
-use crate::acl::{DEFAULT_USER, User};
-use crate::client::control::{Control, Event};
-use crate::client::nodes::Cluster as _;
-use crate::cluster::access::{Access, LiveAccess, Protection};
-use crate::cluster::identity::{hex, unhex};
-use crate::cluster::invitation::invite;
-use crate::cluster::node::{Node, Upstream};
 use crate::command::admin::cluster::write_status;
 use crate::command::admin::server::shutdown_saves;
 use crate::command::dispatch::{Resolved, resolve};
 use crate::command::rights;
 use crate::command::table::{Entry, LastCommand};
-use crate::resp::{KeptRequest, Protocol, Reply, Request};
-use crate::step::errors::CommandError;
 
 /// How long `CLUSTER STATUS` waits for an election at most.
 const STATUS_WAIT_MAX: Duration = Duration::from_secs(3);

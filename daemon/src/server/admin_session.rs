@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use corering_acl::DEFAULT_USER;
+use corering_cluster::status::ADMIN_CLIENT;
+use corering_exec::errors::CommandError;
+use corering_resp::{Decoder, Next, Protocol, Reply};
 use futures_channel::oneshot;
 
 use super::admin::{Admin, Caller};
-use crate::acl::DEFAULT_USER;
-use crate::client::nodes::ADMIN_CLIENT;
-use crate::client::wire::Wire;
-use crate::resp::{Decoder, Next, Protocol, Reply};
-use crate::step::errors::CommandError;
+use crate::connection::wire::Wire;
 
 /// Commands that run at once, each on a thread, since they wait for other nodes.
 const RUNNING_MAX: usize = 64;

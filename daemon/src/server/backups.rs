@@ -16,10 +16,9 @@ use std::sync::Arc;
 use corering_engine::backup::{Backup, LostRange};
 use corering_engine::layout::CONTROL_FILE;
 use corering_engine::{BackupOptions, Engine};
+use corering_exec::exit::Failure;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-
-use crate::exit::Failure;
 
 /// A path is never longer.
 const PATH_LEN_MAX: u64 = 4096;

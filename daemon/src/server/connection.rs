@@ -9,11 +9,11 @@ use std::pin::pin;
 use std::rc::Rc;
 
 use corering_engine::{ShardId, TOGETHER};
+use corering_exec::errors::{CommandError, Outcome};
+use corering_resp::{Decoder, Next, Refusal, Request};
 use futures_lite::future;
 
 use super::shard::ShardServer;
-use crate::client::connection::{Connection, Phase};
-use crate::client::session::{Carried, Session};
 use crate::command::admin::{monitor, pauses};
 use crate::command::admit::{Way, admit};
 use crate::command::dispatch::{Resolved, resolve};
@@ -23,8 +23,8 @@ use crate::command::spec::Flags;
 use crate::command::table::{Entry, LastCommand};
 use crate::command::turns::wait_for_scripts;
 use crate::command::tx::multi;
-use crate::resp::{Decoder, Next, Refusal, Request};
-use crate::step::errors::{CommandError, Outcome};
+use crate::connection::handle::{Connection, Phase};
+use crate::connection::session::{Carried, Session};
 
 /// Requests run between two turns of other connections.
 const REQUESTS_PER_TURN: usize = 128;

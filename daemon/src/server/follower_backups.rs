@@ -10,14 +10,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use corering_cluster::about::About;
+use corering_cluster::members;
+use corering_cluster::node::Node;
 use corering_engine::layout::CONTROL_FILE;
 use corering_engine::raft::Group as _;
+use corering_exec::exit;
 use serde_json::json;
-
-use crate::cluster::about::About;
-use crate::cluster::members;
-use crate::cluster::node::Node;
-use crate::exit;
 
 const REQUEST_LEN_MAX: u64 = 64 << 10;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -4,7 +4,14 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use corering_cluster::control::Event;
+use corering_cluster::join;
+use corering_cluster::join::Addresses;
+use corering_cluster::shared_secret::SharedSecret;
+use corering_cluster::transfer::{Transfer, describe};
 use corering_engine::layout::SUPERBLOCK_FILE;
+use corering_exec::config::Settings;
+use corering_exec::exit::Failure;
 
 use super::admin::Admin;
 use super::program::Program;
@@ -13,12 +20,6 @@ use super::service::SAMPLE;
 use super::sockets::{Sockets, Whose};
 use super::start::announce;
 use super::{nodes, notify};
-use crate::client::control::Event;
-use crate::cluster::join::{self, Addresses};
-use crate::cluster::shared_secret::SharedSecret;
-use crate::cluster::transfer::{Transfer, describe};
-use crate::config::Settings;
-use crate::exit::Failure;
 
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// A transfer that moves no byte for so long hangs, and the service manager may end it.

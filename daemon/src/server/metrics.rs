@@ -14,17 +14,17 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use corering_cluster::chaos::{Chaos, Kind};
+use corering_cluster::node::Node;
+use corering_cluster::status::{Cluster as _, ClusterReport, Does};
+use corering_cluster::transfer::Transfer;
 use corering_engine::ShardStats;
 use corering_engine::shard::stages::Stage;
+use corering_exec::exit;
+use corering_exec::exit::Failure;
 use parking_lot::Mutex;
 
-use crate::client::nodes::{Cluster as _, ClusterReport, Does};
-use crate::client::shared::Shared;
-use crate::cluster::chaos::{Chaos, Kind};
-use crate::cluster::node::Node;
-use crate::cluster::transfer::Transfer;
-use crate::exit;
-use crate::exit::Failure;
+use crate::connection::shared::Shared;
 use crate::process::Process;
 
 /// For a request to come.

@@ -1,11 +1,10 @@
 //! Gauges of a node that has no serving engine to report them.
 
+use corering_cluster::about::About;
+use corering_cluster::members;
+use corering_cluster::node::Node;
+use corering_cluster::transfer::{Progress, Transfer};
 use corering_engine::raft::Group as _;
-
-use crate::cluster::about::About;
-use crate::cluster::members;
-use crate::cluster::node::Node;
-use crate::cluster::transfer::{Progress, Transfer};
 
 /// Name, help and value. `follower` is the node unless it serves; `transfer` is the snapshot that it receives.
 pub fn gauges(follower: Option<&Node>, transfer: Option<&Transfer>) -> Vec<(&'static str, &'static str, u64)> {

@@ -7,8 +7,18 @@ use std::os::unix::process::CommandExt as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use corering_cluster::control::Event;
+use corering_cluster::hand_over::Release;
+use corering_cluster::join::Addresses;
+use corering_cluster::node::{Given, Node};
+use corering_cluster::shared_secret::SharedSecret;
+use corering_cluster::status::Cluster;
+use corering_cluster::{chaos, door, drain, hand_over, join, monitor};
 use corering_engine::Engine;
 use corering_engine::raft::Group as _;
+use corering_exec::config::Settings;
+use corering_exec::exit;
+use corering_exec::exit::Failure;
 use futures_channel::oneshot;
 
 use super::admin::{self, ALREADY_A_NODE, Admin};
@@ -19,16 +29,7 @@ use super::service::{End, SAMPLE, Service, close_after};
 use super::sockets::{Sockets, Whose, check_free, listeners};
 use super::start::announce;
 use super::{joining, notify};
-use crate::client::control::Event;
-use crate::client::nodes::Cluster;
-use crate::client::shared::Shared;
-use crate::cluster::hand_over::{self, Release};
-use crate::cluster::join::{self, Addresses};
-use crate::cluster::node::{Given, Node};
-use crate::cluster::shared_secret::SharedSecret;
-use crate::cluster::{chaos, door, drain, monitor};
-use crate::config::Settings;
-use crate::exit::{self, Failure};
+use crate::connection::shared::Shared;
 
 /// An engine that another leader ended fails a moment before that is told.
 const TOLD: Duration = Duration::from_secs(2);

@@ -2,14 +2,15 @@
 
 use std::sync::{Arc, mpsc};
 
+use corering_acl::Accounts;
+use corering_cluster::access::{Access, LiveAccess};
+use corering_cluster::control::{Control, Event};
+use corering_exec::config::Settings;
+use corering_exec::exit::Failure;
+use corering_tls::Tls;
+
 use super::{metrics, sockets, users};
-use crate::acl::Accounts;
-use crate::client::control::{Control, Event};
-use crate::client::shared::{Identity, Shared};
-use crate::client::tls::Tls;
-use crate::cluster::access::{Access, LiveAccess};
-use crate::config::Settings;
-use crate::exit::Failure;
+use crate::connection::shared::{Identity, Shared};
 use crate::logging::LevelHandle;
 
 pub struct Program {

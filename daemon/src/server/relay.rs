@@ -12,9 +12,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use corering_cluster::node::{Node, Upstream};
+use corering_cluster::status::Cluster as _;
 use corering_engine::runtime::host::Machine;
 use corering_engine::runtime::net::{Address, Bound, Listener, Net, Stream};
 use corering_engine::runtime::{Executor, ShardThread, TaskClass};
+use corering_exec::exit;
+use corering_exec::exit::Failure;
 use futures_channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded};
 use futures_channel::oneshot;
 use futures_lite::{StreamExt as _, future};
@@ -22,10 +26,7 @@ use futures_lite::{StreamExt as _, future};
 use super::admin::{Admin, Caller, NO_LEADER, unprotected_leader};
 use super::admin_session::{Sessions, is_admin_client};
 use super::sockets::PROTECTED;
-use crate::client::nodes::Cluster as _;
-use crate::client::wire::Wire;
-use crate::cluster::node::{Node, Upstream};
-use crate::exit::{self, Failure};
+use crate::connection::wire::Wire;
 
 /// A client that sends nothing for so long is not `corering cluster`.
 const FIRST_BYTES: Duration = Duration::from_secs(2);

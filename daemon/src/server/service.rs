@@ -3,7 +3,11 @@
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use corering_cluster::control::Event;
+use corering_cluster::status::Cluster;
 use corering_engine::{Engine, Error};
+use corering_exec::exit::Failure;
+use corering_exec::{exit, flush};
 use futures_channel::oneshot;
 
 use super::backups::Backups;
@@ -12,16 +16,11 @@ use super::shard::ShardServer;
 use super::sockets::Sockets;
 use super::threads::Threads;
 use super::{backups, notify};
-use crate::client::control::Event;
-use crate::client::names::CommandNames;
-use crate::client::nodes::Cluster;
-use crate::client::shared::{Given, Shared};
-use crate::client::stats::RefusedNews;
 use crate::command::{functions, table};
-use crate::exit;
-use crate::exit::Failure;
+use crate::connection::names::CommandNames;
+use crate::connection::shared::{Given, Shared};
+use crate::connection::stats::RefusedNews;
 use crate::process::Process;
-use crate::step::flush;
 
 /// How often the main thread samples rates.
 pub const SAMPLE: Duration = Duration::from_secs(1);

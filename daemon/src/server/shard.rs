@@ -10,6 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corering_cluster::bell::Bell;
 use corering_engine::runtime::TaskClass;
 use corering_engine::runtime::net::{Address, Bound, Listener, Stream};
 use corering_engine::{Local, ShardId};
@@ -18,13 +19,12 @@ use futures_lite::future;
 use super::connection;
 use super::sockets::{PROTECTED, is_denied};
 use super::threads::{Arrival, Threads};
-use crate::client::bell::Bell;
-use crate::client::connection::{Connection, Phase};
-use crate::client::registry::{ClientFlags, ClientInfo};
-use crate::client::session::Carried;
-use crate::client::shared::Shared;
-use crate::client::thread::Thread;
-use crate::client::wire::Wire;
+use crate::connection::handle::{Connection, Phase};
+use crate::connection::registry::{ClientFlags, ClientInfo};
+use crate::connection::session::Carried;
+use crate::connection::shared::Shared;
+use crate::connection::thread::Thread;
+use crate::connection::wire::Wire;
 
 /// How often the keeper looks, unless it is called.
 const TICK: Duration = Duration::from_millis(100);

@@ -1,11 +1,10 @@
 //! SIGTERM and SIGINT: the first asks the server to stop, the second ends the process where it stands. SIGHUP, which a closed terminal and
 //! scripts that rotate logs send, changes nothing: the log is not a file of ours.
 
+use corering_cluster::control::{Control, Event};
+use corering_exec::exit;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
-
-use crate::client::control::{Control, Event};
-use crate::exit;
 
 /// From here on signals go to `control`.
 pub fn listen(control: Control) -> std::io::Result<()> {

@@ -5,13 +5,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddr
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use corering_acl::Accounts;
+use corering_cluster::access::Protection;
 use corering_engine::runtime::net::{Address, Bound, TcpOptions, listener};
-
-use crate::acl::Accounts;
-use crate::cluster::access::Protection;
-use crate::config::Settings;
-use crate::exit;
-use crate::exit::Failure;
+use corering_exec::config::Settings;
+use corering_exec::exit;
+use corering_exec::exit::Failure;
 
 /// What somebody hears who is not let in for want of a password. Clients know the first sentence.
 pub const PROTECTED: &str = "-DENIED Redis is running in protected mode because protected mode is enabled and no password is set for the \
@@ -226,9 +225,10 @@ pub fn is_denied(peer: &Address, settings: &Settings, accounts: &Accounts) -> bo
 
 #[cfg(test)]
 mod tests {
+    use corering_exec::config::TlsMode;
+
     use super::super::users;
     use super::*;
-    use crate::config::TlsMode;
 
     #[test]
     fn names_of_addresses() {

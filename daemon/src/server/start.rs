@@ -3,18 +3,18 @@
 use std::path::Path;
 use std::time::Instant;
 
+use corering_cluster::control::Control;
+use corering_cluster::{chaos, join};
 use corering_engine::Engine;
+use corering_exec::config::Settings;
+use corering_exec::exit;
+use corering_exec::exit::Failure;
+use corering_tls::Tls;
 
 use super::program::Program;
 use super::service::{End, Service, close_after};
 use super::sockets::{Sockets, Whose, check_free, is_of_this_host};
 use super::{joining, nodes, notify, signals, users};
-use crate::client::control::Control;
-use crate::client::tls::Tls;
-use crate::cluster::{chaos, join};
-use crate::config::Settings;
-use crate::exit;
-use crate::exit::Failure;
 use crate::logging::LevelHandle;
 
 /// Descriptors beside those of clients: logs, tables, rings, listeners.

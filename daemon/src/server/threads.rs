@@ -6,18 +6,17 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
+use corering_cluster::bell::Bell;
 use corering_engine::ShardId;
 use corering_engine::runtime::CoreUsage;
-
+use corering_exec::counter::Counter;
 use crossbeam_utils::CachePadded;
 use parking_lot::Mutex;
 
 use super::balance::{Balance, Load, Order};
-use crate::client::bell::Bell;
-use crate::client::registry::ClientInfo;
-use crate::client::session::Carried;
-use crate::client::wire::PartedWire;
-use crate::counter::Counter;
+use crate::connection::registry::ClientInfo;
+use crate::connection::session::Carried;
+use crate::connection::wire::PartedWire;
 use crate::process::Process;
 
 /// A connection that another thread is to go on with.

@@ -1,8 +1,9 @@
 //! The users at the start.
 
-use crate::acl::{Accounts, Users};
+use corering_acl::{Accounts, Users};
+use corering_exec::config::Settings;
+
 use crate::command::rights::catalog;
-use crate::config::Settings;
 
 /// The users that the settings name, by lines or by a file. An error says which setting to change.
 pub fn at_start(settings: &Settings) -> Result<Accounts, String> {

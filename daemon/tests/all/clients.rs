@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use corering_resp::Value;
+
 use crate::common::client::encode;
 use crate::common::{Client, Server, crowd, until};
-use corering_daemon::resp::Value;
 
 fn bulk(text: &str) -> Value {
     Value::Bulk(text.as_bytes().to_vec())

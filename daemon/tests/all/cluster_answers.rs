@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use corering_daemon::resp::Value;
+use corering_resp::Value;
 
 use crate::common::cluster::Cluster;
 use crate::common::{Client, until};

@@ -4,7 +4,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use corering_daemon::resp::Value;
+use corering_resp::Value;
 
 use crate::common::cluster::{Cluster, NODES};
 use crate::common::{Client, Server, corering, until};

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use corering_daemon::resp::Value;
 use corering_proof::disk::{Shape, SmallDisk};
+use corering_resp::Value;
 
 use crate::common::cluster::{Cluster, NODES};
 use crate::common::{Client, Server, SetAtEnd, corering, until};

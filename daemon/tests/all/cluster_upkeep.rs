@@ -5,8 +5,9 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use corering_daemon::cluster::orders::{self, Refusal};
-use corering_daemon::resp::Value;
+use corering_cluster::orders;
+use corering_cluster::orders::Refusal;
+use corering_resp::Value;
 use serde_json::json;
 
 use crate::common::cluster::{Cluster, NODES};

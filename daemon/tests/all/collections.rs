@@ -1,9 +1,10 @@
 //! Collections, and the bits of strings: random commands to redis-server and to us, on a few keys that grow and go, and what is ours alone.
 
+use corering_resp::Value;
+
 use crate::common::redis::Redis;
 use crate::common::{Client, Server, until};
 use crate::compat::{Compare, Findings, Pair, Random, compare_all};
-use corering_daemon::resp::Value;
 
 /// A command with places for a key (`K`), a member (`M`), a value (`V`), an index (`I`), a number (`N`), a score (`S`), a place of a bit (`P`), a bit (`B`) and a
 /// width (`W`); and how its replies are compared.

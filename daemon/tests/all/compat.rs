@@ -13,9 +13,10 @@
 
 use std::fmt::Write as _;
 
+use corering_resp::{Decoder, Limits, Next, ReplyReader, Value};
+
 use crate::common::redis::Redis;
 use crate::common::{Client, Server};
-use corering_daemon::resp::{Decoder, Limits, Next, ReplyReader, Value};
 
 const SCRIPTS: &[(&str, &str)] = &[
     ("strings", include_str!("compat_scripts/strings.txt")),

@@ -8,9 +8,10 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use corering_resp::Value;
+
 use crate::common::client::encode;
 use crate::common::{Client, Guarded, Server};
-use corering_daemon::resp::Value;
 
 const WRITERS: usize = 6;
 /// Requests that a writer sends before it reads their answers.

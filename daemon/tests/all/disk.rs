@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::common::{Client, Server};
-use corering_daemon::resp::Value;
 use corering_proof::disk::{Shape, SmallDisk, say_skipped};
+use corering_resp::Value;
 
-/// As `corering_daemon::exit::DISK`: pinned here, because scripts read it.
+use crate::common::{Client, Server};
+
+/// As `corering_exec::exit::DISK`: pinned here, because scripts read it.
 const DISK: i32 = 4;
 
 const FLAGS: [&str; 8] = ["--shards", "2", "--segment-bytes", "1mb", "--memtable-bytes", "1mb", "--durability", "sync"];

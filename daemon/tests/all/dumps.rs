@@ -2,10 +2,11 @@
 
 mod payloads;
 
+use corering_resp::Value;
+
 use crate::common::redis::Redis;
 use crate::common::{Client, Server};
 use crate::compat::Random;
-use corering_daemon::resp::Value;
 
 fn text(random: &mut Random) -> String {
     match random.below(6) {

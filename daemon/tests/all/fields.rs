@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use corering_resp::Value;
+
 use crate::common::redis::Redis;
 use crate::common::{Client, Server, until};
 use crate::dumps::{expect, flat};
-use corering_daemon::resp::Value;
 
 fn numbers(client: &mut Client, line: &str) -> Vec<i64> {
     let reply = client.words(line);

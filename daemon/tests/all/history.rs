@@ -7,11 +7,12 @@
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, Ordering};
 use std::time::Duration;
 
-use crate::common::Server;
-use crate::common::door::Door;
-use corering_daemon::resp::Value;
 use corering_proof::load::Load;
 use corering_proof::{Client as Recorder, Condition, History, Monotonic, Op, Ret, Told, linear};
+use corering_resp::Value;
+
+use crate::common::Server;
+use crate::common::door::Door;
 
 pub const CLIENTS: u32 = 5;
 const KEYS: u64 = 6;

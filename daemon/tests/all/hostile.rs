@@ -6,9 +6,10 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
+use corering_resp::Value;
+
 use crate::common::client::encode;
 use crate::common::{Client, Server, until};
-use corering_daemon::resp::Value;
 
 const MIB: u64 = 1 << 20;
 

@@ -6,9 +6,10 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-use crate::common::{Client, Guarded, Server, corering, until};
-use corering_daemon::resp::Value;
+use corering_resp::Value;
 use serde_json::Value as Json;
+
+use crate::common::{Client, Guarded, Server, corering, until};
 
 fn status(output: &Output) -> i32 {
     output.status.code().unwrap_or(-1)

@@ -9,10 +9,11 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use corering_proof::{Client as Recorder, Condition, History, Monotonic, Op, Ret, Told, linear};
+use corering_resp::Value;
+
 use crate::common::server::Guarded;
 use crate::common::{Client, Server};
-use corering_daemon::resp::Value;
-use corering_proof::{Client as Recorder, Condition, History, Monotonic, Op, Ret, Told, linear};
 
 fn asked(variable: &str, default: u64) -> u64 {
     std::env::var(variable).ok().and_then(|text| text.parse().ok()).unwrap_or(default)

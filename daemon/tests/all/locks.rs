@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use corering_engine::format::mirror::{self, CopyAt};
 use corering_engine::format::superblock::Superblock;
 use corering_engine::root::SUPERBLOCK_FILE;
+use corering_resp::Value;
 
 use crate::common::client::encode;
 use crate::common::{Client, Server, until};
-use corering_daemon::resp::Value;
 
 /// A session's id and secret.
 fn open(client: &mut Client, options: &str) -> (String, String) {

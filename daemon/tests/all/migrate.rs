@@ -4,9 +4,10 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::mpsc;
 
+use corering_resp::Value;
+
 use crate::common::redis::Redis;
 use crate::common::{Client, Server, until};
-use corering_daemon::resp::Value;
 
 const FILL: &[&str] = &[
     "SET string 1",

@@ -4,7 +4,7 @@
 //! integer that is not negative. The expectations are literal, so that they are checked on every machine. Where
 //! `CORERING_TEST_REDIS_8` and `CORERING_TEST_VALKEY` name those servers, they have to meet them too.
 
-use corering_daemon::resp::Value;
+use corering_resp::Value;
 
 use crate::common::redis::Redis;
 use crate::common::{Client, Server, until};

@@ -1,6 +1,6 @@
 //! Numbers in every form that Redis takes, and commands with very many words.
 
-use corering_daemon::resp::Value;
+use corering_resp::Value;
 
 use crate::common::Server;
 

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use corering_daemon::resp::Value;
+use corering_resp::Value;
 
 use crate::common::cluster::Cluster;
 use crate::common::redis::Redis;

@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use corering_resp::Value;
+
 use crate::common::client::encode;
 use crate::common::{Client, Server};
-use corering_daemon::resp::Value;
 
 /// A cursor as phpredis keeps it (a signed number) and as node-redis does (a double).
 fn through_a_client(cursor: &str) -> String {

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
-use corering_daemon::resp::Value;
+use corering_resp::Value;
 
 use crate::common::{Client, Server, SetAtEnd, corering};
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use corering_daemon::resp::Value;
+use corering_resp::Value;
 
 use crate::common::dialogue::compare;
 use crate::common::redis::Redis;

@@ -3,7 +3,7 @@
 mod generated;
 mod lasting;
 
-use corering_daemon::resp::Value;
+use corering_resp::Value;
 
 use crate::common::{Client, Server};
 

@@ -5,7 +5,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
-use corering_daemon::resp::Value;
+use corering_resp::Value;
 
 use crate::common::{Server, until};
 

@@ -3,10 +3,11 @@
 use std::io::Read;
 use std::time::{Duration, Instant};
 
+use corering_resp::Value;
+
 use crate::common::client::encode;
 use crate::common::redis::Redis;
 use crate::common::{Client, Server, dialogue, until};
-use corering_daemon::resp::Value;
 
 /// Replies and messages, as bytes.
 fn next(client: &mut Client, count: usize) -> Vec<String> {

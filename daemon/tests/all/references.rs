@@ -8,10 +8,10 @@ use std::path::Path;
 use corering_daemon::command::admin::docs::syntax;
 use corering_daemon::command::spec::{Command, Group, Handler};
 use corering_daemon::command::{families, table};
-use corering_daemon::config::{Change, DATABASES, Known, SETTINGS, Setting, known, known_names};
 use corering_engine::lock::{LOCK_NAME_MAX, WAITERS_MAX};
 use corering_engine::options::{BATCH_BYTES_MAX, KEY_LEN_MAX, SHARDS_MAX, VALUE_LEN_MAX};
 use corering_engine::watch::WATCH_LIMIT_BYTES;
+use corering_exec::config::{Change, DATABASES, Known, SETTINGS, Setting, known, known_names};
 
 /// A part of the reference: its heading, what stands below it, and which commands it has.
 struct Part {

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use corering_daemon::resp::Value;
+use corering_resp::Value;
 use serde_json::Value as Json;
 
 use crate::common::{Client, Server, corering};

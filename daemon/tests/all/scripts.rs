@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use corering_resp::Value;
+
 use crate::common::{Client, Server, until};
-use corering_daemon::resp::Value;
 
 const COUNT_BOTH: &str = "local n = (tonumber(redis.call('GET', KEYS[1]) or 0)) + 1 \
     redis.call('SET', KEYS[1], n) redis.call('SET', KEYS[2], n) return n";

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use corering_daemon::resp::Value;
+use corering_resp::Value;
 
 use crate::common::client::encode;
 use crate::common::dialogue::compare;

@@ -3,10 +3,11 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use corering_resp::Value;
+use serde_json::Value as Json;
+
 use crate::common::client::encode;
 use crate::common::{Server, corering, crowd};
-use corering_daemon::resp::Value;
-use serde_json::Value as Json;
 
 const ACCOUNTS: usize = 12;
 

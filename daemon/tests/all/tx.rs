@@ -1,7 +1,8 @@
 //! TX.*: interactive transactions over sockets.
 
+use corering_resp::Value;
+
 use crate::common::{Client, Server, until};
-use corering_daemon::resp::Value;
 
 fn bulk(text: &str) -> Value {
     Value::Bulk(text.as_bytes().to_vec())

@@ -9,12 +9,13 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU16, AtomicU64, Ordering};
 use std::time::Duration;
 
+use corering_proof::txn::load::{Course, Doing, Judged, Plan, Step, Way, judge};
+use corering_proof::txn::{Outcome, Txn};
+use corering_resp::Value;
+
 use crate::common::client::encode;
 use crate::common::door::Door;
 use crate::common::{Client, Server};
-use corering_daemon::resp::Value;
-use corering_proof::txn::load::{Course, Doing, Judged, Plan, Step, Way, judge};
-use corering_proof::txn::{Outcome, Txn};
 
 const CLIENTS: u32 = 6;
 /// Of each client in one course.

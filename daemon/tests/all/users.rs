@@ -1,6 +1,6 @@
 //! Users and their rights: what each may do by each way in, and what becomes of its connections.
 
-use corering_daemon::resp::Value;
+use corering_resp::Value;
 
 use crate::common::cluster::{Cluster, NODES};
 use crate::common::redis::Redis;

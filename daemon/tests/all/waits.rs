@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use corering_resp::Value;
+
 use crate::common::client::encode;
 use crate::common::redis::Redis;
 use crate::common::{Client, Server, until};
-use corering_daemon::resp::Value;
 
 /// Scenes for several clients, each line begun by the name of one:
 /// - `a > COMMAND`: it sends that, and waits;

@@ -1,8 +1,9 @@
 //! KEY.*: watches by both protocols, ephemeral and sequential keys, from Redis clients; and what is left of those that were killed.
 
+use corering_resp::Value;
+
 use crate::common::client::encode;
 use crate::common::{Client, Server, until};
-use corering_daemon::resp::Value;
 
 /// The next message or reply, as text.
 fn next(client: &mut Client) -> String {

@@ -1,6 +1,6 @@
 //! The daemon's `client/der.rs`: certificates that clients present.
 
-use corering_daemon::client::der::{Certificate, common_name};
+use corering_tls::der::{Certificate, common_name};
 
 use crate::memory;
 

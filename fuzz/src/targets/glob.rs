@@ -1,6 +1,6 @@
 //! The daemon's `command/glob.rs` against a table over all pairs of pattern and text, filled in from their ends.
 
-use corering_daemon::glob::{is_literal, literal_prefix, matches, matches_ignoring_case};
+use corering_acl::glob::{is_literal, literal_prefix, matches, matches_ignoring_case};
 
 use crate::input::Input;
 use crate::memory;

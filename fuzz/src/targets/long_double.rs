@@ -1,6 +1,6 @@
 //! The daemon's `command/long_double.rs`: its numbers against the standard library's 64-bit ones, and the laws of its own.
 
-use corering_daemon::resp::long_double::LongDouble;
+use corering_resp::long_double::LongDouble;
 
 use crate::input::Input;
 use crate::memory;

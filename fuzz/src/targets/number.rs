@@ -1,6 +1,6 @@
 //! The daemon's `resp/src/number.rs` against the standard library's numbers.
 
-use corering_daemon::resp::number::{parse_bytes, parse_i64};
+use corering_resp::number::{parse_bytes, parse_i64};
 
 use crate::memory;
 

@@ -1,6 +1,7 @@
 //! The daemon's `rdb/`: payloads of RESTORE and FUNCTION RESTORE.
 
-use corering_daemon::rdb::{self, Value};
+use corering_rdb as rdb;
+use corering_rdb::Value;
 
 use crate::memory;
 

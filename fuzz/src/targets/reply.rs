@@ -1,8 +1,8 @@
 //! The daemon's `resp/src/reader.rs`: a server's replies, in whatever pieces they come; and that what `resp/src/reply.rs` writes
 //! is read back.
 
-use corering_daemon::resp::reader::BadReply;
-use corering_daemon::resp::{Protocol, Reply, ReplyReader, Value};
+use corering_resp::reader::BadReply;
+use corering_resp::{Protocol, Reply, ReplyReader, Value};
 
 use crate::input::Input;
 use crate::memory;

@@ -1,6 +1,6 @@
 //! The daemon's `resp/src/request.rs` (and `resp/src/inline.rs` behind it): requests out of a stream, in whatever pieces it comes.
 
-use corering_daemon::resp::{Decoder, Limits, Next, ProtocolError, Refusal};
+use corering_resp::{Decoder, Limits, Next, ProtocolError, Refusal};
 
 use crate::input::Input;
 use crate::memory;

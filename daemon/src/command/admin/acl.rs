@@ -5,16 +5,16 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use corering_acl as acl;
+use corering_acl::Selector;
 use corering_engine::runtime::LocalFuture;
+use corering_exec::errors::{CommandError, Outcome};
+use corering_resp::{Reply, Request};
+use corering_types::args::integer;
 
-use crate::acl::{self, Selector};
-use crate::client::session::Session;
-use crate::command::args::integer;
-use crate::command::help::reply_help;
 use crate::command::spec::{ALL_NODES, Command, Flags, Group, Handler};
 use crate::command::{rights, table};
-use crate::resp::{Reply, Request};
-use crate::step::errors::{CommandError, Outcome};
+use crate::connection::session::Session;
 
 /// Entries that ACL LOG shows unless told otherwise.
 const SHOWN_DEFAULT: usize = 10;
@@ -54,7 +54,7 @@ const SUBCOMMANDS: &[Command] = &[
         .usage("<username>")
         .complexity("O(N). Where N is the number of password, command and pattern rules that the user has.")
         .summary("Return the rights of a user."),
-    sub("help", 2, "6.0.0", Flags::LOADING.or(Flags::STALE), Handler::Now(help)).summary("Print this help."),
+    sub("help", 2, "6.0.0", Flags::LOADING.or(Flags::STALE), Handler::Help).summary("Print this help."),
     sub("list", 2, "6.0.0", ADMIN, Handler::Now(list))
         .complexity(PER_USER)
         .summary("Return all users as lines of a file of users."),
@@ -73,11 +73,6 @@ const SUBCOMMANDS: &[Command] = &[
     sub("users", 2, "6.0.0", ADMIN, Handler::Now(users)).complexity(PER_USER).summary("Return the names of all users."),
     sub("whoami", 2, "6.0.0", OWN, Handler::Now(whoami)).summary("Return the user of this connection."),
 ];
-
-fn help(session: &mut Session, _: Request<'_>) -> Outcome {
-    reply_help(session, "ACL", SUBCOMMANDS);
-    Ok(())
-}
 
 fn error(parts: &[&[u8]]) -> CommandError {
     CommandError::bytes(parts.concat())

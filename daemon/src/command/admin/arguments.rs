@@ -3,8 +3,9 @@
 //! In a usage `<name>` and lower-case words stand for values, other words for themselves; `[ ]` may be left out, `|` parts alternatives (of
 //! single words, or of all that is in brackets), and `...` repeats what is before it in its brackets.
 
+use corering_resp::Reply;
+
 use crate::command::spec::Command;
-use crate::resp::Reply;
 
 /// How commands are used whose rows do not say.
 #[rustfmt::skip]

@@ -1,15 +1,15 @@
 //! CLIENT and its subcommands: what connections are there, what they are called, and how to end them.
 
-use crate::client::registry::{ClientFlags, ClientInfo};
-use crate::client::session::{ReplyMode, Session};
+use corering_exec::cell::Answer;
+use corering_exec::errors::{CommandError, Outcome};
+use corering_exec::poppers::Waited;
+use corering_resp::{Request, parse_i64};
+use corering_types::args::{integer, valid_name};
+
 use crate::command::admin::{pauses, tracking};
-use crate::command::args::{integer, valid_name};
-use crate::command::help::reply_help;
 use crate::command::spec::{ALL_NODES, Categories, Command, Flags, Group, Handler};
-use crate::resp::{Request, parse_i64};
-use crate::step::cell::Answer;
-use crate::step::errors::{CommandError, Outcome};
-use crate::step::poppers::Waited;
+use crate::connection::registry::{ClientFlags, ClientInfo};
+use crate::connection::session::{ReplyMode, Session};
 
 const OWN: Flags = Flags::NOSCRIPT.or(Flags::LOADING).or(Flags::STALE);
 const ADMIN: Flags = Flags::ADMIN.or(OWN);
@@ -31,7 +31,7 @@ const SUBCOMMANDS: &[Command] = &[
     sub("getname", 2, "2.6.9", OWN, Handler::Now(getname)).summary("Return the name of the current connection."),
     sub("getredir", 2, "6.0.0", OWN, Handler::Now(tracking::getredir))
         .summary("Return the ID of the connection that is told of changes instead of this one."),
-    sub("help", 2, "5.0.0", HELP, Handler::Now(help)).summary("Print this help."),
+    sub("help", 2, "5.0.0", HELP, Handler::Help).summary("Print this help."),
     sub("id", 2, "5.0.0", OWN, Handler::Now(id)).summary("Return the ID of the current connection."),
     sub("info", 2, "6.2.0", OWN, Handler::Now(info))
         .tips(&["nondeterministic_output"])
@@ -84,11 +84,6 @@ const SUBCOMMANDS: &[Command] = &[
         .complexity("O(N) Where N is the number of paused clients")
         .summary("End a pause of the clients."),
 ];
-
-fn help(session: &mut Session, _: Request<'_>) -> Outcome {
-    reply_help(session, "CLIENT", SUBCOMMANDS);
-    Ok(())
-}
 
 fn id(session: &mut Session, _: Request<'_>) -> Outcome {
     let id = session.info().id;

@@ -3,12 +3,12 @@
 use std::fmt::Write as _;
 use std::sync::Arc;
 
+use corering_cluster::status::{Cluster, ClusterReport, Does};
 use corering_engine::runtime::LocalFuture;
+use corering_exec::errors::{CommandError, Outcome};
+use corering_resp::{Reply, Request};
 
-use crate::client::nodes::{Cluster, ClusterReport, Does};
-use crate::client::session::Session;
-use crate::resp::{Reply, Request};
-use crate::step::errors::{CommandError, Outcome};
+use crate::connection::session::Session;
 
 /// Slots of Redis Cluster, all of which the node has that leads.
 const SLOTS: u32 = 16_384;
@@ -155,8 +155,9 @@ fn lines(report: &ClusterReport) -> String {
 
 #[cfg(test)]
 mod tests {
+    use corering_cluster::status::NodeReport;
+
     use super::*;
-    use crate::client::nodes::NodeReport;
 
     #[test]
     fn nodes_as_redis_lists_them() {

@@ -1,13 +1,14 @@
 //! CONFIG and its subcommands. What SET takes takes effect at once; what cannot change says so.
 
-use crate::client::session::Session;
-use crate::client::tls::Tls;
-use crate::command::help::reply_help;
+use corering_acl::glob;
+use corering_exec::config;
+use corering_exec::config::Known;
+use corering_exec::errors::{CommandError, Outcome};
+use corering_resp::Request;
+use corering_tls::Tls;
+
 use crate::command::spec::{ALL_NODES, Categories, Command, Flags, Group, Handler};
-use crate::config::Known;
-use crate::resp::Request;
-use crate::step::errors::{CommandError, Outcome};
-use crate::{config, glob};
+use crate::connection::session::Session;
 
 const ADMIN: Flags = Flags::ADMIN.or(Flags::NOSCRIPT).or(Flags::LOADING).or(Flags::STALE);
 
@@ -26,7 +27,7 @@ const SUBCOMMANDS: &[Command] = &[
         .complexity("O(N) where N is the number of patterns")
         .summary("Return the settings that match a pattern.")
         .differs("`requirepass` is told as the password's SHA-256, which `CONFIG SET` takes, too."),
-    sub("help", 2, "5.0.0", Flags::LOADING.or(Flags::STALE), Handler::Now(help)).summary("Print this help."),
+    sub("help", 2, "5.0.0", Flags::LOADING.or(Flags::STALE), Handler::Help).summary("Print this help."),
     sub("resetstat", 2, "2.0.0", ADMIN, Handler::Now(resetstat)).tips(ALL_NODES).summary("Set the counters of INFO to zero."),
     sub("rewrite", 2, "2.8.0", ADMIN, Handler::Now(rewrite))
         .tips(ALL_NODES)
@@ -40,11 +41,6 @@ const SUBCOMMANDS: &[Command] = &[
         .differs("A `maxmemory` above 0 is refused: there is no eviction. So is a `min-replicas-to-write` above 0. Setting one of the `tls-…-file` reads all three files again. Some can only \
             be set [at the start](settings.md)."),
 ];
-
-fn help(session: &mut Session, _: Request<'_>) -> Outcome {
-    reply_help(session, "CONFIG", SUBCOMMANDS);
-    Ok(())
-}
 
 fn get(session: &mut Session, request: Request<'_>) -> Outcome {
     let settings = session.settings();

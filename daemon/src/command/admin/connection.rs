@@ -1,14 +1,14 @@
 //! Commands about the connection itself: its protocol, its database, who it is.
 
-use crate::command::args::{database, valid_name};
+use corering_acl::{DEFAULT_USER, Reason};
+use corering_exec::errors::{CommandError, Outcome};
+use corering_resp::{Protocol, Request, parse_i64};
+use corering_types::args::{database, valid_name};
 
 use super::pubsub;
-use crate::acl::{DEFAULT_USER, Reason};
-use crate::client::session::Session;
 use crate::command::rights;
 use crate::command::spec::{Categories, Command, Flags, Group, Handler};
-use crate::resp::{Protocol, Request, parse_i64};
-use crate::step::errors::{CommandError, Outcome};
+use crate::connection::session::Session;
 
 const EARLY: Flags = Flags::NOSCRIPT.or(Flags::LOADING).or(Flags::STALE).or(Flags::FAST);
 /// Allowed before a password was given.

@@ -4,20 +4,20 @@
 
 use std::time::Duration;
 
+use corering_acl::glob;
 use corering_engine::runtime::LocalFuture;
 use corering_engine::{Expiry, ScanRange, WriteBatch, WriteOptions};
+use corering_exec::config::DebugCommand;
+use corering_exec::errors::{CommandError, Outcome};
+use corering_exec::found::{Found, type_name};
+use corering_lua::Sha;
+use corering_resp::{Protocol, Request};
+use corering_types::args::integer;
+use corering_types::key::portable;
 
-use crate::client::saves::{Save, SaveStart};
-use crate::client::session::Session;
-use crate::command::args::integer;
-use crate::command::key::portable;
 use crate::command::spec::{Categories, Command, Flags, Group, Handler};
-use crate::config::DebugCommand;
-use crate::glob;
-use crate::resp::{Protocol, Request};
-use crate::script::Sha;
-use crate::step::errors::{CommandError, Outcome};
-use crate::step::found::{Found, type_name};
+use crate::connection::saves::{Save, SaveStart};
+use crate::connection::session::Session;
 
 pub const COMMANDS: &[Command] = &[Command::new("debug", -2, Group::Server, "1.0.0", Handler::Later(debug))
     .flags(Flags::ADMIN.or(Flags::NOSCRIPT).or(Flags::LOADING).or(Flags::STALE))
@@ -180,7 +180,7 @@ fn object(session: &mut Session, key: &[u8]) -> Outcome {
         let kind = found.value.map_or("none", |value| type_name(value.kind));
         reply.simple(&format!(
             "Value at:0x0 refcount:1 encoding:{} serializedlength:{} lru:0 lru_seconds_idle:0 type:{kind}",
-            crate::command::key::object::encoding_of(found)?,
+            corering_types::key::object::encoding_of(found)?,
             value.dump().len().saturating_sub(10)
         ));
         Ok(())
@@ -286,7 +286,7 @@ fn digest_of(session: &Session, key: &[u8]) -> Result<Digest, CommandError> {
 /// Of all that there is, whatever the order.
 async fn digest(session: &mut Session) -> Outcome {
     let (before, mut all) = (session.keyspace(), [0; 20]);
-    for database in 0..crate::config::DATABASES {
+    for database in 0..corering_exec::config::DATABASES {
         let keyspace = corering_engine::Keyspace(database);
         let client = session.client().clone();
         let snapshot = client.snapshot_async().await?;

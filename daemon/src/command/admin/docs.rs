@@ -1,15 +1,15 @@
 //! COMMAND and its subcommands: the table, told to clients.
 
+use corering_acl::glob;
+use corering_exec::errors::{CommandError, Outcome};
+use corering_resp::{Reply, Request};
+
 use super::arguments;
-use crate::client::session::Session;
-use crate::command::help::reply_help;
 use crate::command::rights::access;
 use crate::command::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
 use crate::command::table::Entry;
 use crate::command::{families, table};
-use crate::glob;
-use crate::resp::{Reply, Request};
-use crate::step::errors::{CommandError, Outcome};
+use crate::connection::session::Session;
 
 const FLAGS: Flags = Flags::LOADING.or(Flags::STALE);
 const UNORDERED: &[&str] = &["nondeterministic_output_order"];
@@ -41,7 +41,7 @@ const SUBCOMMANDS: &[Command] = &[
         .usage("<full-command>")
         .complexity(PER_ARGUMENT)
         .summary("Return the keys of a full command, and what it does with them."),
-    sub("help", 2, "5.0.0", Handler::Now(help)).summary("Print this help."),
+    sub("help", 2, "5.0.0", Handler::Help).summary("Print this help."),
     sub("info", -2, "2.8.13", Handler::Now(info))
         .usage("[<command-name> ...]")
         .tips(UNORDERED)
@@ -53,11 +53,6 @@ const SUBCOMMANDS: &[Command] = &[
         .complexity("O(N) where N is the number of commands")
         .summary("Return the names of the commands."),
 ];
-
-fn help(session: &mut Session, _: Request<'_>) -> Outcome {
-    reply_help(session, "COMMAND", SUBCOMMANDS);
-    Ok(())
-}
 
 fn count(session: &mut Session, _: Request<'_>) -> Outcome {
     session.reply().integer(table::count() as i64);

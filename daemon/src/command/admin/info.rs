@@ -5,20 +5,20 @@
 use std::fmt::Write as _;
 use std::sync::Arc;
 
+use corering_acl::Reason;
 use corering_engine::runtime::LocalFuture;
 use corering_engine::shard::stages::Stage;
 use corering_engine::{Durability, Keyspace};
+use corering_exec::config;
+use corering_exec::config::DATABASES;
+use corering_exec::errors::{CommandError, Outcome};
+use corering_exec::key_counts::KeyCount;
+use corering_resp::Request;
+use corering_types::key::scan::Counting;
 
-use crate::acl::Reason;
-use crate::client::saves::Save;
-use crate::client::session::Session;
-use crate::command::key::scan::Counting;
-use crate::config;
-use crate::config::DATABASES;
+use crate::connection::saves::Save;
+use crate::connection::session::Session;
 use crate::process::Process;
-use crate::resp::Request;
-use crate::step::errors::{CommandError, Outcome};
-use crate::step::key_counts::KeyCount;
 
 /// In the order in which they are shown.
 const SECTIONS: &[&str] = &[
@@ -135,7 +135,7 @@ fn server(session: &Session) -> String {
 
 fn clients(session: &Session) -> String {
     let clients = session.registry().all();
-    let largest = |of: fn(&crate::client::registry::ClientInfo) -> u64| {
+    let largest = |of: fn(&crate::connection::registry::ClientInfo) -> u64| {
         clients.iter().map(|client| of(client)).max().unwrap_or(0)
     };
     fields! {

@@ -1,12 +1,12 @@
 //! LATENCY: when commands took longer than `latency-monitor-threshold`, and how long each command takes.
 
+use corering_exec::errors::Outcome;
+use corering_resp::Request;
+
 use super::latency_report;
-use crate::client::session::Session;
-use crate::command::help::reply_help;
 use crate::command::spec::{Categories, Command, Flags, Group, Handler};
 use crate::command::table;
-use crate::resp::Request;
-use crate::step::errors::Outcome;
+use crate::connection::session::Session;
 
 const ADMIN: Flags = Flags::ADMIN.or(Flags::NOSCRIPT).or(Flags::LOADING).or(Flags::STALE);
 const TIPS: &[&str] = &["request_policy:all_nodes", "response_policy:special", "nondeterministic_output"];
@@ -28,7 +28,7 @@ const SUBCOMMANDS: &[Command] = &[
         .usage("<event>")
         .tips(TIPS)
         .summary("Draw for how long an event took each time."),
-    sub("help", 2, "2.8.13", Flags::LOADING.or(Flags::STALE), Handler::Now(help)).summary("Print this help."),
+    sub("help", 2, "2.8.13", Flags::LOADING.or(Flags::STALE), Handler::Help).summary("Print this help."),
     sub("histogram", -2, "7.0.0", ADMIN, Handler::Now(histogram))
         .usage("[<command> ...]")
         .tips(TIPS)
@@ -46,11 +46,6 @@ const SUBCOMMANDS: &[Command] = &[
         .tips(&["request_policy:all_nodes", "response_policy:agg_sum"])
         .summary("Forget events, all or those named."),
 ];
-
-fn help(session: &mut Session, _: Request<'_>) -> Outcome {
-    reply_help(session, "LATENCY", SUBCOMMANDS);
-    Ok(())
-}
 
 fn latest(session: &mut Session, _: Request<'_>) -> Outcome {
     let events = session.stats().latency.all();

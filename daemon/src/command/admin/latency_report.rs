@@ -2,9 +2,10 @@
 
 use std::fmt::Write as _;
 
-use crate::client::session::Session;
-use crate::resp::Request;
-use crate::step::errors::{CommandError, Outcome};
+use corering_exec::errors::{CommandError, Outcome};
+use corering_resp::Request;
+
+use crate::connection::session::Session;
 
 /// Samples that a graph shows at most, and the lines in which it does.
 const COLUMNS: usize = 80;

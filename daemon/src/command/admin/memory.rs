@@ -1,15 +1,14 @@
 //! MEMORY: what takes it, of a key and of the server.
 
 use corering_engine::runtime::LocalFuture;
+use corering_exec::errors::Outcome;
+use corering_resp::Request;
+use corering_types::key::object::usage;
 
 use super::info;
-use crate::client::session::Session;
-use crate::command::help::reply_help;
-use crate::command::key::object::usage;
 use crate::command::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
+use crate::connection::session::Session;
 use crate::process::Process;
-use crate::resp::Request;
-use crate::step::errors::Outcome;
 
 const VARIES: &[&str] = &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"];
 
@@ -24,7 +23,7 @@ pub const COMMANDS: &[Command] = &[row("memory", -2, Handler::Container)
 
 const MEMORY: &[Command] = &[
     row("doctor", 2, Handler::Now(doctor)).tips(VARIES).summary("Say what is unusual about the memory in use."),
-    row("help", 2, Handler::Now(help)).flags(Flags::LOADING.or(Flags::STALE)).summary("Print this help."),
+    row("help", 2, Handler::Help).flags(Flags::LOADING.or(Flags::STALE)).summary("Print this help."),
     row("malloc-stats", 2, Handler::Now(malloc_stats))
         .tips(VARIES)
         .differs("The allocator is mimalloc, which is asked for nothing here.")
@@ -44,11 +43,6 @@ const MEMORY: &[Command] = &[
         .complexity("O(N) where N is the number of samples.")
         .summary("Return the bytes that a key and its value take."),
 ];
-
-fn help(session: &mut Session, _: Request<'_>) -> Outcome {
-    reply_help(session, "MEMORY", MEMORY);
-    Ok(())
-}
 
 fn purge(session: &mut Session, _: Request<'_>) -> Outcome {
     session.reply().ok();

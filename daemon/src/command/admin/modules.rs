@@ -1,11 +1,11 @@
 //! MODULE: there are none. LOLWUT: a ring, and the version.
 
-use crate::client::session::Session;
-use crate::command::args::integer;
-use crate::command::help::reply_help;
+use corering_exec::errors::{CommandError, Outcome};
+use corering_resp::Request;
+use corering_types::args::integer;
+
 use crate::command::spec::{Categories, Command, Flags, Group, Handler};
-use crate::resp::Request;
-use crate::step::errors::{CommandError, Outcome};
+use crate::connection::session::Session;
 
 const ADMIN: Flags = Flags::ADMIN.or(Flags::NOSCRIPT);
 const LOADS: Flags = ADMIN.or(Flags::NO_ASYNC_LOADING);
@@ -26,7 +26,7 @@ pub const COMMANDS: &[Command] = &[
 ];
 
 const MODULE: &[Command] = &[
-    row("help", 2, "5.0.0", Flags::LOADING.or(Flags::STALE), Handler::Now(help)).summary("Print this help."),
+    row("help", 2, "5.0.0", Flags::LOADING.or(Flags::STALE), Handler::Help).summary("Print this help."),
     row("list", 2, "4.0.0", ADMIN, Handler::Now(list))
         .tips(&["nondeterministic_output_order"])
         .complexity("O(N) where N is the number of loaded modules.")
@@ -39,11 +39,6 @@ const MODULE: &[Command] = &[
         .summary("Refused: modules are built for the insides of Redis."),
     row("unload", 3, "4.0.0", LOADS, Handler::Now(unload)).usage("<name>").summary("Refused: there is none."),
 ];
-
-fn help(session: &mut Session, _: Request<'_>) -> Outcome {
-    reply_help(session, "MODULE", MODULE);
-    Ok(())
-}
 
 fn list(session: &mut Session, _: Request<'_>) -> Outcome {
     session.reply().array(0);

@@ -2,7 +2,9 @@
 //!
 //! Guards: passwords and the secrets of lock sessions are shown as `(redacted)`; what administers the server is not shown.
 
-use crate::client::session::Session;
+use corering_exec::errors::{CommandError, Outcome};
+use corering_resp::Request;
+
 use crate::command::admin::tracking::note_reads;
 use crate::command::admit::Way;
 use crate::command::script::runs_script;
@@ -10,8 +12,7 @@ use crate::command::secrets::{REDACTED, secrets};
 use crate::command::spec::{Categories, Command, Flags, Group, Handler};
 use crate::command::table::Entry;
 use crate::command::tx::multi;
-use crate::resp::Request;
-use crate::step::errors::{CommandError, Outcome};
+use crate::connection::session::Session;
 
 const OWN: Flags = Flags::ADMIN.or(Flags::NOSCRIPT).or(Flags::LOADING).or(Flags::STALE);
 

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
+use corering_exec::errors::{CommandError, Outcome};
+use corering_resp::{KeptRequest, Request};
+use corering_types::args::integer;
 use futures_lite::future;
 
-use crate::client::pauses::Held;
-use crate::client::session::Session;
-use crate::command::args::integer;
 use crate::command::script;
 use crate::command::spec::{Flags, Group};
 use crate::command::table::{self, Entry};
-use crate::resp::{KeptRequest, Request};
-use crate::step::errors::{CommandError, Outcome};
+use crate::connection::pauses::Held;
+use crate::connection::session::Session;
 
 pub fn pause(session: &mut Session, request: Request<'_>) -> Outcome {
     let held = match request.get(3).map(<[u8]>::to_ascii_lowercase).as_deref() {

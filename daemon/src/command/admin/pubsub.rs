@@ -3,13 +3,13 @@
 //! Guards: a reply to SUBSCRIBE comes before all messages of its channel, one to UNSUBSCRIBE after all of them. Both come as messages do, also to a
 //! client that wants no replies.
 
-use crate::client::pubsub::Kind;
-use crate::client::session::Session;
-use crate::command::help::reply_help;
+use corering_exec::errors::{CommandError, Outcome};
+use corering_exec::hub::Audience;
+use corering_resp::{Protocol, Request};
+
 use crate::command::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
-use crate::resp::{Protocol, Request};
-use crate::step::errors::{CommandError, Outcome};
-use crate::step::hub::Audience;
+use crate::connection::pubsub::Kind;
+use crate::connection::session::Session;
 
 const EARLY: Flags = Flags::PUBSUB.or(Flags::LOADING).or(Flags::STALE);
 const OWN: Flags = EARLY.or(Flags::NOSCRIPT);
@@ -63,7 +63,7 @@ const SUBCOMMANDS: &[Command] = &[
         .usage("[<pattern>]")
         .complexity("O(N) where N is the number of channels listened to")
         .summary("Return the channels that somebody listens to."),
-    row("help", 2, "6.2.0", Flags::LOADING.or(Flags::STALE), Handler::Now(help))
+    row("help", 2, "6.2.0", Flags::LOADING.or(Flags::STALE), Handler::Help)
         .categories(Categories::NONE)
         .summary("Print this help."),
     row("numpat", 2, "2.8.0", EARLY, Handler::Now(numpat))
@@ -164,11 +164,6 @@ fn publish_to(session: &mut Session, to: Audience, request: Request<'_>) -> Outc
     if session.info().runs("publish") || session.info().runs("spublish") {
         session.hear();
     }
-    Ok(())
-}
-
-fn help(session: &mut Session, _: Request<'_>) -> Outcome {
-    reply_help(session, "PUBSUB", SUBCOMMANDS);
     Ok(())
 }
 

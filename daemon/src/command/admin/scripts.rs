@@ -1,15 +1,15 @@
 //! SCRIPT and its subcommands: the scripts that are known by their names, and those that run.
 
-use crate::client::registry::ClientFlags;
-use crate::client::session::Session;
-use crate::command::help::reply_help;
+use corering_exec::errors::{CommandError, Outcome};
+use corering_lua as script;
+use corering_lua::{Kill, Sha};
+use corering_resp::Request;
+
 use crate::command::script::{body, compile, row};
 use crate::command::spec::{Command, Flags, Group, Handler};
 use crate::command::turns::busy_with;
-use crate::resp::Request;
-use crate::script;
-use crate::script::{Kill, Sha};
-use crate::step::errors::{CommandError, Outcome};
+use crate::connection::registry::ClientFlags;
+use crate::connection::session::Session;
 
 pub const COMMANDS: &[Command] = &[Command::new("script", -2, Group::Scripting, "2.6.0", Handler::Container)
     .complexity("Depends on subcommand.")
@@ -46,7 +46,7 @@ const SUBCOMMANDS: &[Command] = &[
         .usage("<sha1>")
         .differs("From Valkey.")
         .summary("Returns the source of a cached script."),
-    row("help", 2, "5.0.0", Flags::LOADING.or(Flags::STALE), Handler::Now(help)).summary("Prints this help."),
+    row("help", 2, "5.0.0", Flags::LOADING.or(Flags::STALE), Handler::Help).summary("Prints this help."),
 ];
 
 /// There is no debugger to switch off.
@@ -126,9 +126,4 @@ pub fn end_longest(session: &mut Session, is_function: bool) -> Outcome {
              script termination or kill the server in a hard way using the SHUTDOWN NOSAVE command.",
         )),
     }
-}
-
-fn help(session: &mut Session, _: Request<'_>) -> Outcome {
-    reply_help(session, "SCRIPT", SUBCOMMANDS);
-    Ok(())
 }

@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use corering_engine::runtime::LocalFuture;
+use corering_exec::errors::{CommandError, Outcome};
+use corering_resp::Request;
+use corering_types::args::integer;
 use futures_lite::future;
 
 use super::info;
-use crate::client::saves::{Save, SaveStart};
-use crate::client::session::Session;
-use crate::command::args::integer;
 use crate::command::spec::{Categories, Command, Flags, Group, Handler};
-use crate::resp::Request;
-use crate::step::errors::{CommandError, Outcome};
+use crate::connection::saves::{Save, SaveStart};
+use crate::connection::session::Session;
 
 const ADMIN: Flags = Flags::ADMIN.or(Flags::NOSCRIPT);
 
@@ -163,7 +163,7 @@ pub fn shutdown_saves(request: Request<'_>) -> Result<bool, CommandError> {
 fn wait<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
     Box::pin(async move {
         integer(request.arg(1))?;
-        match crate::resp::parse_i64(request.arg(2)) {
+        match corering_resp::parse_i64(request.arg(2)) {
             None => return Err(CommandError::fixed("ERR timeout is not an integer or out of range")),
             Some(..0) => return Err(CommandError::fixed("ERR timeout is negative")),
             Some(_) => session.reply().integer(0),
@@ -180,7 +180,7 @@ fn wait_aof<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'
         if integer(request.arg(2))? < 0 {
             return Err(CommandError::fixed("ERR value is out of range, must be positive"));
         }
-        let time = match crate::resp::parse_i64(request.arg(3)) {
+        let time = match corering_resp::parse_i64(request.arg(3)) {
             None => return Err(CommandError::fixed("ERR timeout is not an integer or out of range")),
             Some(..0) => return Err(CommandError::fixed("ERR timeout is negative")),
             Some(0) => None,

@@ -1,11 +1,11 @@
 //! Commands of Redis that are about several servers: what one server can answer, and for the rest why not, and what to use.
 
+use corering_exec::errors::{CommandError, Outcome};
+use corering_resp::Request;
+
 use super::cluster;
-use crate::client::session::Session;
-use crate::command::help::reply_help;
 use crate::command::spec::{Categories, Command, Flags, Group, Handler};
-use crate::resp::Request;
-use crate::step::errors::{CommandError, Outcome};
+use crate::connection::session::Session;
 
 const STALE: Flags = Flags::STALE;
 const ADMIN_STALE: Flags = Flags::ADMIN.or(Flags::STALE);
@@ -68,7 +68,7 @@ pub const COMMANDS: &[Command] = &[
 
 #[rustfmt::skip]
 const CLUSTER: &[Command] = &[
-    of_server("help", 2, "5.0.0", Flags::LOADING.or(Flags::STALE), Handler::Now(help)).summary("Print this help.").differs("It answers without a cluster, too: it tells how to start one."),
+    of_server("help", 2, "5.0.0", Flags::LOADING.or(Flags::STALE), Handler::Help).summary("Print this help.").differs("It answers without a cluster, too: it tells how to start one."),
     off("addslots", -3, "3.0.0", NODE).summary("Assign new hash slots to receiving node: refused, for there is no cluster."),
     off("addslotsrange", -4, "7.0.0", NODE).summary("Assign new hash slots to receiving node: refused, for there is no cluster."),
     off("bumpepoch", 2, "3.0.0", NODE).tips(VARIES).summary("Advance the cluster config epoch: refused, for there is no cluster."),
@@ -102,11 +102,6 @@ const CLUSTER: &[Command] = &[
     of_server("lead", 3, "0.1.0", ORDER, Handler::Later(cluster::lead)).usage("<node>").summary("Give the lead to a node, by its number or address."),
     of_server("remove", 3, "0.1.0", ORDER, Handler::Later(cluster::remove)).usage("<node>").summary("Forget a node."),
 ];
-
-fn help(session: &mut Session, _: Request<'_>) -> Outcome {
-    reply_help(session, "CLUSTER", CLUSTER);
-    Ok(())
-}
 
 fn no_cluster(_: &mut Session, _: Request<'_>) -> Outcome {
     Err(CommandError::fixed("ERR This instance has cluster support disabled"))

@@ -1,10 +1,10 @@
 //! SLOWLOG: the commands that took long.
 
-use crate::client::session::Session;
-use crate::command::help::reply_help;
+use corering_exec::errors::{CommandError, Outcome};
+use corering_resp::{Request, parse_i64};
+
 use crate::command::spec::{Categories, Command, Flags, Group, Handler};
-use crate::resp::{Request, parse_i64};
-use crate::step::errors::{CommandError, Outcome};
+use crate::connection::session::Session;
 
 const ADMIN: Flags = Flags::ADMIN.or(Flags::LOADING).or(Flags::STALE);
 
@@ -23,7 +23,7 @@ const SUBCOMMANDS: &[Command] = &[
         .tips(&["request_policy:all_nodes", "nondeterministic_output"])
         .complexity("O(N) where N is the number of entries returned")
         .summary("Return the last commands that took longer than slowlog-log-slower-than."),
-    sub("help", 2, Flags::LOADING.or(Flags::STALE), Handler::Now(help)).summary("Print this help."),
+    sub("help", 2, Flags::LOADING.or(Flags::STALE), Handler::Help).summary("Print this help."),
     sub("len", 2, ADMIN, Handler::Now(len))
         .tips(&["request_policy:all_nodes", "response_policy:agg_sum", "nondeterministic_output"])
         .summary("Return how many are kept."),
@@ -66,10 +66,5 @@ fn len(session: &mut Session, _: Request<'_>) -> Outcome {
 fn reset(session: &mut Session, _: Request<'_>) -> Outcome {
     session.stats().slow_log.clear();
     session.reply().ok();
-    Ok(())
-}
-
-fn help(session: &mut Session, _: Request<'_>) -> Outcome {
-    reply_help(session, "SLOWLOG", SUBCOMMANDS);
     Ok(())
 }

@@ -1,15 +1,15 @@
 //! CLIENT TRACKING and its kin: clients that keep what they have read, and are told when it changes.
 
 use corering_engine::runtime::LocalFuture;
+use corering_exec::errors::{CommandError, Outcome};
+use corering_resp::Request;
+use corering_types::args::integer;
 
-use crate::client::session::Session;
-use crate::client::tracking::Mode;
 use crate::command::admit::Way;
-use crate::command::args::integer;
 use crate::command::spec::{Flags, Group};
 use crate::command::table::Entry;
-use crate::resp::Request;
-use crate::step::errors::{CommandError, Outcome};
+use crate::connection::session::Session;
+use crate::connection::tracking::Mode;
 
 /// Before a command of a client that tracks: note what it is about to read.
 #[cold]

@@ -3,18 +3,19 @@
 //! Guards: the token is checked in the same step as the write, so that no stale holder's write gets in between. Between MULTI and
 //! EXEC they are those of the whole transaction.
 
+use corering_acl as acl;
+use corering_acl::Need;
 use corering_engine::Guard;
+use corering_exec::asker::Asker;
+use corering_exec::errors::CommandError;
+use corering_exec::work::{Kind, Wanted, Work};
+use corering_resp::Request;
 
 use super::locks::parse_token;
 use super::sessions::row;
-use crate::acl::{self, Need};
 use crate::command::spec::{Command, Flags, Handler};
 use crate::command::table;
 use crate::command::table::Entry;
-use crate::resp::Request;
-use crate::step::asker::Asker;
-use crate::step::errors::CommandError;
-use crate::step::work::{Kind, Wanted, Work};
 
 /// Guards before one command.
 const GUARDS_MAX: usize = 16;

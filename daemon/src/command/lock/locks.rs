@@ -7,21 +7,20 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corering_acl::{Need, Wanted, glob};
 use corering_engine::runtime::LocalFuture;
 use corering_engine::{
     Acquire, Client, Durability, Error, FencingToken, Grant, Hold, LockCursor, LockFilter, LockHandle, LockInfo, Mode,
     NameFilter, Pending, SessionId, SessionKey, Wait,
 };
+use corering_exec::errors::{CommandError, Outcome};
+use corering_resp::{Reply, Request, parse_i64};
+use corering_types::args::integer;
 
 use super::sessions;
 use super::sessions::{milliseconds, reading, writing};
-use crate::acl::{Need, Wanted};
-use crate::client::session::Session;
-use crate::command::args::integer;
 use crate::command::spec::{Command, Flags, Handler};
-use crate::glob;
-use crate::resp::{Reply, Request, parse_i64};
-use crate::step::errors::{CommandError, Outcome};
+use crate::connection::session::Session;
 
 const FAST: Flags = Flags::NOSCRIPT.or(Flags::FAST);
 /// How long a shard is given to make room for a question that must be asked.
@@ -313,7 +312,7 @@ fn list<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, O
 
 fn scan<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
     Box::pin(async move {
-        let cursor = crate::command::args::cursor(request.arg(1)).ok_or(CommandError::INVALID_CURSOR)?;
+        let cursor = corering_types::args::cursor(request.arg(1)).ok_or(CommandError::INVALID_CURSOR)?;
         let ListOptions { count, matches } = list_options(request, 2, SCAN_DEFAULT)?;
         let filter = LockFilter { matches, at_most: count.min(SCAN_MAX), shown_max: SCAN_SHOWN };
         let client = session.client().clone();

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use corering_engine::runtime::LocalFuture;
 use corering_engine::{Error, LockError, NewSession, SessionId, SessionInfo, SessionKey};
+use corering_exec::errors::{CommandError, Outcome};
+use corering_resp::{Reply, Request, parse_i64};
 
-use crate::client::session::Session;
 use crate::command::spec::{Categories, Command, Flags, Group, Handler};
-use crate::resp::{Reply, Request, parse_i64};
-use crate::step::errors::{CommandError, Outcome};
+use crate::connection::session::Session;
 
 const FAST: Flags = Flags::NOSCRIPT.or(Flags::FAST);
 const TTL_DEFAULT: Duration = Duration::from_secs(30);

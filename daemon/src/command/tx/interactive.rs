@@ -6,22 +6,22 @@
 use std::ops::Bound;
 use std::time::Duration;
 
+use corering_acl::{Need, Wanted};
 use corering_engine::runtime::LocalFuture;
 use corering_engine::{
     Error, Expiry, Fate, Guard, Isolation, Keyspace, Kind, Pending, Savepoint, ScanRange, TransactionId,
     TransactionOptions, Value,
 };
+use corering_exec::errors::{CommandError, Outcome};
+use corering_resp::{Reply, Request};
+use corering_types::args::{integer, string};
+use corering_types::string::options::StringOptions;
 
-use crate::acl::{Need, Wanted};
-use crate::client::session::Session;
-use crate::client::transactions::{Interactive, Standing};
-use crate::command::args::{integer, string};
 use crate::command::lock::locks::parse_token;
 use crate::command::lock::sessions::{hex, milliseconds};
 use crate::command::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
-use crate::command::string::options::StringOptions;
-use crate::resp::{Reply, Request};
-use crate::step::errors::{CommandError, Outcome};
+use crate::connection::session::Session;
+use crate::connection::transactions::{Interactive, Standing};
 
 /// A transaction that is open keeps old versions from being cleared away.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);

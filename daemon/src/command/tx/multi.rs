@@ -5,19 +5,19 @@
 
 use corering_engine::Keyspace;
 use corering_engine::runtime::LocalFuture;
+use corering_exec::attempt::{Attempt, Tried};
+use corering_exec::batch::{Batch, Part};
+use corering_exec::cell::Answer;
+use corering_exec::errors::{CommandError, Outcome};
+use corering_exec::watched::Watched;
+use corering_resp::Request;
 
-use crate::client::queue::Queue;
-use crate::client::session::Session;
 use crate::command::admit::{Way, admit};
 use crate::command::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
 use crate::command::table::{self, Entry};
 use crate::command::{run, script, turns};
-use crate::resp::Request;
-use crate::step::attempt::{Attempt, Tried};
-use crate::step::batch::{Batch, Part};
-use crate::step::cell::Answer;
-use crate::step::errors::{CommandError, Outcome};
-use crate::step::watched::Watched;
+use crate::connection::queue::Queue;
+use crate::connection::session::Session;
 
 const EARLY: Flags = Flags::NOSCRIPT.or(Flags::LOADING).or(Flags::STALE);
 const FAST: Flags = EARLY.or(Flags::FAST).or(Flags::ALLOW_BUSY);
@@ -70,7 +70,7 @@ fn watch<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
         if session.is_queueing() {
             return Err(CommandError::fixed("ERR WATCH inside MULTI is not allowed"));
         }
-        session.watch(request, crate::command::stream::identity::summary).await?;
+        session.watch(request, corering_types::stream::identity::summary).await?;
         session.reply().ok();
         Ok(())
     })

@@ -2,20 +2,21 @@
 //!
 //! Guards: what a watch brings comes behind the reply that began it, and before the reply to whatever is asked later about it.
 
-use crate::client::session::Session;
+use corering_acl as acl;
+use corering_acl::Need;
 use corering_engine::runtime::LocalFuture;
 use corering_engine::{CommitTs, Expiry, SessionKey, WatchKeys, WatchOptions};
+use corering_exec::asker::Asker;
+use corering_exec::cell::Answer;
+use corering_exec::errors::{CommandError, Outcome};
+use corering_exec::work::{Wanted, Work};
+use corering_resp::{Request, parse_i64};
 
-use crate::acl::{self, Need};
-use crate::client::watches::number as watch_number;
 use crate::command::lock::sessions;
 use crate::command::lock::sessions::milliseconds;
 use crate::command::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
-use crate::resp::{Request, parse_i64};
-use crate::step::asker::Asker;
-use crate::step::cell::Answer;
-use crate::step::errors::{CommandError, Outcome};
-use crate::step::work::{Wanted, Work};
+use crate::connection::session::Session;
+use crate::connection::watches::number as watch_number;
 
 /// Watches of one connection.
 const WATCHES_MAX: usize = 10_000;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use corering_daemon::resp::Value;
+use corering_resp::Value;
 
 use super::{Home, KEYS, compact, fill, flip, metric, value_of};
 use crate::backup::{done, refused, text};

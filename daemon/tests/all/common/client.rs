@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::time::Duration;
 
-use corering_daemon::resp::{ReplyReader, Value};
+use corering_resp::{ReplyReader, Value};
 
 /// A reply that takes longer has been lost.
 pub const PATIENCE: Duration = Duration::from_secs(120);

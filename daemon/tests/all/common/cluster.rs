@@ -4,7 +4,7 @@ use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::ExitStatus;
 
-use corering_daemon::resp::Value;
+use corering_resp::Value;
 
 use super::{Client, Server, corering, until};
 

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
-use corering_daemon::resp::Value;
+use corering_resp::Value;
 
 use super::Client;
 

@@ -3,7 +3,7 @@
 //! Values are often the command's own option words or forbidden names, and options repeat and change places. That is where two
 //! parsers disagree. No forbidden key may change, and no reply may show its content.
 
-use corering_daemon::resp::Value;
+use corering_resp::Value;
 
 use super::{log_in, start, text};
 use crate::common::Client;

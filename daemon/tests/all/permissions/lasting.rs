@@ -1,6 +1,6 @@
 //! Waits, watches, subscriptions, tracking and transactions last only as long as their permissions, and no shorter.
 
-use corering_daemon::resp::Value;
+use corering_resp::Value;
 
 use super::{NO_KEY, log_in, start, text};
 use crate::common::{Client, until};

@@ -1,0 +1,155 @@
+//! What a node requires of its clients, and how that compares with another node.
+//!
+//! Users and TLS are settings of each node, but clients are authenticated by the leader. So nodes exchange their
+//! [`Protection`], and a node relays no client to a leader that requires less than it does itself.
+
+use std::sync::{Arc, Weak};
+
+use aws_lc_rs::hmac;
+use corering_acl::Users;
+use corering_exec::config::{Settings, TlsMode};
+use corering_tls::Tls;
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+
+use super::identity::{Secret, hex};
+
+/// The settings, users and certificate of this process at one moment.
+#[derive(Clone)]
+pub struct Access {
+    pub settings: Arc<Settings>,
+    pub users: Arc<Users>,
+    pub tls: Option<Arc<Tls>>,
+}
+
+impl Access {
+    pub fn protection(&self) -> Protection {
+        Protection::of(&self.settings, &self.users)
+    }
+
+    /// Equal on nodes with the same users, passwords and TLS mode. Keyed, so that it is useless for guessing passwords.
+    pub fn digest(&self, secret: &Secret) -> String {
+        let mut digest = hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, secret));
+        for user in self.users.iter() {
+            digest.update(&user.describe());
+            digest.update(b"\n");
+        }
+        digest.update(&[self.settings.tls as u8, self.settings.tls_ca_cert_file.is_some().into()]);
+        hex(digest.sign().as_ref())
+    }
+}
+
+/// The service that clients connect to while this node leads.
+pub trait ClientService: Send + Sync {
+    fn access(&self) -> Access;
+    fn refuses_writes(&self) -> bool;
+}
+
+/// The current [`Access`]: that of the running service, where clients may change it, or else the last one known.
+pub struct LiveAccess {
+    last: Mutex<Access>,
+    service: Mutex<Option<Weak<dyn ClientService>>>,
+}
+
+impl LiveAccess {
+    pub fn new(access: Access) -> LiveAccess {
+        LiveAccess { last: Mutex::new(access), service: Mutex::default() }
+    }
+
+    pub fn get(&self) -> Access {
+        self.service().map_or_else(|| self.last.lock().clone(), |service| service.access())
+    }
+
+    pub fn service(&self) -> Option<Arc<dyn ClientService>> {
+        self.service.lock().as_ref()?.upgrade()
+    }
+
+    pub fn begin_service(&self, service: &Arc<impl ClientService + 'static>) {
+        *self.last.lock() = service.access();
+        *self.service.lock() = Some(Arc::downgrade(service) as Weak<dyn ClientService>);
+    }
+
+    /// Keeps what clients have changed for the time after the service.
+    pub fn remember(&self, service: &dyn ClientService) {
+        *self.last.lock() = service.access();
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Protection {
+    pub requires_password: bool,
+    /// A client without a password may not do everything.
+    pub limits_anonymous: bool,
+    pub requires_tls: bool,
+    pub requires_certificate: bool,
+    pub protected_mode: bool,
+}
+
+impl Protection {
+    pub fn of(settings: &Settings, users: &Users) -> Protection {
+        let (default, requires_tls) = (users.default_user(), settings.tls == TlsMode::Yes);
+        Protection {
+            requires_password: !default.is_open(),
+            limits_anonymous: !default.is_open() || !default.is_unbounded(),
+            requires_tls,
+            requires_certificate: requires_tls && settings.tls_ca_cert_file.is_some(),
+            protected_mode: settings.protected_mode,
+        }
+    }
+
+    /// What `required` demands of clients and this does not, as the predicate of a sentence about the node.
+    pub fn shortfall(self, required: Protection) -> Option<&'static str> {
+        if required.requires_password && !self.requires_password {
+            Some("requires no password")
+        } else if required.limits_anonymous && !self.limits_anonymous {
+            Some("gives all rights to clients without a password")
+        } else {
+            self.transport_shortfall(required)
+        }
+    }
+
+    /// As [`Protection::shortfall`], for TLS alone.
+    pub fn transport_shortfall(self, required: Protection) -> Option<&'static str> {
+        if required.requires_tls && !self.requires_tls {
+            Some("does not require TLS")
+        } else if required.requires_certificate && !self.requires_certificate {
+            Some("requires no client certificate")
+        } else {
+            None
+        }
+    }
+
+    fn is_anonymous(self) -> bool {
+        !self.requires_password && !self.requires_certificate
+    }
+
+    /// Protected mode is in force: clients of other hosts are denied.
+    pub fn is_local_only(self) -> bool {
+        self.is_anonymous() && self.protected_mode
+    }
+
+    /// Anybody on any host is let in.
+    pub fn is_public(self) -> bool {
+        self.is_anonymous() && !self.protected_mode
+    }
+
+    pub fn to_json(self) -> Value {
+        json!({
+            "password": self.requires_password,
+            "limits_anonymous": self.limits_anonymous,
+            "tls": self.requires_tls,
+            "certificate": self.requires_certificate,
+            "protected_mode": self.protected_mode,
+        })
+    }
+
+    pub fn from_json(value: &Value) -> Option<Protection> {
+        Some(Protection {
+            requires_password: value["password"].as_bool()?,
+            limits_anonymous: value["limits_anonymous"].as_bool()?,
+            requires_tls: value["tls"].as_bool()?,
+            requires_certificate: value["certificate"].as_bool()?,
+            protected_mode: value["protected_mode"].as_bool()?,
+        })
+    }
+}

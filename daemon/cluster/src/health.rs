@@ -1,0 +1,164 @@
+//! Health checks between all pairs of nodes. They need no leader.
+//!
+//! A check exchanges greetings (`book.rs`), the list of removals and the addresses of the other nodes. It tells a node
+//! that it was removed, and it finds out why a node cannot be reached.
+
+use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
+
+use corering_engine::raft::Group as _;
+use corering_engine::runtime::net::connect;
+use serde_json::{Value, json};
+
+use super::about::About;
+use super::access::Protection;
+use super::book::CONNECT_TIMEOUT;
+use super::door::{NO_MEMBER, set_patience};
+use super::members;
+use super::node::Node;
+use super::removals::{Removals, is_proved};
+use super::secure::Fingerprint;
+use super::words::{self, Refusal, is_unknown_request};
+
+fn message(node: &Node, to: &Fingerprint) -> Value {
+    let mut message = node.book.greeting(to);
+    message["want"] = "health".into();
+    message["removals"] = node.book.removals().to_json();
+    message["others"] = node.book.others().iter().map(|(_, about)| about.to_json()).collect();
+    message["refuses_writes"] = node.book.access.service().is_some_and(|service| service.refuses_writes()).into();
+    message
+}
+
+fn note_message(node: &Node, from: &Fingerprint, message: &Value) {
+    let book = &node.book;
+    book.note_greeting(from, message);
+    book.update_peer(from, |peer| peer.refuses_writes = message["refuses_writes"] == true);
+    let seen = message["others"].as_array().into_iter().flatten().filter_map(About::from_json);
+    let known = book.others();
+    for seen in seen.filter(|seen| known.iter().any(|(_, it)| it.key == seen.key && it.nodes != seen.nodes)) {
+        book.update_peer(&seen.key, |peer| peer.hint = Some(seen.nodes.clone()));
+    }
+    let removals = Removals::from_json(&message["removals"]);
+    if let Err(failure) = book.update_identity(|identity| identity.removals.merge(removals)) {
+        tracing::warn!("cannot save the list of removed nodes: {failure}");
+    }
+}
+
+/// The reply to a check by the node with this key.
+pub(super) fn answer(node: &Node, key: &Fingerprint, request: &Value) -> Value {
+    if was_removed(node, key, request) {
+        return json!({ "removed": true });
+    }
+    if !node.book.trusts(key, request) {
+        return Refusal::Wait(NO_MEMBER.to_owned()).to_json();
+    }
+    note_message(node, key, request);
+    // The request may have brought the news.
+    if node.book.removals().contains(key) { json!({ "removed": true }) } else { message(node, key) }
+}
+
+/// A leader of an older release records no removal. So a confirmed leader also judges by its member list.
+fn was_removed(node: &Node, key: &Fingerprint, request: &Value) -> bool {
+    let book = &node.book;
+    book.removals().contains(key)
+        || book.with_key(key).is_none()
+            && is_proved(&request["proofs"], &book.first_secret, [key, &book.secure.fingerprint])
+            && members::await_committed(&*node.group).is_ok_and(|status| !members::has_key(&status, key))
+}
+
+/// Checks one node and records the result.
+pub(super) fn check(node: &Node, other: &About) {
+    let mut checked = exchange(node, &other.nodes, &other.key);
+    if checked.is_err()
+        && let Some(hint) = node.book.peer(&other.key).hint.filter(|hint| *hint != other.nodes)
+    {
+        checked = exchange(node, &hint, &other.key).or(checked);
+    }
+    node.book.update_peer(&other.key, |peer| peer.unreachable = checked.err().map(|error| cause(&error)));
+    if needs_probe(node, &other.key) {
+        let term = node.group.status().term;
+        if let Some(protection) = probe_client_port(&other.clients) {
+            node.book
+                .update_peer(&other.key, |peer| (peer.protection, peer.probed_in) = (Some(protection), Some(term)));
+        }
+    }
+}
+
+/// Checks all other nodes at once, and waits for the results.
+pub(super) fn check_all(node: &Node) {
+    std::thread::scope(|scope| {
+        for (_, other) in node.book.others() {
+            // The periodic check makes up for a thread that cannot be started.
+            let _ = std::thread::Builder::new().spawn_scoped(scope, move || check(node, &other));
+        }
+    });
+}
+
+fn exchange(node: &Node, address: &str, key: &Fingerprint) -> io::Result<()> {
+    let mut stream = node.book.open(address, key, CONNECT_TIMEOUT)?;
+    let request = message(node, key);
+    // It may have been removed during the handshake, and must not get the new secret.
+    if node.book.removals().contains(key) {
+        return Ok(());
+    }
+    match words::ask(&mut stream, &request) {
+        Ok(reply) if reply["removed"] == true => node.stop_as_removed(),
+        Ok(reply) => note_message(node, key, &reply),
+        Err(error) if is_unknown_request(&error) => node.book.update_peer(key, |peer| peer.is_legacy = true),
+        Err(error) => return Err(error),
+    }
+    Ok(())
+}
+
+fn cause(error: &io::Error) -> String {
+    match error.kind() {
+        // A socket's timeout, as opposed to the other node's reply.
+        ErrorKind::WouldBlock if error.raw_os_error().is_some() => {
+            format!("it accepts connections, but does not reply within {CONNECT_TIMEOUT:?}")
+        }
+        ErrorKind::WouldBlock => format!("it replies: {error}"),
+        ErrorKind::InvalidData => format!("another program or node is at its address ({error})"),
+        _ => error.to_string(),
+    }
+}
+
+/// Finds out which member is at `address`. With it, nodes that have all moved find each other again.
+pub(super) fn check_seed(node: &Node, address: &str) {
+    let meet = || {
+        let stream = connect(address, CONNECT_TIMEOUT)?;
+        set_patience(&stream, Some(CONNECT_TIMEOUT))?;
+        node.book.secure.meet(stream)
+    };
+    if let Ok((_, key)) = meet()
+        && node.book.with_key(&key).is_some()
+    {
+        node.book.update_peer(&key, |peer| peer.hint = Some(address.to_owned()));
+    }
+}
+
+/// Whether this key is that of a legacy leader whose protection matters here and is not known for this term.
+pub(super) fn needs_probe(node: &Node, key: &Fingerprint) -> bool {
+    let (peer, status) = (node.book.peer(key), node.group.status());
+    peer.is_legacy
+        && peer.probed_in != Some(status.term)
+        && members::leader(&status).and_then(About::of).is_some_and(|leader| leader.key == *key)
+        && Protection::default().shortfall(node.book.access.get().protection()).is_some()
+}
+
+/// What a legacy leader requires, judged by its reply to a plain `PING`. What that cannot show is assumed to be there.
+fn probe_client_port(address: &str) -> Option<Protection> {
+    let mut stream = connect(address, CONNECT_TIMEOUT).ok()?;
+    set_patience(&stream, Some(CONNECT_TIMEOUT)).ok()?;
+    stream.write_all(b"*1\r\n$4\r\nPING\r\n").ok()?;
+    let mut reply = String::new();
+    BufReader::new(stream.take(1024)).read_line(&mut reply).ok()?;
+    let requires_tls = reply.starts_with("-ERR this server wants TLS");
+    let requires_password = requires_tls || reply.starts_with("-NOAUTH");
+    let is_open = ["+PONG", "-NOPERM", "-DENIED"].iter().any(|start| reply.starts_with(start));
+    (requires_password || is_open).then_some(Protection {
+        requires_password,
+        limits_anonymous: true,
+        requires_tls,
+        requires_certificate: requires_tls,
+        protected_mode: true,
+    })
+}

@@ -1,0 +1,154 @@
+//! What a node keeps of itself, in the file `node` of its directory: the key by which others know it, and the secret of its cluster.
+//!
+//! Guards: the file is readable for its owner alone, and is there whole or not at all. A node has the same key for ever.
+
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+
+use aws_lc_rs::rand::{self, SystemRandom};
+use aws_lc_rs::signature::Ed25519KeyPair;
+use corering_engine::layout::NODE_FILE;
+use corering_exec::exit;
+use corering_exec::exit::Failure;
+use serde_json::{Value, json};
+
+use super::about::About;
+use super::removals::Removals;
+use super::secure::Secure;
+
+pub type Secret = [u8; 32];
+
+#[derive(Clone, PartialEq, Eq)]
+pub struct Identity {
+    /// The private key, as PKCS #8.
+    pub key: Vec<u8>,
+    /// All nodes of the cluster have it. It makes invitations until the first removal.
+    pub secret: Secret,
+    /// Nodes that can fill this one's copy. There are some once it was invited.
+    pub peers: Vec<About>,
+    /// The copy that is there is of no use any more.
+    pub is_left_behind: bool,
+    pub removals: Removals,
+    /// This node was told that it is no member any more.
+    pub is_removed: bool,
+}
+
+pub fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+pub fn unhex(text: &str) -> Option<Vec<u8>> {
+    let digit = |digit: &u8| char::from(*digit).to_digit(16);
+    let pairs = text.as_bytes().chunks(2);
+    pairs.map(|pair| if let [a, b] = pair { Some((digit(a)? << 4 | digit(b)?) as u8) } else { None }).collect()
+}
+
+pub fn random<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
+    rand::fill(&mut bytes).expect("the kernel's random source cannot fail once the machine has started");
+    bytes
+}
+
+/// A private key, as PKCS #8.
+pub fn new_key() -> io::Result<Vec<u8>> {
+    let key = Ed25519KeyPair::generate_pkcs8(&SystemRandom::new());
+    key.map(|key| key.as_ref().to_vec()).map_err(|_| io::Error::other("no key can be made"))
+}
+
+impl Identity {
+    /// The identity of a directory; a new one, which is saved, if it has none.
+    pub fn of(dir: &Path) -> Result<Identity, Failure> {
+        let path = dir.join(NODE_FILE);
+        let failed = |error: io::Error| Failure::new(exit::DISK, format!("{}: {error}", path.display()));
+        match std::fs::read(&path) {
+            Ok(bytes) => Identity::parse(&bytes)
+                .ok_or_else(|| Failure::new(exit::DAMAGED, format!("{} holds no key of a node", path.display()))),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let key = new_key().map_err(failed)?;
+                let identity = Identity {
+                    key,
+                    secret: random(),
+                    peers: Vec::new(),
+                    is_left_behind: false,
+                    removals: Removals::default(),
+                    is_removed: false,
+                };
+                identity.save(dir)?;
+                Ok(identity)
+            }
+            Err(error) => Err(failed(error)),
+        }
+    }
+
+    /// What the node shows others, and knows them by.
+    pub fn secure(&self) -> Result<Secure, Failure> {
+        Secure::new(&self.key).map_err(|error| Failure::new(exit::DAMAGED, format!("the node's key: {error}")))
+    }
+
+    fn parse(bytes: &[u8]) -> Option<Identity> {
+        let value: Value = serde_json::from_slice(bytes).ok()?;
+        let field = |name: &str| unhex(value.get(name)?.as_str()?);
+        let peers = value.get("peers")?.as_array()?.iter().map(About::from_json).collect::<Option<_>>()?;
+        let is_left_behind = value.get("is_left_behind")?.as_bool()?;
+        let (removals, is_removed) = (Removals::from_json(&value["removals"]), value["is_removed"] == true);
+        Some(Identity {
+            key: field("key")?,
+            secret: field("secret")?.try_into().ok()?,
+            peers,
+            is_left_behind,
+            removals,
+            is_removed,
+        })
+    }
+
+    pub fn save(&self, dir: &Path) -> Result<(), Failure> {
+        let (path, new) = (dir.join(NODE_FILE), dir.join(format!("{NODE_FILE}.new")));
+        let peers: Vec<Value> = self.peers.iter().map(About::to_json).collect();
+        let text = json!({
+            "key": hex(&self.key),
+            "secret": hex(&self.secret),
+            "peers": peers,
+            "is_left_behind": self.is_left_behind,
+            "removals": self.removals.to_json(),
+            "is_removed": self.is_removed,
+        })
+        .to_string();
+        let write = || {
+            std::fs::create_dir_all(dir)?;
+            let mut options = std::fs::OpenOptions::new();
+            let mut file = options.create(true).truncate(true).write(true).mode(0o600).open(&new)?;
+            file.write_all(text.as_bytes())?;
+            file.sync_all()?;
+            std::fs::rename(&new, &path)?;
+            std::fs::File::open(dir)?.sync_all()
+        };
+        write().map_err(|error| Failure::new(exit::DISK, format!("{}: {error}", path.display())))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    #[test]
+    fn a_node_has_one_key_for_ever_and_keeps_it_to_itself() {
+        let dir = tempfile::tempdir().unwrap();
+        let made = Identity::of(dir.path()).unwrap();
+        let found = Identity::of(dir.path()).unwrap();
+        assert_eq!((made.key, made.secret), (found.key, found.secret));
+        let path = dir.path().join(NODE_FILE);
+        assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        std::fs::write(&path, "{}").unwrap();
+        assert_eq!(Identity::of(dir.path()).err().map(|failure| failure.status), Some(exit::DAMAGED));
+    }
+
+    #[test]
+    fn bytes_as_text() {
+        assert_eq!(hex(&[0, 0xa7, 255]), "00a7ff");
+        assert_eq!(unhex("00a7FF"), Some(vec![0, 0xa7, 255]));
+        assert_eq!([unhex("0"), unhex("0g"), unhex("é")], [None, None, None]);
+    }
+}

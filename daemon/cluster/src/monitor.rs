@@ -1,0 +1,199 @@
+//! Runs the health checks, and logs each problem of the cluster when it begins and when it ends.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use corering_engine::raft::{Group as _, Status, Term};
+use corering_engine::runtime::peers::NodeId;
+use corering_exec::exit;
+use corering_exec::exit::Failure;
+
+use super::about::About;
+use super::node::Node;
+use super::secure::Fingerprint;
+use super::{health, members};
+
+const TICK: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The log suppresses a warning that differs only in its numbers from one of the last ten seconds.
+const WARNING_GAP: Duration = Duration::from_secs(11);
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Kind {
+    Unreachable,
+    Silent,
+    /// It requires less of clients than this node, or more.
+    Protection,
+    OtherUsers,
+}
+
+/// What is wrong with other nodes, as this one sees it.
+pub fn problems(node: &Node, status: &Status) -> BTreeMap<(NodeId, Kind), String> {
+    let (mut problems, own) = (BTreeMap::new(), node.book.access.get().protection());
+    let own_name = members::own(status).map_or_else(|| "this node".to_owned(), |own| format!("node {}", own.node));
+    for (number, about) in node.book.others() {
+        let Some(number) = number else { continue };
+        let (peer, name) = (node.book.peer(&about.key), format!("node {number} at {}", about.nodes));
+        let mut copies = status.members.iter().filter(|member| member.node == number);
+        if let Some(cause) = &peer.unreachable {
+            problems.insert((number, Kind::Unreachable), format!("{name} is unreachable: {cause}"));
+        } else if copies.all(|member| members::is_silent(status, member)) {
+            problems.insert((number, Kind::Silent), format!("{name} does not acknowledge heartbeats"));
+        }
+        let weaker = peer.protection.and_then(|theirs| theirs.shortfall(own));
+        let stronger = peer.protection.filter(|_| !peer.is_legacy).and_then(|theirs| own.shortfall(theirs));
+        let other_name = format!("node {number}");
+        let unequal = weaker.map(|what| (&other_name, what, &own_name));
+        if let Some((weak, what, strong)) = unequal.or(stronger.map(|what| (&own_name, what, &other_name))) {
+            let text = format!("{weak} {what}, unlike {strong}: while {weak} leads, {strong} refuses its clients");
+            problems.insert((number, Kind::Protection), text);
+        } else if peer.has_other_users {
+            let text = format!("{other_name} has other users, passwords or TLS settings than {own_name}");
+            problems.insert((number, Kind::OtherUsers), text);
+        }
+    }
+    problems
+}
+
+struct Monitor {
+    node: Arc<Node>,
+    /// The address in the setting `join`.
+    seed: Option<String>,
+    /// The latest check of each node, and under `None` that of the seed.
+    checks: HashMap<Option<Fingerprint>, (Instant, JoinHandle<()>)>,
+    problems: BTreeMap<(NodeId, Kind), Instant>,
+    last_warning: Option<Instant>,
+    leader: Option<(NodeId, Term)>,
+    /// Since when there is no leader, and whether that was logged.
+    leaderless: Option<(Instant, bool)>,
+    members: BTreeMap<NodeId, String>,
+}
+
+/// Monitors the cluster as long as the process lives.
+pub fn start(node: &Arc<Node>, seed: Option<String>) -> Result<(), Failure> {
+    let mut monitor = Monitor {
+        node: Arc::clone(node),
+        seed,
+        checks: HashMap::new(),
+        problems: BTreeMap::new(),
+        last_warning: None,
+        leader: None,
+        leaderless: None,
+        members: roles(&node.group.status()),
+    };
+    let run = move || {
+        loop {
+            let status = monitor.node.group.status();
+            monitor.start_checks(&status);
+            monitor.log_members(&status);
+            monitor.log_problems(&status);
+            monitor.log_leader(&status);
+            thread::sleep(TICK);
+        }
+    };
+    let started = thread::Builder::new().name("corering-watch".to_owned()).spawn(run);
+    started.map(drop).map_err(|error| Failure::new(exit::UNSUPPORTED, format!("no thread for health checks: {error}")))
+}
+
+fn roles(status: &Status) -> BTreeMap<NodeId, String> {
+    let mut members: Vec<_> = status.members.iter().collect();
+    // A node that is refilled is listed twice for a moment. Its voter counts.
+    members.sort_by_key(|member| member.votes);
+    let role = |votes| if votes { "a voter" } else { "a member without a vote" };
+    let described = members.into_iter().filter_map(|it| Some((it.node, About::of(it)?.clients, role(it.votes))));
+    described.map(|(node, address, role)| (node, format!("{role} at {address}"))).collect()
+}
+
+impl Monitor {
+    fn start_checks(&mut self, status: &Status) {
+        let others = self.node.book.others();
+        self.checks.retain(|key, _| key.is_none_or(|key| others.iter().any(|(_, other)| other.key == key)));
+        for (_, other) in others {
+            let interval = if health::needs_probe(&self.node, &other.key) { TICK } else { CHECK_INTERVAL };
+            self.start_check(Some(other.key), interval, move |node| health::check(node, &other));
+        }
+        if let Some(seed) = self.seed.clone().filter(|_| status.leader.is_none()) {
+            self.start_check(None, CHECK_INTERVAL, move |node| health::check_seed(node, &seed));
+        }
+    }
+
+    /// Each check has a thread, so that a silent node delays no other.
+    fn start_check(&mut self, of: Option<Fingerprint>, interval: Duration, check: impl FnOnce(&Node) + Send + 'static) {
+        if self.checks.get(&of).is_some_and(|(began, thread)| began.elapsed() < interval || !thread.is_finished()) {
+            return;
+        }
+        let node = Arc::clone(&self.node);
+        match thread::Builder::new().name("corering-check".to_owned()).spawn(move || check(&node)) {
+            Ok(thread) => drop(self.checks.insert(of, (Instant::now(), thread))),
+            Err(error) => tracing::warn!(%error, "no thread for a health check"),
+        }
+    }
+
+    fn log_members(&mut self, status: &Status) {
+        let now = roles(status);
+        for (node, role) in now.iter().filter(|(node, role)| self.members.get(node) != Some(role)) {
+            tracing::info!("node {node} is now {role}");
+        }
+        for node in self.members.keys().filter(|node| !now.contains_key(node)) {
+            tracing::info!("node {node} was removed from the cluster");
+        }
+        self.members = now;
+    }
+
+    fn log_problems(&mut self, status: &Status) {
+        let now = problems(&self.node, status);
+        self.problems.retain(|problem @ (node, kind), began| {
+            let (is_over, seconds) = (!now.contains_key(problem), began.elapsed().as_secs());
+            let is_superseded = match kind {
+                Kind::Unreachable => false,
+                Kind::Silent => now.contains_key(&(*node, Kind::Unreachable)) || status.leader != Some(status.id),
+                Kind::Protection => now.contains_key(&(*node, Kind::OtherUsers)),
+                Kind::OtherUsers => now.contains_key(&(*node, Kind::Protection)),
+            };
+            if is_over && !is_superseded && self.members.contains_key(node) {
+                let end = match kind {
+                    Kind::Unreachable => "is reachable again",
+                    Kind::Silent => "acknowledges heartbeats again",
+                    Kind::Protection | Kind::OtherUsers => "has this node's users and TLS settings again",
+                };
+                tracing::info!("node {node} {end}, after {seconds} s");
+            }
+            !is_over
+        });
+        for (problem, text) in now {
+            if self.problems.contains_key(&problem) {
+                continue;
+            }
+            self.problems.insert(problem, Instant::now());
+            if self.last_warning.is_some_and(|last| last.elapsed() < WARNING_GAP) {
+                tracing::info!("{text}");
+            } else {
+                self.last_warning = Some(Instant::now());
+                tracing::warn!("{text}");
+            }
+        }
+    }
+
+    fn log_leader(&mut self, status: &Status) {
+        if status.leader.is_none() {
+            let (since, is_logged) = self.leaderless.get_or_insert((Instant::now(), false));
+            // An ordinary election is over by then.
+            if since.elapsed() > (2 * self.node.failover).max(2 * CHECK_INTERVAL) && !std::mem::replace(is_logged, true)
+            {
+                let causes: String = problems(&self.node, status).values().map(|text| format!("; {text}")).collect();
+                tracing::warn!("the cluster has no leader: {}{causes}", members::quorum(status));
+            }
+            return;
+        }
+        if let Some((since, true)) = self.leaderless.take() {
+            tracing::info!("the cluster has a leader again, after {} s", since.elapsed().as_secs());
+        }
+        if let Some(leader) = members::leader(status).map(|leader| (leader.node, status.term))
+            && self.leader.replace(leader) != Some(leader)
+        {
+            tracing::info!("node {} is the leader in term {}", leader.0, leader.1);
+        }
+    }
+}

@@ -1,0 +1,429 @@
+//! Puts the layers together: file, then environment, then flags, each over the one before.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use toml::de::{DeTable, DeValue};
+
+use super::settings::Settings;
+use super::table::{self, Change, SETTINGS, Setting, find};
+use super::{file_errors, redis};
+
+/// Environment variables of settings begin so.
+const PREFIX: &str = "CORERING_";
+/// Names the file, as `--config` does.
+const CONFIG_VARIABLE: &str = "CORERING_CONFIG";
+/// The tests' own switches, no settings.
+const TEST_PREFIX: &str = "CORERING_TEST_";
+
+/// Where a value was found.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Source {
+    File(PathBuf),
+    Environment,
+    Flag,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ConfigError {
+    CannotRead {
+        path: PathBuf,
+        why: String,
+    },
+    NotToml {
+        path: PathBuf,
+        why: String,
+    },
+    Unknown {
+        name: String,
+        source: Source,
+        meant: Option<&'static str>,
+    },
+    /// A setting of Redis's, and what to do instead.
+    OfRedis {
+        name: String,
+        source: Source,
+        hint: &'static str,
+    },
+    /// One setting by two spellings of its name.
+    Twice {
+        first: String,
+        second: String,
+        source: Source,
+    },
+    Bad {
+        name: String,
+        source: Source,
+        value: String,
+        why: String,
+    },
+}
+
+impl fmt::Display for ConfigError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let named = |name: &str, source: &Source| match source {
+            Source::File(path) => format!("{}: `{name}`", path.display()),
+            Source::Environment => format!("the environment variable {name}"),
+            Source::Flag => format!("--{name}"),
+        };
+        match self {
+            ConfigError::CannotRead { path, why } => write!(f, "cannot read {}: {why}", path.display()),
+            ConfigError::NotToml { path, why } => write!(f, "{}: {why}", path.display()),
+            ConfigError::Unknown { name, source, meant } => {
+                write!(f, "{} is no setting", named(name, source))?;
+                match meant {
+                    Some(meant) => write!(f, "; did you mean `{meant}`?"),
+                    None => Ok(()),
+                }
+            }
+            ConfigError::OfRedis { name, source, hint } => write!(f, "{} is no setting: {hint}", named(name, source)),
+            ConfigError::Twice { first, second, source } => {
+                write!(f, "{} is the same setting as `{first}`: give one of them", named(second, source))
+            }
+            ConfigError::Bad { name, source, value, why } => {
+                write!(f, "{} = {value:?}: {why}", named(name, source))
+            }
+        }
+    }
+}
+
+impl std::error::Error for ConfigError {}
+
+/// Values by the setting's name, as one layer gives them.
+type Layer = Vec<(&'static Setting, String, Vec<String>)>;
+
+/// Settings, and what whoever gave them should know.
+#[derive(Debug)]
+pub struct Loaded {
+    pub settings: Settings,
+    pub warnings: Vec<String>,
+}
+
+/// The settings out of the defaults, the file (named by `file` or the environment), `environment` and `flags`.
+pub fn load(
+    file: Option<&Path>,
+    environment: impl IntoIterator<Item = (String, String)>,
+    flags: Vec<(&'static Setting, Vec<String>)>,
+) -> Result<Loaded, ConfigError> {
+    let mut variables: BTreeMap<String, String> =
+        environment.into_iter().filter(|(name, _)| name.starts_with(PREFIX)).collect();
+    let file = file.map(Path::to_path_buf).or_else(|| variables.get(CONFIG_VARIABLE).map(PathBuf::from));
+    variables.remove(CONFIG_VARIABLE);
+    let mut settings = Settings::default();
+    if let Some(path) = file {
+        apply(&mut settings, file_layer(&path)?, &Source::File(path))?;
+    }
+    let (mut layer, mut warnings) = environment_layer(variables);
+    // What a flag says need not make sense in the environment, which others fill, too.
+    layer.retain(|(setting, ..)| flags.iter().all(|(flag, _)| flag.name != setting.name));
+    no_setting_twice(&layer, &Source::Environment)?;
+    apply(&mut settings, layer, &Source::Environment)?;
+    let flags = flags.into_iter().map(|(setting, values)| (setting, setting.name.to_owned(), values)).collect();
+    apply(&mut settings, flags, &Source::Flag)?;
+    if settings.maxmemory_policy != "noeviction" {
+        warnings.push(format!("`maxmemory-policy` has no effect: {}", super::NO_EVICTION));
+    }
+    Ok(Loaded { settings, warnings })
+}
+
+fn no_setting_twice(layer: &Layer, source: &Source) -> Result<(), ConfigError> {
+    for (at, (setting, name, _)) in layer.iter().enumerate() {
+        if let Some((_, first, _)) = layer[..at].iter().find(|(other, ..)| other.name == setting.name) {
+            return Err(ConfigError::Twice { first: first.clone(), second: name.clone(), source: source.clone() });
+        }
+    }
+    Ok(())
+}
+
+fn apply(settings: &mut Settings, layer: Layer, source: &Source) -> Result<(), ConfigError> {
+    for (setting, name, values) in layer {
+        table::clear(setting, settings);
+        for value in values {
+            (setting.set)(settings, &value).map_err(|why| ConfigError::Bad {
+                name: name.clone(),
+                source: source.clone(),
+                // A password does not belong in a message.
+                value: if file_errors::is_secret(setting.name) { "…".to_owned() } else { value },
+                why: why.0,
+            })?;
+        }
+    }
+    Ok(())
+}
+
+fn file_layer(path: &Path) -> Result<Layer, ConfigError> {
+    let bytes = std::fs::read(path)
+        .map_err(|why| ConfigError::CannotRead { path: path.to_path_buf(), why: why.to_string() })?;
+    let source = Source::File(path.to_path_buf());
+    let not_toml = |why| ConfigError::NotToml { path: path.to_path_buf(), why };
+    // Syntax first: it tells more about a redis.conf than its encoding does.
+    let text = String::from_utf8_lossy(&bytes);
+    let table = DeTable::parse(&text).map_err(|why| {
+        not_toml(file_errors::syntax_error(&text, why.span().map_or(0, |span| span.start), why.message()))
+    })?;
+    if let Err(why) = std::str::from_utf8(&bytes) {
+        return Err(not_toml(file_errors::encoding_error(&bytes[..why.valid_up_to()])));
+    }
+    let mut layer = Vec::new();
+    for (name, value) in table.get_ref() {
+        let name = name.get_ref().to_string();
+        let setting = settable(&name, &source)?;
+        let values = texts(value.get_ref(), setting).ok_or_else(|| ConfigError::Bad {
+            name: name.clone(),
+            source: source.clone(),
+            value: kind(value.get_ref()).to_owned(),
+            why: "a setting is a text, a number, true or false; only `bind` and `user` may be lists of them".to_owned(),
+        })?;
+        layer.push((setting, name, values));
+    }
+    no_setting_twice(&layer, &source)?;
+    Ok(layer)
+}
+
+fn kind(value: &DeValue<'_>) -> &'static str {
+    match value {
+        DeValue::Array(_) => "a list",
+        DeValue::Table(_) => "a table",
+        DeValue::Datetime(_) => "a date",
+        _ => "a value",
+    }
+}
+
+/// The value's texts, as they would stand in a flag.
+fn texts(value: &DeValue<'_>, setting: &Setting) -> Option<Vec<String>> {
+    match value {
+        DeValue::String(text) => Some(vec![text.to_string()]),
+        // Permissions are written as in a shell: 0o700 and 700 are the same.
+        DeValue::Integer(n) if n.radix() == 10 || n.radix() == 8 && setting.value_name == "OCTAL" => {
+            Some(vec![n.as_str().to_owned()])
+        }
+        DeValue::Integer(n) => Some(vec![i128::from_str_radix(n.as_str(), n.radix()).ok()?.to_string()]),
+        DeValue::Float(number) => Some(vec![number.as_str().to_owned()]),
+        DeValue::Boolean(b) => Some(vec![b.to_string()]),
+        DeValue::Array(items) if setting.list => {
+            let is_list = |item: &DeValue<'_>| matches!(item, DeValue::Array(_));
+            let texts: Option<Vec<Vec<String>>> =
+                items.iter().map(|item| texts(item.get_ref(), setting).filter(|_| !is_list(item.get_ref()))).collect();
+            Some(texts?.concat())
+        }
+        _ => None,
+    }
+}
+
+/// The variables that are settings, and warnings of those that look as if they should be.
+fn environment_layer(variables: BTreeMap<String, String>) -> (Layer, Vec<String>) {
+    let (mut layer, mut warnings) = (Vec::new(), Vec::new());
+    for (variable, value) in variables {
+        if variable.starts_with(TEST_PREFIX) || tells_of_a_service(&variable, &value) {
+            continue;
+        }
+        match settable(variable.strip_prefix(PREFIX).unwrap_or_default(), &Source::Environment) {
+            Ok(setting) => layer.push((setting, variable, vec![value])),
+            Err(ConfigError::Unknown { source, meant, .. }) => {
+                warnings.push(ConfigError::Unknown { name: variable, source, meant }.to_string());
+            }
+            Err(ConfigError::OfRedis { source, hint, .. }) => {
+                warnings.push(ConfigError::OfRedis { name: variable, source, hint }.to_string());
+            }
+            Err(other) => warnings.push(other.to_string()),
+        }
+    }
+    (layer, warnings)
+}
+
+/// Kubernetes and Docker's links tell each container of the services beside it, and one of these may be called `corering`:
+/// `CORERING_SERVICE_HOST=10.0.0.11`, `CORERING_PORT=tcp://10.0.0.11:6380`, `CORERING_PORT_6380_TCP_ADDR=10.0.0.11`, `CORERING_NAME=/web/corering`.
+fn tells_of_a_service(variable: &str, value: &str) -> bool {
+    let is_address = ["tcp://", "udp://", "sctp://"].iter().any(|scheme| value.starts_with(scheme));
+    let of_a_port = || {
+        let (_, port) = variable.split_once("_PORT_")?;
+        let (number, protocol) = port.split_once('_')?;
+        let protocol = protocol.split('_').next()?;
+        Some(number.parse::<u16>().is_ok() && matches!(protocol, "TCP" | "UDP" | "SCTP"))
+    };
+    variable.ends_with("_PORT") && is_address
+        || variable.ends_with("_SERVICE_HOST")
+        || variable.contains("_SERVICE_PORT")
+        || variable.ends_with("_NAME") && value.starts_with('/')
+        || variable.contains("_ENV_")
+        || of_a_port().unwrap_or(false)
+}
+
+fn settable(name: &str, source: &Source) -> Result<&'static Setting, ConfigError> {
+    match find(name) {
+        Some(setting) if matches!(setting.change, Change::AtStart | Change::AtRuntime) => Ok(setting),
+        _ => Err(match redis::hint(name) {
+            Some(hint) => ConfigError::OfRedis { name: name.to_owned(), source: source.clone(), hint },
+            None => ConfigError::Unknown { name: name.to_owned(), source: source.clone(), meant: closest(name) },
+        }),
+    }
+}
+
+/// The setting whose name looks most like `name`, if one does.
+fn closest(name: &str) -> Option<&'static str> {
+    let name = name.to_ascii_lowercase().replace('_', "-");
+    SETTINGS
+        .iter()
+        .filter(|setting| matches!(setting.change, Change::AtStart | Change::AtRuntime))
+        .map(|setting| (strsim::jaro_winkler(&name, setting.name), setting.name))
+        .filter(|(likeness, _)| *likeness > 0.8)
+        .max_by(|a, b| a.0.total_cmp(&b.0))
+        .map(|(_, name)| name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn environment(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
+        pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+    }
+
+    fn file(text: &str) -> tempfile::NamedTempFile {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), text).unwrap();
+        file
+    }
+
+    /// Without warnings.
+    fn load(
+        file: Option<&Path>,
+        environment: Vec<(String, String)>,
+        flags: Vec<(&'static Setting, Vec<String>)>,
+    ) -> Result<Settings, ConfigError> {
+        super::load(file, environment, flags).map(|loaded| {
+            assert_eq!(loaded.warnings, Vec::<String>::new());
+            loaded.settings
+        })
+    }
+
+    fn flag(name: &str, values: &[&str]) -> (&'static Setting, Vec<String>) {
+        (find(name).unwrap(), values.iter().map(|value| (*value).to_owned()).collect())
+    }
+
+    #[test]
+    fn flags_win_over_environment_over_file_over_defaults() {
+        let file = file("port = 1\nmaxclients = 1\ntimeout = 1\nbind = ['::1', '10.0.0.1']\n");
+        let settings = load(
+            Some(file.path()),
+            environment(&[("CORERING_MAXCLIENTS", "2"), ("CORERING_TIMEOUT", "2"), ("HOME", "/")]),
+            vec![flag("timeout", &["3"])],
+        )
+        .unwrap();
+        assert_eq!((settings.port, settings.maxclients, settings.timeout), (1, 2, 3));
+        assert_eq!(settings.bind, ["::1", "10.0.0.1"]);
+        assert_eq!(settings.tcp_keepalive, Settings::default().tcp_keepalive);
+    }
+
+    #[test]
+    fn a_layer_replaces_the_list_of_addresses() {
+        let settings =
+            load(None, environment(&[("CORERING_BIND", "1.1.1.1,2.2.2.2")]), vec![flag("bind", &["::", "0.0.0.0"])]);
+        assert_eq!(settings.unwrap().bind, ["::", "0.0.0.0"]);
+        let settings = load(None, environment(&[("CORERING_BIND", "1.1.1.1,2.2.2.2")]), vec![]).unwrap();
+        assert_eq!(settings.bind, ["1.1.1.1", "2.2.2.2"]);
+    }
+
+    #[test]
+    fn the_environment_names_the_file() {
+        let file = file("port = 77");
+        let path = file.path().display().to_string();
+        assert_eq!(load(None, environment(&[("CORERING_CONFIG", &path)]), vec![]).unwrap().port, 77);
+    }
+
+    #[test]
+    fn unknown_names_are_errors_that_say_the_name() {
+        let path = file("prot = 1");
+        let text = load(Some(path.path()), vec![], vec![]).unwrap_err().to_string();
+        assert!(text.contains("`prot`") && text.contains("did you mean `port`?"), "{text}");
+        // Others put names there, too.
+        let warnings = super::load(None, environment(&[("CORERING_SHARD", "1")]), vec![]).unwrap().warnings;
+        assert!(warnings[0].contains("CORERING_SHARD") && warnings[0].contains("`shards`"), "{warnings:?}");
+        assert!(load(None, environment(&[("CORERING_TEST_X", "1")]), vec![]).is_ok());
+    }
+
+    #[test]
+    fn bad_values_say_where_and_why() {
+        let path = file("port = 'abc'");
+        let text = load(Some(path.path()), vec![], vec![]).unwrap_err().to_string();
+        assert!(text.contains("`port` = \"abc\": argument couldn't be parsed into an integer"), "{text}");
+        let path = file("[server]\nport = 1");
+        assert!(load(Some(path.path()), vec![], vec![]).unwrap_err().to_string().contains("server"));
+        let path = file("port = [1]");
+        assert!(load(Some(path.path()), vec![], vec![]).is_err());
+        let path = file("maxclients = 500.5");
+        let text = load(Some(path.path()), vec![], vec![]).unwrap_err().to_string();
+        assert!(text.contains("`maxclients` = \"500.5\""), "{text}");
+        let path = file("port = ");
+        assert!(matches!(load(Some(path.path()), vec![], vec![]), Err(ConfigError::NotToml { .. })));
+        assert!(matches!(load(Some(Path::new("/no/such")), vec![], vec![]), Err(ConfigError::CannotRead { .. })));
+    }
+
+    #[test]
+    fn a_service_of_our_name_is_no_setting() {
+        let service = environment(&[
+            ("CORERING_SERVICE_HOST", "10.0.0.11"),
+            ("CORERING_SERVICE_PORT", "6380"),
+            ("CORERING_SERVICE_PORT_CLIENTS", "6380"),
+            ("CORERING_PORT", "tcp://10.0.0.11:6380"),
+            ("CORERING_PORT_6380_TCP", "tcp://10.0.0.11:6380"),
+            ("CORERING_PORT_6380_TCP_PROTO", "tcp"),
+            ("CORERING_PORT_6380_TCP_PORT", "6380"),
+            ("CORERING_PORT_6380_TCP_ADDR", "10.0.0.11"),
+            ("CORERING_BACKUP_SERVICE_HOST", "10.0.0.12"),
+            ("CORERING_BACKUP_PORT", "tcp://10.0.0.12:80"),
+            ("CORERING_NAME", "/web/corering"),
+            ("CORERING_ENV_PATH", "/bin"),
+        ]);
+        assert_eq!(load(None, service, vec![]).unwrap(), Settings::default());
+        assert_eq!(load(None, environment(&[("CORERING_PORT", "7")]), vec![]).unwrap().port, 7);
+        assert!(load(None, environment(&[("CORERING_PORT", "seven")]), vec![]).is_err());
+        // What a flag says is not looked for elsewhere.
+        assert_eq!(load(None, environment(&[("CORERING_PORT", "seven")]), vec![flag("port", &["8"])]).unwrap().port, 8);
+    }
+
+    #[test]
+    fn values_may_be_written_as_people_do() {
+        let path = file("timeout = '30s'\nunixsocketperm = 0o750\nmemtable-bytes = 0x100000\nmaxclients = 1_000\n");
+        let settings = load(Some(path.path()), vec![], vec![]).unwrap();
+        assert_eq!((settings.timeout, settings.unixsocketperm), (30, 0o750));
+        assert_eq!((settings.memtable_bytes, settings.maxclients), (Some(1 << 20), 1000));
+    }
+
+    #[test]
+    fn one_setting_has_one_value() {
+        let path = file("tcp-keepalive = 5\ntcp_keepalive = 6\n");
+        let text = load(Some(path.path()), vec![], vec![]).unwrap_err().to_string();
+        assert!(text.contains("`tcp-keepalive`") && text.contains("`tcp_keepalive`"), "{text}");
+    }
+
+    #[test]
+    fn who_comes_from_redis_is_told_what_to_write() {
+        for (line, hint) in [
+            ("appendfsync = 'everysec'", "interval:1000"),
+            ("save = ''", "leave it out"),
+            ("maxmemory = '100mb'", "no eviction"),
+            ("hash_max_ziplist_entries = 5", "leave it out"),
+        ] {
+            let path = file(line);
+            let text = load(Some(path.path()), vec![], vec![]).unwrap_err().to_string();
+            assert!(text.contains(hint), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_file_of_the_service_is_understood() {
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../packaging/systemd/corering.toml");
+        let settings = load(Some(&path), vec![], vec![]).unwrap();
+        assert_eq!(settings.dir, Path::new("/var/lib/corering"));
+        assert_eq!(settings.bind, ["127.0.0.1", "-::1"]);
+        assert_eq!(settings.unixsocketperm, 0o770);
+    }
+
+    #[test]
+    fn a_password_is_taken_as_it_is() {
+        let settings = load(None, environment(&[("CORERING_REQUIREPASS", "0123")]), vec![]).unwrap();
+        assert_eq!(settings.requirepass, format!("#{}", corering_acl::PasswordHash::of(b"0123")));
+    }
+}

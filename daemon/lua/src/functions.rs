@@ -1,0 +1,251 @@
+//! Libraries of functions: what FCALL finds.
+//!
+//! Guards: no two libraries have a function of the same name, and what is changed is changed as a whole. Whoever changes the libraries holds
+//! [`Change`] meanwhile, so that what is in memory is what was written last.
+//! Does not: write them down. That is for whoever has a database.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use corering_resp::{Reply, ReplyReader, Value};
+use parking_lot::RwLock;
+
+use super::{Sha, shebang};
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Function {
+    pub name: Vec<u8>,
+    pub description: Option<Vec<u8>>,
+    pub flags: Vec<Vec<u8>>,
+}
+
+impl Function {
+    pub fn reads_only(&self) -> bool {
+        self.flags.iter().any(|flag| flag == b"no-writes")
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Library {
+    pub name: Vec<u8>,
+    pub source: Vec<u8>,
+    /// What is compiled: the source without its first line.
+    pub body: Arc<[u8]>,
+    pub sha: Sha,
+    /// As the library said them.
+    pub functions: Vec<Function>,
+}
+
+/// What the first line says: `#!lua name=NAME`.
+pub fn name_of(source: &[u8]) -> Result<Vec<u8>, String> {
+    let line = source.strip_prefix(b"#!").ok_or("Missing library metadata")?;
+    let words = shebang::words(line).ok_or("Invalid library metadata")?;
+    let mut words = words.iter().map(Vec::as_slice);
+    let engine = words.next().unwrap_or_default();
+    let mut name = None;
+    for word in words {
+        if word.len() < 5 || !word[..5].eq_ignore_ascii_case(b"name=") {
+            return Err(format!("Invalid metadata value given: {}", String::from_utf8_lossy(word)));
+        }
+        if name.replace(&word[5..]).is_some() {
+            return Err("Invalid metadata value, name argument was given multiple times".to_owned());
+        }
+    }
+    let name = name.ok_or("Library name was not given")?;
+    if name.is_empty() || !name.iter().all(|byte| byte.is_ascii_alphanumeric() || *byte == b'_') {
+        return Err(BAD_NAME.to_owned());
+    }
+    if !engine.eq_ignore_ascii_case(b"lua") {
+        return Err(format!("Engine '{}' not found", String::from_utf8_lossy(engine)));
+    }
+    Ok(name.to_vec())
+}
+
+/// Redis says so of functions, too.
+const BAD_NAME: &str =
+    "Library names can only contain letters, numbers, or underscores(_) and must be at least one character long";
+
+impl Library {
+    /// `told`: what the library said of its functions when it ran, as a reply.
+    pub fn new(source: &[u8], told: &[u8]) -> Option<Library> {
+        let mut reader = ReplyReader::new();
+        reader.feed(told);
+        let functions = reader.next_value().ok()??;
+        let functions = functions.as_array()?.iter().map(|function| {
+            let [name, description, flags] = function.as_array()? else { return None };
+            let text = |value: &Value| value.as_bytes().map(<[u8]>::to_vec);
+            Some(Function {
+                name: text(name)?,
+                description: text(description),
+                flags: flags.as_array()?.iter().filter_map(text).collect(),
+            })
+        });
+        let functions = functions.collect::<Option<_>>()?;
+        let body = shebang::body(source).into();
+        Some(Library { name: name_of(source).ok()?, source: source.to_vec(), body, sha: Sha::of(source), functions })
+    }
+}
+
+impl Library {
+    /// What [`Library::new`] reads.
+    pub fn tell(&self, reply: &mut Reply<'_>) {
+        reply.array(self.functions.len());
+        for Function { name, description, flags } in &self.functions {
+            reply.array(3);
+            reply.bulk(name);
+            match description {
+                Some(description) => reply.bulk(description),
+                None => reply.null(),
+            }
+            reply.array(flags.len());
+            flags.iter().for_each(|flag| reply.bulk(flag));
+        }
+    }
+}
+
+/// All libraries, by their names.
+pub type All = BTreeMap<Vec<u8>, Arc<Library>>;
+
+/// A library, and the index of one of its functions.
+type Location = (Arc<Library>, usize);
+
+#[derive(Default)]
+struct Loaded {
+    all: Arc<All>,
+    by_name: HashMap<Vec<u8>, Location>,
+    /// The first of the functions whose names differ only in case.
+    by_lowercase_name: HashMap<Vec<u8>, Location>,
+}
+
+#[derive(Default)]
+pub struct Functions {
+    loaded: RwLock<Loaded>,
+    is_changing: AtomicBool,
+}
+
+/// Nobody else changes the libraries while it is there.
+pub struct Change<'a>(&'a Functions);
+
+impl Drop for Change<'_> {
+    fn drop(&mut self) {
+        self.0.is_changing.store(false, Ordering::Release);
+    }
+}
+
+/// What becomes of libraries that are there when others are loaded.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Policy {
+    /// All go.
+    Flush,
+    /// One of the same name is an error.
+    Append,
+    /// One of the same name goes.
+    Replace,
+}
+
+impl Functions {
+    pub fn all(&self) -> Arc<All> {
+        Arc::clone(&self.loaded.read().all)
+    }
+
+    /// None: somebody else is at it.
+    pub fn begin_change(&self) -> Option<Change<'_>> {
+        (!self.is_changing.swap(true, Ordering::Acquire)).then(|| Change(self))
+    }
+
+    /// The function called `name`, in any case, and its library.
+    pub fn find(&self, name: &[u8]) -> Option<(Arc<Library>, Function)> {
+        let loaded = self.loaded.read();
+        let (library, index) =
+            loaded.by_name.get(name).or_else(|| loaded.by_lowercase_name.get(&name.to_ascii_lowercase()))?;
+        Some((Arc::clone(library), library.functions[*index].clone()))
+    }
+
+    /// With these libraries beside those that are there, or in their place.
+    pub fn with(&self, new: Vec<Library>, policy: Policy) -> Result<All, String> {
+        let mut all = if policy == Policy::Flush { All::new() } else { (*self.all()).clone() };
+        for library in new {
+            if policy != Policy::Append {
+                all.remove(&library.name);
+            }
+            if all.contains_key(&library.name) {
+                return Err(format!("Library {} already exists", String::from_utf8_lossy(&library.name)));
+            }
+            let is_taken = |name: &[u8]| {
+                all.values().flat_map(|other| &other.functions).any(|other| other.name.eq_ignore_ascii_case(name))
+            };
+            if let Some(taken) = library.functions.iter().find(|function| is_taken(&function.name)) {
+                return Err(format!("Function {} already exists", String::from_utf8_lossy(&taken.name)));
+            }
+            all.insert(library.name.clone(), Arc::new(library));
+        }
+        Ok(all)
+    }
+}
+
+impl Change<'_> {
+    /// From now on these are the libraries.
+    pub fn set(&self, all: All) {
+        let (mut by_name, mut by_lowercase_name) = (HashMap::new(), HashMap::new());
+        for library in all.values() {
+            for (index, Function { name, .. }) in library.functions.iter().enumerate() {
+                by_name.insert(name.clone(), (Arc::clone(library), index));
+                by_lowercase_name.entry(name.to_ascii_lowercase()).or_insert_with(|| (Arc::clone(library), index));
+            }
+        }
+        *self.0.loaded.write() = Loaded { all: Arc::new(all), by_name, by_lowercase_name };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn library(name: &str, functions: &str) -> Library {
+        let source = format!("#!lua name={name}\n");
+        let functions =
+            functions.split_whitespace().map(|name| format!("*3\r\n${}\r\n{name}\r\n$-1\r\n*0\r\n", name.len()));
+        let told = format!("*{}\r\n{}", functions.clone().count(), functions.collect::<String>());
+        Library::new(source.as_bytes(), told.as_bytes()).unwrap()
+    }
+
+    #[test]
+    fn first_lines_name_a_library_or_say_why_not() {
+        for (source, name) in [
+            ("#!lua name=a_1\nx", Ok("a_1")),
+            ("#!LUA NAME=b\n", Ok("b")),
+            ("#!lua name=\"q\"\n", Ok("q")),
+            ("#!lua 'name=q'\r\n", Ok("q")),
+            ("#!lua name=\"q\n", Err("Invalid library metadata")),
+            ("x", Err("Missing library metadata")),
+            ("#!lua name=a", Err("Invalid library metadata")),
+            ("#!lua\n", Err("Library name was not given")),
+            ("#!js name=a\n", Err("Engine 'js' not found")),
+            ("#!lua name=\n", Err(BAD_NAME)),
+            ("#!lua name=a name=a\n", Err("Invalid metadata value, name argument was given multiple times")),
+            ("#!lua foo\n", Err("Invalid metadata value given: foo")),
+        ] {
+            assert_eq!(name_of(source.as_bytes()), name.map(|name| name.into()).map_err(str::to_owned), "{source}");
+        }
+        assert_eq!(shebang::body(b"#!lua name=a\nx"), b"\nx");
+    }
+
+    #[test]
+    fn names_are_there_once() {
+        let functions = Functions::default();
+        let change = functions.begin_change().unwrap();
+        assert!(functions.begin_change().is_none());
+        change.set(functions.with(vec![library("one", "f g")], Policy::Append).unwrap());
+        drop(change);
+        assert!(functions.begin_change().is_some());
+        assert_eq!(functions.find(b"F").unwrap().0.name, b"one");
+        assert!(functions.find(b"h").is_none());
+        let with = |new, policy| functions.with(vec![new], policy).map(|all| all.len());
+        assert_eq!(with(library("one", "h"), Policy::Append), Err("Library one already exists".to_owned()));
+        assert_eq!(with(library("one", "f"), Policy::Replace), Ok(1));
+        assert_eq!(with(library("two", "G"), Policy::Replace), Err("Function G already exists".to_owned()));
+        assert_eq!(with(library("two", "g"), Policy::Flush), Ok(1));
+        assert_eq!(with(library("two", "h"), Policy::Append), Ok(2));
+    }
+}

@@ -1,0 +1,87 @@
+//! Numbers as C's `printf` writes them.
+
+use corering_resp::double_text;
+
+/// As by `%.*g`.
+pub fn general(value: f64, precision: usize) -> String {
+    let sign = if value.is_sign_negative() { "-" } else { "" };
+    if value.is_nan() {
+        return format!("{sign}nan");
+    }
+    if value.is_infinite() {
+        return format!("{sign}inf");
+    }
+    let precision = precision.max(1);
+    let text = format!("{:.*e}", precision - 1, value.abs());
+    let (digits, exponent) = text.split_once('e').unwrap_or((&text, "0"));
+    let exponent: i32 = exponent.parse().unwrap_or(0);
+    let digits = digits.replace('.', "");
+    let trimmed = |text: String| match text.contains('.') {
+        true => text.trim_end_matches('0').trim_end_matches('.').to_owned(),
+        false => text,
+    };
+    if exponent < -4 || exponent >= precision as i32 {
+        let (first, rest) = digits.split_at(1);
+        let mantissa = trimmed(format!("{first}.{rest}"));
+        let mark = if exponent < 0 { '-' } else { '+' };
+        return format!("{sign}{mantissa}e{mark}{:02}", exponent.abs());
+    }
+    let body = if exponent < 0 {
+        format!("0.{}{digits}", "0".repeat(-(exponent + 1) as usize))
+    } else {
+        let (whole, rest) = digits.split_at(exponent as usize + 1);
+        format!("{whole}.{rest}")
+    };
+    format!("{sign}{}", trimmed(body))
+}
+
+/// A number as a command's argument: the shortest text that reads back the same, and zero without a sign.
+pub fn word(value: f64) -> String {
+    match value {
+        0.0 => "0".to_owned(),
+        _ if value.is_nan() => general(value, 1),
+        _ => double_text(value),
+    }
+}
+
+/// As Lua converts it itself, in `..` and `tostring`.
+pub fn lua_text(value: f64) -> String {
+    general(value, 14)
+}
+
+/// As C converts a number that may be too large: to the smallest that there is.
+pub fn to_i64(value: f64) -> i64 {
+    const LIMIT: f64 = 9_223_372_036_854_775_808.0;
+    if (-LIMIT..LIMIT).contains(&value) { value as i64 } else { i64::MIN }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn arguments_are_short_and_exact() {
+        assert_eq!([-0.0, 0.1, -7.0, 1e15, 1e20].map(word), ["0", "0.1", "-7", "1000000000000000", "1e+20"]);
+    }
+
+    #[test]
+    fn as_printf_does() {
+        for (value, seventeen, fourteen) in [
+            (0.0, "0", "0"),
+            (-0.0, "-0", "-0"),
+            (0.1, "0.10000000000000001", "0.1"),
+            (1e300, "1.0000000000000001e+300", "1e+300"),
+            (1e-7, "9.9999999999999995e-08", "1e-07"),
+            (0.0001, "0.0001", "0.0001"),
+            (123456789012345678.0, "1.2345678901234568e+17", "1.2345678901235e+17"),
+            (1e15, "1000000000000000", "1e+15"),
+            (99999999999999.5, "99999999999999.5", "1e+14"),
+            (-1.5, "-1.5", "-1.5"),
+            (f64::INFINITY, "inf", "inf"),
+            (-f64::NAN, "-nan", "-nan"),
+        ] {
+            assert_eq!((general(value, 17).as_str(), lua_text(value).as_str()), (seventeen, fourteen), "{value}");
+        }
+        assert_eq!((to_i64(f64::NAN), to_i64(2f64.powi(63)), to_i64(-3.9)), (i64::MIN, i64::MIN, -3));
+    }
+}

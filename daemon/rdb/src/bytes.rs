@@ -1,0 +1,173 @@
+//! Lengths, strings and numbers as RDB files have them.
+//!
+//! ```text
+//!  00 length: 6                       01 length: 14, highest byte first
+//!  10000000 | length: 4, so, too      10000001 | length: 8, so, too
+//!  11000000 | integer: 1              11000001 | integer: 2, lowest byte first      11000010 | integer: 4, so, too
+//!  11000011 | length compressed | length | compressed by LZF
+//! ```
+
+use corering_resp::parse_i64;
+
+use super::{DECODED_MAX, Damaged, Result, lzf};
+
+const LEN_4: u8 = 0x80;
+const LEN_8: u8 = 0x81;
+const INTEGER_1: u8 = 0xc0;
+const INTEGER_2: u8 = 0xc1;
+const INTEGER_4: u8 = 0xc2;
+const COMPRESSED: u8 = 0xc3;
+/// Shorter strings are not worth compressing.
+const COMPRESSED_LEN_MIN: usize = 21;
+/// Longer ones are no integer of 32 bits.
+const INTEGER_LEN_MAX: usize = 11;
+
+pub fn put_len(out: &mut Vec<u8>, len: u64) {
+    match len {
+        0..0x40 => out.push(len as u8),
+        0x40..0x4000 => out.extend_from_slice(&(len as u16 | 0x4000).to_be_bytes()),
+        0x4000..=0xffff_ffff => {
+            out.push(LEN_4);
+            out.extend_from_slice(&(len as u32).to_be_bytes());
+        }
+        _ => {
+            out.push(LEN_8);
+            out.extend_from_slice(&len.to_be_bytes());
+        }
+    }
+}
+
+pub fn put_string(out: &mut Vec<u8>, text: &[u8]) {
+    let integer = parse_i64(text).filter(|_| text.len() <= INTEGER_LEN_MAX);
+    if let Some(integer) = integer.and_then(|integer| i32::try_from(integer).ok()) {
+        if let Ok(integer) = i8::try_from(integer) {
+            out.extend_from_slice(&[INTEGER_1, integer as u8]);
+        } else if let Ok(integer) = i16::try_from(integer) {
+            out.push(INTEGER_2);
+            out.extend_from_slice(&integer.to_le_bytes());
+        } else {
+            out.push(INTEGER_4);
+            out.extend_from_slice(&integer.to_le_bytes());
+        }
+        return;
+    }
+    if text.len() >= COMPRESSED_LEN_MIN
+        && let Some(compressed) = lzf::compress(text)
+    {
+        out.push(COMPRESSED);
+        put_len(out, compressed.len() as u64);
+        put_len(out, text.len() as u64);
+        out.extend_from_slice(&compressed);
+        return;
+    }
+    put_len(out, text.len() as u64);
+    out.extend_from_slice(text);
+}
+
+/// What is left to read.
+pub struct Reader<'a> {
+    bytes: &'a [u8],
+    /// No string is longer.
+    max: usize,
+    /// Bytes of all strings so far, after decompression.
+    decoded: usize,
+}
+
+impl<'a> Reader<'a> {
+    pub fn new(bytes: &'a [u8], max: usize) -> Reader<'a> {
+        Reader { bytes, max, decoded: 0 }
+    }
+
+    /// Counts bytes that are about to be allocated. A short payload can stand for many, by compression or shared field names.
+    pub fn charge(&mut self, bytes: usize) -> Result<()> {
+        self.decoded = self.decoded.saturating_add(bytes);
+        if self.is_too_large() { Err(Damaged) } else { Ok(()) }
+    }
+
+    /// Whether reading has failed because of [`DECODED_MAX`].
+    pub fn is_too_large(&self) -> bool {
+        self.decoded > DECODED_MAX
+    }
+
+    pub fn is_at_end(&self) -> bool {
+        self.bytes.is_empty()
+    }
+
+    pub fn take(&mut self, len: usize) -> Result<&'a [u8]> {
+        let (taken, rest) = self.bytes.split_at_checked(len).ok_or(Damaged)?;
+        self.bytes = rest;
+        Ok(taken)
+    }
+
+    pub fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
+        self.take(N)?.try_into().map_err(|_| Damaged)
+    }
+
+    pub fn byte(&mut self) -> Result<u8> {
+        Ok(u8::from_le_bytes(self.array()?))
+    }
+
+    pub fn len(&mut self) -> Result<u64> {
+        let first = self.byte()?;
+        self.len_of(first)
+    }
+
+    fn len_of(&mut self, first: u8) -> Result<u64> {
+        match first {
+            0..0x40 => Ok(u64::from(first)),
+            0x40..0x80 => Ok(u64::from(first & 0x3f) << 8 | u64::from(self.byte()?)),
+            LEN_4 => Ok(u64::from(u32::from_be_bytes(self.array()?))),
+            LEN_8 => Ok(u64::from_be_bytes(self.array()?)),
+            _ => Err(Damaged),
+        }
+    }
+
+    /// A length of a string.
+    fn size(&mut self) -> Result<usize> {
+        let len = self.len()?;
+        usize::try_from(len).ok().filter(|len| *len <= self.max).ok_or(Damaged)
+    }
+
+    pub fn string(&mut self) -> Result<Vec<u8>> {
+        let text = |number: i64| number.to_string().into_bytes();
+        match self.byte()? {
+            INTEGER_1 => Ok(text(i64::from(i8::from_le_bytes(self.array()?)))),
+            INTEGER_2 => Ok(text(i64::from(i16::from_le_bytes(self.array()?)))),
+            INTEGER_4 => Ok(text(i64::from(i32::from_le_bytes(self.array()?)))),
+            COMPRESSED => {
+                let (compressed, len) = (self.size()?, self.size()?);
+                let compressed = self.take(compressed)?;
+                self.charge(len)?;
+                lzf::expand(compressed, len)
+            }
+            first => {
+                let len = usize::try_from(self.len_of(first)?).ok().filter(|len| *len <= self.max).ok_or(Damaged)?;
+                let text = self.take(len)?;
+                self.charge(len)?;
+                Ok(text.to_vec())
+            }
+        }
+    }
+
+    /// As many as a length says, each of which takes a byte at least.
+    pub fn many<T>(&mut self, mut one: impl FnMut(&mut Reader<'a>) -> Result<T>) -> Result<Vec<T>> {
+        let count = usize::try_from(self.len()?).ok().filter(|count| *count <= self.bytes.len()).ok_or(Damaged)?;
+        (0..count).map(|_| one(self)).collect()
+    }
+
+    pub fn double(&mut self) -> Result<f64> {
+        Ok(f64::from_le_bytes(self.array()?))
+    }
+
+    /// A number as text, which Redis wrote before 4.0.
+    pub fn old_double(&mut self) -> Result<f64> {
+        match self.byte()? {
+            253 => Err(Damaged),
+            254 => Ok(f64::INFINITY),
+            255 => Ok(f64::NEG_INFINITY),
+            len => {
+                std::str::from_utf8(self.take(usize::from(len))?).ok().and_then(|text| text.parse().ok()).ok_or(Damaged)
+            }
+        }
+    }
+}

@@ -1,0 +1,307 @@
+//! Streams in RDB files: listpacks with up to a hundred entries each, whose names are told as distances from the first.
+//!
+//! ```text
+//!  a listpack: entries | deleted ones | fields of the first entry | their names | 0 | entry | …
+//!  an entry: 1: deleted, 2: has the fields of the first | distance in ms | and in numbers | fields and values, or values alone | items before this one
+//! ```
+
+use super::bytes::{Reader, put_len, put_string};
+use super::listpack::{self, BackLength};
+use super::{Damaged, Result};
+
+/// Of an entry: milliseconds, and a number among those of that time.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub struct Id {
+    pub ms: u64,
+    pub number: u64,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Entry {
+    pub id: Id,
+    /// Fields and values, one behind the other.
+    pub fields: Vec<Vec<u8>>,
+}
+
+/// What a consumer has not acknowledged.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Open {
+    pub id: Id,
+    pub since_ms: u64,
+    /// So often it was given.
+    pub count: u64,
+    /// Its place among the group's.
+    pub consumer: usize,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Consumer {
+    pub name: Vec<u8>,
+    pub seen_ms: u64,
+}
+
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Group {
+    pub name: Vec<u8>,
+    pub last: Id,
+    /// Entries up to the last one given, if that is known.
+    pub read: Option<u64>,
+    /// By their names.
+    pub open: Vec<Open>,
+    pub consumers: Vec<Consumer>,
+}
+
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Stream {
+    /// By their names.
+    pub entries: Vec<Entry>,
+    pub last: Id,
+    /// The last of those that were removed.
+    pub deleted: Id,
+    /// So many there ever were.
+    pub added: u64,
+    pub groups: Vec<Group>,
+}
+
+const DELETED: i64 = 1;
+const SAME_FIELDS: i64 = 2;
+/// As Redis has them by default.
+const NODE_ENTRIES_MAX: usize = 100;
+const NODE_BYTES_MAX: usize = 4096;
+/// A group that does not know how much it has read.
+const UNKNOWN: u64 = u64::MAX;
+
+impl Id {
+    fn put(self, out: &mut Vec<u8>) {
+        put_len(out, self.ms);
+        put_len(out, self.number);
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Result<Id> {
+        Ok(Id { ms: reader.len()?, number: reader.len()? })
+    }
+
+    fn bytes(self) -> [u8; 16] {
+        (u128::from(self.ms) << 64 | u128::from(self.number)).to_be_bytes()
+    }
+
+    fn from_bytes(bytes: [u8; 16]) -> Id {
+        let both = u128::from_be_bytes(bytes);
+        Id { ms: (both >> 64) as u64, number: both as u64 }
+    }
+}
+
+impl Stream {
+    /// Whether its payload differs between the forms of [`BackLength`].
+    pub(super) fn depends_on_form(&self) -> bool {
+        self.entries.iter().flat_map(|entry| &entry.fields).any(|text| listpack::depends_on_form(text))
+    }
+
+    pub(super) fn put(&self, out: &mut Vec<u8>, form: BackLength) {
+        let nodes = nodes(&self.entries, form);
+        put_len(out, nodes.len() as u64);
+        for (first, node) in nodes {
+            put_string(out, &first.bytes());
+            put_string(out, &node);
+        }
+        put_len(out, self.entries.len() as u64);
+        self.last.put(out);
+        self.entries.first().map_or(Id::default(), |first| first.id).put(out);
+        self.deleted.put(out);
+        put_len(out, self.added);
+        put_len(out, self.groups.len() as u64);
+        self.groups.iter().for_each(|group| group.put(out));
+    }
+
+    /// `version`: 2 adds the counters of entries, 3 when consumers were active, 4 idempotent producers, 5 entries released by XNACK.
+    pub fn read(reader: &mut Reader<'_>, version: u8) -> Result<Stream> {
+        let nodes = reader.many(|reader| {
+            let first = reader.string()?.try_into().map_err(|_| Damaged)?;
+            read_node(Id::from_bytes(first), &reader.string()?, reader)
+        })?;
+        let entries: Vec<Entry> = nodes.into_iter().flatten().collect();
+        let (len, last) = (reader.len()?, Id::read(reader)?);
+        let (deleted, added) = if version >= 2 {
+            Id::read(reader)?;
+            (Id::read(reader)?, reader.len()?)
+        } else {
+            (Id::default(), len)
+        };
+        let mut groups = reader.many(|reader| Group::read(reader, version))?;
+        if version == 1 {
+            groups.iter_mut().for_each(|group| group.read = entries_read(&entries, last, group.last));
+        }
+        if version >= 4 {
+            skip_idempotent_producers(reader)?;
+        }
+        let ascend = entries.windows(2).all(|pair| pair[0].id < pair[1].id);
+        if len != entries.len() as u64 || !ascend || entries.last().is_some_and(|entry| entry.id > last) {
+            return Err(Damaged);
+        }
+        Ok(Stream { entries, last, deleted, added, groups })
+    }
+}
+
+/// How many entries a group has read, for a payload without that counter. As in Redis, it is known only at the stream's ends.
+fn entries_read(entries: &[Entry], last: Id, delivered: Id) -> Option<u64> {
+    match entries.first() {
+        None => Some(0),
+        Some(_) if delivered == last => Some(entries.len() as u64),
+        Some(first) => (delivered <= first.id).then_some(u64::from(delivered == first.id)),
+    }
+}
+
+/// What `XADD … IDMP` remembers, to recognise a retry.
+fn skip_idempotent_producers(reader: &mut Reader<'_>) -> Result<()> {
+    let (_duration_s, _size_max) = (reader.len()?, reader.len()?);
+    reader.many(|reader| {
+        reader.string()?;
+        reader.many(|reader| reader.string().and_then(|_| Id::read(reader))).map(drop)
+    })?;
+    let (_added, _duplicates) = (reader.len()?, reader.len()?);
+    Ok(())
+}
+
+impl Group {
+    fn put(&self, out: &mut Vec<u8>) {
+        put_string(out, &self.name);
+        self.last.put(out);
+        put_len(out, self.read.unwrap_or(UNKNOWN));
+        put_len(out, self.open.len() as u64);
+        for open in &self.open {
+            out.extend_from_slice(&open.id.bytes());
+            out.extend_from_slice(&open.since_ms.to_le_bytes());
+            put_len(out, open.count);
+        }
+        put_len(out, self.consumers.len() as u64);
+        let mut pending = vec![Vec::new(); self.consumers.len()];
+        for open in &self.open {
+            pending.get_mut(open.consumer).into_iter().for_each(|own| own.push(open.id));
+        }
+        for (consumer, own) in self.consumers.iter().zip(pending) {
+            put_string(out, &consumer.name);
+            out.extend_from_slice(&consumer.seen_ms.to_le_bytes());
+            put_len(out, own.len() as u64);
+            own.iter().for_each(|id| out.extend_from_slice(&id.bytes()));
+        }
+    }
+
+    fn read(reader: &mut Reader<'_>, version: u8) -> Result<Group> {
+        let (name, last) = (reader.string()?, Id::read(reader)?);
+        let read = if version >= 2 { reader.len()? } else { UNKNOWN };
+        // Whose they are is said with the consumers.
+        const NOBODY: usize = usize::MAX;
+        let mut open = reader.many(|reader| {
+            let id = Id::from_bytes(reader.array()?);
+            Ok(Open { id, since_ms: u64::from_le_bytes(reader.array()?), count: reader.len()?, consumer: NOBODY })
+        })?;
+        open.sort_by_key(|open| open.id);
+        let mut read_pending_of = |consumer: usize, reader: &mut Reader<'_>| {
+            reader.many(|reader| {
+                let id = Id::from_bytes(reader.array()?);
+                let at = open.binary_search_by_key(&id, |open| open.id).map_err(|_| Damaged)?;
+                open[at].consumer = consumer;
+                Ok(id)
+            })
+        };
+        let mut consumers: Vec<Consumer> = Vec::new();
+        reader.many(|reader| {
+            let (name, seen_ms) = (reader.string()?, u64::from_le_bytes(reader.array()?));
+            if version >= 3 {
+                reader.array::<8>()?;
+            }
+            read_pending_of(consumers.len(), reader)?;
+            consumers.push(Consumer { name, seen_ms });
+            Ok(())
+        })?;
+        if version >= 5 {
+            // Released entries have no consumer, which Redis shows as an empty name. Here a consumer of that name holds them.
+            let unnamed = consumers.iter().position(|consumer| consumer.name.is_empty());
+            let released = read_pending_of(unnamed.unwrap_or(consumers.len()), reader)?;
+            if unnamed.is_none() && !released.is_empty() {
+                consumers.push(Consumer { name: Vec::new(), seen_ms: 0 });
+            }
+        }
+        if open.iter().any(|open| open.consumer == NOBODY) || open.windows(2).any(|pair| pair[0].id == pair[1].id) {
+            return Err(Damaged);
+        }
+        Ok(Group { name, last, read: (read != UNKNOWN).then_some(read), open, consumers })
+    }
+}
+
+/// Entries by the hundred, each with the name of its first.
+fn nodes(mut entries: &[Entry], form: BackLength) -> Vec<(Id, Vec<u8>)> {
+    let mut nodes = Vec::new();
+    while let Some(first) = entries.first() {
+        let (mut bytes, mut len) = (0, 0);
+        while len < entries.len().min(NODE_ENTRIES_MAX) && (len == 0 || bytes < NODE_BYTES_MAX) {
+            bytes += entries[len].fields.iter().map(|field| field.len() + 2).sum::<usize>();
+            len += 1;
+        }
+        let (own, rest) = entries.split_at(len);
+        nodes.push((first.id, node(own, form)));
+        entries = rest;
+    }
+    nodes
+}
+
+fn node(entries: &[Entry], form: BackLength) -> Vec<u8> {
+    let first = &entries[0];
+    let names = |entry: &Entry| entry.fields.iter().step_by(2).cloned().collect::<Vec<_>>();
+    let common = names(first);
+    let mut out = listpack::Writer::new(form);
+    out.integer(entries.len() as i64);
+    out.integer(0);
+    out.integer(common.len() as i64);
+    common.iter().for_each(|name| out.string(name));
+    out.integer(0);
+    for entry in entries {
+        let is_same = names(entry) == common;
+        out.integer(if is_same { SAME_FIELDS } else { 0 });
+        out.integer(entry.id.ms.wrapping_sub(first.id.ms) as i64);
+        out.integer(entry.id.number.wrapping_sub(first.id.number) as i64);
+        if is_same {
+            entry.fields.iter().skip(1).step_by(2).for_each(|value| out.string(value));
+            out.integer(common.len() as i64 + 3);
+        } else {
+            out.integer(entry.fields.len() as i64 / 2);
+            entry.fields.iter().for_each(|field| out.string(field));
+            out.integer(entry.fields.len() as i64 + 4);
+        }
+    }
+    out.finish()
+}
+
+fn read_node(first: Id, bytes: &[u8], reader: &mut Reader<'_>) -> Result<Vec<Entry>> {
+    let mut items = listpack::read(bytes)?.into_iter();
+    let mut next = || items.next().ok_or(Damaged);
+    let number = |text: Vec<u8>| corering_resp::parse_i64(&text).ok_or(Damaged);
+    let count = |text: Vec<u8>| number(text).and_then(|count| usize::try_from(count).map_err(|_| Damaged));
+    let (alive, deleted, names) = (count(next()?)?, count(next()?)?, count(next()?)?);
+    let names = (0..names).map(|_| next()).collect::<Result<Vec<_>>>()?;
+    next()?;
+    let mut entries = Vec::new();
+    for _ in 0..alive.checked_add(deleted).ok_or(Damaged)? {
+        let flags = number(next()?)?;
+        let id = Id {
+            ms: first.ms.wrapping_add(number(next()?)? as u64),
+            number: first.number.wrapping_add(number(next()?)? as u64),
+        };
+        let mut fields = Vec::new();
+        if flags & SAME_FIELDS != 0 {
+            for name in &names {
+                reader.charge(name.len())?;
+                fields.extend([name.clone(), next()?]);
+            }
+        } else {
+            for _ in 0..count(next()?)? {
+                fields.extend([next()?, next()?]);
+            }
+        }
+        next()?;
+        if flags & DELETED == 0 {
+            entries.push(Entry { id, fields });
+        }
+    }
+    if entries.len() == alive && items.next().is_none() { Ok(entries) } else { Err(Damaged) }
+}

@@ -1,0 +1,115 @@
+//! `corering chaos`: orders faults from the leader of a running cluster, one after the other (docs/chaos.md).
+
+use std::ffi::OsString;
+use std::time::Duration;
+
+use clap::{Arg, ArgMatches, Command, value_parser};
+use corering_cluster::chaos::{Kind, TIME_MAX, process};
+use corering_cluster::orders;
+use corering_cluster::orders::Refusal;
+use corering_exec::exit;
+use corering_exec::exit::Failure;
+use serde_json::{Value, json};
+
+use crate::cli::cluster::invitation;
+use crate::cli::locks::with_address;
+
+/// Between two attempts while the cluster is not whole.
+const PAUSE: Duration = Duration::from_millis(200);
+
+pub fn command() -> Command {
+    let flag = |name: &'static str, value: &'static str| Arg::new(name).long(name).value_name(value);
+    let hidden = |name: &'static str| {
+        Command::new(name).hide(true).arg(Arg::new("ms").required(true).value_parser(value_parser!(u64)))
+    };
+    with_address(Command::new("chaos"))
+        .about("Inject faults into a running cluster whose nodes all have `chaos = yes`, one at a time")
+        .arg(
+            Arg::new("faults")
+                .value_name("FAULT,...")
+                .required(true)
+                .value_delimiter(',')
+                .value_parser(Kind::ALL.map(Kind::name))
+                .help("The faults to draw from"),
+        )
+        .arg(flag("every", "TIME").value_parser(read_time).default_value("10m").help("From one fault to the next"))
+        .arg(flag("for", "TIME").value_parser(read_time).default_value("30s").help("Length of each, 30s at most"))
+        .arg(flag("count", "N").value_parser(value_parser!(u64).range(1..)).help("End after so many faults"))
+        .arg(flag("node", "NODE").help("The node that suffers them, by number or address [default: drawn each time]"))
+        .args_conflicts_with_subcommands(true)
+        .subcommand_negates_reqs(true)
+        .disable_help_subcommand(true)
+        .subcommand(hidden(process::STOP_PARENT).arg(Arg::new("pid").required(true).value_parser(value_parser!(i32))))
+        .subcommand(
+            hidden(process::RESTART)
+                .arg(Arg::new("arguments").num_args(1..).last(true).value_parser(value_parser!(OsString))),
+        )
+}
+
+/// A number with `ms`, `s`, `m` or `h`.
+fn read_time(text: &str) -> Result<Duration, String> {
+    let in_unit = |(unit, ms): (&str, u64)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(ms);
+    let ms = [("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000)].into_iter().find_map(in_unit);
+    ms.map(Duration::from_millis).ok_or_else(|| "a time is a whole number with ms, s, m or h".to_owned())
+}
+
+pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
+    let Some((name, matches)) = matches.subcommand() else { return inject(matches) };
+    let time = Duration::from_millis(matches.get_one("ms").copied().unwrap_or_default());
+    let done = if name == process::STOP_PARENT {
+        process::stop_parent(time, matches.get_one("pid").copied().unwrap_or_default())
+    } else {
+        Err(process::restart(time, matches.get_many::<OsString>("arguments").unwrap_or_default()))
+    };
+    done.map_err(|error| Failure::new(exit::UNSUPPORTED, format!("chaos {name}: {error}")))
+}
+
+fn inject(matches: &ArgMatches) -> Result<(), Failure> {
+    let [every, time] = ["every", "for"].map(|name| matches.get_one::<Duration>(name).copied().unwrap_or_default());
+    if time > TIME_MAX {
+        return Err(Failure::usage(format!("--for: a fault lasts {TIME_MAX:?} at most")));
+    }
+    let faults: Vec<&String> = matches.get_many("faults").unwrap_or_default().collect();
+    let node = matches.get_one::<String>("node");
+    let order = json!({ "do": "chaos", "faults": faults, "node": node, "for_ms": time.as_millis() as u64 });
+    // A wrong address or password is told at once. Later the node may be the one that suffers.
+    invitation(matches)?;
+    for nth in 0..matches.get_one::<u64>("count").copied().unwrap_or(u64::MAX) {
+        if nth > 0 {
+            std::thread::sleep(every.saturating_sub(time));
+        }
+        exit::print(format_args!("{}\n", next_fault(matches, &order)?))?;
+        std::thread::sleep(time);
+    }
+    Ok(())
+}
+
+/// Gives the order until a fault begins, and prints each new reason to wait.
+fn next_fault(matches: &ArgMatches, order: &Value) -> Result<String, Failure> {
+    let mut told = String::new();
+    loop {
+        let invited = invitation(matches).map_err(|failure| Refusal::Wait(failure.message));
+        match invited.and_then(|invitation| orders::give(&invitation, order)) {
+            Ok(fault) => return Ok(fault),
+            Err(Refusal::Refused(why)) => return Err(Failure::usage(why)),
+            Err(Refusal::Wait(why)) if why == told => {}
+            Err(Refusal::Wait(why)) => {
+                exit::print(format_args!("waiting: {why}\n"))?;
+                told = why;
+            }
+        }
+        std::thread::sleep(PAUSE);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_have_a_unit() {
+        let read = |text| read_time(text).ok().map(|time| time.as_millis());
+        assert_eq!(["250ms", "30s", "10m", "1h"].map(read), [250, 30_000, 600_000, 3_600_000].map(Some));
+        assert_eq!(["10", "m", "-1s", "1.5s", "99999999999999999h"].map(read), [None; 5]);
+    }
+}

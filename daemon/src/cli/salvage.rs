@@ -1,0 +1,53 @@
+//! `corering salvage`: what is whole of a damaged database, as a new one.
+
+use std::path::PathBuf;
+
+use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+use corering_engine::salvage::{Loss, SalvageReport, salvage};
+use corering_exec::exit;
+use corering_exec::exit::Failure;
+use serde_json::{Value, json};
+
+pub fn command() -> Command {
+    let dir = |name: &'static str, value: &'static str, help: &'static str| {
+        Arg::new(name).value_name(value).required(true).value_parser(value_parser!(PathBuf)).help(help)
+    };
+    Command::new("salvage")
+        .about("Copy what is whole of a damaged, closed database or backup into a new one, and list what is not")
+        .arg(dir("dir", "DIR", "The directory of the damaged database or backup, which is only read"))
+        .arg(dir("new", "NEW", "Where the new database is made; missing or empty"))
+        .arg(Arg::new("json").long("json").action(ArgAction::SetTrue).help("Print the result as JSON"))
+        .after_help("Exit status 0: all of it was whole; 2: something is lost, and listed; the new database can be used in both cases.")
+}
+
+pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
+    // clap has seen to it that both are there.
+    let path = |name: &str| matches.get_one::<PathBuf>(name).cloned().unwrap_or_default();
+    let (dir, new) = (path("dir"), path("new"));
+    let report = salvage(&dir, &new, &mut |_| {})?;
+    if matches.get_flag("json") {
+        exit::print(format_args!("{}\n", as_json(&report)))?;
+    } else {
+        for loss in &report.losses {
+            exit::print(format_args!("{loss}\n"))?;
+        }
+        exit::print(format_args!("{}: {} keys in {} shards\n", new.display(), report.keys, report.shards))?;
+    }
+    match report.losses.len() {
+        0 => Ok(()),
+        n => Err(Failure::new(exit::DAMAGED, format!("{} was not copied completely; losses: {n}", dir.display()))),
+    }
+}
+
+fn as_json(report: &SalvageReport) -> Value {
+    let key = |key: &[u8]| key.escape_ascii().to_string();
+    let loss = |loss: &Loss| {
+        let keys = loss.keys.as_ref().map(|((_, first), (_, last))| json!({ "first": key(first), "last": key(last) }));
+        json!({ "file": loss.path.display().to_string(), "byte": loss.offset, "what": loss.what, "keys": keys })
+    };
+    json!({
+        "keys": report.keys,
+        "shards": report.shards,
+        "losses": report.losses.iter().map(loss).collect::<Vec<_>>(),
+    })
+}

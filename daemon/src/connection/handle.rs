@@ -1,0 +1,67 @@
+//! One connection, as its own task and the keeper of its thread see it.
+
+use std::cell::Cell;
+use std::sync::Arc;
+
+use corering_exec::config::OutputLimit;
+
+use super::registry::ClientInfo;
+use super::transactions::Transactions;
+use super::wire::Wire;
+
+/// What a connection's task is doing.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Phase {
+    /// Nothing: it waits for a request.
+    Receiving,
+    Working,
+    /// It waits for a lock.
+    Blocked,
+    /// It waits for the peer to take replies, `bytes` in all.
+    Sending {
+        bytes: u64,
+    },
+}
+
+pub struct Connection {
+    pub info: Arc<ClientInfo>,
+    pub stream: Wire,
+    pub transactions: Transactions,
+    pub phase: Cell<Phase>,
+    pub since_ms: Cell<u64>,
+    /// Since when more messages wait for it than the soft limit; zero if they do not.
+    pub overfull_ms: Cell<u64>,
+    /// The look at threads before which it had a request.
+    pub active: Cell<u32>,
+}
+
+impl Connection {
+    pub fn new(info: Arc<ClientInfo>, stream: Wire) -> Connection {
+        Connection {
+            info,
+            stream,
+            transactions: Transactions::default(),
+            phase: Cell::new(Phase::Working),
+            since_ms: Cell::new(0),
+            overfull_ms: Cell::new(0),
+            active: Cell::new(0),
+        }
+    }
+
+    /// Whether more messages wait for it than `limit` allows, for longer than it allows.
+    pub fn is_overfull(&self, limit: OutputLimit, now_ms: u64) -> bool {
+        if limit.soft_bytes == 0 || (self.info.mailbox.bytes() as u64) < limit.soft_bytes {
+            self.overfull_ms.set(0);
+            return false;
+        }
+        if self.overfull_ms.get() == 0 {
+            self.overfull_ms.set(now_ms.max(1));
+        }
+        now_ms.saturating_sub(self.overfull_ms.get()) > limit.soft_seconds * 1000
+    }
+
+    pub fn enter(&self, phase: Phase, now_ms: u64) {
+        self.phase.set(phase);
+        self.since_ms.set(now_ms);
+    }
+}

@@ -1,0 +1,483 @@
+//! Who is connected: what CLIENT LIST shows and CLIENT KILL ends, over all shards' threads.
+//!
+//! Guards: a connection is here from its acceptance to its end; one that was killed runs no further command and is no
+//! longer listed, even if its thread has not closed it yet.
+
+use std::collections::HashMap;
+use std::fmt::Write as _;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU16, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+
+use corering_acl::{DEFAULT_USER, LiveRights};
+use corering_cluster::bell::Bell;
+use corering_engine::{Keyspace, ShardId};
+use corering_exec::poppers::Waiter;
+use corering_resp::Protocol;
+use parking_lot::Mutex;
+
+use super::mailbox::Mailbox;
+use super::names::CommandNames;
+
+/// What CLIENT LIST shows as letters, and the like.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct ClientFlags(u32);
+
+impl ClientFlags {
+    pub const NO_EVICT: ClientFlags = ClientFlags(1);
+    pub const NO_TOUCH: ClientFlags = ClientFlags(2);
+    pub const UNIX_SOCKET: ClientFlags = ClientFlags(4);
+    pub const CLOSING: ClientFlags = ClientFlags(8);
+    /// It waits for a lock or an element.
+    pub const BLOCKED: ClientFlags = ClientFlags(16);
+    /// It is told of changes of what it has read.
+    pub const TRACKING: ClientFlags = ClientFlags(32);
+    pub const BROKEN_REDIRECT: ClientFlags = ClientFlags(64);
+    pub const BROADCASTS: ClientFlags = ClientFlags(128);
+    /// It is shown all commands.
+    pub const MONITOR: ClientFlags = ClientFlags(256);
+    /// Its SCRIPT DEBUG was refused, and so will its next script be.
+    pub const WANTS_DEBUGGER: ClientFlags = ClientFlags(1 << 16);
+}
+
+/// Names that clients give themselves.
+#[derive(Default)]
+struct Names {
+    name: Vec<u8>,
+    lib_name: Vec<u8>,
+    lib_version: Vec<u8>,
+    /// `None`: `default`.
+    user: Option<Vec<u8>>,
+}
+
+/// One connection, as others see it. Its own thread writes the numbers, without order: they are for people.
+pub struct ClientInfo {
+    pub id: u64,
+    /// The thread that serves it.
+    thread: AtomicU16,
+    pub addr: String,
+    pub laddr: String,
+    connected_ms: u64,
+    active_ms: AtomicU64,
+    names: Mutex<Names>,
+    /// What commands are called.
+    names_of: fn(u32) -> &'static str,
+    flags: AtomicU32,
+    killed: AtomicBool,
+    keyspace: AtomicU16,
+    protocol: AtomicU16,
+    command: AtomicU32,
+    input: AtomicU64,
+    input_free: AtomicU64,
+    output: AtomicU64,
+    memory: AtomicU64,
+    channels: AtomicUsize,
+    patterns: AtomicUsize,
+    shard_channels: AtomicUsize,
+    watches: AtomicUsize,
+    watched_keys: AtomicUsize,
+    /// The connection that is told for it, or zero; below that: none is.
+    redirect: AtomicI64,
+    /// Commands that wait for EXEC, and their bytes; below zero: there was no MULTI.
+    queued: AtomicI64,
+    queued_bytes: AtomicUsize,
+    /// What it is told without having asked.
+    pub mailbox: Mailbox,
+    pub rights: LiveRights,
+}
+
+const NO_COMMAND: u32 = u32::MAX;
+
+impl ClientInfo {
+    pub fn name(&self) -> Vec<u8> {
+        self.names.lock().name.clone()
+    }
+
+    pub fn set_name(&self, name: &[u8]) {
+        self.names.lock().name = name.to_vec();
+    }
+
+    pub fn user(&self) -> Vec<u8> {
+        self.names.lock().user.clone().unwrap_or_else(|| DEFAULT_USER.to_vec())
+    }
+
+    pub fn set_user(&self, name: &[u8]) {
+        self.names.lock().user = Some(name).filter(|name| *name != DEFAULT_USER).map(<[u8]>::to_vec);
+    }
+
+    pub fn set_lib_name(&self, name: &[u8]) {
+        self.names.lock().lib_name = name.to_vec();
+    }
+
+    pub fn set_lib_version(&self, version: &[u8]) {
+        self.names.lock().lib_version = version.to_vec();
+    }
+
+    pub fn set(&self, flag: ClientFlags, on: bool) {
+        if on {
+            self.flags.fetch_or(flag.0, Ordering::Relaxed);
+        } else {
+            self.flags.fetch_and(!flag.0, Ordering::Relaxed);
+        }
+    }
+
+    pub fn has(&self, flag: ClientFlags) -> bool {
+        self.flags.load(Ordering::Relaxed) & flag.0 != 0
+    }
+
+    pub fn age_ms(&self, now_ms: u64) -> u64 {
+        now_ms.saturating_sub(self.connected_ms)
+    }
+
+    /// The number of keys that it has named to WATCH.
+    pub fn set_watched_keys(&self, count: usize) {
+        self.watched_keys.store(count, Ordering::Relaxed);
+    }
+
+    pub fn is_monitor(&self) -> bool {
+        self.has(ClientFlags::MONITOR)
+    }
+
+    /// From now on this thread serves it.
+    pub fn set_thread(&self, thread: ShardId) {
+        self.thread.store(thread.0, Ordering::Relaxed);
+    }
+
+    pub fn is_killed(&self) -> bool {
+        self.killed.load(Ordering::Acquire)
+    }
+
+    pub fn set_keyspace(&self, keyspace: Keyspace) {
+        self.keyspace.store(keyspace.0, Ordering::Relaxed);
+    }
+
+    pub fn set_protocol(&self, protocol: Protocol) {
+        self.protocol.store(protocol.number() as u16, Ordering::Relaxed);
+    }
+
+    pub fn protocol(&self) -> Protocol {
+        match self.protocol.load(Ordering::Relaxed) {
+            3 => Protocol::Resp3,
+            _ => Protocol::Resp2,
+        }
+    }
+
+    /// To channels, to patterns and to channels of shards.
+    pub fn set_subscriptions(&self, [channels, patterns, shard_channels]: [usize; 3]) {
+        self.channels.store(channels, Ordering::Relaxed);
+        self.patterns.store(patterns, Ordering::Relaxed);
+        self.shard_channels.store(shard_channels, Ordering::Relaxed);
+    }
+
+    pub fn set_watches(&self, count: usize) {
+        self.watches.store(count, Ordering::Relaxed);
+    }
+
+    /// Who is told of changes for it, if anybody is.
+    pub fn set_redirect(&self, redirect: Option<u64>) {
+        self.redirect.store(redirect.map_or(-1, |id| id as i64), Ordering::Relaxed);
+    }
+
+    pub fn set_queued(&self, queued: Option<(usize, usize)>) {
+        let (count, bytes) = queued.map_or((-1, 0), |(count, bytes)| (count as i64, bytes));
+        self.queued.store(count, Ordering::Relaxed);
+        self.queued_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Whether it is sent messages that it did not ask for one by one.
+    pub fn listens(&self) -> bool {
+        self.subscriptions() + self.shard_subscriptions() > 0 || self.watches.load(Ordering::Relaxed) > 0
+    }
+
+    pub fn shard_subscriptions(&self) -> usize {
+        self.shard_channels.load(Ordering::Relaxed)
+    }
+
+    pub fn subscriptions(&self) -> usize {
+        self.channels.load(Ordering::Relaxed) + self.patterns.load(Ordering::Relaxed)
+    }
+
+    /// The command it ran last, by its place in the table.
+    pub fn set_command(&self, index: u32) {
+        self.command.store(index, Ordering::Relaxed);
+    }
+
+    /// Whether it runs this command now, and not as one of an EXEC.
+    pub fn runs(&self, name: &str) -> bool {
+        match self.command.load(Ordering::Relaxed) {
+            NO_COMMAND => false,
+            index => (self.names_of)(index) == name,
+        }
+    }
+
+    pub fn set_active(&self, now_ms: u64) {
+        self.active_ms.store(now_ms, Ordering::Relaxed);
+    }
+
+    pub fn active_ms(&self) -> u64 {
+        self.active_ms.load(Ordering::Relaxed)
+    }
+
+    /// Bytes in its buffers: input waiting, room for more, output waiting, and all memory held.
+    pub fn set_buffers(&self, input: usize, input_free: usize, output: usize, memory: usize) {
+        self.input.store(input as u64, Ordering::Relaxed);
+        self.input_free.store(input_free as u64, Ordering::Relaxed);
+        self.output.store(output as u64, Ordering::Relaxed);
+        self.memory.store(memory as u64, Ordering::Relaxed);
+    }
+
+    pub fn input_bytes(&self) -> u64 {
+        self.input.load(Ordering::Relaxed)
+    }
+
+    /// All that its buffers take.
+    pub fn memory_bytes(&self) -> u64 {
+        self.memory.load(Ordering::Relaxed)
+    }
+
+    pub fn output_bytes(&self) -> u64 {
+        self.output.load(Ordering::Relaxed)
+    }
+
+    /// Its line in CLIENT LIST.
+    pub fn line(&self, now_ms: u64) -> String {
+        let names = self.names.lock();
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let seconds = |since: u64| now_ms.saturating_sub(since) / 1000;
+        let mut flags = String::new();
+        if self.is_monitor() {
+            flags.push('O');
+        }
+        if self.listens() {
+            flags.push('P');
+        }
+        let queued = self.queued.load(Ordering::Relaxed);
+        if queued >= 0 {
+            flags.push('x');
+        }
+        for (flag, letter) in [
+            (ClientFlags::BLOCKED, 'b'),
+            (ClientFlags::TRACKING, 't'),
+            (ClientFlags::BROKEN_REDIRECT, 'R'),
+            (ClientFlags::BROADCASTS, 'B'),
+            (ClientFlags::CLOSING, 'c'),
+            (ClientFlags::UNIX_SOCKET, 'U'),
+            (ClientFlags::NO_EVICT, 'e'),
+            (ClientFlags::NO_TOUCH, 'T'),
+        ] {
+            if self.has(flag) {
+                flags.push(letter);
+            }
+        }
+        if flags.is_empty() {
+            flags.push('N');
+        }
+        let command = match self.command.load(Ordering::Relaxed) {
+            NO_COMMAND => "NULL",
+            index => (self.names_of)(index),
+        };
+        let mut line = String::new();
+        let _ = write!(
+            line,
+            "id={} addr={} laddr={} fd=-1 name={} age={} idle={} flags={flags} db={} sub={} psub={} ssub={} multi={queued} \
+             watch={} qbuf={} qbuf-free={} argv-mem=0 multi-mem={} rbs=0 rbp=0 obl={} oll=0 omem=0 tot-mem={} events=r cmd={command} \
+             user={} redir={} resp={} lib-name={} lib-ver={}",
+            self.id,
+            self.addr,
+            self.laddr,
+            text(&names.name),
+            seconds(self.connected_ms),
+            seconds(self.active_ms()),
+            self.keyspace.load(Ordering::Relaxed),
+            self.channels.load(Ordering::Relaxed),
+            self.patterns.load(Ordering::Relaxed),
+            self.shard_subscriptions(),
+            self.watched_keys.load(Ordering::Relaxed),
+            self.input_bytes(),
+            self.input_free.load(Ordering::Relaxed),
+            self.queued_bytes.load(Ordering::Relaxed),
+            self.output_bytes(),
+            self.memory.load(Ordering::Relaxed),
+            text(names.user.as_deref().unwrap_or(DEFAULT_USER)),
+            self.redirect.load(Ordering::Relaxed),
+            self.protocol.load(Ordering::Relaxed),
+            text(&names.lib_name),
+            text(&names.lib_version),
+        );
+        line
+    }
+}
+
+impl Waiter for ClientInfo {
+    fn id(&self) -> u64 {
+        self.id
+    }
+
+    fn is_killed(&self) -> bool {
+        ClientInfo::is_killed(self) || self.rights.is_wait_revoked()
+    }
+}
+
+type Clients = HashMap<u64, Arc<ClientInfo>>;
+
+pub struct Registry {
+    names: CommandNames,
+    /// By their numbers, so that threads that accept at the same time seldom meet.
+    places: Vec<Mutex<Clients>>,
+    /// Each tells a shard's keeper that there is something to do.
+    bells: Vec<Bell>,
+    last_id: AtomicU64,
+    count: AtomicUsize,
+}
+
+impl Registry {
+    pub fn new(shards: u16, names: CommandNames) -> Registry {
+        Registry {
+            names,
+            places: (0..shards.max(1)).map(|_| Mutex::default()).collect(),
+            bells: (0..shards).map(|_| Bell::default()).collect(),
+            last_id: AtomicU64::new(0),
+            count: AtomicUsize::new(0),
+        }
+    }
+
+    fn place_of(&self, id: u64) -> &Mutex<Clients> {
+        &self.places[id as usize % self.places.len()]
+    }
+
+    /// Connections there are.
+    pub fn count(&self) -> usize {
+        self.count.load(Ordering::Relaxed)
+    }
+
+    /// A new connection on a shard's `thread`, unless there are `max` already.
+    pub fn enter(
+        &self,
+        thread: ShardId,
+        addr: String,
+        laddr: String,
+        now_ms: u64,
+        max: usize,
+    ) -> Option<Arc<ClientInfo>> {
+        if self.count.fetch_add(1, Ordering::Relaxed) >= max {
+            self.count.fetch_sub(1, Ordering::Relaxed);
+            return None;
+        }
+        let info = Arc::new(ClientInfo {
+            id: self.last_id.fetch_add(1, Ordering::Relaxed) + 1,
+            thread: AtomicU16::new(thread.0),
+            addr,
+            laddr,
+            connected_ms: now_ms,
+            active_ms: AtomicU64::new(now_ms),
+            names: Mutex::default(),
+            names_of: self.names.at,
+            flags: AtomicU32::new(0),
+            killed: AtomicBool::new(false),
+            keyspace: AtomicU16::new(0),
+            protocol: AtomicU16::new(2),
+            command: AtomicU32::new(NO_COMMAND),
+            input: AtomicU64::new(0),
+            input_free: AtomicU64::new(0),
+            output: AtomicU64::new(0),
+            memory: AtomicU64::new(0),
+            channels: AtomicUsize::new(0),
+            patterns: AtomicUsize::new(0),
+            shard_channels: AtomicUsize::new(0),
+            watches: AtomicUsize::new(0),
+            watched_keys: AtomicUsize::new(0),
+            redirect: AtomicI64::new(-1),
+            queued: AtomicI64::new(-1),
+            queued_bytes: AtomicUsize::new(0),
+            mailbox: Mailbox::default(),
+            rights: LiveRights::default(),
+        });
+        self.place_of(info.id).lock().insert(info.id, Arc::clone(&info));
+        Some(info)
+    }
+
+    pub fn leave(&self, info: &ClientInfo) {
+        if self.place_of(info.id).lock().remove(&info.id).is_some() {
+            self.count.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+
+    /// All connections that were not killed, in no order.
+    pub fn all(&self) -> Vec<Arc<ClientInfo>> {
+        let alive = |client: &&Arc<ClientInfo>| !client.is_killed();
+        self.places.iter().flat_map(|place| place.lock().values().filter(alive).cloned().collect::<Vec<_>>()).collect()
+    }
+
+    pub fn find(&self, id: u64) -> Option<Arc<ClientInfo>> {
+        let found = self.place_of(id).lock().get(&id).cloned();
+        found.filter(|client| !client.is_killed())
+    }
+
+    /// End a connection: at once for everyone who looks, and soon for its socket.
+    pub fn kill(&self, info: &ClientInfo) {
+        info.killed.store(true, Ordering::Release);
+        info.mailbox.ring();
+        self.ring(ShardId(info.thread.load(Ordering::Relaxed)));
+    }
+
+    pub fn ring(&self, shard: ShardId) {
+        if let Some(bell) = self.bell(shard) {
+            bell.ring();
+        }
+    }
+
+    pub fn bell(&self, shard: ShardId) -> Option<&Bell> {
+        self.bells.get(shard.index())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NAMES: CommandNames = CommandNames { count: 1, at: |_| "get" };
+
+    fn enter(registry: &Registry, shard: u16, max: usize) -> Option<Arc<ClientInfo>> {
+        registry.enter(ShardId(shard), "1.2.3.4:5".to_owned(), "5.6.7.8:9".to_owned(), 1000, max)
+    }
+
+    #[test]
+    fn no_more_than_allowed_come_in_and_leaving_makes_room() {
+        let registry = Registry::new(2, NAMES);
+        let first = enter(&registry, 0, 2).unwrap();
+        let second = enter(&registry, 1, 2).unwrap();
+        assert!(first.id < second.id);
+        assert!(enter(&registry, 0, 2).is_none());
+        assert_eq!(registry.count(), 2);
+        registry.leave(&first);
+        registry.leave(&first);
+        assert_eq!(registry.count(), 1, "leaving twice counts once");
+        assert!(enter(&registry, 0, 2).is_some());
+    }
+
+    #[test]
+    fn the_killed_are_not_listed() {
+        let registry = Registry::new(1, NAMES);
+        let client = enter(&registry, 0, 9).unwrap();
+        assert!(registry.find(client.id).is_some());
+        registry.kill(&client);
+        assert!(client.is_killed() && registry.find(client.id).is_none() && registry.all().is_empty());
+        assert_eq!(registry.count(), 1, "its place is taken until its thread lets it go");
+    }
+
+    #[test]
+    fn a_line_for_each() {
+        let registry = Registry::new(1, NAMES);
+        let client = enter(&registry, 0, 9).unwrap();
+        client.set_name(b"web");
+        client.set(ClientFlags::NO_EVICT, true);
+        client.set_keyspace(Keyspace(3));
+        client.set_protocol(Protocol::Resp3);
+        client.set_active(4000);
+        let line = client.line(9500);
+        assert!(
+            line.starts_with("id=1 addr=1.2.3.4:5 laddr=5.6.7.8:9 fd=-1 name=web age=8 idle=5 flags=e db=3 "),
+            "{line}"
+        );
+        assert!(line.ends_with(" cmd=NULL user=default redir=-1 resp=3 lib-name= lib-ver="), "{line}");
+    }
+}

@@ -1,0 +1,213 @@
+//! What all shards' threads and the main thread share.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use arc_swap::{ArcSwap, ArcSwapOption};
+use corering_acl::Accounts;
+use corering_cluster::access::{Access, ClientService};
+use corering_cluster::control::{Control, Event};
+use corering_cluster::status::Cluster;
+use corering_engine::{Engine, Error, ShardId};
+use corering_exec::config::Settings;
+use corering_exec::hub::{Audience, Host, Hub};
+use corering_lua::Scripts;
+use corering_tls::Tls;
+use parking_lot::{Condvar, Mutex};
+
+use super::lockers::Lockers;
+use super::migrations::Migrations;
+use super::monitors::Monitors;
+use super::names::CommandNames;
+use super::pauses::Pauses;
+use super::pubsub::PubSub;
+use super::registry::Registry;
+use super::saves::Saves;
+use super::stats::Stats;
+use super::tracking::Tracking;
+use super::transactions::OpenTransactions;
+use crate::logging::LevelHandle;
+
+/// What a run of the server is called, and where it is found.
+#[derive(Clone, Debug, Default)]
+pub struct Identity {
+    /// 40 hexadecimal digits, different in each run.
+    pub run_id: String,
+    pub port: u16,
+    pub config_file: String,
+}
+
+/// What steps need of the clients around them.
+struct Clients {
+    registry: Arc<Registry>,
+    pubsub: Arc<PubSub>,
+    stats: Arc<Stats>,
+    control: Control,
+}
+
+impl Host for Clients {
+    fn is_silent(&self) -> bool {
+        self.pubsub.is_silent()
+    }
+
+    fn receivers(&self, of: Audience, channel: &[u8]) -> usize {
+        self.pubsub.receivers(of, channel)
+    }
+
+    fn publish(&self, to: Audience, channel: &[u8], message: &[u8], bytes_max: u64) -> usize {
+        self.pubsub.publish(to, channel, message, |client, waiting| {
+            if bytes_max > 0 && waiting as u64 > bytes_max {
+                self.stats.count_ended("unread_messages");
+                tracing::warn!(client.address = %client.addr, client_id = client.id, "a client is cut off: it does not take its messages");
+                self.registry.kill(client);
+            }
+        })
+    }
+
+    fn note(&self, error: &Error) {
+        if matches!(error, Error::Poisoned(_)) {
+            self.control.send(Event::EngineFailed(error.clone()));
+        }
+    }
+}
+
+/// What a server begins with, beside its engine.
+pub struct Given {
+    pub settings: Settings,
+    pub accounts: Accounts,
+    pub tls: Option<Tls>,
+    pub control: Control,
+    pub levels: LevelHandle,
+    pub identity: Identity,
+    pub names: CommandNames,
+    /// Of which this server is a node.
+    pub cluster: Option<Arc<dyn Cluster>>,
+}
+
+pub struct Shared {
+    pub hub: Arc<Hub>,
+    pub accounts: Accounts,
+    pub engine: Engine,
+    pub shard_count: u16,
+    /// For connections that come from now on.
+    pub tls: ArcSwapOption<Tls>,
+    pub registry: Arc<Registry>,
+    pub lockers: Arc<Lockers>,
+    pub pubsub: Arc<PubSub>,
+    pub tracking: Arc<Tracking>,
+    pub pauses: Pauses,
+    pub monitors: Monitors,
+    pub migrations: Migrations,
+    pub transactions: OpenTransactions,
+    /// Connections that wait, for a lock or an element.
+    pub blocked: AtomicUsize,
+    pub stats: Arc<Stats>,
+    pub saves: Arc<Saves>,
+    pub scripts: Scripts,
+    pub control: Control,
+    pub levels: LevelHandle,
+    pub identity: ArcSwap<Identity>,
+    pub cluster: Option<Arc<dyn Cluster>>,
+    /// When each shard's keeper ticked last.
+    beats_ms: Vec<AtomicU64>,
+    /// Shards whose connections have all ended.
+    drained: Mutex<u16>,
+    drained_changed: Condvar,
+}
+
+impl Shared {
+    pub fn new(engine: Engine, given: Given) -> Shared {
+        let Given { settings, accounts, tls, control, levels, identity, names, cluster } = given;
+        let shard_count = engine.shard_count();
+        let registry = Arc::new(Registry::new(shard_count, names));
+        let (pubsub, stats) = (Arc::<PubSub>::default(), Arc::new(Stats::new(shard_count, names)));
+        let clients = Clients {
+            registry: Arc::clone(&registry),
+            pubsub: Arc::clone(&pubsub),
+            stats: Arc::clone(&stats),
+            control: control.clone(),
+        };
+        let hub = Arc::new(Hub::new(Box::new(clients), settings));
+        Shared {
+            tracking: Arc::new(Tracking::new(Arc::clone(&registry), Arc::clone(&hub))),
+            hub,
+            pauses: Pauses::default(),
+            monitors: Monitors::default(),
+            migrations: Migrations::default(),
+            accounts,
+            engine,
+            shard_count,
+            tls: ArcSwapOption::from_pointee(tls),
+            registry,
+            lockers: Arc::default(),
+            pubsub,
+            transactions: OpenTransactions::default(),
+            blocked: AtomicUsize::new(0),
+            stats,
+            saves: Saves::new(),
+            scripts: Scripts::default(),
+            control,
+            levels,
+            identity: ArcSwap::from_pointee(identity),
+            cluster,
+            beats_ms: (0..shard_count).map(|_| AtomicU64::new(0)).collect(),
+            drained: Mutex::new(0),
+            drained_changed: Condvar::new(),
+        }
+    }
+
+    pub fn shards(&self) -> impl Iterator<Item = ShardId> + use<> {
+        (0..self.shard_count).map(ShardId)
+    }
+
+    /// From here on no connection is accepted, and those there are end once they have their answers.
+    pub fn stop(&self) {
+        self.hub.begin_stop();
+        for shard in self.shards() {
+            self.registry.ring(shard);
+        }
+    }
+
+    /// A shard's thread runs its tasks.
+    pub fn beat(&self, shard: ShardId, now_ms: u64) {
+        if let Some(beat) = self.beats_ms.get(shard.index()) {
+            beat.store(now_ms, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether every shard's thread has run its tasks within the time.
+    pub fn is_alive(&self, within: Duration) -> bool {
+        let oldest = self.beats_ms.iter().map(|beat| beat.load(Ordering::Relaxed)).min().unwrap_or(0);
+        self.hub.monotonic_ms().saturating_sub(oldest) <= within.as_millis() as u64
+    }
+
+    /// The last connection of a shard has ended.
+    pub fn drained(&self, _: ShardId) {
+        *self.drained.lock() += 1;
+        self.drained_changed.notify_all();
+    }
+
+    /// Wait until no shard has a connection left, but not for longer than `time`.
+    pub fn wait_until_drained(&self, time: Duration) -> bool {
+        let until = Instant::now() + time;
+        let mut drained = self.drained.lock();
+        while *drained < self.shard_count {
+            if self.drained_changed.wait_until(&mut drained, until).timed_out() {
+                return false;
+            }
+        }
+        true
+    }
+}
+
+impl ClientService for Shared {
+    fn access(&self) -> Access {
+        let (settings, users) = (Arc::clone(&self.hub.settings()), Arc::clone(&self.accounts.users()));
+        Access { settings, users, tls: self.tls.load_full() }
+    }
+
+    fn refuses_writes(&self) -> bool {
+        self.stats.refuses_writes()
+    }
+}

@@ -1,0 +1,357 @@
+//! Counters for INFO. Each shard's thread writes its own; whoever asks sums them.
+
+pub mod command_times;
+pub mod latency;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use corering_engine::ShardId;
+use corering_engine::shard::lock_counts::LockCounts;
+use corering_exec::counter::Counter;
+use corering_exec::lookups::Lookups;
+use crossbeam_utils::CachePadded;
+use parking_lot::Mutex;
+
+use super::names::CommandNames;
+use crate::connection::stats::command_times::{CommandSum, CommandTimes, SlowLog};
+use crate::connection::stats::latency::Latency;
+
+/// Error codes counted apart; a client can make up no more.
+const CODES_MAX: usize = 128;
+
+macro_rules! counters {
+    ($($name:ident,)*) => {
+        /// One shard's counters.
+        pub struct ShardStats { $(pub $name: Counter,)* pub commands_by_name: CommandTimes, pub lookups: Arc<Lookups> }
+
+        impl ShardStats {
+            fn new(commands: usize) -> ShardStats {
+                ShardStats {
+                    $($name: Counter::default(),)*
+                    commands_by_name: CommandTimes::new(commands),
+                    lookups: Arc::default(),
+                }
+            }
+        }
+
+        /// The counters of all shards together.
+        #[derive(Clone, Copy, Default, Debug)]
+        pub struct Sum { $(pub $name: u64,)* pub hits: u64, pub misses: u64 }
+
+        impl Sum {
+            fn add(&mut self, shard: &ShardStats) {
+                $(self.$name += shard.$name.get();)*
+                self.hits += shard.lookups.hits.get();
+                self.misses += shard.lookups.misses.get();
+            }
+
+            fn since(self, base: Sum) -> Sum {
+                Sum {
+                    $($name: self.$name.saturating_sub(base.$name),)*
+                    hits: self.hits.saturating_sub(base.hits),
+                    misses: self.misses.saturating_sub(base.misses),
+                }
+            }
+        }
+    };
+}
+
+counters! { commands, connections, rejected, moved, input_bytes, output_bytes, receives, sends, errors,
+exec_committed, exec_watched, }
+
+/// Events in the last second or so.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct Rates {
+    pub commands: u64,
+    pub input_bytes: u64,
+    pub output_bytes: u64,
+}
+
+struct Sample {
+    at: Instant,
+    sum: Sum,
+    rates: Rates,
+}
+
+pub struct Stats {
+    names: CommandNames,
+    shards: Vec<CachePadded<ShardStats>>,
+    /// What CONFIG RESETSTAT took for zero.
+    base: Mutex<Sum>,
+    base_locks: Mutex<LockCounts>,
+    base_commands: Mutex<BTreeMap<u32, CommandSum>>,
+    base_codes: Mutex<BTreeMap<String, u64>>,
+    codes: Mutex<BTreeMap<String, u64>>,
+    /// Writes that were refused for want of room on the disk.
+    no_space: AtomicU64,
+    pub refused_writes: RefusedWrites,
+    pub slow_log: SlowLog,
+    pub latency: Latency,
+    /// Commands that the slow log was told of.
+    pub slow_commands: AtomicU64,
+    /// Commands that kept their thread for longer than others should wait.
+    pub held_up: AtomicU64,
+    /// Connections that the server ended or did not take, by the reason.
+    ended: Mutex<BTreeMap<&'static str, u64>>,
+    sample: Mutex<Sample>,
+}
+
+impl Stats {
+    pub fn new(shards: u16, names: CommandNames) -> Stats {
+        Stats {
+            names,
+            shards: (0..shards).map(|_| CachePadded::new(ShardStats::new(names.count))).collect(),
+            base: Mutex::default(),
+            base_locks: Mutex::default(),
+            base_commands: Mutex::default(),
+            base_codes: Mutex::default(),
+            codes: Mutex::default(),
+            no_space: AtomicU64::new(0),
+            refused_writes: RefusedWrites::default(),
+            slow_log: SlowLog::default(),
+            latency: Latency::default(),
+            slow_commands: AtomicU64::new(0),
+            held_up: AtomicU64::new(0),
+            ended: Mutex::default(),
+            sample: Mutex::new(Sample { at: Instant::now(), sum: Sum::default(), rates: Rates::default() }),
+        }
+    }
+
+    /// For the thread of `shard` alone.
+    pub fn shard(&self, shard: ShardId) -> Option<&ShardStats> {
+        self.shards.get(shard.index()).map(|stats| &**stats)
+    }
+
+    /// Since the start, whatever was reset.
+    pub fn total(&self) -> Sum {
+        let mut sum = Sum::default();
+        for shard in &self.shards {
+            sum.add(shard);
+        }
+        sum
+    }
+
+    pub fn sum(&self) -> Sum {
+        self.total().since(*self.base.lock())
+    }
+
+    /// What the engine has counted of locks since the last reset.
+    pub fn lock_counts(&self, all: &LockCounts) -> LockCounts {
+        all.since(&self.base_locks.lock())
+    }
+
+    pub fn reset(&self, locks: LockCounts) {
+        *self.base.lock() = self.total();
+        *self.base_locks.lock() = locks;
+        *self.base_commands.lock() = self.all_commands();
+        *self.base_codes.lock() = self.codes.lock().clone();
+    }
+
+    /// By their index in the table, since the start.
+    fn all_commands(&self) -> BTreeMap<u32, CommandSum> {
+        let mut sums = BTreeMap::new();
+        self.shards.iter().for_each(|shard| shard.commands_by_name.add_to(&mut sums));
+        sums
+    }
+
+    /// Commands that were asked for since the start, by name.
+    pub fn total_commands(&self) -> Vec<(&'static str, CommandSum)> {
+        self.all_commands().into_iter().map(|(index, sum)| ((self.names.at)(index), sum)).collect()
+    }
+
+    /// The same since the last reset.
+    pub fn commands(&self) -> Vec<(&'static str, CommandSum)> {
+        let base = self.base_commands.lock();
+        let since = |(index, sum): (u32, CommandSum)| match base.get(&index) {
+            Some(base) => ((self.names.at)(index), sum.since(base)),
+            None => ((self.names.at)(index), sum),
+        };
+        let were_asked_for = |(_, sum): &(_, CommandSum)| sum.calls + sum.rejected > 0;
+        self.all_commands().into_iter().map(since).filter(were_asked_for).collect()
+    }
+
+    /// A connection was ended, or not taken, by the server.
+    pub fn count_ended(&self, reason: &'static str) {
+        *self.ended.lock().entry(reason).or_default() += 1;
+    }
+
+    pub fn ended(&self) -> BTreeMap<&'static str, u64> {
+        self.ended.lock().clone()
+    }
+
+    /// Writes that were refused for want of room on the disk, since the start.
+    pub fn no_space(&self) -> u64 {
+        self.no_space.load(Ordering::Relaxed)
+    }
+
+    /// Whether the last that is known of writes is that they were refused.
+    pub fn refuses_writes(&self) -> bool {
+        self.refused_writes.go_on(self.no_space())
+    }
+
+    /// Count an error reply by the first word of its text.
+    pub fn count_error(&self, code: &[u8]) {
+        // It says nothing else here.
+        if code == b"MISCONF" {
+            self.no_space.fetch_add(1, Ordering::Relaxed);
+        }
+        let code = String::from_utf8_lossy(code).into_owned();
+        let mut codes = self.codes.lock();
+        if codes.len() < CODES_MAX || codes.contains_key(&code) {
+            *codes.entry(code).or_default() += 1;
+        }
+    }
+
+    /// Since the last reset.
+    pub fn errors(&self) -> Vec<(String, u64)> {
+        let base = self.base_codes.lock();
+        let since = |(code, count): (String, u64)| {
+            let count = count - base.get(&code).copied().unwrap_or(0);
+            (count > 0).then_some((code, count))
+        };
+        self.total_errors().into_iter().filter_map(since).collect()
+    }
+
+    /// Since the start.
+    pub fn total_errors(&self) -> Vec<(String, u64)> {
+        self.codes.lock().iter().map(|(code, count)| (code.clone(), *count)).collect()
+    }
+
+    /// Called about once a second.
+    pub fn sample(&self, now: Instant) {
+        let sum = self.total();
+        let mut sample = self.sample.lock();
+        let time = now.saturating_duration_since(sample.at).max(Duration::from_millis(1));
+        let per_second = |after: u64, before: u64| (after.saturating_sub(before) as f64 / time.as_secs_f64()) as u64;
+        sample.rates = Rates {
+            commands: per_second(sum.commands, sample.sum.commands),
+            input_bytes: per_second(sum.input_bytes, sample.sum.input_bytes),
+            output_bytes: per_second(sum.output_bytes, sample.sum.output_bytes),
+        };
+        sample.at = now;
+        sample.sum = sum;
+    }
+
+    pub fn rates(&self) -> Rates {
+        self.sample.lock().rates
+    }
+}
+
+/// Follows when writes are refused for want of room, and when they go through again.
+#[derive(Default)]
+pub struct RefusedWrites(Mutex<Refused>);
+
+#[derive(Default)]
+struct Refused {
+    /// As of the last look: writes refused, and writes done.
+    refused: u64,
+    done: u64,
+    /// When it began, how many had been refused before, and when the last one was seen.
+    under_way: Option<(Instant, u64, Instant)>,
+}
+
+/// What a look found that is worth a line in the log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RefusedNews {
+    Began,
+    Ended { after: Duration, refused: u64 },
+}
+
+/// Deletes go through where other writes do not: it is over only when none was refused for so long.
+const REFUSED_GRACE: Duration = Duration::from_secs(5);
+
+impl RefusedWrites {
+    /// Called about once a second with all that were refused, and done, until now.
+    pub fn look(&self, refused: u64, done: u64, now: Instant) -> Option<RefusedNews> {
+        let mut last = self.0.lock();
+        let (more_refused, more_done) = (refused > last.refused, done > last.done);
+        let before = std::mem::replace(&mut last.refused, refused);
+        last.done = done;
+        match &mut last.under_way {
+            None if more_refused => {
+                last.under_way = Some((now, before, now));
+                Some(RefusedNews::Began)
+            }
+            None => None,
+            Some((.., seen)) if more_refused => {
+                *seen = now;
+                None
+            }
+            Some((began, before, seen)) if more_done && now.saturating_duration_since(*seen) >= REFUSED_GRACE => {
+                let news = RefusedNews::Ended { after: seen.duration_since(*began), refused: refused - *before };
+                last.under_way = None;
+                Some(news)
+            }
+            Some(_) => None,
+        }
+    }
+
+    fn go_on(&self, refused: u64) -> bool {
+        let last = self.0.lock();
+        last.under_way.is_some() || refused > last.refused
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NAMES: CommandNames = CommandNames { count: 3, at: |_| "get" };
+
+    #[test]
+    fn shards_are_summed_and_reset_takes_them_for_zero() {
+        let stats = Stats::new(2, NAMES);
+        stats.shard(ShardId(0)).unwrap().commands.add(3);
+        stats.shard(ShardId(1)).unwrap().commands.add(4);
+        assert_eq!(stats.sum().commands, 7);
+        stats.count_error(b"ERR");
+        stats.reset(LockCounts { grants: 2, ..LockCounts::default() });
+        stats.shard(ShardId(1)).unwrap().commands.add(1);
+        assert_eq!(stats.sum().commands, 1);
+        assert!(stats.errors().is_empty());
+        assert_eq!(stats.lock_counts(&LockCounts { grants: 5, ..LockCounts::default() }).grants, 3);
+        assert!(stats.shard(ShardId(2)).is_none());
+    }
+
+    #[test]
+    fn a_full_disk_is_told_once_when_it_begins_and_once_when_it_ends() {
+        let stats = Stats::new(1, NAMES);
+        let start = Instant::now();
+        let look =
+            |done, second| stats.refused_writes.look(stats.no_space(), done, start + Duration::from_secs(second));
+        assert_eq!(look(5, 0), None);
+        stats.count_error(b"MISCONF");
+        assert!(stats.refuses_writes(), "before anybody looked");
+        assert_eq!(look(5, 1), Some(RefusedNews::Began));
+        stats.count_error(b"MISCONF");
+        assert_eq!(look(6, 2), None);
+        assert_eq!(look(7, 4), None, "a delete may have gone through");
+        assert_eq!(look(7, 60), None, "nobody has written since");
+        assert!(stats.refuses_writes());
+        assert_eq!(look(8, 61), Some(RefusedNews::Ended { after: Duration::from_secs(1), refused: 2 }));
+        assert!(!stats.refuses_writes());
+        assert_eq!(look(9, 62), None);
+    }
+
+    #[test]
+    fn rates_are_per_second() {
+        let stats = Stats::new(1, NAMES);
+        let start = Instant::now();
+        stats.sample(start);
+        stats.shard(ShardId(0)).unwrap().commands.add(100);
+        stats.sample(start + Duration::from_millis(500));
+        assert!((199..=201).contains(&stats.rates().commands), "{:?}", stats.rates());
+    }
+
+    #[test]
+    fn made_up_error_codes_are_bounded() {
+        let stats = Stats::new(1, NAMES);
+        for i in 0..1000 {
+            stats.count_error(format!("CODE{i}").as_bytes());
+        }
+        assert_eq!(stats.errors().len(), CODES_MAX);
+    }
+}

@@ -1,0 +1,75 @@
+//! Encryption of connections, as the settings want it.
+
+#![deny(unsafe_code)]
+
+pub mod certificates;
+pub mod der;
+
+use std::path::Path;
+use std::sync::Arc;
+
+use rustls::ServerConfig;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::SingleCertAndKey;
+
+use crate::certificates::ClientJudge;
+pub use crate::certificates::with_key as certified_key;
+use corering_exec::config::{Settings, TlsMode};
+
+#[derive(Clone)]
+pub struct Tls {
+    config: Arc<ServerConfig>,
+    required: bool,
+}
+
+impl Tls {
+    /// Read the files that the settings name. `None`: nobody speaks TLS here. An error says which setting to change.
+    pub fn load(settings: &Settings) -> Result<Option<Tls>, String> {
+        if settings.tls == TlsMode::No {
+            return Ok(None);
+        }
+        let file = |name: &str, path: &Option<std::path::PathBuf>| {
+            path.clone().ok_or_else(|| format!("tls needs {name}: give a file in PEM format"))
+        };
+        let (cert_file, key_file) =
+            (file("tls-cert-file", &settings.tls_cert_file)?, file("tls-key-file", &settings.tls_key_file)?);
+        let key = PrivateKeyDer::from_pem_file(&key_file)
+            .map_err(|error| format!("tls-key-file {}: {error}", key_file.display()))?;
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
+            .with_safe_default_protocol_versions()
+            .map_err(|error| format!("tls: {error}"))?;
+        let builder = match &settings.tls_ca_cert_file {
+            None => builder.with_no_client_auth(),
+            Some(path) => {
+                let failed = |error: String| format!("tls-ca-cert-file {}: {error}", path.display());
+                let judge = ClientJudge::new(certificates("tls-ca-cert-file", path)?, Arc::clone(&provider));
+                builder.with_client_cert_verifier(judge.map_err(failed)?)
+            }
+        };
+        let chain = certificates("tls-cert-file", &cert_file)?;
+        let certified = certified_key(chain, key, &provider).map_err(|error| {
+            format!("tls-cert-file {} and tls-key-file {}: {error}", cert_file.display(), key_file.display())
+        })?;
+        let config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(certified)));
+        Ok(Some(Tls { config: Arc::new(config), required: settings.tls == TlsMode::Yes }))
+    }
+
+    pub fn config(&self) -> Arc<ServerConfig> {
+        Arc::clone(&self.config)
+    }
+
+    pub fn is_required(&self) -> bool {
+        self.required
+    }
+}
+
+/// The certificates in a PEM file. `name` is the setting or flag that names it.
+pub fn certificates(name: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+    let failed = |error: String| format!("{name} {}: {error}", path.display());
+    let found = CertificateDer::pem_file_iter(path)
+        .and_then(Iterator::collect::<Result<Vec<_>, _>>)
+        .map_err(|error| failed(error.to_string()))?;
+    if found.is_empty() { Err(failed("there is no certificate in PEM format".to_owned())) } else { Ok(found) }
+}

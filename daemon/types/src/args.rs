@@ -1,0 +1,135 @@
+//! What arguments of commands mean: numbers, databases, options that several commands have.
+
+use corering_acl::glob;
+use corering_engine::{Keyspace, Kind, ValueRef};
+use corering_exec::config::DATABASES;
+use corering_exec::errors::{CommandError, Outcome};
+use corering_exec::found::{HASH, SORTED_SET, Type, type_name};
+use corering_resp::{Request, parse_i64};
+
+pub fn integer(text: &[u8]) -> Result<i64, CommandError> {
+    parse_i64(text).ok_or(CommandError::NOT_AN_INTEGER)
+}
+
+/// The bytes of a string; other kinds of values are an error.
+pub fn string(value: ValueRef<'_>) -> Result<ValueRef<'_>, CommandError> {
+    if value.kind == Kind::BYTES { Ok(value) } else { Err(CommandError::WRONG_TYPE) }
+}
+
+/// The keyspace of a database's number.
+pub fn database(text: &[u8]) -> Result<Keyspace, CommandError> {
+    let number = integer(text)?;
+    if i32::try_from(number).is_err() {
+        return Err(CommandError::fixed("ERR value is out of range, value must between -2147483648 and 2147483647"));
+    }
+    match u16::try_from(number) {
+        Ok(database) if database < DATABASES => Ok(Keyspace(database)),
+        _ => Err(CommandError::fixed("ERR DB index is out of range")),
+    }
+}
+
+/// What CLIENT LIST shows must not break its lines.
+pub fn valid_name(what: &str, name: &[u8]) -> Outcome {
+    if name.iter().all(u8::is_ascii_graphic) {
+        return Ok(());
+    }
+    Err(CommandError::text(format!("ERR {what} cannot contain spaces, newlines or special characters.")))
+}
+
+/// `LIMIT n`, where 0 is none. Of several the last one counts.
+pub fn limit(rest: Request<'_>) -> Result<u64, CommandError> {
+    let (mut limit, mut words) = (0, rest.iter());
+    while let Some(word) = words.next() {
+        let text = words.next().filter(|_| word.eq_ignore_ascii_case(b"limit")).ok_or(CommandError::SYNTAX)?;
+        let given = integer(text).ok().and_then(|limit| u64::try_from(limit).ok());
+        limit = given.ok_or(CommandError::fixed("ERR LIMIT can't be negative"))?;
+    }
+    Ok(if limit == 0 { u64::MAX } else { limit })
+}
+
+/// The keys behind their number, and the rest.
+pub fn counted_keys(request: Request<'_>) -> Result<(Vec<&[u8]>, Request<'_>), CommandError> {
+    let count = integer(request.arg(0)).ok().and_then(|count| usize::try_from(count).ok()).filter(|count| *count > 0);
+    let count = count.ok_or(CommandError::fixed("ERR numkeys should be greater than 0"))?;
+    if count >= request.len() {
+        return Err(CommandError::SYNTAX);
+    }
+    Ok((request.iter().skip(1).take(count).collect(), request.skip(1 + count)))
+}
+
+/// Keys that one SCAN looks at, whatever COUNT says.
+const COUNT_MAX: i64 = 1 << 20;
+
+pub struct ScanOptions {
+    pub pattern: Option<Vec<u8>>,
+    pub count: usize,
+    type_name: Option<Vec<u8>>,
+    /// NOVALUES or NOSCORES.
+    pub names_only: bool,
+}
+
+impl ScanOptions {
+    pub fn wants(&self, key: &[u8], value: ValueRef<'_>) -> bool {
+        let matched = self.pattern.as_ref().is_none_or(|pattern| glob::matches(pattern, key));
+        let name = type_name(value.kind).as_bytes();
+        matched && self.type_name.as_ref().is_none_or(|wanted| wanted.eq_ignore_ascii_case(name))
+    }
+
+    /// The options for scanning a collection of a type, or, without one, the keys.
+    pub fn parse(words: Request<'_>, of: Option<Type>) -> Result<ScanOptions, CommandError> {
+        let mut options = ScanOptions { pattern: None, count: 10, type_name: None, names_only: false };
+        let mut words = words.iter();
+        while let Some(word) = words.next() {
+            let mut value = || words.next().ok_or(CommandError::SYNTAX);
+            match (word.to_ascii_lowercase().as_slice(), of) {
+                (b"count", _) => match integer(value()?)? {
+                    count @ 1.. => options.count = count.min(COUNT_MAX) as usize,
+                    _ => return Err(CommandError::SYNTAX),
+                },
+                (b"match", _) => options.pattern = Some(value()?.to_vec()),
+                (b"type", None) => options.type_name = Some(value()?.to_vec()),
+                (b"novalues", Some(HASH)) | (b"noscores", Some(SORTED_SET)) => options.names_only = true,
+                (b"novalues", _) => return Err(CommandError::fixed("ERR NOVALUES option can only be used in HSCAN")),
+                (b"noscores", _) => return Err(CommandError::fixed("ERR NOSCORES option can only be used in ZSCAN")),
+                _ => return Err(CommandError::SYNTAX),
+            }
+        }
+        Ok(options)
+    }
+}
+
+/// A cursor as C's `strtoul` reads it, which is how Redis does.
+pub fn cursor(text: &[u8]) -> Option<u64> {
+    let (negative, digits) = match text {
+        [b'-', rest @ ..] => (true, rest),
+        [b'+', rest @ ..] => (false, rest),
+        [] => return Some(0),
+        _ => (false, text),
+    };
+    let number: u64 =
+        std::str::from_utf8(digits).ok().filter(|d| d.bytes().all(|b| b.is_ascii_digit()))?.parse().ok()?;
+    Some(if negative { number.wrapping_neg() } else { number })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cursors_as_strtoul_reads_them() {
+        for (text, expected) in [
+            ("0", Some(0)),
+            ("", Some(0)),
+            ("18446744073709551615", Some(u64::MAX)),
+            ("18446744073709551616", None),
+            ("-1", Some(u64::MAX)),
+            ("+7", Some(7)),
+            ("abc", None),
+            ("1x", None),
+            (" 1", None),
+            ("-", None),
+        ] {
+            assert_eq!(cursor(text.as_bytes()), expected, "{text:?}");
+        }
+    }
+}

@@ -1,0 +1,302 @@
+//! What commands on hashes, lists, sets and sorted sets share: each of these is a collection of the engine.
+
+use std::ops::Range;
+
+use corering_acl::glob;
+use corering_engine::{Collection, Direction, Tree};
+use corering_exec::asker::Asker;
+use corering_exec::cursors::{Cursors, Place};
+use corering_exec::errors::{CommandError, Outcome};
+use corering_exec::found::{HASH, LIST, SET, SORTED_SET, STREAM, Type};
+use corering_exec::work::{Wanted, Work};
+use corering_resp::{Form, Reply, Request, parse_i64};
+
+use super::args::{ScanOptions, cursor, integer};
+
+/// HSCAN, SSCAN and ZSCAN: entries of the first tree from a cursor on. A collection that Redis keeps compact comes as a whole.
+pub fn scan<'a>(
+    asker: &Asker,
+    request: Request<'a>,
+    of: Type,
+    entry: fn(&mut Reply<'_>, &[u8], &[u8]) -> usize,
+) -> Wanted<'a> {
+    let cursor = cursor(request.arg(2)).ok_or(CommandError::INVALID_CURSOR)?;
+    // Redis reads them once it has found the key.
+    let options = ScanOptions::parse(request.skip(3), Some(of));
+    let place = asker.cursors().place(cursor);
+    let (hub, random) = (std::sync::Arc::clone(asker.hub()), asker.random());
+    Work::look(request.arg(1), move |found, reply| {
+        let (next, elements, bytes) = found.with(of, |collection| match &options {
+            _ if found.value.is_none() => Ok((0, 0, Vec::new())),
+            Err(error) => Err(error.clone()),
+            Ok(options) => {
+                let entry = if options.names_only { name_only } else { entry };
+                scan_from((of, collection), &place, options, &hub.cursors, random, reply.form(), entry)
+            }
+        })?;
+        reply.array(2);
+        reply.bulk(itoa::Buffer::new().format(next).as_bytes());
+        reply.array(elements);
+        reply.raw(&bytes);
+        Ok(())
+    })
+}
+
+/// Replies an entry of a scan without its value.
+pub fn name_only(reply: &mut Reply<'_>, name: &[u8], _: &[u8]) -> usize {
+    reply.bulk(name);
+    1
+}
+
+fn scan_from(
+    (of, collection): (Type, &Collection<'_>),
+    place: &Place,
+    options: &ScanOptions,
+    cursors: &Cursors,
+    random: u64,
+    form: Form,
+    entry: fn(&mut Reply<'_>, &[u8], &[u8]) -> usize,
+) -> Result<(u64, usize, Vec<u8>), CommandError> {
+    let tree = collection.tree(0)?;
+    let from = match place {
+        Place::Start => 0,
+        Place::After(key) => {
+            let (before, is_there) = tree.rank(key)?;
+            before + u64::from(is_there)
+        }
+        Place::From(key) => tree.rank(key)?.0,
+    };
+    let is_whole = tree.is_small() || matches!(place, Place::Start) && compact_encoding(of, collection)?.is_some();
+    let count = if is_whole { u64::MAX } else { options.count as u64 };
+    let end = tree.len().min(from.saturating_add(count));
+    let (mut bytes, mut elements, mut last) = (Vec::new(), 0, Vec::new());
+    tree.walk(from..end, Direction::Forward, |key, value| {
+        if options.pattern.as_ref().is_none_or(|pattern| glob::matches(pattern, key)) {
+            elements += entry(&mut Reply::new(&mut bytes, form), key, value);
+        }
+        key.clone_into(&mut last);
+        true
+    })?;
+    let next = if end < tree.len() { cursors.after(&last, next_random(random)) } else { 0 };
+    Ok((next, elements, bytes))
+}
+
+/// Numbers that follow from the first.
+fn next_random(seed: u64) -> impl Fn() -> u64 {
+    let random = std::cell::RefCell::new(fastrand::Rng::with_seed(seed));
+    move || random.borrow_mut().u64(..)
+}
+
+/// Entries that are chosen again and again, in one reply: with their places in memory some hundred megabytes.
+const REPEATED_MAX: i64 = 1 << 23;
+
+/// What HRANDFIELD, SRANDMEMBER and ZRANDMEMBER choose among `len` entries: below zero, any that many times; else different ones.
+pub fn choose(len: u64, count: i64) -> Vec<u64> {
+    if len == 0 {
+        return Vec::new();
+    }
+    if count < 0 {
+        return (0..count.unsigned_abs()).map(|_| fastrand::u64(..len)).collect();
+    }
+    let count = count as u64;
+    if count >= len {
+        return (0..len).collect();
+    }
+    // Floyd's: each set of so many is as likely as any other.
+    let mut chosen = hashbrown::HashSet::with_capacity(count as usize);
+    let mut order = Vec::with_capacity(count as usize);
+    for last in len - count..len {
+        let place = fastrand::u64(..=last);
+        let place = if chosen.insert(place) { place } else { last };
+        chosen.insert(place);
+        order.push(place);
+    }
+    fastrand::shuffle(&mut order);
+    order
+}
+
+/// Redis's default limits for its compact encodings.
+const INTSET_ENTRIES_MAX: u64 = 512;
+const HASH_LISTPACK_ENTRIES_MAX: u64 = 512;
+const LISTPACK_ENTRIES_MAX: u64 = 128;
+const LISTPACK_VALUE_MAX: usize = 64;
+const LIST_LISTPACK_BYTES_MAX: u64 = 8192;
+
+/// The header and the end mark of a listpack.
+pub const LISTPACK_EMPTY_BYTES: u64 = 7;
+
+/// The bytes that an integer takes in a listpack.
+pub fn listpack_integer_bytes(number: i64) -> u64 {
+    match number {
+        0..0x80 => 2,
+        -0x1000..0x1000 => 3,
+        -0x8000..0x8000 => 4,
+        -0x80_0000..0x80_0000 => 5,
+        -0x8000_0000..0x8000_0000 => 6,
+        _ => 10,
+    }
+}
+
+/// The bytes that a string takes in a listpack: a header, the string, and the length of both at seven bits a byte.
+pub fn listpack_bytes(text: &[u8]) -> u64 {
+    if let Some(number) = parse_i64(text) {
+        return listpack_integer_bytes(number);
+    }
+    let header = match text.len() {
+        0..0x40 => 1,
+        0x40..0x1000 => 2,
+        _ => 5,
+    };
+    let len = header + text.len() as u64;
+    len + u64::from(len.ilog2() / 7 + 1)
+}
+
+/// The compact encoding that Redis would use for the collection by its default settings, if any.
+fn compact_encoding(of: Type, collection: &Collection<'_>) -> Result<Option<&'static str>, CommandError> {
+    let tree = collection.tree(0)?;
+    let all = |max: u64, suits: &mut dyn FnMut(&[u8], &[u8]) -> bool| {
+        let mut suit = tree.len() <= max;
+        if suit {
+            tree.walk(0..tree.len(), Direction::Forward, |key, value| {
+                suit = suits(key, value);
+                suit
+            })?;
+        }
+        Ok::<_, CommandError>(suit)
+    };
+    let mut is_short = |key: &[u8], value: &[u8]| key.len() <= LISTPACK_VALUE_MAX && value.len() <= LISTPACK_VALUE_MAX;
+    let mut bytes = LISTPACK_EMPTY_BYTES;
+    let mut fits = |_: &[u8], element: &[u8]| {
+        bytes += listpack_bytes(element);
+        bytes <= LIST_LISTPACK_BYTES_MAX
+    };
+    Ok(Some(match of {
+        LIST if all(LIST_LISTPACK_BYTES_MAX, &mut fits)? => "listpack",
+        SET if all(INTSET_ENTRIES_MAX, &mut |member, _| parse_i64(member).is_some())? => "intset",
+        SET | SORTED_SET if all(LISTPACK_ENTRIES_MAX, &mut is_short)? => "listpack",
+        // A hash has a second tree once a field of it had an expiry.
+        HASH if all(HASH_LISTPACK_ENTRIES_MAX, &mut is_short)? => {
+            if collection.trees() > HASH.trees {
+                "listpackex"
+            } else {
+                "listpack"
+            }
+        }
+        _ => return Ok(None),
+    }))
+}
+
+/// What Redis would call the way in which the collection is kept, by its default settings.
+pub fn encoding(of: Type, collection: &Collection<'_>) -> Result<&'static str, CommandError> {
+    Ok(compact_encoding(of, collection)?.unwrap_or(match of {
+        LIST => "quicklist",
+        STREAM => "stream",
+        SORTED_SET => "skiplist",
+        _ => "hashtable",
+    }))
+}
+
+/// Bytes of all its entries, by so many of them; by all if that is 0.
+pub fn byte_len(of: Type, collection: &Collection<'_>, samples: u64) -> Result<u64, CommandError> {
+    let mut all = 0;
+    for tree in 0..of.trees {
+        let tree = collection.tree(tree)?;
+        let (mut seen, mut bytes) = (0, 0);
+        let samples = if samples == 0 { tree.len() } else { samples };
+        tree.walk(0..samples, Direction::Forward, |key, value| {
+            seen += 1;
+            bytes += (key.len() + value.len()) as u64;
+            true
+        })?;
+        all += bytes.saturating_mul(tree.len()) / seen.max(1);
+    }
+    Ok(all)
+}
+
+/// A number of entries to take.
+pub fn positive(text: &[u8]) -> Result<u64, CommandError> {
+    let out_of_range = CommandError::fixed("ERR value is out of range, must be positive");
+    integer(text).ok().and_then(|count| u64::try_from(count).ok()).ok_or(out_of_range)
+}
+
+/// How many a client wants at random.
+pub fn random_count(text: &[u8]) -> Result<i64, CommandError> {
+    let count = integer(text)?;
+    if count < -REPEATED_MAX {
+        return Err(CommandError::text(format!("ERR value is out of range: give {} or more", -REPEATED_MAX)));
+    }
+    Ok(count)
+}
+
+/// Entries at random, as HRANDFIELD and its kin reply them.
+pub fn reply_random(
+    tree: &Tree<'_>,
+    count: Option<i64>,
+    with_values: bool,
+    reply: &mut Reply<'_>,
+    value: fn(&mut Reply<'_>, &[u8]),
+) -> Outcome {
+    let Some(count) = count else {
+        match choose(tree.len(), 1).first() {
+            Some(place) => tree.at(*place)?.iter().for_each(|(key, _)| reply.bulk(key)),
+            None => reply.null(),
+        }
+        return Ok(());
+    };
+    let chosen = choose(tree.len(), count);
+    let in_pairs = with_values && reply.form().is_resp3();
+    reply.array(if with_values && !in_pairs { 2 * chosen.len() } else { chosen.len() });
+    for place in chosen {
+        let Some((key, found)) = tree.at(place)? else { continue };
+        if in_pairs {
+            reply.array(2);
+        }
+        reply.bulk(key);
+        if with_values {
+            value(reply, found);
+        }
+    }
+    Ok(())
+}
+
+/// Places between two that a client counts from either end, both included.
+pub fn places(start: i64, end: i64, len: u64) -> Range<u64> {
+    let len = i64::try_from(len).unwrap_or(i64::MAX);
+    let from_start = |at: i64| if at < 0 { at.saturating_add(len).max(0) } else { at };
+    let end = if end < 0 { end.saturating_add(len) } else { end.min(len - 1) };
+    let start = from_start(start);
+    if end < start { 0..0 } else { start as u64..end as u64 + 1 }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn places_count_from_either_end() {
+        for (start, end, range) in [
+            (0, -1, 0..5),
+            (1, 2, 1..3),
+            (-2, -1, 3..5),
+            (-100, 1, 0..2),
+            (3, 1, 0..0),
+            (5, 9, 0..0),
+            (0, i64::MAX, 0..5),
+            (i64::MIN, i64::MIN, 0..0),
+        ] {
+            assert_eq!(places(start, end, 5), range, "{start} {end}");
+        }
+        assert_eq!(places(0, -1, 0), 0..0);
+    }
+
+    #[test]
+    fn chosen_are_different_and_as_many_as_there_are() {
+        for count in 0..12 {
+            let chosen = choose(9, count);
+            let different: std::collections::BTreeSet<_> = chosen.iter().collect();
+            assert_eq!((chosen.len(), different.len()), (count.min(9) as usize, count.min(9) as usize));
+            assert!(chosen.iter().all(|place| *place < 9));
+        }
+        assert_eq!((choose(3, -50).len(), choose(0, -50).len()), (50, 0));
+    }
+}

@@ -1,0 +1,506 @@
+//! What a command is, as data: dispatch, arity errors and all of COMMAND come from these rows.
+
+use std::ops::Range;
+
+use corering_engine::runtime::LocalFuture;
+use corering_exec::asker::Asker;
+use corering_exec::errors::Outcome;
+use corering_exec::work::Wanted;
+use corering_resp::Request;
+
+/// The connection type of commands that only use keys. It has no values, so no handler can take it.
+pub enum NoConnection {}
+
+/// How a command runs. Arity has been checked; arguments count from the command's own name.
+///
+/// `C` is the type of the client's connection.
+pub enum Handler<C = NoConnection> {
+    /// It is about keys, and says what it wants of them.
+    Keys(for<'a> fn(&Asker, Request<'a>) -> Wanted<'a>),
+    /// As `Keys`, of one key, to which it writes no more than stands in the request, and a number: it joins those of its pipeline.
+    Short(for<'a> fn(&Asker, Request<'a>) -> Wanted<'a>),
+    /// It is about the connection or the server, and runs at once.
+    Now(for<'a> fn(&'a mut C, Request<'a>) -> Outcome),
+    /// As `Now`, over several turns of the executor. Everything the connection asked before has been answered.
+    Later(for<'a> fn(&'a mut C, Request<'a>) -> LocalFuture<'a, Outcome>),
+    /// The `HELP` subcommand, which lists its siblings.
+    Help,
+    /// Only its subcommands run.
+    Container,
+}
+
+impl<C> Clone for Handler<C> {
+    fn clone(&self) -> Handler<C> {
+        *self
+    }
+}
+
+impl<C> Copy for Handler<C> {}
+
+impl<C> Handler<C> {
+    pub fn wants(&self) -> Option<for<'a> fn(&Asker, Request<'a>) -> Wanted<'a>> {
+        match self {
+            Handler::Keys(wants) | Handler::Short(wants) => Some(*wants),
+            Handler::Now(_) | Handler::Later(_) | Handler::Help | Handler::Container => None,
+        }
+    }
+}
+
+macro_rules! bits {
+    ($(#[$doc:meta])* $type:ident { $($(#[$item_doc:meta])* $name:ident = $bit:literal => $text:literal,)* }) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+        pub struct $type(pub u32);
+
+        impl $type {
+            pub const NONE: $type = $type(0);
+            $($(#[$item_doc])* pub const $name: $type = $type(1 << $bit);)*
+
+            pub const fn or(self, other: $type) -> $type {
+                $type(self.0 | other.0)
+            }
+
+            pub const fn has(self, other: $type) -> bool {
+                self.0 & other.0 != 0
+            }
+
+            /// Each, by the name that it has in lists.
+            pub fn all() -> impl Iterator<Item = (&'static str, $type)> {
+                [$(($text, $type::$name)),*].into_iter()
+            }
+
+            /// Names of those set, in the order in which Redis lists them.
+            pub fn names(self) -> Vec<&'static str> {
+                let mut names = Vec::new();
+                $(if self.has($type::$name) { names.push($text); })*
+                names
+            }
+        }
+    };
+}
+
+bits! {
+    /// A command's nature.
+    Flags {
+        WRITE = 0 => "write",
+        READONLY = 1 => "readonly",
+        DENYOOM = 2 => "denyoom",
+        ADMIN = 3 => "admin",
+        NOSCRIPT = 4 => "noscript",
+        LOADING = 5 => "loading",
+        STALE = 6 => "stale",
+        FAST = 7 => "fast",
+        NO_AUTH = 8 => "no_auth",
+        NO_ASYNC_LOADING = 9 => "no_async_loading",
+        NO_MULTI = 10 => "no_multi",
+        ALLOW_BUSY = 11 => "allow_busy",
+        PUBSUB = 12 => "pubsub",
+        SKIP_SLOWLOG = 13 => "skip_slowlog",
+        SKIP_MONITOR = 14 => "skip_monitor",
+        NO_MANDATORY_KEYS = 15 => "no_mandatory_keys",
+        MOVABLEKEYS = 16 => "movablekeys",
+        BLOCKING = 17 => "blocking",
+        ASKING = 18 => "asking",
+    }
+}
+
+bits! {
+    /// The groups of commands that access lists name.
+    Categories {
+        KEYSPACE = 0 => "@keyspace",
+        READ = 1 => "@read",
+        WRITE = 2 => "@write",
+        SET = 3 => "@set",
+        SORTED_SET = 4 => "@sortedset",
+        LIST = 5 => "@list",
+        HASH = 6 => "@hash",
+        STRING = 7 => "@string",
+        BITMAP = 8 => "@bitmap",
+        HYPERLOGLOG = 9 => "@hyperloglog",
+        GEO = 10 => "@geo",
+        STREAM = 11 => "@stream",
+        PUBSUB = 12 => "@pubsub",
+        ADMIN = 13 => "@admin",
+        FAST = 14 => "@fast",
+        SLOW = 15 => "@slow",
+        BLOCKING = 16 => "@blocking",
+        DANGEROUS = 17 => "@dangerous",
+        CONNECTION = 18 => "@connection",
+        TRANSACTION = 19 => "@transaction",
+        SCRIPTING = 20 => "@scripting",
+        LOCK = 21 => "@lock",
+    }
+}
+
+bits! {
+    /// What a command does with a key.
+    Access {
+        RO = 0 => "RO",
+        RW = 1 => "RW",
+        OW = 2 => "OW",
+        RM = 3 => "RM",
+        ACCESS = 4 => "access",
+        UPDATE = 5 => "update",
+        INSERT = 6 => "insert",
+        DELETE = 7 => "delete",
+        VARIABLE = 8 => "variable_flags",
+        /// The name of a channel, by which clients find its server.
+        NOT_KEY = 9 => "not_key",
+        /// There may be more that no rule finds.
+        INCOMPLETE = 10 => "incomplete",
+    }
+}
+
+/// A row of keys among a command's arguments.
+#[derive(Clone, Copy, Debug)]
+pub struct Keys {
+    pub access: Access,
+    pub first: usize,
+    /// The last key's distance from the first, or, below zero, from the end of the arguments.
+    pub last: i64,
+    pub step: usize,
+    pub notes: Option<&'static str>,
+    /// The first argument says how many keys follow it.
+    pub counted: bool,
+    /// They stand behind this word, which comes at the first argument or later: one, or, if the last is counted from the end, as many as have
+    /// others behind them.
+    pub behind: Option<&'static str>,
+    /// Of those behind a word only the first half are keys.
+    pub halved: bool,
+    /// Clients are told to search for the word backwards, from this distance to the end; zero: forwards.
+    pub from_end: usize,
+    /// Clients are told that they cannot find them by rules.
+    pub unknown: bool,
+    /// Finds the one key that the command takes, where options may come in any order and more than once, or none is named there. With a word, it
+    /// counts if it stands behind that.
+    pub find: Option<fn(Request<'_>) -> Option<usize>>,
+    /// The command's own parser, for a run of keys behind options. A search for the word could stop at an option's value.
+    pub parser: Option<KeyParser>,
+}
+
+/// Returns the positions of a run of keys, or `None` if the command rejects the request.
+pub type KeyParser = fn(Request<'_>) -> Option<Range<usize>>;
+
+/// Returns what a request needs permission for beside its keys: lock names and key prefixes.
+pub type ExtraKeys = for<'a> fn(Request<'a>) -> Vec<corering_acl::Wanted<'a>>;
+
+impl Keys {
+    pub const fn one(first: usize, access: Access) -> Keys {
+        Keys {
+            access,
+            first,
+            last: 0,
+            step: 1,
+            notes: None,
+            counted: false,
+            behind: None,
+            halved: false,
+            from_end: 0,
+            unknown: false,
+            find: None,
+            parser: None,
+        }
+    }
+
+    /// All arguments from the first on, or each `step`th.
+    pub const fn all(step: usize, access: Access) -> Keys {
+        Keys { last: -1, step, ..Keys::one(1, access) }
+    }
+
+    /// As many as the argument `count` says, behind it.
+    pub const fn counted(count: usize, access: Access) -> Keys {
+        Keys { counted: true, ..Keys::one(count, access) }
+    }
+
+    /// The first half of what stands behind a word: the streams of XREAD and XREADGROUP.
+    pub const fn behind(word: &'static str, from: usize, access: Access) -> Keys {
+        Keys { behind: Some(word), last: -1, halved: true, ..Keys::one(from, access) }
+            .parsed_by(super::stream::streams::stream_keys)
+    }
+
+    /// All that stand behind a word, as the command's parser finds them.
+    pub const fn last_behind(word: &'static str, from_end: usize, access: Access, parser: KeyParser) -> Keys {
+        Keys { behind: Some(word), last: -1, from_end, ..Keys::one(1, access) }.parsed_by(parser)
+    }
+
+    /// The one behind a word, if that comes at `from` or later.
+    pub const fn one_behind(word: &'static str, from: usize, access: Access) -> Keys {
+        Keys { behind: Some(word), ..Keys::one(from, access) }
+    }
+
+    /// Keys that the command finds in its own way; none that the request names.
+    pub const fn unknown(access: Access) -> Keys {
+        Keys { unknown: true, ..Keys::one(0, access) }
+    }
+
+    pub const fn parsed_by(mut self, parser: KeyParser) -> Keys {
+        self.parser = Some(parser);
+        self
+    }
+
+    pub const fn found_by(mut self, find: fn(Request<'_>) -> Option<usize>) -> Keys {
+        self.find = Some(find);
+        self
+    }
+
+    pub const fn noted(mut self, notes: &'static str) -> Keys {
+        self.notes = Some(notes);
+        self
+    }
+
+    /// The places of the keys among a command's arguments.
+    pub fn positions(&self, whole: Request<'_>) -> impl Iterator<Item = usize> + use<> {
+        let argc = whole.len();
+        let (first, end) = if let Some(parsed) = self.parser.and_then(|parser| parser(whole)) {
+            (parsed.start, parsed.end)
+        } else if let Some(find) = self.find {
+            let is_behind =
+                |at: &usize| self.behind.is_none_or(|word| whole.arg(at - 1).eq_ignore_ascii_case(word.as_bytes()));
+            find(whole).filter(is_behind).map_or((0, 0), |at| (at, at + 1))
+        } else if let Some(word) = self.behind {
+            let is_word = |at: &usize| whole.arg(*at).eq_ignore_ascii_case(word.as_bytes());
+            let first = (self.first..argc).find(is_word).map_or(argc, |at| at + 1);
+            let behind = if self.halved { (argc - first) / 2 } else { argc - first };
+            (first, if self.last < 0 { first + behind } else { argc.min(first + 1) })
+        } else if self.unknown {
+            (0, 0)
+        } else if self.counted {
+            (self.first + 1, (self.first + 1).saturating_add(self.counted_args(whole).unwrap_or(0)).min(argc))
+        } else if self.last >= 0 {
+            (self.first, self.first + self.last as usize + 1)
+        } else {
+            (self.first, (argc + 1).saturating_sub(self.last.unsigned_abs() as usize))
+        };
+        (first..end).step_by(self.step)
+    }
+
+    /// The number of arguments that the counted keys take, with their values.
+    fn counted_args(&self, whole: Request<'_>) -> Option<usize> {
+        let count: usize = std::str::from_utf8(whole.arg(self.first)).ok()?.parse().ok()?;
+        Some(count.saturating_mul(self.step))
+    }
+
+    /// Whether the request counts more keys than it has, or by what is no number.
+    pub fn lack_some(&self, whole: Request<'_>) -> bool {
+        self.counted && self.counted_args(whole).is_none_or(|count| count >= whole.len().saturating_sub(self.first))
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Group {
+    String,
+    Generic,
+    Connection,
+    Server,
+    Pubsub,
+    Lock,
+    Transactions,
+    Scripting,
+    Hash,
+    List,
+    Set,
+    SortedSet,
+    Stream,
+    Bitmap,
+    HyperLogLog,
+    Geo,
+}
+
+impl Group {
+    pub fn name(self) -> &'static str {
+        match self {
+            Group::String => "string",
+            Group::Generic => "generic",
+            Group::Connection => "connection",
+            Group::Server => "server",
+            Group::Pubsub => "pubsub",
+            Group::Lock => "lock",
+            Group::Transactions => "transactions",
+            Group::Scripting => "scripting",
+            Group::Hash => "hash",
+            Group::List => "list",
+            Group::Set => "set",
+            Group::SortedSet => "sorted-set",
+            Group::Bitmap => "bitmap",
+            Group::HyperLogLog => "hyperloglog",
+            Group::Stream => "stream",
+            Group::Geo => "geo",
+        }
+    }
+}
+
+/// The tips of a command that clients send to every node.
+pub const ALL_NODES: &[&str] = &["request_policy:all_nodes", "response_policy:all_succeeded"];
+
+/// One command or subcommand.
+pub struct Command<C: 'static = NoConnection> {
+    pub name: &'static str,
+    /// Arguments with the name itself; below zero, at least so many.
+    pub arity: i32,
+    pub flags: Flags,
+    /// Beyond those that the flags imply.
+    pub categories: Categories,
+    pub keys: &'static [Keys],
+    /// Must use the parser that the handler uses.
+    pub extra_keys: Option<ExtraKeys>,
+    pub group: Group,
+    pub since: &'static str,
+    pub summary: &'static str,
+    /// What differs from Redis: sentences for docs/commands.md, in Markdown.
+    pub differs: &'static str,
+    /// What the reference says of a command of our own beyond its summary, in Markdown.
+    pub details: &'static str,
+    pub complexity: &'static str,
+    /// What HELP and COMMAND DOCS show behind the name.
+    pub usage: &'static str,
+    pub tips: &'static [&'static str],
+    pub subcommands: &'static [Command<C>],
+    pub handler: Handler<C>,
+}
+
+impl Command {
+    /// Returns the same command for a server whose connections have type `C`. The list of
+    /// subcommands is leaked, so call it once, when the command table is built.
+    pub fn for_connection<C>(&self) -> Command<C> {
+        let handler = match self.handler {
+            Handler::Keys(wants) => Handler::Keys(wants),
+            Handler::Short(wants) => Handler::Short(wants),
+            Handler::Help => Handler::Help,
+            Handler::Container => Handler::Container,
+            Handler::Now(_) | Handler::Later(_) => unreachable!("{} takes a connection that cannot exist", self.name),
+        };
+        Command {
+            name: self.name,
+            arity: self.arity,
+            flags: self.flags,
+            categories: self.categories,
+            keys: self.keys,
+            extra_keys: self.extra_keys,
+            group: self.group,
+            since: self.since,
+            summary: self.summary,
+            differs: self.differs,
+            details: self.details,
+            complexity: self.complexity,
+            usage: self.usage,
+            tips: self.tips,
+            subcommands: self.subcommands.iter().map(Command::for_connection).collect::<Vec<_>>().leak(),
+            handler,
+        }
+    }
+}
+
+impl<C> Command<C> {
+    pub const fn new(
+        name: &'static str,
+        arity: i32,
+        group: Group,
+        since: &'static str,
+        handler: Handler<C>,
+    ) -> Command<C> {
+        Command {
+            name,
+            arity,
+            flags: Flags::NONE,
+            categories: Categories::NONE,
+            keys: &[],
+            extra_keys: None,
+            group,
+            since,
+            summary: "",
+            differs: "",
+            details: "",
+            complexity: "O(1)",
+            usage: "",
+            tips: &[],
+            subcommands: &[],
+            handler,
+        }
+    }
+
+    pub const fn flags(mut self, flags: Flags) -> Command<C> {
+        self.flags = flags;
+        self
+    }
+
+    pub const fn categories(mut self, categories: Categories) -> Command<C> {
+        self.categories = categories;
+        self
+    }
+
+    pub const fn keys(mut self, keys: &'static [Keys]) -> Command<C> {
+        self.keys = keys;
+        self
+    }
+
+    pub const fn extra_keys(mut self, extra_keys: ExtraKeys) -> Command<C> {
+        self.extra_keys = Some(extra_keys);
+        self
+    }
+
+    pub const fn summary(mut self, summary: &'static str) -> Command<C> {
+        self.summary = summary;
+        self
+    }
+
+    pub const fn differs(mut self, differs: &'static str) -> Command<C> {
+        self.differs = differs;
+        self
+    }
+
+    pub const fn details(mut self, details: &'static str) -> Command<C> {
+        self.details = details;
+        self
+    }
+
+    pub const fn complexity(mut self, complexity: &'static str) -> Command<C> {
+        self.complexity = complexity;
+        self
+    }
+
+    pub const fn usage(mut self, usage: &'static str) -> Command<C> {
+        self.usage = usage;
+        self
+    }
+
+    pub const fn tips(mut self, tips: &'static [&'static str]) -> Command<C> {
+        self.tips = tips;
+        self
+    }
+
+    pub const fn subcommands(mut self, subcommands: &'static [Command<C>]) -> Command<C> {
+        self.subcommands = subcommands;
+        self
+    }
+
+    pub fn takes(&self, argc: usize) -> bool {
+        let least = self.arity.unsigned_abs() as usize;
+        if self.arity < 0 { argc >= least } else { argc == least }
+    }
+
+    /// Categories with those that flags imply.
+    pub fn all_categories(&self) -> Categories {
+        let mut all = self.categories;
+        if self.flags.has(Flags::WRITE) {
+            all = all.or(Categories::WRITE);
+        }
+        if self.flags.has(Flags::READONLY) && self.group != Group::Scripting {
+            all = all.or(Categories::READ);
+        }
+        if self.flags.has(Flags::ADMIN) {
+            all = all.or(Categories::ADMIN).or(Categories::DANGEROUS);
+        }
+        all.or(if self.flags.has(Flags::FAST) { Categories::FAST } else { Categories::SLOW })
+    }
+
+    /// First key, last key and step, as clients of old read them.
+    pub fn key_range(&self) -> (i64, i64, i64) {
+        let Some(first) = self.keys.first().filter(|keys| !keys.counted && keys.behind.is_none()) else {
+            return (0, 0, 0);
+        };
+        let plain = self.keys.iter().filter(|keys| !keys.counted && !keys.unknown && keys.behind.is_none());
+        let last = plain.map(|keys| if keys.last < 0 { keys.last } else { keys.first as i64 + keys.last });
+        let last = last.reduce(|a, b| if a < 0 || b < 0 { a.min(b) } else { a.max(b) }).unwrap_or(0);
+        (first.first as i64, last, first.step as i64)
+    }
+}

@@ -1,0 +1,376 @@
+//! Groups of consumers, each of which gets every entry of a stream once, spread over its consumers.
+//!
+//! They are entries of the stream's second tree (`layout.rs`).
+
+use corering_engine::{Direction, Edit, Error, Tree};
+use corering_exec::asker::Asker;
+use corering_exec::cell::{Answer, Cell};
+use corering_exec::errors::CommandError;
+use corering_exec::found::STREAM;
+use corering_exec::work::{Wanted, Work};
+use corering_resp::{KeptRequest, Request};
+
+use super::counts::Progress;
+use super::id::StreamId;
+use super::layout::{
+    ACTIVE_TIMES, CONSUMERS, DELIVERY_ORDER, GROUPS, OPEN, beginning_with, numbers, prefix, put_numbers, remove_all,
+};
+use super::streams::{FACTS, State, row};
+use super::{delivery_order, identity};
+use crate::args::integer;
+use crate::spec::{Access, Command, Flags, Group, Handler, Keys};
+
+const WRITE: Flags = Flags::WRITE;
+const GROUP: &[Keys] = &[Keys::one(2, Access::RW.or(Access::UPDATE))];
+const ADD: &[Keys] = &[Keys::one(2, Access::RW.or(Access::INSERT))];
+const REMOVE: &[Keys] = &[Keys::one(2, Access::RW.or(Access::DELETE))];
+pub const PENDING: &str = "O(N) where N is the number of entries not acknowledged in the group";
+
+pub const COMMANDS: &[Command] = &[Command::new("xgroup", -2, Group::Stream, "5.0.0", Handler::Container)
+    .complexity("Depends on subcommand.")
+    .summary("Commands about groups of consumers.")
+    .subcommands(XGROUP)];
+
+const XGROUP: &[Command] = &[
+    row("create", -5, "5.0.0", WRITE.or(Flags::DENYOOM), Handler::Keys(create))
+        .keys(ADD)
+        .usage("<key> <group> <id | $> [MKSTREAM] [ENTRIESREAD <count>]")
+        .summary("Makes a group that gets the entries behind a name."),
+    row("createconsumer", 5, "6.2.0", WRITE.or(Flags::DENYOOM), Handler::Keys(create_consumer))
+        .keys(ADD)
+        .usage("<key> <group> <consumer>")
+        .summary("Makes a consumer."),
+    row("delconsumer", 5, "5.0.0", WRITE, Handler::Keys(delete_consumer))
+        .keys(REMOVE)
+        .usage("<key> <group> <consumer>")
+        .complexity(PENDING)
+        .summary("Removes a consumer and what it has not acknowledged; answers how much that was."),
+    row("destroy", 4, "5.0.0", WRITE, Handler::Keys(destroy))
+        .keys(REMOVE)
+        .usage("<key> <group>")
+        .complexity(PENDING)
+        .summary("Removes a group."),
+    row("help", 2, "5.0.0", Flags::LOADING.or(Flags::STALE), Handler::Help).summary("Print this help."),
+    row("setid", -5, "5.0.0", WRITE, Handler::Keys(set_id))
+        .keys(GROUP)
+        .usage("<key> <group> <id | $> [ENTRIESREAD <count>]")
+        .summary("Has a group go on behind another name."),
+];
+
+// -- How they are kept
+
+fn group_key(group: &[u8]) -> Vec<u8> {
+    [&[GROUPS][..], group].concat()
+}
+
+/// An entry that a consumer has not acknowledged.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Open {
+    pub id: StreamId,
+    /// The time of its last delivery; of a released entry, its rank among those.
+    pub since_ms: u64,
+    /// So often it was given.
+    pub count: u64,
+    pub consumer: Vec<u8>,
+}
+
+impl Open {
+    /// Ranks of released entries are below this, which as a time is in February 1970.
+    pub const RELEASED_END: u64 = 1 << 32;
+    pub const COUNT_MAX: u64 = i64::MAX as u64;
+
+    /// Whether `XNACK` has taken it from its consumer.
+    pub fn is_released(&self) -> bool {
+        self.consumer.is_empty() && self.since_ms < Open::RELEASED_END
+    }
+
+    pub fn belongs_to(&self, consumer: &[u8]) -> bool {
+        self.consumer == consumer && !self.is_released()
+    }
+
+    /// The time of its last delivery; 0 if it is released.
+    pub fn delivered_ms(&self) -> u64 {
+        if self.is_released() { 0 } else { self.since_ms }
+    }
+
+    /// A released entry has been idle for any time.
+    pub fn is_idle_for(&self, min_ms: u64, now_ms: u64) -> bool {
+        self.is_released() || now_ms.saturating_sub(self.since_ms) >= min_ms
+    }
+
+    /// Its delivery count after so many more deliveries.
+    pub fn count_after(&self, deliveries: u64) -> u64 {
+        self.count.saturating_add(deliveries).min(Open::COUNT_MAX)
+    }
+
+    fn decode(id: StreamId, value: &[u8]) -> Open {
+        let (numbers, consumer) = value.split_at(16.min(value.len()));
+        let (since, count) = numbers.split_at(8.min(numbers.len()));
+        let number = |bytes: &[u8]| bytes.try_into().map_or(0, u64::from_le_bytes);
+        Open { id, since_ms: number(since), count: number(count), consumer: consumer.to_vec() }
+    }
+
+    pub fn save(&self, stream: &mut Edit<'_>, group: &[u8]) -> Result<(), Error> {
+        let value = [&self.since_ms.to_le_bytes()[..], &self.count.to_le_bytes(), &self.consumer].concat();
+        let before_ms = stream.put(FACTS, &open_key(group, self.id), &value)?.map(|before| numbers::<1>(&before)[0]);
+        delivery_order::update(stream, group, self.id, before_ms, Some(self.since_ms))
+    }
+}
+
+/// Returns whether the entry was pending.
+pub fn remove_open(stream: &mut Edit<'_>, group: &[u8], id: StreamId) -> Result<bool, Error> {
+    let before_ms = stream.remove(FACTS, &open_key(group, id))?.map(|before| numbers::<1>(&before)[0]);
+    delivery_order::update(stream, group, id, before_ms, None)?;
+    Ok(before_ms.is_some())
+}
+
+fn open_key(group: &[u8], id: StreamId) -> Vec<u8> {
+    [&prefix(OPEN, group)[..], &id.to_bytes()].concat()
+}
+
+pub fn open(facts: &Tree<'_>, group: &[u8], id: StreamId) -> Result<Option<Open>, Error> {
+    Ok(facts.get(&open_key(group, id))?.map(|value| Open::decode(id, value)))
+}
+
+/// A group's open entries from a name on, as long as `f` wants more.
+pub fn each_open(facts: &Tree<'_>, group: &[u8], from: StreamId, mut f: impl FnMut(Open) -> bool) -> Result<(), Error> {
+    let prefix = prefix(OPEN, group);
+    let all = beginning_with(facts, &prefix)?;
+    let start = facts.rank(&open_key(group, from))?.0;
+    facts.walk(start..all.end, Direction::Forward, |key, value| {
+        f(Open::decode(StreamId::from_bytes(&key[prefix.len()..]), value))
+    })
+}
+
+pub fn all_open(facts: &Tree<'_>, group: &[u8]) -> Result<Vec<Open>, Error> {
+    let mut all = Vec::new();
+    each_open(facts, group, StreamId::MIN, |open| {
+        all.push(open);
+        true
+    })?;
+    Ok(all)
+}
+
+/// Names of a group's consumers, with when each was seen.
+pub fn consumers(facts: &Tree<'_>, group: &[u8]) -> Result<Vec<(Vec<u8>, u64)>, Error> {
+    let prefix = prefix(CONSUMERS, group);
+    let mut all = Vec::new();
+    facts.walk(beginning_with(facts, &prefix)?, Direction::Forward, |key, seen| {
+        all.push((key[prefix.len()..].to_vec(), seen.try_into().map_or(0, u64::from_le_bytes)));
+        true
+    })?;
+    Ok(all)
+}
+
+fn consumer_key(group: &[u8], consumer: &[u8]) -> Vec<u8> {
+    [&prefix(CONSUMERS, group)[..], consumer].concat()
+}
+
+/// A consumer is here now; whether it is a new one.
+pub fn saw(stream: &mut Edit<'_>, group: &[u8], consumer: &[u8], now_ms: u64) -> Result<bool, Error> {
+    Ok(stream.put(FACTS, &consumer_key(group, consumer), &now_ms.to_le_bytes())?.is_none())
+}
+
+fn active_key(group: &[u8], consumer: &[u8]) -> Vec<u8> {
+    [&prefix(ACTIVE_TIMES, group)[..], consumer].concat()
+}
+
+/// Stored as the active time of a consumer that was never delivered an entry.
+const NEVER: u64 = u64::MAX;
+/// A consumer that polls in vain is recorded at most this often, since each time costs a commit.
+const SEEN_RESOLUTION_MS: u64 = 25;
+
+/// When a consumer, which was last seen at `seen_ms`, was last delivered a pending entry.
+pub fn active_ms(facts: &Tree<'_>, group: &[u8], consumer: &[u8], seen_ms: u64) -> Result<Option<u64>, Error> {
+    let [active_ms] = facts.get(&active_key(group, consumer))?.map_or([seen_ms], numbers);
+    Ok(Some(active_ms).filter(|active_ms| *active_ms != NEVER))
+}
+
+/// Records a consumer's attempt to read or claim, and creates the consumer if needed. Returns whether it is new.
+pub fn record_attempt(
+    stream: &mut Edit<'_>,
+    group: &[u8],
+    consumer: &[u8],
+    now_ms: u64,
+    has_received: bool,
+) -> Result<bool, Error> {
+    let active_key = active_key(group, consumer);
+    if has_received {
+        stream.remove(FACTS, &active_key)?;
+        return saw(stream, group, consumer, now_ms);
+    }
+    match stream.tree(FACTS).get(&consumer_key(group, consumer))?.map(numbers) {
+        Some([seen_ms]) if seen_ms.abs_diff(now_ms) < SEEN_RESOLUTION_MS => return Ok(false),
+        Some(seen_ms) if stream.tree(FACTS).get(&active_key)?.is_none() => put_numbers(stream, &active_key, seen_ms)?,
+        Some(_) => {}
+        None => put_numbers(stream, &active_key, [NEVER])?,
+    }
+    saw(stream, group, consumer, now_ms)
+}
+
+/// What is told of a new consumer, whatever made it.
+pub const NEW_CONSUMER: &str = "xgroup-createconsumer";
+
+/// A stream's groups, each with how far it has come.
+pub fn groups(facts: &Tree<'_>) -> Result<Vec<(Vec<u8>, Progress)>, Error> {
+    let mut all = Vec::new();
+    facts.walk(beginning_with(facts, &[GROUPS])?, Direction::Forward, |key, last| {
+        all.push((key[1..].to_vec(), Progress::from_bytes(last)));
+        true
+    })?;
+    Ok(all)
+}
+
+/// How far a group has come; `None`: there is no such group.
+pub fn progress(facts: &Tree<'_>, group: &[u8]) -> Result<Option<Progress>, Error> {
+    Ok(facts.get(&group_key(group))?.map(Progress::from_bytes))
+}
+
+pub fn set_progress(stream: &mut Edit<'_>, group: &[u8], progress: Progress) -> Result<(), Error> {
+    identity::ensure(stream)?;
+    stream.put(FACTS, &group_key(group), &progress.to_bytes()).map(drop)
+}
+
+pub fn no_group(group: &[u8], key: &[u8]) -> CommandError {
+    CommandError::bytes([b"NOGROUP No such consumer group '", group, b"' for key name '", key, b"'"].concat())
+}
+
+// -- XGROUP
+
+/// What XGROUP CREATE and SETID say behind the name.
+#[derive(Clone, Copy, Default)]
+struct Options {
+    makes_stream: bool,
+    read: Option<u64>,
+}
+
+impl Options {
+    fn parse(request: Request<'_>, is_create: bool) -> Result<Options, CommandError> {
+        let (mut options, mut words) = (Options::default(), request.skip(5).iter());
+        while let Some(word) = words.next() {
+            match word.to_ascii_lowercase().as_slice() {
+                b"mkstream" if is_create => options.makes_stream = true,
+                b"entriesread" => {
+                    let read = integer(words.next().ok_or_else(|| CommandError::subcommand(request))?)?;
+                    if read < -1 {
+                        return Err(CommandError::fixed("ERR value for ENTRIESREAD must be positive or -1"));
+                    }
+                    options.read = u64::try_from(read).ok();
+                }
+                _ => return Err(CommandError::subcommand(request)),
+            }
+        }
+        Ok(options)
+    }
+}
+
+const NO_STREAM: CommandError = CommandError::fixed(
+    "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM option to create an empty stream automatically.",
+);
+
+/// Change a group that must be there. The arguments begin with the subcommand.
+fn change_group<'a>(
+    _: &Asker,
+    request: Request<'a>,
+    f: impl Fn(&mut Cell<'_, '_>, Request<'_>, Progress) -> Result<Answer, CommandError> + Send + 'static,
+) -> Wanted<'a> {
+    let kept = KeptRequest::new(request);
+    Work::update_collection(request.arg(2), move |cell| {
+        let request = kept.request();
+        if cell.get()?.is_none() {
+            return Err(NO_STREAM);
+        }
+        let group = cell.found()?.with(STREAM, |stream| Ok(progress(&stream.tree(FACTS)?, request.arg(3))?))?;
+        f(cell, request, group.ok_or_else(|| no_group(request.arg(3), request.arg(2)))?)
+    })
+}
+
+fn create<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let options = Options::parse(request, true)?;
+    let kept = KeptRequest::new(request);
+    Work::update_collection(request.arg(2), move |cell| {
+        let (request, group) = (kept.request(), kept.request().arg(3));
+        if cell.get()?.is_none() && !options.makes_stream {
+            return Err(NO_STREAM);
+        }
+        cell.edit(STREAM, "xgroup-create", |stream| {
+            let last = match request.arg(4) {
+                b"$" => State::of(&stream.tree(FACTS))?.last,
+                id => StreamId::parse(id, 0)?,
+            };
+            if u16::try_from(group.len()).is_err() {
+                return Err(CommandError::fixed("ERR the name of a group has at most 65535 bytes"));
+            }
+            if progress(&stream.tree(FACTS), group)?.is_some() {
+                return Err(CommandError::fixed("BUSYGROUP Consumer Group name already exists"));
+            }
+            State::of(&stream.tree(FACTS))?.save(stream)?;
+            set_progress(stream, group, Progress { last, read: options.read, is_uncounted: false })?;
+            Ok(Answer::Ok)
+        })
+    })
+}
+
+fn set_id<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let options = Options::parse(request, false)?;
+    change_group(asker, request, move |cell, request, _| {
+        cell.edit_quietly(STREAM, |stream| {
+            let last = match request.arg(4) {
+                b"$" => State::of(&stream.tree(FACTS))?.last,
+                id => StreamId::parse_any(id, 0)?,
+            };
+            Ok(set_progress(stream, request.arg(3), Progress { last, read: options.read, is_uncounted: false })?)
+        })?;
+        cell.tell_of(STREAM, "xgroup-setid");
+        Ok(Answer::Ok)
+    })
+}
+
+fn destroy<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let kept = KeptRequest::new(request);
+    Work::update_collection(request.arg(2), move |cell| {
+        if cell.get()?.is_none() {
+            return Err(NO_STREAM);
+        }
+        cell.edit(STREAM, "xgroup-destroy", |stream| {
+            let group = kept.request().arg(3);
+            if stream.remove(FACTS, &group_key(group))?.is_none() {
+                return Ok(Answer::Integer(0));
+            }
+            for what in [OPEN, CONSUMERS, ACTIVE_TIMES, DELIVERY_ORDER] {
+                remove_all(stream, &prefix(what, group))?;
+            }
+            Ok(Answer::Integer(1))
+        })
+    })
+}
+
+fn create_consumer<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+    change_group(asker, request, |cell, request, _| {
+        let now_ms = cell.now_ms();
+        cell.edit(STREAM, NEW_CONSUMER, |stream| {
+            let key = consumer_key(request.arg(3), request.arg(4));
+            let is_new = stream.tree(FACTS).get(&key)?.is_none();
+            if is_new {
+                record_attempt(stream, request.arg(3), request.arg(4), now_ms, false)?;
+            }
+            Ok(Answer::Integer(i64::from(is_new)))
+        })
+    })
+}
+
+fn delete_consumer<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+    change_group(asker, request, |cell, request, _| {
+        cell.edit(STREAM, "xgroup-delconsumer", |stream| {
+            let (group, consumer) = (request.arg(3), request.arg(4));
+            let open = all_open(&stream.tree(FACTS), group)?;
+            let own: Vec<_> = open.into_iter().filter(|open| open.belongs_to(consumer)).collect();
+            for open in &own {
+                remove_open(stream, group, open.id)?;
+            }
+            stream.remove(FACTS, &consumer_key(group, consumer))?;
+            stream.remove(FACTS, &active_key(group, consumer))?;
+            Ok(Answer::Integer(own.len() as i64))
+        })
+    })
+}

@@ -1,0 +1,142 @@
+//! Names of a stream's entries: a time in milliseconds, and a number among those of that time.
+
+use std::fmt;
+
+use corering_exec::errors::CommandError;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub struct StreamId {
+    pub ms: u64,
+    pub number: u64,
+}
+
+pub const INVALID: CommandError = CommandError::fixed("ERR Invalid stream ID specified as stream command argument");
+
+impl fmt::Display for StreamId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}", self.ms, self.number)
+    }
+}
+
+/// As C reads it: zeros may stand before it, and a sign that changes nothing.
+fn number(text: &[u8]) -> Option<u64> {
+    let digits = match text {
+        [b'+', digits @ ..] => digits,
+        [b'-', digits @ ..] if digits.iter().all(|digit| *digit == b'0') => digits,
+        digits => digits,
+    };
+    let is_number = !digits.is_empty() && digits.iter().all(u8::is_ascii_digit);
+    std::str::from_utf8(digits).ok().filter(|_| is_number)?.parse().ok()
+}
+
+/// The name that a client wants for a new entry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum NewId {
+    /// By the clock.
+    Next,
+    /// The next one of this millisecond.
+    NextOf(u64),
+    Given(StreamId),
+}
+
+impl NewId {
+    pub fn parse(text: &[u8]) -> Result<NewId, CommandError> {
+        match text.strip_suffix(b"-*") {
+            Some(ms) => number(ms).map(NewId::NextOf).ok_or(INVALID),
+            None => StreamId::parse(text, 0).map(NewId::Given),
+        }
+    }
+}
+
+impl StreamId {
+    pub const MIN: StreamId = StreamId { ms: 0, number: 0 };
+    pub const MAX: StreamId = StreamId { ms: u64::MAX, number: u64::MAX };
+    pub const LEN: usize = 16;
+
+    /// `ms-number`, or `ms` alone, which has the number given.
+    pub fn parse(text: &[u8], number: u64) -> Result<StreamId, CommandError> {
+        let (ms, number) = match text.iter().position(|byte| *byte == b'-') {
+            None => (text, Some(number)),
+            Some(at) => (&text[..at], self::number(&text[at + 1..])),
+        };
+        self::number(ms).zip(number).map(|(ms, number)| StreamId { ms, number }).ok_or(INVALID)
+    }
+
+    pub fn parse_all<'a>(texts: impl IntoIterator<Item = &'a [u8]>) -> Result<Vec<StreamId>, CommandError> {
+        texts.into_iter().map(|text| StreamId::parse(text, 0)).collect()
+    }
+
+    /// As [`StreamId::parse`]; `-` and `+` are the first and the last name of all.
+    pub fn parse_any(text: &[u8], number: u64) -> Result<StreamId, CommandError> {
+        match text {
+            b"-" => Ok(StreamId::MIN),
+            b"+" => Ok(StreamId::MAX),
+            text => StreamId::parse(text, number),
+        }
+    }
+
+    /// One end of a range: `-`, `+`, a name, or `(` and a name that is not part of it.
+    pub fn parse_end(text: &[u8], is_upper: bool) -> Result<StreamId, CommandError> {
+        let missing = if is_upper { u64::MAX } else { 0 };
+        match text {
+            [b'(', name @ ..] => {
+                let name = StreamId::parse(name, missing)?;
+                if is_upper {
+                    name.before().ok_or(CommandError::fixed("ERR invalid end ID for the interval"))
+                } else {
+                    name.after().ok_or(CommandError::fixed("ERR invalid start ID for the interval"))
+                }
+            }
+            name => StreamId::parse_any(name, missing),
+        }
+    }
+
+    /// The next one there can be.
+    pub fn after(self) -> Option<StreamId> {
+        match self.number.checked_add(1) {
+            Some(number) => Some(StreamId { number, ..self }),
+            None => self.ms.checked_add(1).map(|ms| StreamId { ms, number: 0 }),
+        }
+    }
+
+    pub fn before(self) -> Option<StreamId> {
+        match self.number.checked_sub(1) {
+            Some(number) => Some(StreamId { number, ..self }),
+            None => self.ms.checked_sub(1).map(|ms| StreamId { ms, number: u64::MAX }),
+        }
+    }
+
+    /// In the order of the names.
+    pub fn to_bytes(self) -> [u8; StreamId::LEN] {
+        (u128::from(self.ms) << 64 | u128::from(self.number)).to_be_bytes()
+    }
+
+    /// Of the first bytes; the first name of all, if there are too few.
+    pub fn from_bytes(bytes: &[u8]) -> StreamId {
+        let name = bytes.first_chunk().map_or(0, |name| u128::from_be_bytes(*name));
+        StreamId { ms: (name >> 64) as u64, number: name as u64 }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_read_and_written() {
+        let id = |ms, number| StreamId { ms, number };
+        assert_eq!(StreamId::parse(b"5-7", 9), Ok(id(5, 7)));
+        assert_eq!(StreamId::parse(b"5", 9), Ok(id(5, 9)));
+        assert_eq!((StreamId::parse(b"+5-007", 9), StreamId::parse(b"05--0", 9)), (Ok(id(5, 7)), Ok(id(5, 0))));
+        for wrong in ["", "-", "+", "5-", "-5", "x", "5-x", "5-6-7", "18446744073709551616", " 5", "5--1", "(5"] {
+            assert!(StreamId::parse(wrong.as_bytes(), 0).is_err(), "{wrong}");
+        }
+        assert_eq!(StreamId::parse_end(b"(5", true), Ok(id(5, u64::MAX - 1)));
+        assert_eq!(StreamId::parse_end(b"(5", false), Ok(id(5, 1)));
+        assert!(StreamId::parse_end(b"(0-0", true).is_err());
+        assert_eq!((id(5, u64::MAX).after(), id(6, 0).before()), (Some(id(6, 0)), Some(id(5, u64::MAX))));
+        assert_eq!(StreamId::MAX.after(), None);
+        assert_eq!(StreamId::from_bytes(&id(5, 7).to_bytes()), id(5, 7));
+        assert_eq!(id(5, 7).to_string(), "5-7");
+    }
+}

@@ -1,0 +1,206 @@
+//! Idempotent producers: `XADD ... IDMP` adds a message once, however often it is sent. `XCFGSET` says for how long.
+//!
+//! Guards: a message is remembered in the same commit as its entry, so the guarantee survives a crash and a failover. A producer's
+//! latest `maxsize` messages are remembered for `duration` seconds, counted from the time in the entry's ID. Expired records are
+//! ignored, and later idempotent additions remove them.
+
+use std::ops::RangeInclusive;
+
+use corering_engine::{Edit, Error, Tree};
+use corering_exec::asker::Asker;
+use corering_exec::cell::Answer;
+use corering_exec::errors::CommandError;
+use corering_exec::found::STREAM;
+use corering_exec::work::{Wanted, Work};
+use corering_resp::Request;
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::id::StreamId;
+use super::layout::{
+    IDEMPOTENCY, MESSAGES, MESSAGES_BY_AGE, MESSAGES_BY_PRODUCER, beginning_with, numbers, put_numbers, remove_all,
+};
+use super::streams::{FACTS, encode};
+use crate::args::integer;
+
+const DURATIONS_S: RangeInclusive<u64> = 1..=86_400;
+const SIZES: RangeInclusive<u64> = 1..=10_000;
+/// Expired records that one addition removes. It adds one, so they cannot pile up.
+const EXPIRED_AT_ONCE: usize = 64;
+
+/// A stream's settings and counters.
+#[derive(Clone, Copy)]
+struct Config {
+    duration_s: u64,
+    max_size: u64,
+    added: u64,
+    duplicates: u64,
+}
+
+impl Config {
+    const DEFAULT: Config = Config { duration_s: 100, max_size: 100, added: 0, duplicates: 0 };
+
+    /// `None` for a stream that has never used the feature.
+    fn of(facts: &Tree<'_>) -> Result<Option<Config>, Error> {
+        let stored = facts.get(IDEMPOTENCY)?.map(numbers);
+        Ok(stored.map(|[duration_s, max_size, added, duplicates]| Config { duration_s, max_size, added, duplicates }))
+    }
+
+    fn save(self, stream: &mut Edit<'_>) -> Result<(), Error> {
+        put_numbers(stream, IDEMPOTENCY, [self.duration_s, self.max_size, self.added, self.duplicates])
+    }
+
+    /// Records of entries before this ID have expired.
+    fn oldest_valid(self, now_ms: u64) -> StreamId {
+        StreamId { ms: now_ms.saturating_sub(self.duration_s.saturating_mul(1000)), number: 0 }
+    }
+}
+
+type Hash = [u8; 16];
+
+fn hash(bytes: &[u8]) -> Hash {
+    xxh3_128(bytes).to_be_bytes()
+}
+
+fn key(kind: u8, first: &[u8], second: &[u8]) -> Vec<u8> {
+    [&[kind], first, second].concat()
+}
+
+/// A message, by the hashes of its producer's ID and its own.
+#[derive(Clone, Copy, Debug)]
+pub struct Message {
+    producer: Hash,
+    id: Hash,
+}
+
+impl Message {
+    pub fn named(producer: &[u8], id: &[u8]) -> Message {
+        Message { producer: hash(producer), id: hash(id) }
+    }
+
+    /// The message that its fields and values identify, in whatever order they come.
+    pub fn by_content(producer: &[u8], fields: Request<'_>) -> Message {
+        let mut pairs: Vec<Hash> =
+            fields.pairs().map(|(name, value)| hash(&encode([name, value].into_iter()))).collect();
+        pairs.sort_unstable();
+        Message::named(producer, pairs.as_flattened())
+    }
+
+    /// The entry that holds this message already, if one is remembered. That counts as a duplicate.
+    pub fn find_duplicate(self, stream: &mut Edit<'_>, now_ms: u64) -> Result<Option<StreamId>, Error> {
+        let facts = stream.tree(FACTS);
+        let Some(config) = Config::of(&facts)? else { return Ok(None) };
+        let Some(entry) = facts.get(&key(MESSAGES, &self.producer, &self.id))?.map(StreamId::from_bytes) else {
+            return Ok(None);
+        };
+        if entry < config.oldest_valid(now_ms) {
+            return forget(stream, entry).map(|()| None);
+        }
+        Config { duplicates: config.duplicates + 1, ..config }.save(stream)?;
+        Ok(Some(entry))
+    }
+
+    /// Remembers the entry of a message that is no duplicate.
+    pub fn remember(self, stream: &mut Edit<'_>, entry: StreamId, now_ms: u64) -> Result<(), Error> {
+        let config = Config::of(&stream.tree(FACTS))?.unwrap_or(Config::DEFAULT);
+        Config { added: config.added + 1, ..config }.save(stream)?;
+        // XSETID may have caused an ID to be used again.
+        forget(stream, entry)?;
+        for _ in 0..EXPIRED_AT_ONCE {
+            match first_id(&stream.tree(FACTS), &[MESSAGES_BY_AGE])? {
+                Some(oldest) if oldest < config.oldest_valid(now_ms) => forget(stream, oldest)?,
+                _ => break,
+            }
+        }
+        let of_producer = key(MESSAGES_BY_PRODUCER, &self.producer, &[]);
+        let places = beginning_with(&stream.tree(FACTS), &of_producer)?;
+        if places.end - places.start >= config.max_size
+            && let Some(oldest) = first_id(&stream.tree(FACTS), &of_producer)?
+        {
+            forget(stream, oldest)?;
+        }
+        let entry = entry.to_bytes();
+        stream.put(FACTS, &key(MESSAGES, &self.producer, &self.id), &entry)?;
+        stream.put(FACTS, &key(MESSAGES_BY_AGE, &entry, &[]), [self.producer, self.id].as_flattened())?;
+        stream.put(FACTS, &key(MESSAGES_BY_PRODUCER, &self.producer, &entry), &[]).map(drop)
+    }
+}
+
+/// The ID that follows `prefix` in the first key that starts with it.
+fn first_id(facts: &Tree<'_>, prefix: &[u8]) -> Result<Option<StreamId>, Error> {
+    let first = facts.at(facts.rank(prefix)?.0)?;
+    Ok(first.and_then(|(key, _)| key.strip_prefix(prefix)).map(StreamId::from_bytes))
+}
+
+/// Removes the record of the message in `entry`, if there is one.
+fn forget(stream: &mut Edit<'_>, entry: StreamId) -> Result<(), Error> {
+    let entry = entry.to_bytes();
+    let Some(message) = stream.remove(FACTS, &key(MESSAGES_BY_AGE, &entry, &[]))? else { return Ok(()) };
+    let (producer, id) = message.split_at(message.len() / 2);
+    stream.remove(FACTS, &key(MESSAGES, producer, id))?;
+    stream.remove(FACTS, &key(MESSAGES_BY_PRODUCER, producer, &entry)).map(drop)
+}
+
+/// The fields that `XINFO STREAM` has in Redis 8.6; none for a stream that has never used the feature.
+pub fn info(facts: &Tree<'_>, now_ms: u64) -> Result<Vec<(&'static str, u64)>, Error> {
+    let Some(config) = Config::of(facts)? else { return Ok(Vec::new()) };
+    let start = facts.rank(&key(MESSAGES_BY_AGE, &config.oldest_valid(now_ms).to_bytes(), &[]))?.0;
+    let (end, mut producers) = (beginning_with(facts, &[MESSAGES_BY_AGE])?.end, hashbrown::HashSet::<Hash>::new());
+    facts.walk(start..end, corering_engine::Direction::Forward, |_, message| {
+        producers.extend(message.first_chunk().copied());
+        true
+    })?;
+    Ok(vec![
+        ("idmp-duration", config.duration_s),
+        ("idmp-maxsize", config.max_size),
+        ("pids-tracked", producers.len() as u64),
+        ("iids-tracked", end - start),
+        ("iids-added", config.added),
+        ("iids-duplicates", config.duplicates),
+    ])
+}
+
+/// The duration and the size that `XCFGSET` is given.
+fn parse_settings(words: Request<'_>) -> Result<(Option<u64>, Option<u64>), CommandError> {
+    let (mut duration_s, mut max_size, mut words) = (None, None, words.iter());
+    while let Some(word) = words.next() {
+        let name = String::from_utf8_lossy(word).to_ascii_uppercase();
+        let (setting, range, unit) = match name.as_str() {
+            "IDMP-DURATION" => (&mut duration_s, DURATIONS_S, "seconds"),
+            "IDMP-MAXSIZE" => (&mut max_size, SIZES, "entries"),
+            _ => return Err(CommandError::SYNTAX),
+        };
+        let text = words.next().ok_or(CommandError::SYNTAX)?;
+        if setting.is_some() {
+            return Err(CommandError::text(format!("ERR {name} specified multiple times")));
+        }
+        *setting = u64::try_from(integer(text)?).ok().filter(|value| range.contains(value));
+        if setting.is_none() {
+            let (min, max) = range.into_inner();
+            return Err(CommandError::text(format!("ERR {name} must be between {min} and {max} {unit}")));
+        }
+    }
+    if duration_s.or(max_size).is_none() {
+        return Err(CommandError::fixed("ERR At least one parameter must be specified"));
+    }
+    Ok((duration_s, max_size))
+}
+
+pub fn xcfgset<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
+    Work::change(request, |cell, request| {
+        if cell.get()?.is_none() {
+            return Err(CommandError::NO_SUCH_KEY);
+        }
+        cell.edit_quietly(STREAM, |stream| {
+            let (duration_s, max_size) = parse_settings(request.skip(2))?;
+            let before = Config::of(&stream.tree(FACTS))?.unwrap_or(Config::DEFAULT);
+            let (duration_s, max_size) = (duration_s.unwrap_or(before.duration_s), max_size.unwrap_or(before.max_size));
+            if (duration_s, max_size) != (before.duration_s, before.max_size) {
+                for kind in [MESSAGES, MESSAGES_BY_AGE, MESSAGES_BY_PRODUCER] {
+                    remove_all(stream, &[kind])?;
+                }
+            }
+            Ok(Config { duration_s, max_size, ..before }.save(stream)?)
+        })?;
+        Ok(Answer::Ok)
+    })
+}

@@ -1,0 +1,560 @@
+//! Commands on streams: entries in the order of their names, each with fields and values, read by many.
+//!
+//! A stream is two trees: the first has the entries, the second what is known of the stream, and its groups (`layout.rs`).
+
+use std::sync::{Arc, OnceLock};
+
+use corering_engine::{Collection, Direction, Edit, Error, Keyspace, Tree, Tx};
+use corering_exec::asker::Asker;
+use corering_exec::cell::Answer;
+use corering_exec::errors::CommandError;
+use corering_exec::found::{Found, STREAM};
+use corering_exec::stretch::{Find, Shape, Stretch};
+use corering_exec::wait::Of;
+use corering_exec::work::{Wanted, Work};
+use corering_resp::{Form, Reply, Request};
+
+use super::id::{NewId, StreamId};
+use super::layout::STATE;
+use super::trim::Options;
+use super::{idempotency, identity, references};
+use crate::args::integer;
+use crate::blocking;
+use crate::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
+
+const READ: Flags = Flags::READONLY;
+const WRITE: Flags = Flags::WRITE;
+const WRITE_MORE: Flags = WRITE.or(Flags::DENYOOM);
+
+pub const fn row(name: &'static str, arity: i32, since: &'static str, flags: Flags, handler: Handler) -> Command {
+    Command::new(name, arity, Group::Stream, since, handler).flags(flags).categories(Categories::STREAM)
+}
+
+const GET: &[Keys] = &[Keys::one(1, Access::RO.or(Access::ACCESS))];
+const LOOK: &[Keys] = &[Keys::one(1, Access::RO)];
+const PUT: &[Keys] = &[Keys::one(1, Access::RW.or(Access::UPDATE))];
+const REMOVE: &[Keys] = &[Keys::one(1, Access::RW.or(Access::DELETE))];
+const ANY: &[&str] = &["nondeterministic_output"];
+const RANGE: &str = "O(log(N)+M) where N is the number of entries and M that of those returned";
+
+pub const COMMANDS: &[Command] = &[
+    row("xadd", -5, "5.0.0", WRITE_MORE.or(Flags::FAST), Handler::Short(xadd))
+        .keys(&[Keys::one(1, Access::RW.or(Access::UPDATE))
+            .noted("UPDATE instead of INSERT because of the optional trimming feature")])
+        .tips(ANY)
+        .usage("<key> [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [IDMPAUTO <producer> | IDMP <producer> <message>] [MAXLEN | MINID [= | ~] <threshold> [LIMIT <count>]] * | <id> <field> <value> [<field> <value> ...]")
+        .complexity("O(log(N)) where N is the number of entries")
+        .summary("Adds an entry to a stream; answers its name.")
+        .differs("`DUMP` and `MIGRATE` do not carry what `IDMP` has remembered."),
+    row("xlen", 2, "5.0.0", READ.or(Flags::FAST), Handler::Short(xlen))
+        .keys(LOOK)
+        .summary("Returns the number of entries."),
+    row("xrange", -4, "5.0.0", READ, Handler::Keys(xrange))
+        .keys(GET)
+        .usage("<key> <start> <end> [COUNT <count>]")
+        .complexity(RANGE)
+        .summary("Returns the entries between two names."),
+    row("xrevrange", -4, "5.0.0", READ, Handler::Keys(xrevrange))
+        .keys(GET)
+        .usage("<key> <end> <start> [COUNT <count>]")
+        .complexity(RANGE)
+        .summary("Returns the entries between two names, the last first."),
+    row("xdel", -3, "5.0.0", WRITE.or(Flags::FAST), Handler::Short(xdel))
+        .keys(REMOVE)
+        .complexity("O(M log(N)) where M is the number of names given and N that of entries")
+        .summary("Removes entries."),
+    row("xdelex", -5, "8.2.0", WRITE.or(Flags::FAST), Handler::Keys(references::xdelex))
+        .keys(REMOVE)
+        .usage("<key> [KEEPREF | DELREF | ACKED] IDS <numids> <id> [<id> ...]")
+        .complexity("O(M G log(N)) where M is the number of IDs, G that of groups and N that of entries")
+        .summary("Deletes entries, with their references in groups (DELREF) or only if all groups have acknowledged them (ACKED)."),
+    row("xcfgset", -2, "8.6.0", WRITE.or(Flags::FAST), Handler::Keys(idempotency::xcfgset))
+        .keys(PUT)
+        .usage("<key> [IDMP-DURATION <seconds>] [IDMP-MAXSIZE <count>]")
+        .summary("Sets for how long, and for how many messages of each producer, XADD detects duplicates.")
+        .differs("Both default to 100; there are no server settings for the defaults."),
+    row("xtrim", -4, "5.0.0", WRITE, Handler::Keys(xtrim))
+        .keys(REMOVE)
+        .tips(ANY)
+        .usage("<key> MAXLEN | MINID [= | ~] <threshold> [LIMIT <count>] [KEEPREF | DELREF | ACKED]")
+        .differs("With `DELREF` or `ACKED`, `LIMIT` counts single entries, not whole nodes.")
+        .complexity("O(N) where N is the number of entries removed")
+        .summary("Removes the oldest entries, all but so many, or those before a name."),
+    row("xsetid", -3, "5.0.0", WRITE_MORE.or(Flags::FAST), Handler::Keys(xsetid))
+        .keys(PUT)
+        .usage("<key> <last-id> [ENTRIESADDED <count>] [MAXDELETEDID <id>]")
+        .summary("Sets the name after which the next entries come."),
+    row("xread", -4, "5.0.0", READ.or(Flags::BLOCKING).or(Flags::MOVABLEKEYS), Handler::Keys(xread))
+        .keys(&[Keys::behind("STREAMS", 1, Access::RO.or(Access::ACCESS))])
+        .categories(Categories::STREAM.or(Categories::BLOCKING))
+        .usage("[COUNT <count>] [BLOCK <milliseconds>] STREAMS <key> [<key> ...] <id> [<id> ...]")
+        .complexity(RANGE)
+        .summary("Returns the entries of several streams behind names; waits for some."),
+];
+
+pub const ENTRIES: usize = 0;
+/// What is known of the stream, and its groups.
+pub const FACTS: usize = 1;
+
+/// What a stream remembers of entries that are gone.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct State {
+    /// The highest name that was given.
+    pub last: StreamId,
+    /// The highest name of those that were removed.
+    pub deleted: StreamId,
+    pub added: u64,
+}
+
+impl State {
+    pub fn of(facts: &Tree<'_>) -> Result<State, Error> {
+        let Some(bytes) = facts.get(STATE)? else { return Ok(State::default()) };
+        let (last, rest) = bytes.split_at(StreamId::LEN.min(bytes.len()));
+        let (deleted, added) = rest.split_at(StreamId::LEN.min(rest.len()));
+        Ok(State {
+            last: StreamId::from_bytes(last),
+            deleted: StreamId::from_bytes(deleted),
+            added: added.try_into().map_or(0, u64::from_le_bytes),
+        })
+    }
+
+    pub fn save(self, stream: &mut Edit<'_>) -> Result<(), Error> {
+        let bytes = [&self.last.to_bytes()[..], &self.deleted.to_bytes(), &self.added.to_le_bytes()].concat();
+        stream.put(FACTS, STATE, &bytes).map(drop)
+    }
+}
+
+/// Fields and values of an entry, one behind the other.
+pub fn encode<'a>(fields: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
+    let mut out = Vec::new();
+    for field in fields {
+        out.extend_from_slice(&(field.len() as u32).to_le_bytes());
+        out.extend_from_slice(field);
+    }
+    out
+}
+
+pub fn fields(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> + Clone {
+    std::iter::from_fn(move || {
+        let (len, rest) = bytes.split_first_chunk()?;
+        let (field, rest) = rest.split_at_checked(u32::from_le_bytes(*len) as usize)?;
+        bytes = rest;
+        Some(field)
+    })
+}
+
+pub fn reply_entry(reply: &mut Reply<'_>, id: &[u8], value: &[u8]) {
+    reply.array(2);
+    reply_id_and_fields(reply, id, value);
+}
+
+pub fn reply_id_and_fields(reply: &mut Reply<'_>, id: &[u8], value: &[u8]) {
+    reply.bulk(StreamId::from_bytes(id).to_string().as_bytes());
+    let fields = fields(value);
+    reply.array(fields.clone().count());
+    fields.for_each(|field| reply.bulk(field));
+}
+
+/// Places of the entries between two names, both included.
+pub fn places(entries: &Tree<'_>, from: StreamId, to: StreamId) -> Result<std::ops::Range<u64>, Error> {
+    let start = entries.rank(&from.to_bytes())?.0;
+    let (before, is_there) = entries.rank(&to.to_bytes())?;
+    Ok(start..(before + u64::from(is_there)).max(start))
+}
+
+// -- Adding and removing
+
+/// The name of a new entry, given what the client says.
+fn new_id(wanted: NewId, last: StreamId, now_ms: u64) -> Result<StreamId, CommandError> {
+    if last == StreamId::MAX {
+        return Err(CommandError::fixed("ERR The stream has exhausted the last possible ID, unable to add more items"));
+    }
+    let id = match wanted {
+        NewId::Next if now_ms > last.ms => Some(StreamId { ms: now_ms, number: 0 }),
+        NewId::Next => last.after(),
+        NewId::NextOf(ms) if ms == last.ms => last.number.checked_add(1).map(|number| StreamId { ms, number }),
+        NewId::NextOf(ms) => Some(StreamId { ms, number: 0 }),
+        NewId::Given(id) => Some(id),
+    };
+    id.filter(|id| *id > last)
+        .ok_or(CommandError::fixed("ERR The ID specified in XADD is equal or smaller than the target stream top item"))
+}
+
+fn xadd<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let Options { trim, only_present, message, id } = Options::parse(request, true, asker.settings())?;
+    let fields = |at: usize| request.len() - at - 1;
+    let Some((wanted, at)) = id.filter(|(_, at)| fields(*at) > 0 && fields(*at).is_multiple_of(2)) else {
+        return Err(CommandError::arity("xadd"));
+    };
+    if wanted == NewId::Given(StreamId::MIN) {
+        return Err(CommandError::fixed("ERR The ID specified in XADD must be greater than 0-0"));
+    }
+    Work::add_elements(request, move |cell, request| {
+        if only_present && cell.get()?.is_none() {
+            return Ok(Answer::Null);
+        }
+        let now_ms = cell.now_ms();
+        if let Some(message) = message
+            && let (Some(id), _) = cell.edit_quietly(STREAM, |stream| Ok(message.find_duplicate(stream, now_ms)?))?
+        {
+            return Ok(Answer::Bulk(id.to_string().into_bytes()));
+        }
+        let id = cell.edit(STREAM, "xadd", |stream| {
+            let state = State::of(&stream.tree(FACTS))?;
+            let id = new_id(wanted, state.last, now_ms)?;
+            stream.put(ENTRIES, &id.to_bytes(), &encode(request.skip(at + 1).iter()))?;
+            State { last: id, added: state.added + 1, ..state }.save(stream)?;
+            if state.added == 0 {
+                identity::ensure(stream)?;
+            }
+            if let Some(message) = message {
+                message.remember(stream, id, now_ms)?;
+            }
+            Ok(id)
+        })?;
+        if let Some(trim) = trim {
+            trim.run(cell)?;
+        }
+        Ok(Answer::Bulk(id.to_string().into_bytes()))
+    })
+}
+
+fn xtrim<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let trim = Options::parse(request, false, asker.settings())?.trim;
+    Work::update_collection(request.arg(1), move |cell| {
+        let (Some(trim), true) = (trim, cell.get()?.is_some()) else { return Ok(Answer::Integer(0)) };
+        trim.run(cell).map(Answer::Integer)
+    })
+}
+
+/// Returns whether the stream had the entry.
+pub fn delete_entry(stream: &mut Edit<'_>, id: StreamId) -> Result<bool, Error> {
+    if stream.remove(ENTRIES, &id.to_bytes())?.is_none() {
+        return Ok(false);
+    }
+    let state = State::of(&stream.tree(FACTS))?;
+    if id > state.deleted {
+        State { deleted: id, ..state }.save(stream)?;
+    }
+    Ok(true)
+}
+
+fn xdel<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
+    Work::change(request, |cell, request| {
+        if cell.get()?.is_none() {
+            return Ok(Answer::Integer(0));
+        }
+        cell.edit(STREAM, "xdel", |stream| {
+            let mut gone = 0;
+            for id in StreamId::parse_all(request.skip(2).iter())? {
+                gone += i64::from(delete_entry(stream, id)?);
+            }
+            Ok(Answer::Integer(gone))
+        })
+    })
+}
+
+fn xsetid<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let last = StreamId::parse(request.arg(2), 0)?;
+    let (mut added, mut deleted) = (None, StreamId::MIN);
+    let mut words = request.skip(3).iter();
+    while let Some(word) = words.next() {
+        let value = words.next().ok_or(CommandError::SYNTAX)?;
+        match word.to_ascii_lowercase().as_slice() {
+            b"entriesadded" => {
+                let negative = CommandError::fixed("ERR entries_added must be positive");
+                added = Some(u64::try_from(integer(value)?).map_err(|_| negative)?);
+            }
+            b"maxdeletedid" => {
+                deleted = StreamId::parse(value, 0)?;
+                if last < deleted {
+                    return Err(smaller("the provided max_deleted_entry_id"));
+                }
+            }
+            _ => return Err(CommandError::SYNTAX),
+        }
+    }
+    Work::update_collection(request.arg(1), move |cell| {
+        if cell.get()?.is_none() {
+            return Err(CommandError::NO_SUCH_KEY);
+        }
+        cell.edit_quietly(STREAM, |stream| {
+            let (entries, state) = (stream.tree(ENTRIES), State::of(&stream.tree(FACTS))?);
+            if last < state.deleted {
+                return Err(smaller("current max_deleted_entry_id"));
+            }
+            let top = entries.len().checked_sub(1).map(|last| entries.at(last)).transpose()?.flatten();
+            if top.is_some_and(|(id, _)| StreamId::from_bytes(id) > last) {
+                return Err(smaller("the target stream top item"));
+            }
+            if added.is_some_and(|added| added < entries.len()) {
+                return Err(CommandError::fixed(
+                    "ERR The entries_added specified in XSETID is smaller than the target stream length",
+                ));
+            }
+            let deleted = if deleted == StreamId::MIN { state.deleted } else { deleted };
+            State { last, added: added.unwrap_or(state.added), deleted }.save(stream)?;
+            Ok(())
+        })?;
+        cell.tell_of(STREAM, "xsetid");
+        Ok(Answer::Ok)
+    })
+}
+
+fn smaller(than: &str) -> CommandError {
+    CommandError::text(format!("ERR The ID specified in XSETID is smaller than {than}"))
+}
+
+// -- Reading
+
+fn xlen<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
+    Work::look_for(request, |found, _, reply| {
+        found.with(STREAM, |stream| {
+            reply.integer(stream.tree(ENTRIES)?.len() as i64);
+            Ok(())
+        })
+    })
+}
+
+const ENTRY: Shape = Shape { head: |reply, len| reply.array(len), entry: reply_entry };
+
+/// The ends that XRANGE names, or, the other way round, XREVRANGE; and how many entries there are to be.
+fn ends(request: Request<'_>, reverse: bool) -> Result<(StreamId, StreamId, u64), CommandError> {
+    let (start, end) = if reverse { (3, 2) } else { (2, 3) };
+    let from = StreamId::parse_end(request.arg(start), false)?;
+    let to = StreamId::parse_end(request.arg(end), true)?;
+    let (mut count, mut words) = (u64::MAX, request.skip(4).iter());
+    while let Some(word) = words.next() {
+        let value = words.next().filter(|_| word.eq_ignore_ascii_case(b"count")).ok_or(CommandError::SYNTAX)?;
+        count = integer(value)?.max(0) as u64;
+    }
+    Ok((from, to, count))
+}
+
+fn range(stream: &Collection<'_>, request: Request<'_>, reverse: bool) -> Result<Stretch, CommandError> {
+    let (from, to, count) = ends(request, reverse)?;
+    let places = places(&stream.tree(ENTRIES)?, from, to)?;
+    Ok(if reverse {
+        let start = places.start.max(places.end.saturating_sub(count));
+        Stretch { tree: ENTRIES, places: start..places.end, direction: Direction::Reverse }
+    } else {
+        Stretch::forward(ENTRIES, places.start..places.end.min(places.start.saturating_add(count)))
+    })
+}
+
+fn reply_range<'a>(request: Request<'a>, reverse: bool, find: Find) -> Wanted<'a> {
+    if ends(request, reverse)?.2 > 0 {
+        return Work::stretch(request, STREAM, find, ENTRY);
+    }
+    Work::look(request.arg(1), |found, reply| {
+        let is_there = found.value.is_some();
+        found.with(STREAM, |_| {
+            if is_there {
+                reply.null_array()
+            } else {
+                reply.array(0)
+            }
+            Ok(())
+        })
+    })
+}
+
+fn xrange<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
+    reply_range(request, false, |stream, request| range(stream, request, false))
+}
+
+fn xrevrange<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
+    reply_range(request, true, |stream, request| range(stream, request, true))
+}
+
+/// What XREAD and XREADGROUP have in common.
+pub struct ReadOptions<'a> {
+    pub count: u64,
+    /// Milliseconds to wait; 0: for ever.
+    pub block_ms: Option<u64>,
+    pub no_ack: bool,
+    /// Pending entries that have been idle for so long are claimed first.
+    pub claim_ms: Option<u64>,
+    /// A group and its consumer.
+    pub group: Option<(&'a [u8], &'a [u8])>,
+    pub keys: Vec<&'a [u8]>,
+    /// One for each key.
+    pub ids: Vec<&'a [u8]>,
+}
+
+impl<'a> ReadOptions<'a> {
+    pub fn parse(request: Request<'a>, is_group: bool) -> Result<ReadOptions<'a>, CommandError> {
+        let only_of_group = |option: &str| {
+            let text = format!("ERR The {option} option is only supported by XREADGROUP. You called XREAD instead.");
+            if is_group { Ok(()) } else { Err(CommandError::text(text)) }
+        };
+        let (count, keys, ids) = (u64::MAX, Vec::new(), Vec::new());
+        let mut options = ReadOptions { count, block_ms: None, no_ack: false, claim_ms: None, group: None, keys, ids };
+        let mut at = 1;
+        while at < request.len() {
+            let more = request.len() - at - 1;
+            match request.arg(at).to_ascii_lowercase().as_slice() {
+                b"streams" if more > 0 => {
+                    let rest: Vec<&[u8]> = request.skip(at + 1).iter().collect();
+                    if !rest.len().is_multiple_of(2) {
+                        let (name, sign) = if is_group { ("xreadgroup", '>') } else { ("xread", '$') };
+                        return Err(CommandError::text(format!(
+                            "ERR Unbalanced '{name}' list of streams: for each stream key an ID or '{sign}' must be specified."
+                        )));
+                    }
+                    options.keys = rest[..rest.len() / 2].to_vec();
+                    options.ids = rest[rest.len() / 2..].to_vec();
+                    break;
+                }
+                b"count" if more > 0 => {
+                    let count = integer(request.arg(at + 1))?;
+                    options.count = if count > 0 { count as u64 } else { u64::MAX };
+                    at += 1;
+                }
+                b"block" if more > 0 => {
+                    let not_an_integer = CommandError::fixed("ERR timeout is not an integer or out of range");
+                    let ms = integer(request.arg(at + 1)).map_err(|_| not_an_integer)?;
+                    let ms = u64::try_from(ms).map_err(|_| CommandError::fixed("ERR timeout is negative"))?;
+                    options.block_ms = Some(ms);
+                    at += 1;
+                }
+                b"claim" if more > 0 => {
+                    only_of_group("CLAIM")?;
+                    let not_an_integer = CommandError::fixed("ERR min-idle-time is not an integer or out of range");
+                    let ms = u64::try_from(integer(request.arg(at + 1)).map_err(|_| not_an_integer)?);
+                    let negative = CommandError::fixed("ERR min-idle-time must be a positive integer");
+                    options.claim_ms = Some(ms.map_err(|_| negative)?);
+                    at += 1;
+                }
+                b"group" if more > 1 => {
+                    only_of_group("GROUP")?;
+                    options.group = Some((request.arg(at + 1), request.arg(at + 2)));
+                    at += 2;
+                }
+                b"noack" => {
+                    only_of_group("NOACK")?;
+                    options.no_ack = true;
+                }
+                _ => return Err(CommandError::SYNTAX),
+            }
+            at += 1;
+        }
+        if options.keys.is_empty() {
+            return Err(CommandError::SYNTAX);
+        }
+        Ok(options)
+    }
+}
+
+/// Streams of which there is something, each with its entries as they are replied.
+pub fn reply_streams(streams: &[(Vec<u8>, Vec<u8>)], form: Form) -> Answer {
+    let mut bytes = Vec::new();
+    let mut reply = Reply::new(&mut bytes, form);
+    if form.is_resp3() {
+        reply.map(streams.len())
+    } else {
+        reply.array(streams.len())
+    }
+    for (key, entries) in streams {
+        if !form.is_resp3() {
+            reply.array(2);
+        }
+        reply.bulk(key);
+        reply.raw(entries);
+    }
+    Answer::Raw(bytes)
+}
+
+/// Where a reader of a stream goes on.
+#[derive(Clone)]
+enum Behind {
+    Id(Result<StreamId, CommandError>),
+    /// What was the last entry at the first look. Those who look later know it.
+    Last(Arc<OnceLock<StreamId>>),
+    /// As `Last`, but just before the last entry that the stream still has, so that this one is read.
+    BeforeLast(Arc<OnceLock<StreamId>>),
+}
+
+impl Behind {
+    fn of(&self, stream: &Collection<'_>) -> Result<StreamId, CommandError> {
+        match self {
+            Behind::Id(id) => id.clone(),
+            Behind::Last(known) | Behind::BeforeLast(known) => {
+                if let Some(id) = known.get() {
+                    return Ok(*id);
+                }
+                let entries = stream.tree(ENTRIES)?;
+                let id = match (self, entries.len().checked_sub(1)) {
+                    (Behind::BeforeLast(_), Some(last)) => {
+                        entries.at(last)?.and_then(|(id, _)| StreamId::from_bytes(id).before()).unwrap_or_default()
+                    }
+                    _ => State::of(&stream.tree(FACTS)?)?.last,
+                };
+                Ok(*known.get_or_init(|| id))
+            }
+        }
+    }
+}
+
+fn xread<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let options = ReadOptions::parse(request, false)?;
+    let mut wanted = Vec::with_capacity(options.keys.len());
+    for (key, id) in options.keys.iter().zip(&options.ids) {
+        // What is wrong with a name is told where its stream's turn comes.
+        let behind = match *id {
+            b">" => Behind::Id(Err(CommandError::fixed(
+                "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.",
+            ))),
+            b"$" => Behind::Last(Arc::default()),
+            b"+" => Behind::BeforeLast(Arc::default()),
+            id => Behind::Id(StreamId::parse(id, 0)),
+        };
+        wanted.push((key.to_vec(), behind));
+    }
+    let (keyspace, form, count) = (asker.keyspace(), asker.form(), options.count);
+    let read = move |tx: &mut Tx<'_>, of: Of<'_>| {
+        if of.is_none() {
+            for (key, behind) in &wanted {
+                Found::of(tx, keyspace, key)?.with(STREAM, |stream| behind.of(stream))?;
+            }
+        }
+        let mut streams = Vec::new();
+        for (key, behind) in wanted.iter().filter(|(key, _)| of.is_none_or(|of| of == key)) {
+            let entries = read_behind(tx, keyspace, key, behind, count, form)?;
+            streams.extend(entries.map(|entries| (key.clone(), entries)));
+        }
+        Ok(((!streams.is_empty()).then(|| reply_streams(&streams, form)), Vec::new()))
+    };
+    blocking::read(asker, options.keys, None, options.block_ms, read)
+}
+
+/// The entries behind a name, as they are replied; none if there are none.
+fn read_behind(
+    tx: &Tx<'_>,
+    keyspace: Keyspace,
+    key: &[u8],
+    behind: &Behind,
+    count: u64,
+    form: Form,
+) -> Result<Option<Vec<u8>>, CommandError> {
+    Found::of(tx, keyspace, key)?.with(STREAM, |stream| {
+        let Some(from) = behind.of(stream)?.after() else { return Ok(None) };
+        let places = places(&stream.tree(ENTRIES)?, from, StreamId::MAX)?;
+        let stretch = Stretch::forward(ENTRIES, places.start..places.end.min(places.start.saturating_add(count)));
+        if stretch.is_empty() {
+            return Ok(None);
+        }
+        let mut bytes = Vec::new();
+        let mut reply = Reply::new(&mut bytes, form);
+        reply.array(stretch.len());
+        ENTRY.write(stream, &stretch, &mut reply)?;
+        Ok(Some(bytes))
+    })
+}
+
+/// The positions of the streams of XREAD and XREADGROUP. A group or a consumer may be called `STREAMS`.
+pub(crate) fn stream_keys(request: Request<'_>) -> Option<std::ops::Range<usize>> {
+    let is_group = request.arg(0).eq_ignore_ascii_case(b"xreadgroup");
+    let count = ReadOptions::parse(request, is_group).ok()?.keys.len();
+    Some(request.len() - 2 * count..request.len() - count)
+}

@@ -1,0 +1,507 @@
+//! Commands on the bits of strings, counted from the highest bit of the first byte on.
+
+use std::collections::BTreeMap;
+
+use corering_engine::{Bytes, Kind, VALUE_LEN_MAX};
+use corering_exec::asker::Asker;
+use corering_exec::cell::Answer;
+use corering_exec::errors::CommandError;
+use corering_exec::events::Event as KeyEvent;
+use corering_exec::steps::Told;
+use corering_exec::work::{Wanted, Work, set_all};
+use corering_resp::{KeptRequest, Reply, Request};
+
+use crate::args::integer;
+use crate::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
+
+const READ: Flags = Flags::READONLY;
+const WRITE: Flags = Flags::WRITE.or(Flags::DENYOOM);
+
+const fn row(name: &'static str, arity: i32, since: &'static str, flags: Flags, handler: Handler) -> Command {
+    Command::new(name, arity, Group::Bitmap, since, handler).flags(flags).categories(Categories::BITMAP)
+}
+
+const GET: &[Keys] = &[Keys::one(1, Access::RO.or(Access::ACCESS))];
+const PUT: Access = Access::RW.or(Access::ACCESS).or(Access::UPDATE);
+const ALL: &str = "O(N) where N is the length of the string";
+
+pub const COMMANDS: &[Command] = &[
+    row("setbit", 4, "2.2.0", WRITE, Handler::Short(setbit))
+        .keys(&[Keys::one(1, PUT)])
+        .complexity(ALL)
+        .summary("Sets or clears a bit; answers what it was."),
+    row("getbit", 3, "2.2.0", READ.or(Flags::FAST), Handler::Short(getbit)).keys(GET).summary("Returns a bit."),
+    row("bitcount", -2, "2.6.0", READ, Handler::Keys(bitcount))
+        .keys(GET)
+        .usage("<key> [<start> [<end> [BYTE | BIT]]]")
+        .differs("`<end>` may be left out, as in Valkey.")
+        .complexity(ALL)
+        .summary("Counts the bits that are set."),
+    row("bitpos", -3, "2.8.7", READ, Handler::Keys(bitpos))
+        .keys(GET)
+        .usage("<key> <bit> [<start> [<end> [BYTE | BIT]]]")
+        .complexity(ALL)
+        .summary("Returns the place of the first bit that is set, or clear."),
+    row("bitop", -4, "2.6.0", WRITE, Handler::Keys(bitop))
+        .keys(&[
+            Keys::one(2, Access::OW.or(Access::UPDATE)),
+            Keys { first: 3, ..Keys::all(1, Access::RO.or(Access::ACCESS)) },
+        ])
+        .usage("AND | OR | XOR | NOT | DIFF | DIFF1 | ANDOR | ONE <destkey> <key> [<key> ...]")
+        .complexity("O(N) where N is the length of all strings")
+        .summary("Puts into a key what the bits of others together are."),
+    row("bitfield", -2, "3.2.0", WRITE, Handler::Keys(bitfield))
+        .keys(&[Keys::one(1, PUT.or(Access::VARIABLE))
+            .noted("This command allows both access and modification of the key")])
+        .usage("<key> [GET <type> <offset> | [OVERFLOW WRAP | SAT | FAIL] SET <type> <offset> <value> | INCRBY <type> <offset> <increment> ...]")
+        .complexity("O(N) where N is the length of the string, once for all that is asked")
+        .summary("Reads, sets and adds to integers of any width within a string."),
+    row("bitfield_ro", -2, "6.0.0", READ.or(Flags::FAST), Handler::Keys(bitfield_ro))
+        .keys(GET)
+        .usage("<key> [GET <type> <offset> ...]")
+        .summary("Reads integers of any width within a string."),
+];
+
+const NO_OFFSET: CommandError = CommandError::fixed("ERR bit offset is not an integer or out of range");
+const NO_BIT: CommandError = CommandError::fixed("ERR bit is not an integer or out of range");
+
+/// The place of a bit. `#N` is the Nth integer of `width` bits, where there are such.
+fn offset(text: &[u8], width: Option<u32>, max_bytes: u64) -> Result<u64, CommandError> {
+    let (text, step) = match (text, width) {
+        ([b'#', rest @ ..], Some(width)) => (rest, u64::from(width)),
+        _ => (text, 1),
+    };
+    let at = integer(text).ok().and_then(|at| u64::try_from(at).ok()).and_then(|at| at.checked_mul(step));
+    at.filter(|at| at >> 3 < max_bytes).ok_or(NO_OFFSET)
+}
+
+fn bit(bytes: &[u8], at: u64) -> bool {
+    usize::try_from(at >> 3).ok().and_then(|byte| bytes.get(byte)).is_some_and(|byte| byte >> (7 - (at & 7)) & 1 == 1)
+}
+
+fn set_bit(bytes: &mut [u8], at: u64, on: bool) {
+    if let Some(byte) = usize::try_from(at >> 3).ok().and_then(|byte| bytes.get_mut(byte)) {
+        let mask = 1 << (7 - (at & 7));
+        *byte = if on { *byte | mask } else { *byte & !mask };
+    }
+}
+
+/// The bytes that so many bits from `at` on lie in, with zeros where the string has ended.
+fn window(string: &Bytes<'_>, at: u64, bits: u32) -> Result<Vec<u8>, CommandError> {
+    let range = bytes_of(&(at..at + u64::from(bits)));
+    let mut bytes = string.read(range.clone())?.into_owned();
+    bytes.resize(range.len(), 0);
+    Ok(bytes)
+}
+
+fn bytes_of(bits: &std::ops::Range<u64>) -> std::ops::Range<usize> {
+    (bits.start / 8) as usize..bits.end.div_ceil(8) as usize
+}
+
+/// Whether the string has to grow to have so many bits.
+fn is_too_short(string: &Bytes<'_>, bits: u64) -> Result<bool, CommandError> {
+    let len = bits.div_ceil(8);
+    if len > VALUE_LEN_MAX as u64 {
+        return Err(CommandError::too_long(len, VALUE_LEN_MAX as u64));
+    }
+    Ok((string.len() as u64) < len)
+}
+
+/// A long stretch is read so many bits at a time.
+const BITS_AT_ONCE: u64 = 8 << 16;
+
+/// A stretch of bits, part by part.
+fn parts(bits: std::ops::Range<u64>) -> impl Iterator<Item = std::ops::Range<u64>> {
+    bits.clone().step_by(BITS_AT_ONCE as usize).map(move |start| start..bits.end.min(start + BITS_AT_ONCE))
+}
+
+const SET_BIT: KeyEvent = KeyEvent::Collection { name: "setbit", class: '$' };
+
+fn setbit<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+    offset(request.arg(2), None, asker.settings().proto_max_bulk_len)?;
+    if !matches!(request.arg(3), b"0" | b"1") {
+        return Err(NO_BIT);
+    }
+    Work::change(request, |cell, request| {
+        let (at, on) = (offset(request.arg(2), None, u64::MAX)?, request.arg(3) == b"1");
+        let string = cell.found()?.string()?;
+        let mut byte = window(&string, at, 1)?;
+        let was = bit(&byte, at % 8);
+        if is_too_short(&string, at + 1)? || was != on {
+            set_bit(&mut byte, at % 8, on);
+            cell.patch(SET_BIT, &[((at / 8) as usize, &byte)])?;
+        }
+        Ok(Answer::Integer(i64::from(was)))
+    })
+}
+
+fn getbit<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let at = offset(request.arg(2), None, asker.settings().proto_max_bulk_len)?;
+    Work::look(request.arg(1), move |found, reply| {
+        reply.integer(i64::from(bit(&window(&found.string()?, at, 1)?, at % 8)));
+        Ok(())
+    })
+}
+
+/// A range as BITCOUNT and BITPOS take it: both ends are included, and count from the end of the string where negative.
+#[derive(Clone, Copy)]
+struct BitRange {
+    start: i64,
+    end: Option<i64>,
+    /// The bits that one position stands for.
+    unit: u64,
+}
+
+impl BitRange {
+    /// `[start [end [BYTE | BIT]]]`. BITPOS reports a wrong unit before a wrong end, BITCOUNT after it.
+    fn parse(words: Request<'_>, checks_unit_first: bool) -> Result<BitRange, CommandError> {
+        if words.len() > 3 {
+            return Err(CommandError::SYNTAX);
+        }
+        let start = words.get(0).map_or(Ok(0), integer)?;
+        let end = words.get(1).map(integer).transpose();
+        let unit = match words.get(2).map(<[u8]>::to_ascii_lowercase).as_deref() {
+            None | Some(b"byte") => 8,
+            Some(b"bit") => 1,
+            Some(_) => return Err(end.err().filter(|_| !checks_unit_first).unwrap_or(CommandError::SYNTAX)),
+        };
+        Ok(BitRange { start, end: end?, unit })
+    }
+
+    /// Its bits in a string of `len` bytes.
+    fn bits(self, len: usize) -> std::ops::Range<u64> {
+        let count = (len as u64 * 8 / self.unit) as i64;
+        let place = |at: i64| if at < 0 { at.saturating_add(count).max(0) } else { at };
+        let (start, end) = (place(self.start), place(self.end.unwrap_or(-1)).min(count - 1));
+        if start > end { 0..0 } else { start as u64 * self.unit..(end as u64 + 1) * self.unit }
+    }
+}
+
+/// The bytes that a stretch of bits touches; those of its first and last byte that do not belong to it are `outside`.
+fn masked(bytes: &[u8], bits: &std::ops::Range<u64>, outside: u8) -> impl Iterator<Item = u8> {
+    let (head, tail) = (0xffu8 >> (bits.start % 8), 0xffu8.checked_shl(((8 - bits.end % 8) % 8) as u32).unwrap_or(0));
+    let len = bytes.len();
+    bytes.iter().enumerate().map(move |(i, byte)| {
+        let mask = if i == 0 { head } else { 0xff } & if i + 1 == len { tail } else { 0xff };
+        byte & mask | outside & !mask
+    })
+}
+
+fn bitcount<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let range = BitRange::parse(request.skip(2), false)?;
+    // Both counted from the end, and the wrong way round: nothing, also where they lie before the string, unlike for BITPOS.
+    let is_reversed = range.start < 0 && range.end.is_some_and(|end| end < range.start);
+    Work::look(request.arg(1), move |found, reply| {
+        let bytes = found.string()?;
+        let bits = if is_reversed { 0..0 } else { range.bits(bytes.len()) };
+        let mut ones = 0;
+        for part in parts(bits) {
+            ones += masked(&bytes.read(bytes_of(&part))?, &part, 0).map(u8::count_ones).sum::<u32>() as i64;
+        }
+        reply.integer(ones);
+        Ok(())
+    })
+}
+
+fn bitpos<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let on = match integer(request.arg(2))? {
+        0 => false,
+        1 => true,
+        _ => return Err(CommandError::fixed("ERR The bit argument must be 1 or 0.")),
+    };
+    let range = BitRange::parse(request.skip(3), true)?;
+    Work::look(request.arg(1), move |found, reply| {
+        if found.value.is_none() {
+            // As if it was zeros without end.
+            reply.integer(if on { -1 } else { 0 });
+            return Ok(());
+        }
+        let bytes = found.string()?;
+        let bits = range.bits(bytes.len());
+        let skipped = if on { 0 } else { 0xff };
+        for part in parts(bits.clone()) {
+            let read = bytes.read(bytes_of(&part))?;
+            if let Some((at, byte)) = masked(&read, &part, skipped).enumerate().find(|(_, byte)| *byte != skipped) {
+                let within = if on { byte.leading_zeros() } else { byte.leading_ones() };
+                reply.integer((part.start / 8 * 8) as i64 + at as i64 * 8 + i64::from(within));
+                return Ok(());
+            }
+        }
+        // Behind a string whose end nobody named there are zeros.
+        reply.integer(if !on && range.end.is_none() && !bits.is_empty() { bytes.len() as i64 * 8 } else { -1 });
+        Ok(())
+    })
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Together {
+    And,
+    Or,
+    Xor,
+    Not,
+    /// Set in the first source and in no other.
+    Diff,
+    /// Set in another source, but not in the first.
+    Diff1,
+    /// Set in the first source and in another.
+    AndOr,
+    /// Set in exactly one source.
+    One,
+}
+
+impl Together {
+    /// The result is as long as the longest source; the others are padded with zeros.
+    fn apply(self, first: &[u8], others: &[&[u8]]) -> Vec<u8> {
+        let len = others.iter().map(|source| source.len()).fold(first.len(), usize::max);
+        let merge = |into: &mut [u8], source: &[u8], f: fn(u8, u8) -> u8| {
+            let padded = source.iter().copied().chain(std::iter::repeat(0));
+            into.iter_mut().zip(padded).for_each(|(byte, other)| *byte = f(*byte, other));
+        };
+        let fold = |start: &[u8], f| {
+            let mut result = start.to_vec();
+            result.resize(len, 0);
+            others.iter().for_each(|source| merge(&mut result, source, f));
+            result
+        };
+        let with_any_other = |f| {
+            let mut result = fold(&[], |a, b| a | b);
+            merge(&mut result, first, f);
+            result
+        };
+        match self {
+            Together::And => fold(first, |a, b| a & b),
+            Together::Or => fold(first, |a, b| a | b),
+            Together::Xor => fold(first, |a, b| a ^ b),
+            Together::Not => first.iter().map(|byte| !byte).collect(),
+            Together::Diff => with_any_other(|other, first| first & !other),
+            Together::Diff1 => with_any_other(|other, first| other & !first),
+            Together::AndOr => with_any_other(|other, first| first & other),
+            Together::One => {
+                let (mut once, mut again) = (vec![0; len], vec![0; len]);
+                for source in others.iter().chain([&first]) {
+                    for ((once, again), byte) in once.iter_mut().zip(&mut again).zip(*source) {
+                        *again |= *once & byte;
+                        *once |= byte;
+                    }
+                }
+                merge(&mut once, &again, |once, again| once & !again);
+                once
+            }
+        }
+    }
+}
+
+fn bitop<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let how = match request.arg(1).to_ascii_lowercase().as_slice() {
+        b"and" => Together::And,
+        b"or" => Together::Or,
+        b"xor" => Together::Xor,
+        b"not" => Together::Not,
+        b"diff" => Together::Diff,
+        b"diff1" => Together::Diff1,
+        b"andor" => Together::AndOr,
+        b"one" => Together::One,
+        _ => return Err(CommandError::SYNTAX),
+    };
+    if how == Together::Not && request.len() != 4 {
+        return Err(CommandError::fixed("ERR BITOP NOT must be called with a single source key."));
+    }
+    if matches!(how, Together::Diff | Together::Diff1 | Together::AndOr) && request.len() < 5 {
+        let name = String::from_utf8_lossy(request.arg(1)).to_ascii_uppercase();
+        return Err(CommandError::text(format!("ERR BITOP {name} must be called with at least two source keys.")));
+    }
+    let (keyspace, kept) = (asker.keyspace(), KeptRequest::new(request));
+    let keys: Vec<&[u8]> = request.skip(2).iter().collect();
+    Work::step(keys, 0, move |tx| {
+        let request = kept.request();
+        let target = request.arg(2);
+        let mut sources = Vec::new();
+        for key in request.skip(3).iter() {
+            match tx.get(keyspace, key)? {
+                Some(value) if value.kind != Kind::BYTES => {
+                    return Ok((Answer::Failed(CommandError::WRONG_TYPE), Vec::new()));
+                }
+                found => sources.push(found.map_or(&[][..], |value| value.bytes)),
+            }
+        }
+        let result = how.apply(sources[0], &sources[1..]);
+        let len = result.len();
+        let told = if len > 0 {
+            set_all(tx, keyspace, [(target, &result[..])], true)?
+        } else if tx.stored(keyspace, target)?.is_some() {
+            tx.delete(keyspace, target)?;
+            vec![Told::one(keyspace, target, KeyEvent::Del)]
+        } else {
+            Vec::new()
+        };
+        Ok((Answer::Integer(len as i64), told))
+    })
+}
+
+// -- Integers of any width
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Overflow {
+    Wrap,
+    Saturate,
+    Fail,
+}
+
+/// Such as `i16` or `u8`.
+#[derive(Clone, Copy)]
+struct Width {
+    signed: bool,
+    bits: u32,
+}
+
+impl Width {
+    fn parse(text: &[u8]) -> Result<Width, CommandError> {
+        let invalid = CommandError::fixed(
+            "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.",
+        );
+        let (signed, rest) = match text {
+            [b'i', rest @ ..] => (true, rest),
+            [b'u', rest @ ..] => (false, rest),
+            _ => return Err(invalid),
+        };
+        let max = if signed { 64 } else { 63 };
+        let bits = integer(rest).ok().and_then(|bits| u32::try_from(bits).ok());
+        bits.filter(|bits| (1..=max).contains(bits)).map(|bits| Width { signed, bits }).ok_or(invalid)
+    }
+
+    fn get(self, bytes: &[u8], at: u64) -> i128 {
+        let raw = (0..u64::from(self.bits)).fold(0u64, |raw, i| raw << 1 | u64::from(bit(bytes, at + i)));
+        self.cut(i128::from(raw))
+    }
+
+    /// The number that the lowest bits are.
+    fn cut(self, number: i128) -> i128 {
+        let low = number & ((1 << self.bits) - 1);
+        if self.signed && low >> (self.bits - 1) == 1 { low - (1 << self.bits) } else { low }
+    }
+
+    fn put(self, bytes: &mut [u8], at: u64, number: i128) {
+        for i in 0..u64::from(self.bits) {
+            set_bit(bytes, at + i, number >> (u64::from(self.bits) - 1 - i) & 1 == 1);
+        }
+    }
+
+    /// `None`: it does not fit, and that is to be told.
+    fn fit(self, number: i128, overflow: Overflow) -> Option<i128> {
+        let (min, max) =
+            if self.signed { (-(1 << (self.bits - 1)), (1 << (self.bits - 1)) - 1) } else { (0, (1 << self.bits) - 1) };
+        match overflow {
+            _ if (min..=max).contains(&number) => Some(number),
+            Overflow::Wrap => Some(self.cut(number)),
+            Overflow::Saturate => Some(number.clamp(min, max)),
+            Overflow::Fail => None,
+        }
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Step {
+    Get,
+    Set(i64, Overflow),
+    Add(i64, Overflow),
+}
+
+struct Field {
+    width: Width,
+    at: u64,
+    step: Step,
+}
+
+fn fields(mut words: Request<'_>, max_bulk: u64, only_reads: bool) -> Result<Vec<Field>, CommandError> {
+    let (mut fields, mut overflow) = (Vec::new(), Overflow::Wrap);
+    while !words.is_empty() {
+        let name = words.arg(0).to_ascii_lowercase();
+        let len = match name.as_slice() {
+            b"get" if words.len() >= 3 => 3,
+            b"set" | b"incrby" if words.len() >= 4 => 4,
+            b"overflow" if words.len() >= 2 => {
+                overflow = match words.arg(1).to_ascii_lowercase().as_slice() {
+                    b"wrap" => Overflow::Wrap,
+                    b"sat" => Overflow::Saturate,
+                    b"fail" => Overflow::Fail,
+                    _ => return Err(CommandError::fixed("ERR Invalid OVERFLOW type specified")),
+                };
+                words = words.skip(2);
+                continue;
+            }
+            _ => return Err(CommandError::SYNTAX),
+        };
+        let width = Width::parse(words.arg(1))?;
+        let at = offset(words.arg(2), Some(width.bits), max_bulk)?;
+        let step = match name.as_slice() {
+            b"get" => Step::Get,
+            _ if only_reads => {
+                return Err(CommandError::fixed("ERR BITFIELD_RO only supports the GET subcommand"));
+            }
+            b"set" => Step::Set(integer(words.arg(3))?, overflow),
+            _ => Step::Add(integer(words.arg(3))?, overflow),
+        };
+        fields.push(Field { width, at, step });
+        words = words.skip(len);
+    }
+    Ok(fields)
+}
+
+/// Take each step in turn, and answer it. Gives the bytes that are others afterwards, by their places.
+fn run(fields: &[Field], string: &Bytes<'_>, reply: &mut Reply<'_>) -> Result<BTreeMap<usize, u8>, CommandError> {
+    let mut changed = BTreeMap::new();
+    reply.array(fields.len());
+    for Field { width, at, step } in fields {
+        let (first, mut bytes) = ((at / 8) as usize, window(string, *at, width.bits)?);
+        changed.range(first..first + bytes.len()).for_each(|(at, byte): (&usize, _)| bytes[at - first] = *byte);
+        let before = width.get(&bytes, at % 8);
+        let (next, answers_next) = match *step {
+            Step::Get => (Some(before), false),
+            // Without a sign, a negative number is as large as its bits say.
+            Step::Set(value, overflow) if width.signed => (width.fit(i128::from(value), overflow), false),
+            Step::Set(value, overflow) => (width.fit(i128::from(value as u64), overflow), false),
+            Step::Add(by, overflow) => (width.fit(before + i128::from(by), overflow), true),
+        };
+        let Some(next) = next else {
+            reply.null();
+            continue;
+        };
+        reply.integer(if answers_next { next } else { before } as i64);
+        if next != before {
+            width.put(&mut bytes, at % 8, next);
+            changed.extend((first..).zip(bytes));
+        }
+    }
+    Ok(changed)
+}
+
+fn read_fields(key: &[u8], fields: Vec<Field>) -> Wanted<'_> {
+    Work::look(key, move |found, reply| run(&fields, &found.string()?, reply).map(drop))
+}
+
+fn bitfield<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let fields = fields(request.skip(2), asker.settings().proto_max_bulk_len, false)?;
+    let written = fields.iter().filter(|field| !matches!(field.step, Step::Get));
+    let Some(end) = written.map(|field| field.at + u64::from(field.width.bits)).max() else {
+        return read_fields(request.arg(1), fields);
+    };
+    let form = asker.form();
+    Work::update(request.arg(1), move |cell| {
+        let (string, mut answers) = (cell.found()?.string()?, Vec::new());
+        let mut changed = run(&fields, &string, &mut Reply::new(&mut answers, form))?;
+        // The string grows as Redis's does, also where nothing fitted into its number.
+        if is_too_short(&string, end)? {
+            changed.entry(((end - 1) / 8) as usize).or_insert(0);
+        }
+        if !changed.is_empty() {
+            let parts: Vec<_> = changed.iter().map(|(at, byte)| (*at, std::slice::from_ref(byte))).collect();
+            cell.patch(SET_BIT, &parts)?;
+        }
+        Ok(Answer::Raw(answers))
+    })
+}
+
+fn bitfield_ro<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let fields = fields(request.skip(2), asker.settings().proto_max_bulk_len, true)?;
+    read_fields(request.arg(1), fields)
+}

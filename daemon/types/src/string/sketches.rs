@@ -1,0 +1,342 @@
+//! How many different elements there were, without keeping them: HyperLogLog, in strings as Redis has them.
+//!
+//! ```text
+//!  | HYLL | 0: dense, 1: sparse | unused: 3 | estimate, the highest bit set while there is none: 8 | registers |
+//!  dense:   16,384 registers of 6 bits, from the lowest bit of each byte on
+//!  sparse:  00llllll: 1 to 64 zeros | 01llllll llllllll: 1 to 16,384 zeros | 1vvvvvll: 1 to 4 times the value 1 to 32
+//! ```
+//!
+//! Each element's hash names a register, which keeps the longest run of zeros seen there (P. Flajolet and others, 2007); the estimate is that of
+//! O. Ertl, "New cardinality estimation algorithms for HyperLogLog sketches", 2017.
+
+use corering_engine::{Expiry, Keyspace, Tx, ValueRef};
+use corering_exec::asker::Asker;
+use corering_exec::cell::{Answer, Cell};
+use corering_exec::errors::CommandError;
+use corering_exec::events::Event as KeyEvent;
+use corering_exec::steps::whole;
+use corering_exec::work::{Wanted, Work};
+use corering_resp::{KeptRequest, Request};
+
+use crate::args::string;
+use crate::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
+
+const fn row(name: &'static str, arity: i32, flags: Flags, handler: Handler) -> Command {
+    Command::new(name, arity, Group::HyperLogLog, "2.8.9", handler).flags(flags).categories(Categories::HYPERLOGLOG)
+}
+
+const MORE: Flags = Flags::WRITE.or(Flags::DENYOOM);
+
+pub const COMMANDS: &[Command] = &[
+    row("pfadd", -2, MORE.or(Flags::FAST), Handler::Short(pfadd))
+        .keys(&[Keys::one(1, Access::RW.or(Access::INSERT))])
+        .usage("<key> [<element> ...]")
+        .complexity("O(N) where N is the number of elements; a change writes up to 12 KiB")
+        .summary("Counts elements in; answers whether that may have changed how many there are."),
+    row("pfcount", -2, Flags::READONLY, Handler::Keys(pfcount))
+        .keys(&[Keys::all(1, Access::RW.or(Access::ACCESS))
+            .noted("RW because it may change the internal representation of the key, and propagate to replicas")])
+        .complexity("O(N) where N is the number of keys")
+        .summary("Estimates how many different elements were counted in, within about 1 %."),
+    row("pfmerge", -2, MORE, Handler::Keys(pfmerge))
+        .keys(&[
+            Keys::one(1, Access::RW.or(Access::ACCESS).or(Access::INSERT)),
+            Keys { first: 2, ..Keys::all(1, Access::RO.or(Access::ACCESS)) },
+        ])
+        .usage("<destkey> [<sourcekey> ...]")
+        .complexity("O(N) where N is the number of keys")
+        .summary("Counts all that others have counted into a key."),
+];
+
+pub(super) const REGISTERS: usize = 1 << INDEX_BITS;
+const INDEX_BITS: u32 = 14;
+pub(super) const HEAD: usize = 16;
+const DENSE_LEN: usize = HEAD + REGISTERS * 6 / 8;
+/// A longer one becomes dense.
+const SPARSE_LEN_MAX: usize = HEAD + 3000;
+const SPARSE_VALUE_MAX: u8 = 32;
+/// The longest run that a hash can have, and one.
+const VALUE_MAX: usize = 64 - INDEX_BITS as usize + 1;
+
+/// 1 / (2 ln 2).
+const ALPHA: f64 = 0.721_347_520_444_481_7;
+
+pub(super) const EVENT: KeyEvent = KeyEvent::Collection { name: "pfadd", class: '$' };
+pub(super) const NO_SKETCH: CommandError =
+    CommandError::fixed("WRONGTYPE Key is not a valid HyperLogLog string value.");
+const CORRUPT: CommandError = CommandError::fixed("INVALIDOBJ Corrupted HLL object detected");
+
+/// MurmurHash64A.
+fn hash(bytes: &[u8]) -> u64 {
+    const M: u64 = 0xc6a4_a793_5bd1_e995;
+    const SEED: u64 = 0xadc8_3b19;
+    let mut hash = SEED ^ (bytes.len() as u64).wrapping_mul(M);
+    let (words, rest) = bytes.as_chunks::<8>();
+    for word in words {
+        let mut word = u64::from_le_bytes(*word).wrapping_mul(M);
+        word ^= word >> 47;
+        hash = (hash ^ word.wrapping_mul(M)).wrapping_mul(M);
+    }
+    if !rest.is_empty() {
+        let last = rest.iter().rev().fold(0, |last, byte| last << 8 | u64::from(*byte));
+        hash = (hash ^ last).wrapping_mul(M);
+    }
+    hash = (hash ^ hash >> 47).wrapping_mul(M);
+    hash ^ hash >> 47
+}
+
+/// The register of an element, and what it is to have at least.
+pub(super) fn place(element: &[u8]) -> (usize, u8) {
+    let hash = hash(element);
+    let run = (hash >> INDEX_BITS | 1 << (u64::BITS - INDEX_BITS)).trailing_zeros();
+    (hash as usize % REGISTERS, run as u8 + 1)
+}
+
+fn dense_get(bytes: &[u8], register: usize) -> u8 {
+    let (at, shift) = (HEAD + register * 6 / 8, register * 6 % 8);
+    let pair = [bytes[at], bytes.get(at + 1).copied().unwrap_or(0)];
+    (u16::from_le_bytes(pair) >> shift) as u8 & 63
+}
+
+fn dense_set(bytes: &mut [u8], register: usize, value: u8) {
+    let (at, shift) = (HEAD + register * 6 / 8, register * 6 % 8);
+    let (mask, value) = ((63u16 << shift).to_le_bytes(), (u16::from(value) << shift).to_le_bytes());
+    for i in 0..2 {
+        if let Some(byte) = bytes.get_mut(at + i) {
+            *byte = *byte & !mask[i] | value[i];
+        }
+    }
+}
+
+/// A string that counts elements, to be changed.
+pub(super) enum Sketch {
+    Dense(Vec<u8>),
+    /// The registers, a byte each.
+    Wide(Vec<u8>),
+}
+
+impl Sketch {
+    pub fn new() -> Sketch {
+        Sketch::Wide(vec![0; REGISTERS])
+    }
+
+    pub fn open(value: ValueRef<'_>) -> Result<Sketch, CommandError> {
+        let bytes = string(value)?.bytes;
+        match bytes {
+            [b'H', b'Y', b'L', b'L', 0, ..] if bytes.len() == DENSE_LEN => Ok(Sketch::Dense(bytes.to_vec())),
+            [b'H', b'Y', b'L', b'L', 1, ..] if bytes.len() >= HEAD => Sketch::open_sparse(&bytes[HEAD..]),
+            _ => Err(NO_SKETCH),
+        }
+    }
+
+    fn open_sparse(mut codes: &[u8]) -> Result<Sketch, CommandError> {
+        let mut registers = Vec::with_capacity(REGISTERS);
+        while let Some((code, rest)) = codes.split_first() {
+            let (value, len);
+            (value, len, codes) = match (code >> 6, rest) {
+                (0, _) => (0, usize::from(code & 63) + 1, rest),
+                (1, [low, rest @ ..]) => (0, (usize::from(code & 63) << 8 | usize::from(*low)) + 1, rest),
+                (1, []) => return Err(CORRUPT),
+                _ => ((code >> 2 & 31) + 1, usize::from(code & 3) + 1, rest),
+            };
+            if registers.len() + len > REGISTERS {
+                return Err(CORRUPT);
+            }
+            registers.resize(registers.len() + len, value);
+        }
+        if registers.len() == REGISTERS { Ok(Sketch::Wide(registers)) } else { Err(CORRUPT) }
+    }
+
+    pub fn get(&self, register: usize) -> u8 {
+        match self {
+            Sketch::Dense(bytes) => dense_get(bytes, register),
+            Sketch::Wide(registers) => registers[register],
+        }
+    }
+
+    /// Have a register be no less than this; whether it was.
+    pub fn raise(&mut self, register: usize, value: u8) -> bool {
+        if self.get(register) >= value {
+            return false;
+        }
+        match self {
+            Sketch::Dense(bytes) => dense_set(bytes, register, value),
+            Sketch::Wide(registers) => registers[register] = value,
+        }
+        true
+    }
+
+    /// Count in what another has.
+    fn take_in(&mut self, other: &Sketch) {
+        for register in 0..REGISTERS {
+            self.raise(register, other.get(register));
+        }
+    }
+
+    pub fn estimate(&self) -> i64 {
+        let mut counts = [0u32; 64];
+        (0..REGISTERS).for_each(|register| counts[usize::from(self.get(register))] += 1);
+        let registers = REGISTERS as f64;
+        let full = f64::from(counts[VALUE_MAX]);
+        let mut sum = registers * tau((registers - full) / registers);
+        for count in counts[1..VALUE_MAX].iter().rev() {
+            sum = (sum + f64::from(*count)) * 0.5;
+        }
+        sum += registers * sigma(f64::from(counts[0]) / registers);
+        (ALPHA * registers * registers / sum).round() as i64
+    }
+
+    fn into_bytes(self) -> Vec<u8> {
+        let registers = match self {
+            Sketch::Dense(mut bytes) => {
+                bytes[HEAD - 1] |= 1 << 7;
+                return bytes;
+            }
+            Sketch::Wide(registers) => registers,
+        };
+        let mut bytes = b"HYLL\x01\0\0\0\0\0\0\0\0\0\0\x80".to_vec();
+        for run in registers.chunk_by(|a, b| a == b) {
+            let value = run[0];
+            if value > SPARSE_VALUE_MAX || bytes.len() > SPARSE_LEN_MAX {
+                break;
+            }
+            match (value, run.len() - 1) {
+                (0, len @ ..64) => bytes.push(len as u8),
+                (0, len) => bytes.extend([1 << 6 | (len >> 8) as u8, len as u8]),
+                _ => bytes.extend(run.chunks(4).map(|part| 1 << 7 | (value - 1) << 2 | (part.len() - 1) as u8)),
+            }
+        }
+        if bytes.len() <= SPARSE_LEN_MAX && registers.iter().all(|value| *value <= SPARSE_VALUE_MAX) {
+            return bytes;
+        }
+        Sketch::Wide(registers).into_dense()
+    }
+
+    /// With a place for each register.
+    pub fn into_dense(self) -> Vec<u8> {
+        let registers = match self {
+            Sketch::Dense(bytes) => return bytes,
+            Sketch::Wide(registers) => registers,
+        };
+        let mut bytes = b"HYLL\0\0\0\0\0\0\0\0\0\0\0\x80".to_vec();
+        bytes.resize(DENSE_LEN, 0);
+        registers.iter().enumerate().for_each(|(register, value)| dense_set(&mut bytes, register, *value));
+        bytes
+    }
+}
+
+fn tau(mut x: f64) -> f64 {
+    if x == 0.0 || x == 1.0 {
+        return 0.0;
+    }
+    let (mut y, mut z) = (1.0, 1.0 - x);
+    loop {
+        x = x.sqrt();
+        y *= 0.5;
+        let next = z - (1.0 - x) * (1.0 - x) * y;
+        if next == z {
+            return z / 3.0;
+        }
+        z = next;
+    }
+}
+
+fn sigma(mut x: f64) -> f64 {
+    if x == 1.0 {
+        return f64::INFINITY;
+    }
+    let (mut y, mut z) = (1.0, x);
+    loop {
+        x *= x;
+        let next = z + x * y;
+        if next == z {
+            return z;
+        }
+        (y, z) = (y + y, next);
+    }
+}
+
+fn pfadd<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
+    Work::change(request, |cell, request| {
+        let found = cell.whole()?;
+        let (is_new, expiry) = (found.is_none(), found.map_or(Expiry::NEVER, |value| value.expiry));
+        let mut sketch = found.map_or_else(|| Ok(Sketch::new()), Sketch::open)?;
+        let mut is_changed = is_new;
+        for element in request.skip(2).iter() {
+            let (register, value) = place(element);
+            is_changed |= sketch.raise(register, value);
+        }
+        if is_changed {
+            cell.put_as(EVENT, &sketch.into_bytes(), expiry)?;
+        }
+        Ok(Answer::Integer(i64::from(is_changed)))
+    })
+}
+
+/// What all keys of a request have counted, together.
+fn all_of(tx: &Tx<'_>, keyspace: Keyspace, request: Request<'_>) -> Result<Sketch, CommandError> {
+    let mut all = Sketch::new();
+    for key in request.skip(1).iter() {
+        if let Some(value) = tx.get(keyspace, key)? {
+            all.take_in(&Sketch::open(value)?);
+        }
+    }
+    Ok(all)
+}
+
+fn pfcount<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+    if request.len() == 2 {
+        return Work::read(request.arg(1), |found, reply| {
+            reply.integer(found.map(Sketch::open).transpose()?.map_or(0, |sketch| sketch.estimate()));
+            Ok(())
+        });
+    }
+    let (keyspace, kept) = (asker.keyspace(), KeptRequest::new(request));
+    let keys: Vec<&[u8]> = request.skip(1).iter().collect();
+    Work::step(keys, 0, move |tx| {
+        whole(all_of(tx, keyspace, kept.request()).map(|all| (Answer::Integer(all.estimate()), Vec::new())))
+    })
+}
+
+fn pfmerge<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let (keyspace, kept) = (asker.keyspace(), KeptRequest::new(request));
+    let keys: Vec<&[u8]> = request.skip(1).iter().collect();
+    let merge = move |tx: &mut Tx<'_>| {
+        let (request, target) = (kept.request(), kept.request().arg(1));
+        let all = all_of(tx, keyspace, request)?;
+        let expiry = tx.get(keyspace, target)?.map_or(Expiry::NEVER, |value| value.expiry);
+        let mut cell = Cell::new(tx, keyspace, target, true);
+        cell.put_as(EVENT, &all.into_bytes(), expiry)?;
+        Ok((Answer::Ok, cell.into_told().into_iter().collect()))
+    };
+    Work::step(keys, 0, move |tx| whole(merge(tx)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_written_is_read() {
+        for elements in [0, 1, 5, 300, 2_000, 100_000] {
+            let mut sketch = Sketch::new();
+            for n in 0..elements {
+                let (register, value) = place(format!("element {n}").as_bytes());
+                sketch.raise(register, value);
+            }
+            let registers: Vec<u8> = (0..REGISTERS).map(|register| sketch.get(register)).collect();
+            let estimate = sketch.estimate();
+            assert!((estimate - elements).abs() * 50 <= elements, "{estimate} of {elements}");
+            let bytes = sketch.into_bytes();
+            assert_eq!(bytes.len() == DENSE_LEN, elements >= 2_000, "{elements}: {}", bytes.len());
+            let value = ValueRef {
+                bytes: &bytes,
+                kind: corering_engine::Kind::BYTES,
+                expiry: Expiry::NEVER,
+                version: corering_engine::CommitTs(1),
+            };
+            let read = Sketch::open(value).unwrap();
+            assert!((0..REGISTERS).all(|register| read.get(register) == registers[register]));
+        }
+    }
+}

@@ -1,0 +1,405 @@
+//! Commands on single strings. Each write is one atomic step on the shard that owns its key.
+
+use corering_engine::{Expiry, ValueRef};
+use corering_exec::asker::Asker;
+use corering_exec::cell::{Answer, Cell};
+use corering_exec::errors::{CommandError, Outcome};
+use corering_exec::events::Event as KeyEvent;
+use corering_exec::work::{Wanted, Work};
+use corering_resp::long_double::LongDouble;
+use corering_resp::{Reply, Request, parse_i64};
+
+use super::increx::increx;
+use super::options::{self, StringOptions, When};
+use crate::args::{integer, string};
+use crate::key::expiry;
+use crate::key::expiry::Unit;
+use crate::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
+
+const READ: Flags = Flags::READONLY;
+const READ_FAST: Flags = READ.or(Flags::FAST);
+const WRITE: Flags = Flags::WRITE.or(Flags::DENYOOM);
+const WRITE_FAST: Flags = WRITE.or(Flags::FAST);
+
+const fn row(name: &'static str, arity: i32, since: &'static str, flags: Flags, handler: Handler) -> Command {
+    Command::new(name, arity, Group::String, since, handler).flags(flags).categories(Categories::STRING)
+}
+
+const GET_KEY: &[Keys] = &[Keys::one(1, Access::RO.or(Access::ACCESS))];
+const LEN_KEY: &[Keys] = &[Keys::one(1, Access::RO)];
+const PUT_KEY: &[Keys] = &[Keys::one(1, Access::OW.or(Access::UPDATE))];
+const NEW_KEY: &[Keys] = &[Keys::one(1, Access::OW.or(Access::INSERT))];
+const CHANGE_KEY: &[Keys] = &[Keys::one(1, Access::RW.or(Access::ACCESS).or(Access::UPDATE))];
+const REMOVE_KEY: &[Keys] = &[Keys::one(1, Access::RM.or(Access::ACCESS).or(Access::DELETE))];
+const TAKE_KEY: &[Keys] = &[Keys::one(1, Access::RW.or(Access::ACCESS).or(Access::DELETE))];
+
+pub const COMMANDS: &[Command] = &[
+    row("get", 2, "1.0.0", READ_FAST, Handler::Short(get)).keys(GET_KEY).summary("Returns the string of a key."),
+    row("set", -3, "1.0.0", WRITE, Handler::Short(set))
+        .keys(&[Keys::one(1, Access::RW.or(Access::ACCESS).or(Access::UPDATE).or(Access::VARIABLE))
+            .noted("RW and ACCESS due to the optional `GET` argument")])
+        .usage("<key> <value> [NX | XX | IFEQ <value> | IFNE <value> | IFDEQ <digest> | IFDNE <digest>] [GET] [EX s | PX ms | EXAT unix-s | PXAT unix-ms | KEEPTTL]")
+        .summary("Sets the string of a key, whatever it held, with conditions and an expiry if asked for."),
+    row("setnx", 3, "1.0.0", WRITE_FAST, Handler::Short(setnx))
+        .keys(NEW_KEY)
+        .summary("Sets the string of a key that does not exist."),
+    row("setex", 4, "2.0.0", WRITE, Handler::Short(setex))
+        .keys(PUT_KEY)
+        .summary("Sets the string of a key and its expiry in seconds."),
+    row("psetex", 4, "2.6.0", WRITE, Handler::Short(psetex))
+        .keys(PUT_KEY)
+        .summary("Sets the string of a key and its expiry in milliseconds."),
+    row("getset", 3, "1.0.0", WRITE_FAST, Handler::Short(getset))
+        .keys(CHANGE_KEY)
+        .summary("Sets the string of a key and returns the one before."),
+    row("getdel", 2, "6.2.0", Flags::WRITE.or(Flags::FAST), Handler::Short(getdel))
+        .keys(TAKE_KEY)
+        .summary("Returns the string of a key and deletes the key."),
+    row("delifeq", 3, "9.0.0", Flags::WRITE.or(Flags::FAST), Handler::Short(delifeq))
+        .keys(REMOVE_KEY)
+        .usage("<key> <value>")
+        .summary("Deletes a key if its string is the one given (as Valkey 9 does)."),
+    row("delex", -2, "8.4.0", Flags::WRITE.or(Flags::FAST), Handler::Short(delex))
+        .keys(&[Keys::one(1, Access::RW.or(Access::DELETE).or(Access::VARIABLE))])
+        .usage("<key> [IFEQ <value> | IFNE <value> | IFDEQ <digest> | IFDNE <digest>]")
+        .summary("Deletes a key, if its string or the string's digest is, or is not, the one given (as Redis 8.4 does).")
+        .differs("A condition on a key of another type is refused with `WRONGTYPE`."),
+    row("digest", 2, "8.4.0", READ_FAST, Handler::Keys(digest))
+        .keys(GET_KEY)
+        .usage("<key>")
+        .complexity("O(N) where N is the length of the string")
+        .summary("Returns the XXH3 hash of a key's string, for the conditions IFDEQ and IFDNE."),
+    row("getex", -2, "6.2.0", Flags::WRITE.or(Flags::FAST), Handler::Keys(getex))
+        .keys(&[Keys::one(1, Access::RW.or(Access::ACCESS).or(Access::UPDATE))
+            .noted("RW and UPDATE because it changes the TTL")])
+        .summary("Returns the string of a key and changes its expiry."),
+    row("append", 3, "2.0.0", WRITE_FAST, Handler::Keys(append))
+        .keys(&[Keys::one(1, Access::RW.or(Access::INSERT))])
+        .complexity("O(N) where N is the length of the new string")
+        .summary("Appends to the string of a key, or sets it."),
+    row("strlen", 2, "2.2.0", READ_FAST, Handler::Short(strlen))
+        .keys(LEN_KEY)
+        .summary("Returns the length of a key's string."),
+    row("getrange", 4, "2.4.0", READ, Handler::Short(getrange))
+        .keys(GET_KEY)
+        .complexity("O(N) where N is the length of the part")
+        .summary("Returns a part of a key's string."),
+    row("substr", 4, "1.0.0", READ, Handler::Short(getrange))
+        .keys(GET_KEY)
+        .complexity("O(N) where N is the length of the part")
+        .summary("Returns a part of a key's string; the older name of GETRANGE."),
+    row("setrange", 4, "2.2.0", WRITE, Handler::Keys(setrange))
+        .keys(&[Keys::one(1, Access::RW.or(Access::UPDATE))])
+        .complexity("O(N) where N is the length of the new string")
+        .summary("Writes over a part of a key's string, which grows as needed."),
+    row("incr", 2, "1.0.0", WRITE_FAST, Handler::Short(incr))
+        .keys(CHANGE_KEY)
+        .summary("Adds one to the integer of a key; none counts as 0."),
+    row("decr", 2, "1.0.0", WRITE_FAST, Handler::Short(decr))
+        .keys(CHANGE_KEY)
+        .summary("Subtracts one from the integer of a key; none counts as 0."),
+    row("incrby", 3, "1.0.0", WRITE_FAST, Handler::Short(incrby))
+        .keys(CHANGE_KEY)
+        .summary("Adds to the integer of a key; none counts as 0."),
+    row("decrby", 3, "1.0.0", WRITE_FAST, Handler::Short(decrby))
+        .keys(CHANGE_KEY)
+        .summary("Subtracts from the integer of a key; none counts as 0."),
+    row("increx", -2, "8.8.0", WRITE_FAST, Handler::Short(increx))
+        .keys(CHANGE_KEY)
+        .usage("<key> [BYINT <integer> | BYFLOAT <float>] [LBOUND <lowerbound>] [UBOUND <upperbound>] [SATURATE] [EX <seconds> | PX <milliseconds> | EXAT <unix-time-seconds> | PXAT <unix-time-milliseconds> | PERSIST] [ENX]")
+        .summary("Adds to the number of a key within bounds, and sets its expiry; returns the number and the increment applied."),
+    row("incrbyfloat", 3, "2.6.0", WRITE_FAST, Handler::Short(incrbyfloat))
+        .keys(CHANGE_KEY)
+        .summary("Adds to the number of a key; none counts as 0."),
+];
+
+fn reply_string(found: Option<ValueRef<'_>>, reply: &mut Reply<'_>) -> Outcome {
+    match found {
+        Some(value) => reply.bulk(string(value)?.bytes),
+        None => reply.null(),
+    }
+    Ok(())
+}
+
+fn get<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
+    Work::read(request.arg(1), reply_string)
+}
+
+fn strlen<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
+    Work::look(request.arg(1), |found, reply| {
+        reply.integer(found.string()?.len() as i64);
+        Ok(())
+    })
+}
+
+fn getrange<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let start = integer(request.arg(2))?;
+    let end = integer(request.arg(3))?;
+    Work::look(request.arg(1), move |found, reply| {
+        let string = found.string()?;
+        reply.bulk(&string.read(range(string.len(), start, end))?);
+        Ok(())
+    })
+}
+
+/// Of `len` bytes those from `start` to `end`, both included, counted from the end where negative.
+fn range(len: usize, start: i64, end: i64) -> std::ops::Range<usize> {
+    if start < 0 && end < 0 && start > end {
+        return 0..0;
+    }
+    let len = len as i64;
+    let place = |at: i64| if at < 0 { (len.saturating_add(at)).max(0) } else { at };
+    let (start, end) = (place(start), place(end).min(len - 1));
+    if start > end { 0..0 } else { start as usize..end as usize + 1 }
+}
+
+fn set<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let (key, value) = (request.arg(1), request.arg(2));
+    if request.len() == 3 {
+        return Work::put(key, value, Expiry::NEVER);
+    }
+    let options = StringOptions::parse_set(request)?;
+    let expiry = options.expiry(asker.wall_ms(), "set")?;
+    if options.is_plain() {
+        return Work::put(key, value, expiry.unwrap_or(Expiry::NEVER));
+    }
+    let (value, options) = (value.to_vec(), options.detached());
+    Work::update(key, move |cell| set_if(cell, &value, &options, expiry))
+}
+
+fn set_if(
+    cell: &mut Cell<'_, '_>,
+    value: &[u8],
+    options: &StringOptions<'_>,
+    expiry: Option<Expiry>,
+) -> Result<Answer, CommandError> {
+    let found = if options.get || options.when.compares() { cell.whole()? } else { cell.get()? };
+    let before = match found {
+        Some(value) if options.get => Some(string(value)?.bytes.to_vec()),
+        _ => None,
+    };
+    if options.when.compares() {
+        found.map(string).transpose()?;
+    }
+    let refused = !options.when.allows(found.map(|value| value.bytes))?;
+    if !refused {
+        let kept = found.filter(|_| options.keep_ttl).map_or(Expiry::NEVER, |value| value.expiry);
+        cell.put(value, expiry.unwrap_or(kept))?;
+        cell.tell_expire(expiry.unwrap_or(Expiry::NEVER));
+    }
+    Ok(match (options.get, before) {
+        (true, Some(before)) => Answer::Bulk(before),
+        (true, None) => Answer::Null,
+        (false, _) if refused => Answer::Null,
+        (false, _) => Answer::Ok,
+    })
+}
+
+fn setnx<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let value = request.arg(2).to_vec();
+    Work::update(request.arg(1), move |cell| {
+        if cell.get()?.is_some() {
+            return Ok(Answer::Integer(0));
+        }
+        cell.put(&value, Expiry::NEVER)?;
+        Ok(Answer::Integer(1))
+    })
+}
+
+fn setex<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let expiry = expiry::from_now(request.arg(2), Unit::Seconds, asker.wall_ms(), "setex")?;
+    Work::put(request.arg(1), request.arg(3), expiry)
+}
+
+fn psetex<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let expiry = expiry::from_now(request.arg(2), Unit::Milliseconds, asker.wall_ms(), "psetex")?;
+    Work::put(request.arg(1), request.arg(3), expiry)
+}
+
+fn getset<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let value = request.arg(2).to_vec();
+    Work::update(request.arg(1), move |cell| {
+        let before = match cell.whole()? {
+            Some(before) => Answer::Bulk(string(before)?.bytes.to_vec()),
+            None => Answer::Null,
+        };
+        cell.put(&value, Expiry::NEVER)?;
+        Ok(before)
+    })
+}
+
+fn getdel<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
+    Work::update(request.arg(1), |cell| {
+        let Some(before) = cell.whole()? else { return Ok(Answer::Null) };
+        let before = string(before)?.bytes.to_vec();
+        cell.delete()?;
+        Ok(Answer::Bulk(before))
+    })
+}
+
+/// Delete a key if its string is as asked; answers whether it was.
+fn delete_if(key: &[u8], when: When) -> Wanted<'_> {
+    Work::update(key, move |cell| {
+        let Some(found) = cell.whole()? else { return Ok(Answer::Integer(0)) };
+        if !when.allows(Some(string(found)?.bytes))? {
+            return Ok(Answer::Integer(0));
+        }
+        cell.delete()?;
+        Ok(Answer::Integer(1))
+    })
+}
+
+fn delifeq<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
+    delete_if(request.arg(1), When::Equal(request.arg(2).to_vec()))
+}
+
+fn delex<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let when = match request.len() {
+        2 => return Work::delete(request.arg(1)),
+        4 => When::comparison(request.arg(2), request.arg(3)),
+        _ => return Err(CommandError::arity("delex")),
+    };
+    let when = when.ok_or(CommandError::fixed("ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE"))?;
+    delete_if(request.arg(1), when)
+}
+
+fn digest<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
+    Work::read(request.arg(1), |found, reply| {
+        match found {
+            Some(value) => reply.bulk(options::digest(string(value)?.bytes).as_bytes()),
+            None => reply.null(),
+        }
+        Ok(())
+    })
+}
+
+fn getex<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let options = StringOptions::parse_getex(request)?;
+    // A bad expiry is an error only where there is a key to give it to.
+    let expiry = options.expiry(asker.wall_ms(), "getex");
+    let persist = options.persist;
+    if matches!(expiry, Ok(None)) && !persist {
+        return Work::read(request.arg(1), reply_string);
+    }
+    Work::update(request.arg(1), move |cell| {
+        let Some(found) = cell.whole()? else { return Ok(Answer::Null) };
+        let (bytes, current) = (string(found)?.bytes.to_vec(), found.expiry);
+        let wanted = expiry.clone()?.unwrap_or(Expiry::NEVER);
+        if wanted.is_past(cell.now_ms()) {
+            cell.delete()?;
+        } else if wanted != current {
+            cell.set_expiry(wanted)?;
+        }
+        Ok(Answer::Bulk(bytes))
+    })
+}
+
+fn append<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let tail = request.arg(2).to_vec();
+    let max = asker.settings().value_len_max();
+    Work::update(request.arg(1), move |cell| {
+        let end = cell.found()?.string()?.len() as u64;
+        // Redis appends nothing without a trace; so do we, at the price of a write that changes nothing.
+        write_part(cell, KeyEvent::Append, end, &tail, max)
+    })
+}
+
+/// Answers the length of the string afterwards, which may be up to `max`.
+fn write_part(
+    cell: &mut Cell<'_, '_>,
+    event: KeyEvent,
+    at: u64,
+    part: &[u8],
+    max: u64,
+) -> Result<Answer, CommandError> {
+    let end = at.saturating_add(part.len() as u64);
+    if end > max {
+        return Err(CommandError::too_long(end, max));
+    }
+    let len = cell.patch(event, &[(at as usize, part)])?;
+    Ok(Answer::Integer(len as i64))
+}
+
+fn setrange<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let offset = integer(request.arg(2))?;
+    let Ok(offset) = u64::try_from(offset) else { return Err(CommandError::OFFSET) };
+    let part = request.arg(3).to_vec();
+    let max = asker.settings().value_len_max();
+    Work::update(request.arg(1), move |cell| {
+        let len = cell.found()?.string()?.len();
+        if part.is_empty() {
+            return Ok(Answer::Integer(len as i64));
+        }
+        write_part(cell, KeyEvent::SetRange, offset, &part, max)
+    })
+}
+
+fn incr<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+    add(asker, request.arg(1), 1)
+}
+
+fn decr<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+    add(asker, request.arg(1), -1)
+}
+
+fn incrby<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let by = integer(request.arg(2))?;
+    add(asker, request.arg(1), by)
+}
+
+fn decrby<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let by = integer(request.arg(2))?.checked_neg().ok_or(CommandError::DECREMENT_OVERFLOW)?;
+    add(asker, request.arg(1), by)
+}
+
+fn add<'a>(_: &Asker, key: &'a [u8], by: i64) -> Wanted<'a> {
+    Work::update(key, move |cell| {
+        let (number, expiry) = match cell.whole()? {
+            Some(value) => (parse_i64(string(value)?.bytes).ok_or(CommandError::NOT_AN_INTEGER)?, value.expiry),
+            None => (0, Expiry::NEVER),
+        };
+        let sum = number.checked_add(by).ok_or(CommandError::OVERFLOW)?;
+        cell.put_as(KeyEvent::IncrBy, itoa::Buffer::new().format(sum).as_bytes(), expiry)?;
+        Ok(Answer::Integer(sum))
+    })
+}
+
+fn incrbyfloat<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let by = LongDouble::parse(request.arg(2));
+    Work::update(request.arg(1), move |cell| {
+        let (number, expiry) = match cell.whole()? {
+            Some(value) => (LongDouble::parse(string(value)?.bytes).ok_or(CommandError::NOT_A_FLOAT)?, value.expiry),
+            None => (LongDouble::ZERO, Expiry::NEVER),
+        };
+        let by = by.ok_or(CommandError::NOT_A_FLOAT)?;
+        let sum = number.plus(by).print().ok_or(CommandError::NOT_FINITE)?;
+        cell.put_as(KeyEvent::IncrByFloat, sum.as_bytes(), expiry)?;
+        Ok(Answer::Bulk(sum.into_bytes()))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::range;
+
+    #[test]
+    fn ranges_count_from_either_end() {
+        let text = b"This is a string";
+        for (start, end, part) in [
+            (0, 3, "This"),
+            (-3, -1, "ing"),
+            (0, -1, "This is a string"),
+            (10, 100, "string"),
+            (5, 3, ""),
+            (-1, -3, ""),
+            (-100, 0, "T"),
+            (-100, -100, "T"),
+            (100, 200, ""),
+            (i64::MIN, i64::MAX, "This is a string"),
+            (i64::MAX, i64::MIN, ""),
+        ] {
+            assert_eq!(&text[range(text.len(), start, end)], part.as_bytes(), "{start} {end}");
+        }
+        assert_eq!(range(0, 0, -1), 0..0);
+    }
+}

@@ -1,0 +1,214 @@
+//! Commands on places: a sorted set whose scores are geohashes.
+//!
+//! Guards: what they store is a sorted set like any other, with the scores that Redis gives, so that places can be taken from one to the other.
+
+mod area;
+mod hash;
+mod search;
+
+use corering_exec::asker::Asker;
+use corering_exec::errors::CommandError;
+use corering_exec::found::{Found, SORTED_SET};
+use corering_exec::work::{Wanted, Work};
+use corering_resp::{Reply, Request, parse_float};
+
+use self::hash::Point;
+use super::sorted_sets;
+use super::sorted_sets::{SCORES, score};
+use crate::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
+
+const fn row(name: &'static str, arity: i32, since: &'static str, flags: Flags, handler: Handler) -> Command {
+    Command::new(name, arity, Group::Geo, since, handler).flags(flags).categories(Categories::GEO).keys(GET)
+}
+
+const READ: Flags = Flags::READONLY;
+const WRITE: Flags = Flags::WRITE.or(Flags::DENYOOM);
+const READ_ACCESS: Access = Access::RO.or(Access::ACCESS);
+const STORED: Access = Access::OW.or(Access::UPDATE);
+/// The key that the last STORE or STOREDIST names, if it is behind this word.
+const fn stored(word: &'static str, from: usize) -> Keys {
+    let is_by_member = from == 5;
+    let find = if is_by_member { search::stored_by_member } else { search::stored_around };
+    Keys::one_behind(word, from, STORED).found_by(find)
+}
+
+const GET: &[Keys] = &[Keys::one(1, READ_ACCESS)];
+const GET_OR_STORE: &[Keys] = &[Keys::one(1, READ_ACCESS), stored("STORE", 6), stored("STOREDIST", 6)];
+
+const PER_MEMBER: &str = "O(N log(M)) where N is the number of members given and M that of the sorted set";
+const SEARCH: &str = "O(N+log(M)) where N is the number of places in the squares of the map around the area and M that of the sorted set";
+
+pub const COMMANDS: &[Command] = &[
+    row("geoadd", -5, "3.2.0", WRITE, Handler::Short(geoadd))
+        .keys(&[Keys::one(1, Access::RW.or(Access::UPDATE))])
+        .usage("<key> [NX | XX] [CH] <longitude> <latitude> <member> [<longitude> <latitude> <member> ...]")
+        .complexity(PER_MEMBER)
+        .summary("Adds places, or moves them."),
+    row("geodist", -4, "3.2.0", READ, Handler::Short(geodist))
+        .usage("<key> <member1> <member2> [M | KM | FT | MI]")
+        .summary("Returns how far two places are from each other."),
+    row("geohash", -2, "3.2.0", READ, Handler::Short(geohash))
+        .usage("<key> [<member> ...]")
+        .complexity(PER_MEMBER)
+        .summary("Returns places as the eleven letters by which web pages name them."),
+    row("geopos", -2, "3.2.0", READ, Handler::Short(geopos))
+        .usage("<key> [<member> ...]")
+        .complexity(PER_MEMBER)
+        .summary("Returns the longitudes and latitudes of places."),
+    row("georadius", -6, "3.2.0", WRITE.or(Flags::MOVABLEKEYS), Handler::Keys(search::georadius))
+        .keys(GET_OR_STORE)
+        .usage("<key> <longitude> <latitude> <radius> M | KM | FT | MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT <count> [ANY]] [ASC | DESC] [STORE <key> | STOREDIST <key>]")
+        .complexity(SEARCH)
+        .summary("Returns the places around a point, or stores them."),
+    row("georadiusbymember", -5, "3.2.0", WRITE.or(Flags::MOVABLEKEYS), Handler::Keys(search::georadiusbymember))
+        .keys(&[Keys::one(1, READ_ACCESS), stored("STORE", 5), stored("STOREDIST", 5)])
+        .usage("<key> <member> <radius> M | KM | FT | MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT <count> [ANY]] [ASC | DESC] [STORE <key> | STOREDIST <key>]")
+        .complexity(SEARCH)
+        .summary("Returns the places around another, or stores them."),
+    row("georadius_ro", -6, "3.2.10", READ, Handler::Keys(search::georadius_ro))
+        .usage("<key> <longitude> <latitude> <radius> M | KM | FT | MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT <count> [ANY]] [ASC | DESC]")
+        .complexity(SEARCH)
+        .summary("Returns the places around a point."),
+    row("georadiusbymember_ro", -5, "3.2.10", READ, Handler::Keys(search::georadiusbymember_ro))
+        .usage("<key> <member> <radius> M | KM | FT | MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT <count> [ANY]] [ASC | DESC]")
+        .complexity(SEARCH)
+        .summary("Returns the places around another."),
+    row("geosearch", -7, "6.2.0", READ, Handler::Keys(search::geosearch))
+        .usage("<key> (FROMMEMBER <member> | FROMLONLAT <longitude> <latitude>) (BYRADIUS <radius> M | KM | FT | MI | BYBOX <width> <height> M | KM | FT | MI) [ASC | DESC] [COUNT <count> [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]")
+        .complexity(SEARCH)
+        .summary("Returns the places in a circle or a box."),
+    row("geosearchstore", -8, "6.2.0", WRITE, Handler::Keys(search::geosearchstore))
+        .keys(&[Keys::one(1, STORED), Keys::one(2, READ_ACCESS)])
+        .usage("<destination> <source> (FROMMEMBER <member> | FROMLONLAT <longitude> <latitude>) (BYRADIUS <radius> M | KM | FT | MI | BYBOX <width> <height> M | KM | FT | MI) [ASC | DESC] [COUNT <count> [ANY]] [STOREDIST]")
+        .complexity(SEARCH)
+        .summary("Has a key hold what GEOSEARCH returns."),
+];
+
+/// Metres of a unit of length.
+fn unit(name: &[u8]) -> Result<f64, CommandError> {
+    match name.to_ascii_lowercase().as_slice() {
+        b"m" => Ok(1.0),
+        b"km" => Ok(1000.0),
+        b"ft" => Ok(0.3048),
+        b"mi" => Ok(1609.34),
+        _ => Err(CommandError::fixed("ERR unsupported unit provided. please use M, KM, FT, MI")),
+    }
+}
+
+fn point(longitude: &[u8], latitude: &[u8]) -> Result<Point, CommandError> {
+    let number = |text| parse_float(text).ok_or(CommandError::NOT_A_FLOAT);
+    let point = Point { longitude: number(longitude)?, latitude: number(latitude)? };
+    if !point.is_on_map() {
+        let Point { longitude, latitude } = point;
+        return Err(CommandError::text(format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}")));
+    }
+    Ok(point)
+}
+
+/// The places of members, where there are any.
+fn places(found: &Found<'_>, members: Request<'_>) -> Result<Vec<Option<Point>>, CommandError> {
+    found.with(SORTED_SET, |sorted| {
+        let scores = sorted.tree(SCORES)?;
+        members.iter().map(|member| Ok(score(&scores, member)?.map(Point::of_score))).collect()
+    })
+}
+
+/// As ZADD with the scores of these places.
+fn geoadd<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+    let is_option = |word: &[u8]| ["nx", "xx", "ch"].iter().any(|option| word.eq_ignore_ascii_case(option.as_bytes()));
+    let options = request.skip(2).iter().take_while(|word| is_option(word)).count();
+    let has = |option: &[u8]| request.iter().skip(2).take(options).any(|word| word.eq_ignore_ascii_case(option));
+    let members = request.skip(2 + options);
+    if !members.len().is_multiple_of(3) || has(b"nx") && has(b"xx") {
+        return Err(CommandError::SYNTAX);
+    }
+    let mut words: Vec<Vec<u8>> = vec![b"zadd".to_vec()];
+    words.extend(request.iter().skip(1).take(1 + options).map(<[u8]>::to_vec));
+    for at in (0..members.len()).step_by(3) {
+        let score = point(members.arg(at), members.arg(at + 1))?.score();
+        words.push(format!("{score}").into_bytes());
+        words.push(members.arg(at + 2).to_vec());
+    }
+    sorted_sets::add_by(asker, request, &words)
+}
+
+fn geodist<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
+    match request.len() {
+        4 => {}
+        5 => drop(unit(request.arg(4))?),
+        _ => return Err(CommandError::SYNTAX),
+    }
+    Work::look_for(request, |found, request, reply| {
+        let metres = request.get(4).map_or(Ok(1.0), unit)?;
+        let both = places(found, request.skip(2))?;
+        match (both.first(), both.get(1)) {
+            (Some(Some(one)), Some(Some(other))) => reply_distance(one.distance(*other) / metres, reply),
+            _ => reply.null(),
+        }
+        Ok(())
+    })
+}
+
+fn geohash<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
+    Work::look_for(request, |found, request, reply| {
+        let places = places(found, request.skip(2))?;
+        reply.array(places.len());
+        places.iter().for_each(|place| match place {
+            Some(place) => reply.bulk(&place.text()),
+            None => reply.null(),
+        });
+        Ok(())
+    })
+}
+
+fn geopos<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
+    Work::look_for(request, |found, request, reply| {
+        let places = places(found, request.skip(2))?;
+        reply.array(places.len());
+        places.iter().for_each(|place| match place {
+            Some(place) => reply_point(*place, reply),
+            None => reply.null_array(),
+        });
+        Ok(())
+    })
+}
+
+/// Four digits behind the point, whatever the unit: a tenth of a millimetre, or of a kilometre.
+fn reply_distance(distance: f64, reply: &mut Reply<'_>) {
+    reply.bulk(format!("{distance:.4}").as_bytes());
+}
+
+fn reply_point(point: Point, reply: &mut Reply<'_>) {
+    reply.array(2);
+    for degrees in [point.longitude, point.latitude] {
+        reply.number(&exact_text(degrees));
+    }
+}
+
+/// Up to 17 digits behind the point, without zeros at the end.
+fn exact_text(number: f64) -> String {
+    let text = format!("{number:.17}");
+    let text = text.trim_end_matches('0').trim_end_matches('.');
+    if text == "-0" { "0".to_owned() } else { text.to_owned() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn degrees_are_written_with_the_digits_that_redis_writes() {
+        for (number, text) in [(13.361_389_338_970_184, "13.36138933897018433"), (-0.0, "0"), (180.0, "180")] {
+            assert_eq!(exact_text(number), text);
+        }
+    }
+
+    #[test]
+    fn a_point_off_the_map_is_told() {
+        assert_eq!(
+            point(b"200", b"1").unwrap_err().as_bytes(),
+            b"ERR invalid longitude,latitude pair 200.000000,1.000000"
+        );
+        assert_eq!(point(b"x", b"1"), Err(CommandError::NOT_A_FLOAT));
+    }
+}
