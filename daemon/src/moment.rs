@@ -1,27 +1,16 @@
 //! Moments as people write them: RFC 3339, or seconds since 1970.
 
+use jiff::SignedDuration;
+use jiff::civil::{Date, date};
+
 const DAY_MS: i64 = 86_400_000;
+const EPOCH: Date = date(1970, 1, 1);
 
-/// Days from 1970 to a date of the Gregorian calendar (Howard Hinnant, "chrono-Compatible Low-Level Date Algorithms").
-fn days_of(year: i64, month: i64, day: i64) -> i64 {
-    let year = if month <= 2 { year - 1 } else { year };
-    let era = year.div_euclid(400);
-    let year_of_era = year - era * 400;
-    let day_of_year = (153 * (month + if month > 2 { -3 } else { 9 }) + 2) / 5 + day - 1;
-    era * 146_097 + year_of_era * 365 + year_of_era / 4 - year_of_era / 100 + day_of_year - 719_468
-}
-
-/// The date so many days after the first of 1970; the reverse of [`days_of`].
-fn date_of(days: i64) -> (i64, i64, i64) {
-    let days = days + 719_468;
-    let era = days.div_euclid(146_097);
-    let day_of_era = days - era * 146_097;
-    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month_from_march = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
-    let month = if month_from_march < 10 { month_from_march + 3 } else { month_from_march - 9 };
-    (year_of_era + era * 400 + i64::from(month <= 2), month, day)
+/// Days from 1970 to a date; `None` if the calendar has no such date.
+pub(crate) fn days_since_epoch(year: i64, month: i64, day: i64) -> Option<i64> {
+    // jiff ends with the year 9999. The calendar repeats after 400 years, or 146,097 days.
+    let date = Date::new((year % 400) as i16, month.try_into().ok()?, day.try_into().ok()?).ok()?;
+    (year / 400).checked_mul(146_097)?.checked_add(date.duration_since(EPOCH).as_hours() / 24)
 }
 
 /// Milliseconds since 1970.
@@ -33,6 +22,8 @@ pub fn read_moment(text: &str) -> Result<u64, String> {
     parse(text).and_then(|ms| u64::try_from(ms).ok()).ok_or_else(wrong)
 }
 
+/// More lenient than jiff's parser: fields need no padding, a fraction has any length, and second
+/// 60 is the start of the next minute.
 fn parse(text: &str) -> Option<i64> {
     let (date, time) = text.split_once(['T', 't', ' '])?;
     let zone_at = time.find(['Z', 'z', '+', '-'])?;
@@ -40,10 +31,8 @@ fn parse(text: &str) -> Option<i64> {
     let [year, month, day] = numbers(date, '-')?;
     let (clock, fraction) = time.split_once('.').unwrap_or((time, ""));
     let [hour, minute, second] = numbers(clock, ':')?;
-    let is_right = (1..=12).contains(&month) && hour < 24 && minute < 60 && second <= 60;
-    // A day that the month does not have comes back as another one.
-    let days = days_of(year, month, day);
-    if !is_right || date_of(days) != (year, month, day) || !fraction.bytes().all(|digit| digit.is_ascii_digit()) {
+    let days = days_since_epoch(year, month, day)?;
+    if hour > 23 || minute > 59 || second > 60 || !fraction.bytes().all(|digit| digit.is_ascii_digit()) {
         return None;
     }
     let ms: i64 = format!("{fraction:0<3}").get(..3)?.parse().ok()?;
@@ -56,7 +45,7 @@ fn parse(text: &str) -> Option<i64> {
             if sign == "-" { -minutes } else { minutes }
         }
     };
-    Some(days * DAY_MS + ((hour * 60 + minute - offset) * 60 + second) * 1000 + ms)
+    days.checked_mul(DAY_MS)?.checked_add(((hour * 60 + minute - offset) * 60 + second) * 1000 + ms)
 }
 
 /// Exactly so many numbers between separators.
@@ -66,12 +55,13 @@ fn numbers<const N: usize>(text: &str, separator: char) -> Option<[i64; N]> {
     parts?.try_into().ok()
 }
 
-/// As [`read_moment`] reads it.
+/// As [`read_moment`] reads it: RFC 3339, or seconds after the year 9999, where that format ends.
 pub fn print_moment(ms: u64) -> String {
-    let ms = i64::try_from(ms).unwrap_or(i64::MAX);
-    let ((year, month, day), left) = (date_of(ms.div_euclid(DAY_MS)), ms.rem_euclid(DAY_MS));
-    let (hour, minute, second, ms) = (left / 3_600_000, left / 60_000 % 60, left / 1000 % 60, left % 1000);
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{ms:03}Z")
+    let since_epoch = SignedDuration::from_millis(i64::try_from(ms).unwrap_or(i64::MAX));
+    match EPOCH.at(0, 0, 0, 0).checked_add(since_epoch) {
+        Ok(time) => format!("{time:.3}Z"),
+        Err(_) => format!("{}.{:03}", ms / 1000, ms % 1000),
+    }
 }
 
 #[cfg(test)]
@@ -85,6 +75,10 @@ mod tests {
             ("2000-02-29T12:00:00Z", 951_825_600_000),
             ("2026-12-23 01:08:37.25Z", 1_797_988_117_250),
             ("2026-12-23T03:08:37+02:00", 1_797_988_117_000),
+            ("2026-12-23t1:8:37.z", 1_797_988_117_000),
+            ("2026-12-22T23:38:37.2509999999999-1:30", 1_797_988_117_250),
+            ("2016-12-31T23:59:60Z", 1_483_228_800_000),
+            ("10000-01-01T00:00:00Z", 253_402_300_800_000),
             ("1797988117", 1_797_988_117_000),
             ("1797988117.5", 1_797_988_117_500),
         ] {
@@ -95,6 +89,14 @@ mod tests {
         {
             assert!(read_moment(text).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn printed_times_have_milliseconds() {
+        assert_eq!(print_moment(0), "1970-01-01T00:00:00.000Z");
+        assert_eq!(print_moment(1_797_988_117_250), "2026-12-23T01:08:37.250Z");
+        assert_eq!(print_moment(253_402_300_799_999), "9999-12-31T23:59:59.999Z");
+        assert_eq!(print_moment(253_402_300_800_001), "253402300800.001");
     }
 
     #[test]

@@ -1,6 +1,9 @@
 //! The parts of an X.509 certificate (RFC 5280, section 4.1) of any version, as they stand in it.
 //!
 //! Guards: reads nothing beyond the bytes it is given, whatever they are, and believes none of them: that is `certificates.rs`'s work.
+//! The x509-cert crate cannot replace this: it refuses dates before 1970, which OpenSSL accepts.
+
+use crate::moment::days_since_epoch;
 
 const INTEGER: u8 = 0x02;
 const BIT_STRING: u8 = 0x03;
@@ -130,13 +133,11 @@ fn time(bytes: &mut &[u8]) -> Option<i64> {
     };
     let [month, day, hour, minute, second] =
         [number(at, 2)?, number(at + 2, 2)?, number(at + 4, 2)?, number(at + 6, 2)?, number(at + 8, 2)?];
-    if !(1..=12).contains(&month) || !(1..=31).contains(&day) || hour > 23 || minute > 59 || second > 59 {
+    if !(1..=31).contains(&day) || hour > 23 || minute > 59 || second > 59 {
         return None;
     }
-    // Years that begin in March have their leap day at the end, so that the months before it are always as long.
-    let (years, months) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
-    let leap_days = years / 4 - years / 100 + years / 400;
-    let days = years * 365 + leap_days + (months * 153 + 2) / 5 + day - 1 - 719_468;
+    // A day beyond the end of its month runs into the next month.
+    let days = days_since_epoch(year, month, 1)? + day - 1;
     Some(((days * 24 + hour) * 60 + minute) * 60 + second)
 }
 
@@ -155,6 +156,7 @@ mod tests {
     fn dates() {
         let read = |tag, text: &str| time(&mut &[&[tag, text.len() as u8], text.as_bytes()].concat()[..]);
         assert_eq!(read(UTC_TIME, "700101000000Z"), Some(0));
+        assert_eq!(read(UTC_TIME, "691231230000Z"), Some(-3600));
         assert_eq!(read(UTC_TIME, "260228235959Z"), Some(1_772_323_199));
         assert_eq!(read(UTC_TIME, "240229000000Z"), Some(1_709_164_800));
         assert_eq!(read(GENERALIZED_TIME, "20000301000000Z"), Some(951_868_800));
