@@ -3,6 +3,9 @@
 use std::fs;
 use std::path::Path;
 
+use procfs_core::process::{Stat, Status};
+use procfs_core::{ExplicitSystemInfo, FromRead as _, FromReadSI as _, KernelStats, Meminfo};
+
 /// Bytes of memory.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Memory {
@@ -40,38 +43,32 @@ pub struct CpuTimes {
 pub struct Process;
 
 /// Ticks in a second of `/proc/self/stat`; the kernel's interface fixes it on all the machines we run on.
-const TICKS_PER_SECOND: f64 = 100.0;
+const TICKS_PER_SECOND: u64 = 100;
 
 impl Process {
     pub fn memory() -> Memory {
-        let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let machine = fs::read_to_string("/proc/meminfo").unwrap_or_default();
+        let system = Meminfo::from_file("/proc/meminfo").map_or(0, |machine| machine.mem_total);
+        let Ok(status) = Status::from_file("/proc/self/status") else { return Memory { system, ..Memory::default() } };
+        let bytes = |kib: Option<u64>| kib.unwrap_or(0) * 1024;
         Memory {
-            rss: kib_field(&status, "VmRSS:"),
-            peak_rss: kib_field(&status, "VmHWM:"),
-            own: kib_field(&status, "RssAnon:"),
-            addresses: kib_field(&status, "VmSize:"),
-            system: kib_field(&machine, "MemTotal:"),
+            rss: bytes(status.vmrss),
+            peak_rss: bytes(status.vmhwm),
+            own: bytes(status.rssanon),
+            addresses: bytes(status.vmsize),
+            system,
         }
     }
 
     pub fn cpu_times() -> CpuTimes {
-        let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
-        // The program's name may hold blanks; the fields after its closing parenthesis are numbers.
-        let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_ascii_whitespace().collect();
-        let seconds =
-            |i: usize| fields.get(i).and_then(|field| field.parse::<f64>().ok()).unwrap_or(0.0) / TICKS_PER_SECOND;
-        CpuTimes { user: seconds(11), system: seconds(12) }
+        let times = |stat: Stat| CpuTimes { user: seconds(stat.utime), system: seconds(stat.stime) };
+        Stat::from_file("/proc/self/stat").map(times).unwrap_or_default()
     }
 
     /// Seconds for which processors of this machine had nothing to do, all added up. `None` where the kernel does not tell.
     pub fn idle_seconds() -> Option<f64> {
-        let stat = fs::read_to_string("/proc/stat").ok()?;
-        let fields: Vec<f64> =
-            stat.lines().next()?.split_ascii_whitespace().filter_map(|field| field.parse().ok()).collect();
-        // After user, nice and system come idle and waiting for a disk.
-        let idle: f64 = fields.get(3..5)?.iter().sum();
-        (idle > 0.0).then_some(idle / TICKS_PER_SECOND)
+        let total = kernel_stats()?.total;
+        let idle = total.idle + total.iowait?;
+        (idle > 0).then(|| seconds(idle))
     }
 
     pub fn disk(dir: &Path) -> Option<Disk> {
@@ -86,11 +83,7 @@ impl Process {
 
     /// Seconds since 1970.
     pub fn started() -> Option<f64> {
-        let of_machine = fs::read_to_string("/proc/stat").ok()?;
-        let booted: f64 = of_machine.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
-        let own = fs::read_to_string("/proc/self/stat").ok()?;
-        let ticks: f64 = own.rsplit(')').next()?.split_ascii_whitespace().nth(19)?.parse().ok()?;
-        Some(booted + ticks / TICKS_PER_SECOND)
+        Some(kernel_stats()?.btime as f64 + seconds(Stat::from_file("/proc/self/stat").ok()?.starttime))
     }
 
     pub fn os() -> String {
@@ -103,9 +96,19 @@ impl Process {
     }
 }
 
-fn kib_field(text: &str, name: &str) -> u64 {
-    let line = text.lines().find_map(|line| line.strip_prefix(name));
-    line.and_then(|line| line.split_ascii_whitespace().next()?.parse::<u64>().ok()).unwrap_or(0) * 1024
+fn seconds(ticks: u64) -> f64 {
+    ticks as f64 / TICKS_PER_SECOND as f64
+}
+
+fn kernel_stats() -> Option<KernelStats> {
+    // The parser uses only the tick rate.
+    let system = ExplicitSystemInfo {
+        ticks_per_second: TICKS_PER_SECOND,
+        boot_time_secs: 0,
+        page_size: 0,
+        is_little_endian: cfg!(target_endian = "little"),
+    };
+    KernelStats::from_file("/proc/stat", &system).ok()
 }
 
 #[cfg(test)]
