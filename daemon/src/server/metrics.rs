@@ -4,15 +4,15 @@
 //! oldest is given up for the newest.
 
 mod backups;
+mod http;
 
 use std::collections::VecDeque;
 use std::fmt::{Display, Write as _};
-use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use corering_engine::ShardStats;
 use corering_engine::shard::stages::Stage;
@@ -27,15 +27,8 @@ use crate::exit;
 use crate::exit::Failure;
 use crate::process::Process;
 
-/// For a request to come.
-const REQUEST_TIME: Duration = Duration::from_secs(1);
-/// For its answer to be taken.
-const ANSWER_TIME: Duration = Duration::from_secs(5);
 /// Peers at once. Those who scrape take some milliseconds each.
 const PEERS_MAX: usize = 64;
-/// A request of a browser or a scraper has far fewer.
-const REQUEST_BYTES_MAX: usize = 16 << 10;
-const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Upper bounds of the times of writes, in nanoseconds: from a hit in memory to a disk that hangs.
 const BOUNDS_NS: [u64; 16] = [
@@ -130,7 +123,7 @@ pub fn serve(listener: TcpListener, current: Current) {
             let (sources, of_thread) = (current.0.lock().clone(), Arc::clone(&peers));
             let started = std::thread::Builder::new().name("metrics-peer".to_owned()).spawn(move || {
                 // Who scrapes will do so again.
-                let _ = answer(stream, &sources);
+                let _ = http::serve_request(stream, || text_of(&sources));
                 of_thread.leave(id);
             });
             if started.is_err() {
@@ -141,52 +134,6 @@ pub fn serve(listener: TcpListener, current: Current) {
     if let Err(error) = std::thread::Builder::new().name("metrics".to_owned()).spawn(accept) {
         tracing::warn!(error.message = %error, "no thread for the metrics: they are not answered");
     }
-}
-
-fn answer(mut stream: TcpStream, sources: &Sources) -> io::Result<()> {
-    let request = read_head(&mut stream, Instant::now() + REQUEST_TIME)?;
-    let mut words = request.split(|byte| *byte == b' ' || *byte == b'\r');
-    let (method, path) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
-    let path = path.split(|byte| *byte == b'?').next().unwrap_or_default();
-    let (status, body) = match (method, path) {
-        (b"GET" | b"HEAD", b"/metrics") => match text_of(sources) {
-            Some(text) => ("200 OK", text),
-            None => ("503 Service Unavailable", "The server is starting or stopping.\n".to_owned()),
-        },
-        (b"GET" | b"HEAD", _) => ("404 Not Found", "The metrics are at /metrics.\n".to_owned()),
-        _ => ("405 Method Not Allowed", "Only GET is answered here.\n".to_owned()),
-    };
-    let head = format!(
-        "HTTP/1.1 {status}\r\nContent-Type: {CONTENT_TYPE}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
-        body.len()
-    );
-    stream.set_write_timeout(Some(ANSWER_TIME))?;
-    stream.write_all(head.as_bytes())?;
-    if method != b"HEAD" {
-        stream.write_all(body.as_bytes())?;
-    }
-    stream.flush()
-}
-
-fn left(until: Instant) -> io::Result<Duration> {
-    let left = until.saturating_duration_since(Instant::now());
-    if left.is_zero() { Err(ErrorKind::TimedOut.into()) } else { Ok(left) }
-}
-
-/// Everything up to the blank line.
-fn read_head(stream: &mut TcpStream, until: Instant) -> io::Result<Vec<u8>> {
-    let (mut request, mut buffer) = (Vec::new(), [0; 4096]);
-    while !request.windows(4).any(|end| end == b"\r\n\r\n") {
-        stream.set_read_timeout(Some(left(until)?))?;
-        match stream.read(&mut buffer)? {
-            0 => return Err(ErrorKind::UnexpectedEof.into()),
-            count => request.extend_from_slice(&buffer[..count]),
-        }
-        if request.len() > REQUEST_BYTES_MAX {
-            return Err(ErrorKind::InvalidData.into());
-        }
-    }
-    Ok(request)
 }
 
 /// Metrics as text.
