@@ -1,4 +1,5 @@
 //! Tells systemd how the service is, where there is one that asks: sd_notify(3) and sd_watchdog_enabled(3).
+//! The sd-notify crate cannot replace this: it takes an abstract socket name (`@name`) for a path.
 
 use std::ffi::OsStr;
 use std::io;
