@@ -7,7 +7,7 @@ const DAY_MS: i64 = 86_400_000;
 const EPOCH: Date = date(1970, 1, 1);
 
 /// Days from 1970 to a date; `None` if the calendar has no such date.
-pub(crate) fn days_since_epoch(year: i64, month: i64, day: i64) -> Option<i64> {
+fn days_since_epoch(year: i64, month: i64, day: i64) -> Option<i64> {
     // jiff ends with the year 9999. The calendar repeats after 400 years, or 146,097 days.
     let date = Date::new((year % 400) as i16, month.try_into().ok()?, day.try_into().ok()?).ok()?;
     (year / 400).checked_mul(146_097)?.checked_add(date.duration_since(EPOCH).as_hours() / 24)

@@ -3,7 +3,7 @@
 //! Guards: reads nothing beyond the bytes it is given, whatever they are, and believes none of them: that is `certificates.rs`'s work.
 //! The x509-cert crate cannot replace this: it refuses dates before 1970, which OpenSSL accepts.
 
-use crate::moment::days_since_epoch;
+use jiff::civil::{Date, date};
 
 const INTEGER: u8 = 0x02;
 const BIT_STRING: u8 = 0x03;
@@ -137,7 +137,8 @@ fn time(bytes: &mut &[u8]) -> Option<i64> {
         return None;
     }
     // A day beyond the end of its month runs into the next month.
-    let days = days_since_epoch(year, month, 1)? + day - 1;
+    let first_of_month = Date::new(year.try_into().ok()?, month.try_into().ok()?, 1).ok()?;
+    let days = first_of_month.duration_since(date(1970, 1, 1)).as_hours() / 24 + day - 1;
     Some(((days * 24 + hour) * 60 + minute) * 60 + second)
 }
 
