@@ -141,10 +141,18 @@ class Side:
         assert "-" not in dict(self.own.calls(DATA))
         self.events()
 
+    def next_event(self):
+        return plain(self.listener.read())[2:]
+
     def events(self):
         """Those of one key in their order."""
         self.own.call(["PUBLISH", "__keyevent@end", ""])
-        heard = iter(lambda: plain(self.listener.read())[2:], ["__keyevent@end", ""])
+        heard = list(iter(self.next_event, ["__keyevent@end", ""]))
+        # Both servers publish `expired` in the background, for a key whose expiry time is in the past.
+        for key in [key for channel, key in heard if channel == "__keyevent@0__:expire"]:
+            if self.own.call(["EXISTS", key]) == (":", "0"):
+                while ["__keyevent@0__:expired", key] not in heard:
+                    heard.append(self.next_event())
         return sorted(heard, key=lambda event: (event[0].split(":")[0], event[1]))
 
     def data(self):
