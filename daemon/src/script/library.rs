@@ -83,7 +83,7 @@ pub fn message_pack(lua: &Lua) -> mlua::Result<Table> {
             return Err(bad_argument(args.name, 0, "MessagePack pack needs input."));
         }
         let mut out = Vec::new();
-        args.items.iter().for_each(|item| msgpack::pack(&mut out, item, 0));
+        args.items.iter().for_each(|item| msgpack::pack(&mut out, item));
         Ok(vec![Plain::Text(out)])
     };
     library.raw_set("pack", function(lua, "pack", || Depth::Cut(msgpack::NESTING_MAX), pack)?)?;

@@ -10,21 +10,22 @@ const READ_DEPTH_MAX: usize = super::DEPTH_MAX;
 pub const BAD_FORMAT: &str = "Bad data format in input.";
 pub const MISSING_BYTES: &str = "Missing bytes in input.";
 
-pub fn pack(out: &mut Vec<u8>, value: &Plain, level: usize) {
+/// `value` was read with a depth of [`NESTING_MAX`], which bounds the recursion.
+pub fn pack(out: &mut Vec<u8>, value: &Plain) {
     match value {
         Plain::Boolean(is) => out.push(if *is { 0xc3 } else { 0xc2 }),
         Plain::Number(number) => pack_number(out, *number),
         Plain::Text(text) => pack_text(out, text),
-        Plain::Table(pairs) if level < NESTING_MAX => match sequence(pairs) {
+        Plain::Table(pairs) => match sequence(pairs) {
             Some(items) => {
                 pack_head(out, items.len(), (0x90, 15), None, 0xdc);
-                items.iter().for_each(|item| pack(out, item, level + 1));
+                items.iter().for_each(|item| pack(out, item));
             }
             None => {
                 pack_head(out, pairs.len(), (0x80, 15), None, 0xde);
                 for (key, value) in pairs {
-                    pack(out, key, level + 1);
-                    pack(out, value, level + 1);
+                    pack(out, key);
+                    pack(out, value);
                 }
             }
         },

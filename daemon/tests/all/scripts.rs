@@ -389,3 +389,10 @@ fn scripts_and_libraries_for_valkey_run() {
     assert_eq!(client.call(&["SCRIPT", "SHOW", sha]), Value::Bulk(script.into()));
     assert_eq!(error(&client.call(&["SCRIPT", "SHOW", "0"])), "NOSCRIPT No matching script.");
 }
+
+#[test]
+fn cmsgpack_writes_tables_below_sixteen_levels_as_nil() {
+    let server = Server::start(&[]);
+    let packed = server.client().call(&["EVAL", "local t = {} t[1] = t return cmsgpack.pack(t)", "0"]);
+    assert_eq!(packed.as_bytes().unwrap(), [&[0x91; 16][..], &[0xc0]].concat());
+}
