@@ -51,10 +51,11 @@ fn serve(matches: &clap::ArgMatches) -> Result<(), Failure> {
     let config::Loaded { settings, warnings } =
         config::load(file.as_deref(), utf8_variables(), cli::flags_given(matches)).map_err(Failure::usage)?;
     if matches.get_flag("check") {
+        // Warnings first: they may explain an error.
+        warnings.iter().try_for_each(|warning| exit::print(format_args!("warning: {warning}\n")))?;
         server::check(&settings)?;
         backup_cli::check_directories(&settings)?;
-        let warned: String = warnings.iter().map(|warning| format!("warning: {warning}\n")).collect();
-        return exit::print(format_args!("{warned}the settings are right\n"));
+        return exit::print(format_args!("the settings are right\n"));
     }
     let levels = logging::start(settings.log_level, settings.log_format);
     for warning in warnings {

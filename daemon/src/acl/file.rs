@@ -7,6 +7,9 @@ use std::io::Write as _;
 use std::path::Path;
 
 use super::{RuleError, Users, is_name};
+use crate::config::redacted_path;
+
+const HIDDEN: &str = "(not shown: it may be a password)";
 
 /// What is wrong with a file, each mistake with its line.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -44,10 +47,10 @@ impl Users {
 
     /// The users of a file, as [`read`](Users::read) gives them.
     pub fn read_file(&self, path: &Path) -> Result<Users, String> {
-        let name = path.display();
+        let name = redacted_path(path);
         let text =
             std::fs::read(path).map_err(|error| format!("Error loading ACLs, opening file '{name}': {error}"))?;
-        self.read(&text, &name.to_string()).map_err(|error| error.to_string())
+        self.read(&text, &name).map_err(|error| error.to_string())
     }
 
     /// Put these users into a file, whole or not at all. Only its owner can read it.
@@ -70,14 +73,16 @@ impl Users {
         let (Some(b"user"), Some(name)) = (words.next(), words.next()) else {
             return Err(format!("{file}:{number} should start with user keyword followed by the username. "));
         };
-        let shown = String::from_utf8_lossy(name);
+        let shown = quoted(name).unwrap_or_else(|| HIDDEN.to_owned());
         if !is_name(name) {
-            return Err(format!("'{file}:{number}: username '{shown}' contains invalid characters. "));
+            return Err(format!("'{file}:{number}: username {shown} contains invalid characters. "));
         }
         if self.get(name).is_some() {
-            return Err(format!("WARNING: Duplicate user '{shown}' found on line {number}. "));
+            return Err(format!("WARNING: Duplicate user {shown} found on line {number}. "));
         }
-        let Some(rules) = join_selectors(&words.filter(|word| !word.is_empty()).collect::<Vec<_>>()) else {
+        let words: Vec<&[u8]> = words.filter(|word| !word.is_empty()).collect();
+        let comment = words.iter().position(|word| starts_comment(word));
+        let Some(rules) = join_selectors(&words[..comment.unwrap_or(words.len())]) else {
             return Err(format!("{file}:{number}: Unmatched parenthesis in selector definition."));
         };
         // The user is there even if none of its rules can be taken: another line of the same name is a mistake of its own.
@@ -93,8 +98,28 @@ impl Users {
                 );
             }
         }
+        if comment.is_some() {
+            let _ = write!(
+                mistakes,
+                "{file}:{number}: Error in applying operation number {} {HIDDEN}: A comment must be on a line of its \
+                 own; among rules, # starts a password hash of 64 lowercase hexadecimal characters. ",
+                rules.len() + 1
+            );
+        }
         if mistakes.is_empty() { Ok(()) } else { Err(mistakes) }
     }
+}
+
+/// Whether the word starts with `#` and is no attempt at a password hash.
+fn starts_comment(word: &[u8]) -> bool {
+    word.trim_ascii().strip_prefix(b"#").is_some_and(|rest| rest.is_empty() || !rest.iter().all(u8::is_ascii_hexdigit))
+}
+
+/// Quotes a name or a rule, with control characters escaped. `None`: a missing blank may have joined a password to it.
+fn quoted(text: &[u8]) -> Option<String> {
+    let escape = |c: char| if c.is_control() { c.escape_default().to_string() } else { c.to_string() };
+    let text = String::from_utf8_lossy(text);
+    (!text.contains(['>', '<', '#', '!'])).then(|| format!("'{}'", text.chars().map(escape).collect::<String>()))
 }
 
 /// Makes one rule of the words of each selector. `None`: one is not closed.
@@ -120,9 +145,6 @@ fn join_selectors(mut words: &[&[u8]]) -> Option<Vec<Vec<u8>>> {
 fn name_rule(rule: &[u8], position: usize, why: RuleError) -> String {
     let words = rule.strip_prefix(b"(").unwrap_or(rule).split(|byte| *byte == b' ');
     let has_sign = |word: &[u8]| matches!(word, [] | [b'+' | b'-' | b'~' | b'%' | b'&' | b')', ..]);
-    if words.clone().all(has_sign) || why == RuleError::Databases && words.count() == 1 {
-        format!("'{}'", String::from_utf8_lossy(rule))
-    } else {
-        format!("number {position} (not shown: it may be a password)")
-    }
+    let is_rule = words.clone().all(has_sign) || why == RuleError::Databases && words.count() == 1;
+    quoted(rule).filter(|_| is_rule).unwrap_or_else(|| format!("number {position} {HIDDEN}"))
 }

@@ -10,7 +10,7 @@ use rustls::sign::SingleCertAndKey;
 
 use super::certificates::ClientJudge;
 pub use super::certificates::with_key as certified_key;
-use crate::config::{Settings, TlsMode};
+use crate::config::{Settings, TlsMode, redacted_path};
 
 #[derive(Clone)]
 pub struct Tls {
@@ -30,7 +30,7 @@ impl Tls {
         let (cert_file, key_file) =
             (file("tls-cert-file", &settings.tls_cert_file)?, file("tls-key-file", &settings.tls_key_file)?);
         let key = PrivateKeyDer::from_pem_file(&key_file)
-            .map_err(|error| format!("tls-key-file {}: {error}", key_file.display()))?;
+            .map_err(|error| format!("tls-key-file {}: {error}", redacted_path(&key_file)))?;
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
@@ -62,7 +62,7 @@ impl Tls {
 
 /// The certificates in a PEM file. `name` is the setting or flag that names it.
 pub fn certificates(name: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let failed = |error: String| format!("{name} {}: {error}", path.display());
+    let failed = |error: String| format!("{name} {}: {error}", redacted_path(path));
     let found = CertificateDer::pem_file_iter(path)
         .and_then(Iterator::collect::<Result<Vec<_>, _>>)
         .map_err(|error| failed(error.to_string()))?;

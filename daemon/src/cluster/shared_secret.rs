@@ -16,6 +16,7 @@ use super::identity::{hex, unhex};
 use super::invitation::Invitation;
 use super::secure::{Fingerprint, Secure};
 use super::words::{self, Refusal};
+use crate::config::redacted_path;
 use crate::exit::Failure;
 
 /// Whoever is asked sees a seal, and can try secrets against it at leisure.
@@ -32,7 +33,7 @@ type Ends<'a> = [&'a Fingerprint; 2];
 impl SharedSecret {
     /// Blanks and line ends around it, and a mark of UTF-8 before it, are no part of it.
     pub fn read(path: &Path) -> Result<SharedSecret, Failure> {
-        let refused = |why: String| Failure::usage(format!("cluster-secret-file: {}: {why}", path.display()));
+        let refused = |why: String| Failure::usage(format!("cluster-secret-file: {}: {why}", redacted_path(path)));
         let bytes = std::fs::read(path).map_err(|error| refused(error.to_string()))?;
         let secret = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes).trim_ascii();
         if secret.len() < LEN_MIN {

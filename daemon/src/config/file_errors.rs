@@ -1,13 +1,29 @@
-//! Explains why a configuration file is not TOML.
+//! Explains why a configuration file is not TOML, and names files with secrets in messages.
 //!
 //! Guards: the message gives line and column. It repeats a value only if its setting is known and not secret, so that no password
 //! reaches a log.
+
+use std::path::Path;
 
 use super::{Change, find, redis};
 
 /// Settings whose values are never shown.
 pub(super) fn is_secret(name: &str) -> bool {
-    matches!(name, "requirepass" | "user" | "join")
+    matches!(name, "requirepass" | "user" | "join" | "cluster-secret-file" | "tls-key-file")
+}
+
+/// The path of a file with secrets, for a message. A value that does not look like a path may be the file's content,
+/// pasted by mistake, and is not shown.
+pub fn redacted_path(path: &Path) -> String {
+    let is_extension =
+        |text: &str| (1..=4).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphabetic());
+    let text = path.display().to_string();
+    let is_file_name = text.rsplit_once('.').is_some_and(|(_, end)| is_extension(end)) && !text.contains([' ', '\n']);
+    if is_file_name || path.ancestors().any(|part| part.file_name().is_some() && part.exists()) {
+        text
+    } else {
+        "(not shown: it may be a secret instead of a path)".to_owned()
+    }
 }
 
 /// The message for a syntax error at byte `offset` of `text`.

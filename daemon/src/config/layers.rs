@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::settings::Settings;
@@ -52,6 +53,13 @@ pub enum ConfigError {
         second: String,
         source: Source,
     },
+    /// A list, table or date where the setting takes none.
+    WrongType {
+        name: String,
+        source: Source,
+        found: &'static str,
+        takes_list: bool,
+    },
     Bad {
         name: String,
         source: Source,
@@ -80,6 +88,11 @@ impl fmt::Display for ConfigError {
             ConfigError::OfRedis { name, source, hint } => write!(f, "{} is no setting: {hint}", named(name, source)),
             ConfigError::Twice { first, second, source } => {
                 write!(f, "{} is the same setting as `{first}`: give one of them", named(second, source))
+            }
+            ConfigError::WrongType { name, source, found, takes_list } => {
+                let wanted =
+                    if *takes_list { "a string or a list of strings" } else { "one string, number or boolean" };
+                write!(f, "{} takes {wanted}, not {found}", named(name, source))
             }
             ConfigError::Bad { name, source, value, why } => {
                 write!(f, "{} = {value:?}: {why}", named(name, source))
@@ -111,10 +124,10 @@ pub fn load(
     let file = file.map(Path::to_path_buf).or_else(|| variables.get(CONFIG_VARIABLE).map(PathBuf::from));
     variables.remove(CONFIG_VARIABLE);
     let mut settings = Settings::default();
-    if let Some(path) = file {
-        apply(&mut settings, file_layer(&path)?, &Source::File(path))?;
-    }
     let (mut layer, mut warnings) = environment_layer(variables);
+    if let Some(path) = file {
+        apply(&mut settings, file_layer(&path, &mut warnings)?, &Source::File(path))?;
+    }
     // What a flag says need not make sense in the environment, which others fill, too.
     layer.retain(|(setting, ..)| flags.iter().all(|(flag, _)| flag.name != setting.name));
     no_setting_twice(&layer, &Source::Environment)?;
@@ -124,7 +137,20 @@ pub fn load(
     if settings.maxmemory_policy != "noeviction" {
         warnings.push(format!("`maxmemory-policy` has no effect: {}", super::NO_EVICTION));
     }
+    warnings.extend(rule_as_user_name(&settings.users));
     Ok(Loaded { settings, warnings })
+}
+
+/// Warns of `user = ["name", "on", ">password"]`, which defines three users. Such names are valid, so it is no error.
+fn rule_as_user_name(users: &[String]) -> Option<String> {
+    let is_rule = |line: &String| {
+        line.starts_with(['#', '!', '~', '%', '&', '+', '-', '(']) || matches!(line.as_str(), "on" | "off" | "nopass")
+    };
+    let number = users.iter().position(is_rule)? + 1;
+    Some(format!(
+        "entry {number} of `user` starts with an ACL rule, which is taken as a user name; \
+         write each user as one string: \"NAME on >PASSWORD RULE ...\""
+    ))
 }
 
 fn no_setting_twice(layer: &Layer, source: &Source) -> Result<(), ConfigError> {
@@ -152,7 +178,7 @@ fn apply(settings: &mut Settings, layer: Layer, source: &Source) -> Result<(), C
     Ok(())
 }
 
-fn file_layer(path: &Path) -> Result<Layer, ConfigError> {
+fn file_layer(path: &Path, warnings: &mut Vec<String>) -> Result<Layer, ConfigError> {
     let bytes = std::fs::read(path)
         .map_err(|why| ConfigError::CannotRead { path: path.to_path_buf(), why: why.to_string() })?;
     let source = Source::File(path.to_path_buf());
@@ -169,24 +195,43 @@ fn file_layer(path: &Path) -> Result<Layer, ConfigError> {
     for (name, value) in table.get_ref() {
         let name = name.get_ref().to_string();
         let setting = settable(&name, &source)?;
-        let values = texts(value.get_ref(), setting).ok_or_else(|| ConfigError::Bad {
+        let values = texts(value.get_ref(), setting).ok_or_else(|| ConfigError::WrongType {
             name: name.clone(),
             source: source.clone(),
-            value: kind(value.get_ref()).to_owned(),
-            why: "a setting is a text, a number, true or false; only `bind` and `user` may be lists of them".to_owned(),
+            found: kind(value.get_ref(), setting),
+            takes_list: setting.list,
         })?;
+        if setting.is_text() && is_respelled(value, setting, &text) {
+            warnings.push(format!(
+                "{}: `{name}` has no quotes, so TOML reads it as a number, and the value in use differs from what is \
+                 written (0x10 becomes 16, 1_000 becomes 1000); put it in quotes",
+                path.display()
+            ));
+        }
         layer.push((setting, name, values));
     }
     no_setting_twice(&layer, &source)?;
     Ok(layer)
 }
 
-fn kind(value: &DeValue<'_>) -> &'static str {
+/// Whether `value` has a number whose text as a setting differs from its spelling in `file`.
+fn is_respelled(value: &Spanned<DeValue<'_>>, setting: &Setting, file: &str) -> bool {
+    match value.get_ref() {
+        DeValue::Array(items) => items.iter().any(|item| is_respelled(item, setting, file)),
+        number @ (DeValue::Integer(_) | DeValue::Float(_)) => {
+            texts(number, setting).is_some_and(|used| used != [&file[value.span()]])
+        }
+        _ => false,
+    }
+}
+
+fn kind(value: &DeValue<'_>, setting: &Setting) -> &'static str {
     match value {
+        DeValue::Array(_) if setting.list => "a list with other items",
         DeValue::Array(_) => "a list",
         DeValue::Table(_) => "a table",
         DeValue::Datetime(_) => "a date",
-        _ => "a value",
+        _ => "a number of this size",
     }
 }
 

@@ -13,6 +13,7 @@ mod settings;
 mod table;
 mod values;
 
+pub use self::file_errors::redacted_path;
 pub use self::layers::{ConfigError, Loaded, Source, load};
 pub use self::password::PasswordHash;
 pub use self::redis_flags::redis_flags;

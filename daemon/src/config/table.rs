@@ -33,6 +33,13 @@ pub struct Setting {
     pub get: fn(&Settings) -> String,
 }
 
+impl Setting {
+    /// Whether the value is free text, in which every character counts.
+    pub(super) fn is_text(&self) -> bool {
+        self.list || matches!(self.value_name, "PASSWORD" | "DIR" | "FILE" | "PATH" | "NAME" | "VERSION" | "HOST")
+    }
+}
+
 /// The setting called `name`, in any case, with `_` for `-` if one likes.
 pub fn find(name: &str) -> Option<&'static Setting> {
     let same = |a: u8, b: u8| a.eq_ignore_ascii_case(&b) || (a == b'_' && b == b'-');

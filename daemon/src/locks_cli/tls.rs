@@ -17,6 +17,7 @@ use rustls::{
 };
 
 use crate::client::tls::{certificates, certified_key};
+use crate::config::redacted_path;
 
 /// Where distributions keep the authorities that the system trusts.
 const SYSTEM_BUNDLES: [&str; 3] =
@@ -84,7 +85,8 @@ fn config(matches: &ArgMatches) -> Result<ClientConfig, String> {
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(Verifier { pinned, usual }));
     let (Some(cert), Some(key)) = (path("cert"), path("key")) else { return Ok(builder.with_no_client_auth()) };
-    let private = PrivateKeyDer::from_pem_file(key).map_err(|error| format!("--key {}: {error}", key.display()))?;
+    let private =
+        PrivateKeyDer::from_pem_file(key).map_err(|error| format!("--key {}: {error}", redacted_path(key)))?;
     let own = certified_key(certificates("--cert", cert)?, private, &provider);
     let own = own.map_err(|error| format!("--cert and --key: {error}"))?;
     Ok(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))))
