@@ -5,11 +5,13 @@ use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use corering_engine::backup::Backup;
+use corering_engine::layout::SUPERBLOCK_FILE;
 use corering_engine::{BackupOptions, Engine, Error, Options, RestoreOptions, backup};
 use rustix::fs::Access;
 use serde_json::{Value, json};
 
 use crate::config::Settings;
+use crate::directories;
 use crate::exit::{self, Failure};
 use crate::moment::{print_moment, read_moment};
 use crate::server::backups;
@@ -75,6 +77,19 @@ fn path(matches: &ArgMatches, name: &str) -> PathBuf {
 
 pub fn run_backup(matches: &ArgMatches) -> Result<(), Failure> {
     let (dir, dest) = (path(matches, "dir"), path(matches, "dest"));
+    let is_swapped = dest.join(SUPERBLOCK_FILE).exists() && !dir.join(SUPERBLOCK_FILE).exists();
+    if is_swapped {
+        return Err(Failure::usage(format!(
+            "{} holds no database, but {} does: give the database first, then the destination",
+            dir.display(),
+            dest.display()
+        )));
+    }
+    directories::require("the database directory", &dir)?;
+    directories::refuse_backup(&dir)?;
+    if !directories::is_backup(&dest) {
+        directories::refuse_inside_backup(&dest)?;
+    }
     let dest = std::path::absolute(&dest).map_err(|error| Failure::usage(format!("{}: {error}", dest.display())))?;
     let mut options = BackupOptions::default();
     options.replace_other = matches.get_flag("replace");
@@ -147,6 +162,9 @@ fn ask_server(dir: &Path, dest: &Path, options: BackupOptions) -> Result<Option<
 fn make_here(dir: &Path, dest: &Path, backup: BackupOptions) -> Result<Backup, Failure> {
     let options = Options { create_if_missing: false, history_bytes: HISTORY_BYTES, ..Options::default() };
     let engine = Engine::open(dir, options).map_err(|error| {
+        if matches!(error, Error::InvalidArgument { .. }) && !dir.join(SUPERBLOCK_FILE).exists() {
+            return Failure::usage(format!("{} holds no database: give the server's `dir`", dir.display()));
+        }
         let is_locked = matches!(error, Error::Locked { .. });
         let mut failure = Failure::from(error);
         if is_locked {
@@ -163,6 +181,9 @@ pub fn run_restore(matches: &ArgMatches) -> Result<(), Failure> {
     let (image, dir) = (path(matches, "image"), path(matches, "dir"));
     let log = matches.get_one::<PathBuf>("log");
     let until = matches.get_one::<String>("until").map(|time| read_moment(time)).transpose().map_err(Failure::usage)?;
+    directories::require("the backup directory", &image)?;
+    log.map_or(Ok(()), |log| directories::require("the --log directory", log))?;
+    directories::refuse_inside_backup(&dir)?;
     let options = RestoreOptions { until_ms: until };
     let report = backup::restore(&image, log.map(PathBuf::as_path), &dir, &options).map_err(|error| {
         let is_in_table =

@@ -25,6 +25,7 @@ pub mod cluster_cli;
 pub mod command;
 pub mod config;
 pub mod counter;
+mod directories;
 pub mod exit;
 pub mod glob;
 mod last_entry;

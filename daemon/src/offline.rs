@@ -11,7 +11,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 
 use crate::exit::Failure;
-use crate::{exit, live};
+use crate::{directories, exit, live};
 
 fn with_dir(command: Command) -> Command {
     command
@@ -39,13 +39,14 @@ pub fn stat_command() -> Command {
     live::with_flags(with_dir(command)).mut_arg("dir", |dir| dir.required(false).required_unless_present("live"))
 }
 
-fn dir(matches: &ArgMatches) -> PathBuf {
+fn dir(matches: &ArgMatches) -> Result<PathBuf, Failure> {
     // clap has seen to it that there is one.
-    matches.get_one::<PathBuf>("dir").cloned().unwrap_or_default()
+    let dir = matches.get_one::<PathBuf>("dir").cloned().unwrap_or_default();
+    directories::require("the directory", &dir).map(|()| dir)
 }
 
 pub fn run_check(matches: &ArgMatches) -> Result<(), Failure> {
-    let dir = dir(matches);
+    let dir = dir(matches)?;
     let bar = progress();
     let result = check::check(&dir, &mut |progress| {
         bar.set_position(progress.bytes_read);
@@ -68,8 +69,10 @@ pub fn run_stat(matches: &ArgMatches) -> Result<(), Failure> {
     if matches.get_flag("live") {
         return live::run(matches);
     }
-    let stat = check::stat(&dir(matches)).map_err(while_open)?;
-    let last = crate::last_entry::LastEntry::of(&dir(matches))?;
+    let dir = dir(matches)?;
+    directories::refuse_backup(&dir)?;
+    let stat = check::stat(&dir).map_err(while_open)?;
+    let last = crate::last_entry::LastEntry::of(&dir)?;
     if matches.get_flag("json") {
         let mut json = stat_json(&stat);
         json["last_entry"] = last.map_or(Value::Null, |last| last.to_json());

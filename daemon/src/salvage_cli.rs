@@ -6,8 +6,8 @@ use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use corering_engine::salvage::{Loss, SalvageReport, salvage};
 use serde_json::{Value, json};
 
-use crate::exit;
 use crate::exit::Failure;
+use crate::{directories, exit};
 
 pub fn command() -> Command {
     let dir = |name: &'static str, value: &'static str, help: &'static str| {
@@ -25,6 +25,8 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
     // clap has seen to it that both are there.
     let path = |name: &str| matches.get_one::<PathBuf>(name).cloned().unwrap_or_default();
     let (dir, new) = (path("dir"), path("new"));
+    directories::require("the directory", &dir)?;
+    directories::refuse_inside_backup(&new)?;
     let report = salvage(&dir, &new, &mut |_| {})?;
     if matches.get_flag("json") {
         exit::print(format_args!("{}\n", as_json(&report)))?;

@@ -165,6 +165,17 @@ struct Way {
     ticket: String,
 }
 
+fn parse_invitation(join: &str) -> Result<Invitation, Failure> {
+    let wrong =
+        "join: this is no invitation: `corering cluster invite` prints one; an address alone needs cluster-secret-file";
+    Invitation::parse(join).ok_or_else(|| Failure::usage(wrong))
+}
+
+/// Checks the syntax of the setting `join`. Contacts nobody.
+pub fn check_setting(join: &str, shared: Option<&SharedSecret>) -> Result<(), Failure> {
+    if shared.is_some() && is_address(join) { Ok(()) } else { parse_invitation(join).map(drop) }
+}
+
 /// The invitation that the setting `join` is, or that the node which it names gives for the shared secret. `None`: the process is to end.
 fn invitation_by(
     join: &str,
@@ -173,8 +184,7 @@ fn invitation_by(
     stops: impl Fn() -> bool,
 ) -> Result<Option<Invitation>, Failure> {
     let Some(shared) = shared.filter(|_| is_address(join)) else {
-        let wrong = "join: this is no invitation: `corering cluster invite` prints one; an address alone needs cluster-secret-file";
-        return Invitation::parse(join).map(Some).ok_or_else(|| Failure::usage(wrong));
+        return parse_invitation(join).map(Some);
     };
     let until = Instant::now() + TRIES;
     while !stops() {

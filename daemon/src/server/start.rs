@@ -13,9 +13,9 @@ use crate::client::control::Control;
 use crate::client::tls::Tls;
 use crate::cluster::{chaos, join};
 use crate::config::Settings;
-use crate::exit;
 use crate::exit::Failure;
 use crate::logging::LevelHandle;
+use crate::{directories, exit};
 
 /// Descriptors beside those of clients: logs, tables, rings, listeners.
 const OWN_DESCRIPTORS: u64 = 512;
@@ -23,7 +23,15 @@ const OWN_DESCRIPTORS: u64 = 512;
 /// Whether a server could start with these settings, as far as that can be told without opening anything.
 pub fn check(settings: &Settings) -> Result<(), Failure> {
     Tls::load(settings).map(drop).map_err(Failure::usage)?;
-    nodes::shared_secret(settings)?;
+    let shared_secret = nodes::shared_secret(settings)?;
+    directories::refuse_backup(&settings.dir)?;
+    // A directory that is a node already needs no invitation.
+    if let Some(setting) = &settings.join
+        && matches!(join::is_node(&settings.dir), Ok(false))
+    {
+        join::check_directory(&settings.dir)?;
+        join::check_setting(setting, shared_secret.as_ref())?;
+    }
     users::at_start(settings).map(drop).map_err(Failure::usage)
 }
 

@@ -201,7 +201,7 @@ fn what_is_wrong_is_said_with_what_to_do() {
     let (status, said) = refused(&corering(&["restore", text(&dir), text(&home.path().join("new"))]));
     assert!(status == 1 && said.contains("holds no image"), "{said}");
     let opened = Server::try_start_in(&image, &[]).err().unwrap();
-    assert!(opened.0.code() == Some(2) && opened.1.contains("corering restore"), "{}", opened.1);
+    assert!(opened.0.code() == Some(1) && opened.1.contains("corering restore"), "{}", opened.1);
     // A byte of a table that nobody looked at since.
     let tables: Vec<PathBuf> =
         std::fs::read_dir(image.join("tables")).unwrap().map(|entry| entry.unwrap().path()).collect();

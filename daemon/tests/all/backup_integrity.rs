@@ -3,6 +3,7 @@
 mod archive;
 mod directories;
 mod images;
+mod usage;
 
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};

@@ -158,3 +158,88 @@ fn one_event_is_one_line_of_the_text_log() {
     until("it is logged", || server.log_text().contains("failed"));
     assert!(server.log_text().contains(r"x\nERROR the disk\rfailed"), "{}", server.log_text());
 }
+
+#[test]
+fn a_number_that_changes_as_text_is_kept_with_a_warning() {
+    for line in ["requirepass = 0x2A7F", "requirepass = 10_879", "server-name = 0b1", "user = ['a', 10_879.5]"] {
+        let (is_right, message) = check_file("--config", line.as_bytes());
+        let (_, warning) = message.split_once('`').unwrap_or_else(|| panic!("{line}: {message}"));
+        assert!(is_right && warning.contains("put it in quotes"), "{line}: {message}");
+        assert!(!warning.contains("2A7F") && !warning.contains("879"), "{message}");
+    }
+    for line in ["requirepass = 1234", "requirepass = 1.50", "requirepass = '0x1F'", "maxclients = 1_000"] {
+        assert_eq!(check_file("--config", line.as_bytes()), (true, "the settings are right\n".to_owned()), "{line}");
+    }
+    let (is_right, message) = check_file("--config", b"requirepass = ['hunter2', 'b']");
+    assert!(
+        !is_right && message.ends_with("`requirepass` takes one string, number or boolean, not a list\n"),
+        "{message}"
+    );
+
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "requirepass = 0x1F").unwrap();
+    let server = Server::start(&["--config", file.path().to_str().unwrap()]);
+    server.client().ok("AUTH 31");
+    until("the warning is logged", || server.log_text().contains("put it in quotes"));
+}
+
+#[test]
+fn rules_as_separate_entries_of_user_get_a_warning() {
+    let hash = corering_daemon::config::PasswordHash::of(b"hunter2").to_string();
+    for (entries, is_valid) in
+        [("'u', 'on', '>hunter2'", true), ("'u', '~*'", true), ("'u', '>hunter2', '>hunter2'", false)]
+    {
+        let (is_right, message) = check_file("--config", format!("user = [{entries}]").as_bytes());
+        assert!(is_right == is_valid && message.contains("entry 2 of `user` starts with an ACL rule"), "{message}");
+        assert!(!message.contains("hunter2") && !message.contains(&hash), "{message}");
+    }
+    assert_eq!(check_file("--config", b"user = ['u on >hunter2', 'v']").1, "the settings are right\n");
+}
+
+#[test]
+fn the_check_refuses_a_join_that_the_start_would_refuse() {
+    let secret = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&secret, "s".repeat(32)).unwrap();
+    let with_secret = ["--cluster-secret-file", secret.path().to_str().unwrap()];
+    for (join, more) in [("127.0.0.1:1/hunter2", &[][..]), ("127.0.0.1:1", &[]), ("hunter2", &with_secret)] {
+        let (is_right, message) = check(&[&["--join", join], more].concat());
+        assert!(!is_right && message.contains("no invitation") && !message.contains("hunter2"), "{message}");
+    }
+    assert!(check(&["--join", &format!("127.0.0.1:1/{}", "a".repeat(80))]).0);
+    assert!(check(&[&["--join", "127.0.0.1:1"][..], &with_secret].concat()).0);
+}
+
+#[test]
+fn errors_of_acl_files_name_the_cause_and_no_secret() {
+    for (lines, cause) in [
+        ("user a +get>hunter2", "operation number 1"),
+        ("user a (+get>hunter2)", "operation number 1"),
+        ("user a\r>hunter2", "invalid characters"),
+        ("user a>hunter2\nuser a>hunter2", "Duplicate user"),
+        ("user a\rb", r"username 'a\rb'"),
+        ("user a +get\ruser b", r"'+get\ruser'"),
+        ("user a on # hunter2 (old", "A comment must be on a line of its own"),
+        ("user a on #hunter2", "A comment must be on a line of its own"),
+        ("user a on #abc123", "must be exactly 64 characters"),
+    ] {
+        let (is_right, message) = check_file("--aclfile", lines.as_bytes());
+        assert!(!is_right && message.contains(cause), "{lines}: {message}");
+        assert!(!message.contains("hunter2") && !message.contains('\r'), "{message}");
+    }
+}
+
+#[test]
+fn a_secret_in_place_of_a_path_is_not_shown() {
+    let tls = ["--tls", "yes", "--tls-cert-file", "server.crt"];
+    for (flag, more) in [("--cluster-secret-file", &[][..]), ("--aclfile", &[]), ("--tls-key-file", &tls)] {
+        for secret in ["hunter2".repeat(9), "/hunter2/Zm9v+YmFy=".to_owned(), "hunter2\n".repeat(99)] {
+            let (is_right, message) = check(&[&[flag, &secret], more].concat());
+            assert!(!is_right && message.contains("instead of a path") && !message.contains("hunter2"), "{message}");
+        }
+        let home = tempfile::tempdir().unwrap();
+        for path in ["missing.key", home.path().join("missing").to_str().unwrap()] {
+            let (is_right, message) = check(&[&[flag, path], more].concat());
+            assert!(!is_right && message.contains(path), "{message}");
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! Checks the directories that a command line names.
+//!
+//! Guards: a wrong path is a usage error. The engine would report it as damaged data, which has another exit status.
+
+use std::io::ErrorKind;
+use std::path::Path;
+
+use corering_engine::layout::SUPERBLOCK_FILE;
+
+use crate::exit::Failure;
+
+/// Fails if `dir` is missing or is a file. `what` names it in the message.
+pub fn require(what: &str, dir: &Path) -> Result<(), Failure> {
+    let problem = match std::fs::metadata(dir) {
+        Ok(found) if !found.is_dir() => "is not a directory",
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => "does not exist",
+        Ok(_) | Err(_) => return Ok(()),
+    };
+    Err(Failure::usage(format!("{what} {} {problem}", dir.display())))
+}
+
+pub fn is_backup(dir: &Path) -> bool {
+    dir.join("image").is_file() && dir.join("tables").is_dir() && !dir.join(SUPERBLOCK_FILE).exists()
+}
+
+/// Fails if `dir`, which should be a database, is a backup.
+pub fn refuse_backup(dir: &Path) -> Result<(), Failure> {
+    if is_backup(dir) {
+        return Err(Failure::usage(format!(
+            "{} is a backup, not a database; `corering restore` makes a database of it, in another directory",
+            dir.display()
+        )));
+    }
+    Ok(())
+}
+
+/// Fails if `new` lies inside a backup: later backups refuse a destination that has other files.
+pub fn refuse_inside_backup(new: &Path) -> Result<(), Failure> {
+    let Ok(absolute) = std::path::absolute(new) else { return Ok(()) };
+    let parent = match absolute.canonicalize() {
+        Ok(real) => real.parent().map(Path::to_path_buf),
+        Err(_) => absolute.ancestors().find_map(|above| above.canonicalize().ok()),
+    };
+    match parent.iter().flat_map(|parent| parent.ancestors()).find(|above| is_backup(above)) {
+        Some(backup) => Err(Failure::usage(format!(
+            "{} is inside the backup {}, and would make later backups to it fail; choose a directory outside it",
+            new.display(),
+            backup.display()
+        ))),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,70 @@
+//! Wrong directories on the command line: status 1, the cause, and no harm.
+
+use super::Home;
+use crate::backup::{done, refused, text};
+use crate::common::corering;
+
+/// Has the closed database "data" and its backup "image".
+fn home_with_backup() -> Home {
+    let home = Home::new();
+    let mut server = home.serve("data", &[]);
+    server.client().ok("SET a 1");
+    assert!(server.stop().success());
+    done(&home.run("backup", &["data", "image"], &[]));
+    home
+}
+
+#[test]
+fn a_wrong_directory_is_a_usage_error() {
+    let home = home_with_backup();
+    std::fs::create_dir(home.at("empty")).unwrap();
+    std::fs::write(home.at("file"), "").unwrap();
+    for (output, cause) in [
+        (home.run("restore", &["image", "new"], &["--log", text(&home.at("missing"))]), "the --log directory"),
+        (home.run("restore", &["missing", "new"], &[]), "missing does not exist"),
+        (home.run("restore", &["file", "new"], &[]), "file is not a directory"),
+        (home.run("backup", &["image", "data"], &[]), "give the database first"),
+        (home.run("backup", &["missing", "data"], &[]), "give the database first"),
+        (home.run("backup", &["missing", "new"], &[]), "missing does not exist"),
+        (home.run("backup", &["image", "new"], &[]), "is a backup, not a database"),
+        (home.run("backup", &["empty", "new"], &[]), "empty holds no database: give the server's `dir`"),
+        (home.run("salvage", &["missing", "new"], &[]), "missing does not exist"),
+        (home.run("check", &["missing"], &[]), "missing does not exist"),
+        (home.run("stat", &["missing"], &[]), "missing does not exist"),
+        (home.run("stat", &["image"], &[]), "is a backup, not a database"),
+        (corering(&["serve", "--check", "--dir", text(&home.at("image"))]), "is a backup, not a database"),
+    ] {
+        let (status, said) = refused(&output);
+        assert!(status == 1 && said.contains(cause), "{cause}: {status}: {said}");
+    }
+    assert!(!home.at("new").exists());
+    // Damage keeps its own status.
+    std::fs::remove_file(home.at("data/superblock")).unwrap();
+    assert_eq!(refused(&home.run("backup", &["data", "new"], &[])).0, 2);
+}
+
+#[test]
+fn nothing_is_created_inside_a_backup() {
+    let home = home_with_backup();
+    std::os::unix::fs::symlink(home.at("image"), home.at("link")).unwrap();
+    for (tool, from) in [("restore", "image"), ("salvage", "image"), ("backup", "data")] {
+        for new in ["image/x", "image/tables/x/y", "link/x"] {
+            let (status, said) = refused(&home.run(tool, &[from, new], &[]));
+            assert!(status == 1 && said.contains("is inside the backup"), "{tool} {new}: {said}");
+        }
+    }
+    done(&home.run("backup", &["data", "image"], &[]));
+    done(&home.run("restore", &["image", "image/../beside"], &[]));
+}
+
+#[test]
+fn a_backup_inside_its_database_harms_neither() {
+    let home = home_with_backup();
+    for _ in 0..2 {
+        done(&home.run("backup", &["data", "data/sub"], &[]));
+        assert!(home.serve("data", &[]).stop().success());
+    }
+    done(&home.run("check", &["data"], &[]));
+    done(&home.run("restore", &["data/sub", "new"], &[]));
+    assert_eq!(home.serve("new", &[]).client().text("GET a"), "1");
+}
