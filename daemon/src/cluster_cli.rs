@@ -12,7 +12,7 @@ use crate::cluster::orders::{self, Refusal};
 use crate::cluster::{join, transfer};
 use crate::exit;
 use crate::exit::Failure;
-use crate::locks_cli::{Connection, connect_as, with_address};
+use crate::locks_cli::{connect_as, with_address};
 use crate::resp::Value;
 
 /// How long an order is given again while the lead moves.
@@ -49,19 +49,20 @@ pub fn command() -> Command {
 }
 
 pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
-    let order = |name: &str, matches: &ArgMatches| {
+    let order = |name: &str, matches: &ArgMatches, done: &str| {
         let node = matches.get_one::<String>("node").map_or("", String::as_str);
-        connect(matches)?.call(&["CLUSTER", name, node]).map(drop)
+        call(matches, &["CLUSTER", name, node])?;
+        exit::print(format_args!("node {node} {done}\n"))
     };
     match matches.subcommand() {
         Some(("start", matches)) => invite("START", matches),
         Some(("invite", matches)) => invite("INVITE", matches),
-        Some(("lead", matches)) => order("LEAD", matches),
+        Some(("lead", matches)) => order("LEAD", matches, "is taking over as leader"),
         Some((what @ ("drain" | "resume"), matches)) => {
             let done = insist(matches, &json!({ "do": what, "node": matches.get_one::<String>("node") }))?;
             exit::print(format_args!("{done}\n"))
         }
-        Some(("remove", matches)) => order("REMOVE", matches),
+        Some(("remove", matches)) => order("REMOVE", matches, "was removed from the cluster"),
         Some(("alone", matches)) => {
             let dir = matches.get_one::<PathBuf>("dir").cloned().unwrap_or_default();
             let last = crate::last_entry::LastEntry::of(&dir);
@@ -72,7 +73,7 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
             exit::print(format_args!("{} is an ordinary database: `corering serve` serves it\n", dir.display()))
         }
         _ => {
-            let status = connect(matches)?.call(&["CLUSTER", "STATUS"])?;
+            let status = call(matches, &["CLUSTER", "STATUS"])?;
             exit::print(format_args!("{}", table(&status)))?;
             let down = "CLUSTERDOWN this node reaches no leader; the table is its own view";
             if is_from_leader(&status) || leader(&status).is_some_and(|leader| !is_unreachable(&status, leader)) {
@@ -84,13 +85,20 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
     }
 }
 
-fn connect(matches: &ArgMatches) -> Result<Connection, Failure> {
-    connect_as(matches, Some(ADMIN_CLIENT))
+/// Sends one command to the server that the flags name.
+fn call(matches: &ArgMatches, words: &[&str]) -> Result<Value, Failure> {
+    connect_as(matches, Some(ADMIN_CLIENT))?.call(words).map_err(|mut failure| {
+        if failure.message.ends_with("cluster support disabled") {
+            failure.message +=
+                "; it is a standalone server, and `corering cluster start` makes it a cluster's first node";
+        }
+        failure
+    })
 }
 
 /// An invitation by the node that leads, through the node that the flags name.
 pub fn invitation(matches: &ArgMatches) -> Result<String, Failure> {
-    Ok(text(&connect(matches)?.call(&["CLUSTER", "INVITE"])?))
+    Ok(text(&call(matches, &["CLUSTER", "INVITE"])?))
 }
 
 /// Gives an order to the leader, and again while it says to wait. Only the first connection has to succeed.
@@ -107,7 +115,7 @@ fn insist(matches: &ArgMatches, order: &serde_json::Value) -> Result<String, Fai
 }
 
 fn invite(how: &str, matches: &ArgMatches) -> Result<(), Failure> {
-    let reply = connect(matches)?.call(&["CLUSTER", how])?;
+    let reply = call(matches, &["CLUSTER", how])?;
     let text = String::from_utf8_lossy(reply.as_bytes().unwrap_or_default()).into_owned();
     exit::print(format_args!(
         "On another machine, within an hour:\n\n  corering serve --bind ADDRESS --join {text}\n\n\

@@ -42,7 +42,7 @@ use super::transfer::{Progress, Transfer};
 use super::{members, monitor, shutdown};
 use crate::client::bell::Bell;
 use crate::client::control::{Control, Event};
-use crate::client::nodes::{Cluster, ClusterReport, TransferReport};
+use crate::client::nodes::{Cluster, ClusterReport, Does, TransferReport};
 use crate::exit::{self, Failure};
 
 /// How long a copy that follows may take to end.
@@ -340,12 +340,20 @@ impl Cluster for Node {
         };
         let transfers = self.transfers.lock().iter().filter_map(running).collect();
         let problems = monitor::problems(self, &status);
+        let quarantine = self.group.quarantine_cause().map(|cause| {
+            format!("this node does not vote, and gets a new snapshot once the others have a leader: {cause}")
+        });
         let unreachable = problems.keys().filter(|(_, kind)| *kind == monitor::Kind::Unreachable);
         unreachable.clone().for_each(|(node, _)| members::mark_silent(&mut status, *node));
+        let mut report = members::report(&status, transfers);
+        if quarantine.is_some() {
+            // The member list still counts it as a voter.
+            report.nodes.iter_mut().filter(|node| node.id == report.own_id).for_each(|own| own.does = Does::Follows);
+        }
         ClusterReport {
             unreachable: unreachable.map(|(node, _)| node.0).collect(),
-            warnings: problems.into_values().collect(),
-            ..members::report(&status, transfers)
+            warnings: problems.into_values().chain(quarantine).collect(),
+            ..report
         }
     }
 

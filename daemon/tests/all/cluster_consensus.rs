@@ -1,13 +1,14 @@
 //! Elections, leases and the Raft log of real nodes.
 
 use std::os::unix::fs::FileExt as _;
+use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use corering_daemon::resp::Value;
 
 use crate::common::cluster::{Cluster, NODES};
-use crate::common::{Client, Server, corering, until};
+use crate::common::{Client, Guarded, Server, corering, until};
 
 const KEYS: i64 = 20;
 const QUARANTINED: &str = "this node does not vote";
@@ -141,6 +142,52 @@ fn a_moved_node_is_refilled_and_a_moved_copy_can_stand_alone() {
     let alone = corering(&["cluster", "alone", dir.to_str().unwrap()]);
     assert!(alone.status.success(), "{}", String::from_utf8_lossy(&alone.stderr));
     assert_eq!(Server::start_in(&dir, &[]).client().integer("DBSIZE"), KEYS + 1);
+}
+
+#[test]
+fn a_copied_node_without_a_leader_shows_that_it_does_not_vote() {
+    let mut cluster = Cluster::new(&[]);
+    until("all nodes have the member list", || (0..NODES).all(|at| cluster.behind(at) == Some(0)));
+    (0..NODES).for_each(|at| kill(&mut cluster, at));
+    move_by_copying(&cluster.dir(0));
+    // A node ignores `join`, whatever it says.
+    cluster.start(0, &["--join", "stale"]);
+    let table = corering(&["cluster", "--port", &cluster.port(0).to_string()]).stdout;
+    let table = String::from_utf8_lossy(&table);
+    let does: Vec<&str> = table.lines().skip(1).take(NODES).filter_map(|row| row.split_whitespace().nth(3)).collect();
+    assert_eq!(does, ["follows", "votes", "votes"], "{table}");
+    assert!(table.contains(QUARANTINED) && table.contains("was copied"), "{table}");
+}
+
+#[test]
+fn systemd_hears_a_follower_while_it_joins_follows_and_is_refilled() {
+    let cluster = Cluster::new(&[]);
+    let (dir, (port, cluster_port)) = (cluster.dir(NODES), cluster.ports[NODES]);
+    let path = dir.with_extension("notify");
+    let socket = UnixDatagram::bind(&path).unwrap();
+    socket.set_nonblocking(true).unwrap();
+    let hear = |start: &str| {
+        let mut buffer = [0; 4096];
+        until(start, || socket.recv(&mut buffer).is_ok_and(|len| buffer[..len].starts_with(start.as_bytes())));
+    };
+    let mut serve = Command::new(env!("CARGO_BIN_EXE_corering"));
+    serve.args(["serve", "--role", "reader", "--join", &cluster.invitation("invite")]).arg("--dir").arg(&dir);
+    serve.args(["--port", &port.to_string(), "--cluster-port", &cluster_port.to_string()]);
+    serve.env("NOTIFY_SOCKET", &path).env("WATCHDOG_USEC", "400000").env_remove("WATCHDOG_PID");
+    serve.stderr(std::fs::File::create(dir.with_extension("log")).unwrap());
+    // The second start is of a copied directory, for which the node restarts itself to get a snapshot.
+    for _ in 0..2 {
+        let mut node = Guarded(serve.spawn().unwrap());
+        for message in ["EXTEND_TIMEOUT_USEC=900000000\nWATCHDOG=1\n", "READY=1\n", "WATCHDOG=1\n", "WATCHDOG=1\n"] {
+            hear(message);
+        }
+        let pid = node.0.id().to_string();
+        assert_eq!(std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap(), "corering\n");
+        assert!(Command::new("kill").arg(&pid).status().unwrap().success());
+        hear("STOPPING=1\n");
+        assert!(node.0.wait().unwrap().success());
+        move_by_copying(&dir);
+    }
 }
 
 #[test]

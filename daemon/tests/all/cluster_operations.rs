@@ -30,7 +30,7 @@ fn followers(cluster: &Cluster) -> (usize, usize, usize) {
 fn a_node_that_joins_after_a_leadership_transfer_follows() {
     let mut cluster = Cluster::new(&[]);
     await_write(&cluster, 0);
-    cluster.order("lead", 1);
+    assert_eq!(cluster.run(&["cluster", "lead", "1"]).unwrap(), "node 1 is taking over as leader\n");
     await_write(&cluster, 0);
     cluster.add_spare();
     await_write(&cluster, NODES);
@@ -65,12 +65,51 @@ fn a_removal_that_would_stop_writes_is_refused() {
 fn a_removed_node_says_so_and_exits() {
     let mut cluster = Cluster::new(&[]);
     let removed = 1 + cluster.leader() % 2;
-    cluster.order("remove", removed);
+    let said = cluster.run(&["cluster", "remove", &removed.to_string()]).unwrap();
+    assert_eq!(said, format!("node {removed} was removed from the cluster\n"));
     let mut node = cluster.nodes[removed].take().unwrap();
     assert_eq!(node.wait().code(), Some(1));
     assert!(node.log_text().contains("this node was removed from its cluster"), "{}", node.log_text());
     assert_eq!(cluster.try_start(removed, &[]).unwrap_err().0.code(), Some(1));
     await_write(&cluster, 0);
+    assert_lacks_new_secret(&cluster, removed);
+}
+
+/// The other nodes have the secret that the removal made, and the removed node has not.
+fn assert_lacks_new_secret(cluster: &Cluster, removed: usize) {
+    let identity = |at: usize| std::fs::read_to_string(cluster.dir(at).join("node")).unwrap();
+    let secret = |at: usize| {
+        let identity: serde_json::Value = serde_json::from_str(&identity(at)).unwrap();
+        identity["removals"][0]["secret"].as_str().map(str::to_owned)
+    };
+    let [one, other] = [1, 2].map(|step| (removed + step) % NODES);
+    until("the members share the new secret", || secret(one).is_some() && secret(one) == secret(other));
+    assert!(!identity(removed).contains(&secret(one).unwrap()));
+}
+
+#[test]
+fn a_node_that_was_removed_while_stopped_gets_no_new_secret() {
+    let mut cluster = Cluster::new(&[]);
+    let removed = 1 + cluster.leader() % 2;
+    cluster.stop(removed);
+    until("the node is removed", || cluster.run(&["cluster", "remove", &removed.to_string()]).is_ok());
+    let status = match cluster.try_start(removed, &[]) {
+        Ok(()) => cluster.nodes[removed].take().unwrap().wait(),
+        Err((status, _)) => status,
+    };
+    assert_eq!(status.code(), Some(1));
+    await_log(&cluster, removed, "this node was removed from its cluster");
+    assert_lacks_new_secret(&cluster, removed);
+}
+
+#[test]
+fn a_standalone_server_points_to_cluster_start() {
+    let server = Server::start(&[]);
+    for words in [&["cluster"][..], &["cluster", "invite"], &["cluster", "lead", "1"], &["cluster", "drain", "1"]] {
+        let output = corering(&[words, &["--port", &server.port.to_string()]].concat());
+        assert!(String::from_utf8_lossy(&output.stderr).contains("`corering cluster start`"), "{output:?}");
+        assert_eq!(output.status.code(), Some(1));
+    }
 }
 
 #[test]
