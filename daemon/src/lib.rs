@@ -10,6 +10,7 @@
 pub mod cli;
 pub mod command;
 pub mod connection;
+mod directories;
 pub mod logging;
 pub mod moment;
 pub mod process;

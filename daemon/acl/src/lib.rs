@@ -16,6 +16,7 @@ mod log;
 mod password;
 mod password_hash;
 mod patterns;
+pub mod redact;
 mod selector;
 mod user;
 mod users;

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use aws_lc_rs::hmac;
+use corering_acl::redact::redacted_path;
 use corering_engine::runtime::net::connect;
 use corering_exec::exit::Failure;
 use serde_json::{Value, json};
@@ -32,7 +33,7 @@ type Ends<'a> = [&'a Fingerprint; 2];
 impl SharedSecret {
     /// Blanks and line ends around it, and a mark of UTF-8 before it, are no part of it.
     pub fn read(path: &Path) -> Result<SharedSecret, Failure> {
-        let refused = |why: String| Failure::usage(format!("cluster-secret-file: {}: {why}", path.display()));
+        let refused = |why: String| Failure::usage(format!("cluster-secret-file: {}: {why}", redacted_path(path)));
         let bytes = std::fs::read(path).map_err(|error| refused(error.to_string()))?;
         let secret = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes).trim_ascii();
         if secret.len() < LEN_MIN {

@@ -8,6 +8,8 @@ use corering_exec::exit;
 use corering_exec::exit::Failure;
 use serde_json::{Value, json};
 
+use crate::directories;
+
 pub fn command() -> Command {
     let dir = |name: &'static str, value: &'static str, help: &'static str| {
         Arg::new(name).value_name(value).required(true).value_parser(value_parser!(PathBuf)).help(help)
@@ -24,6 +26,8 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
     // clap has seen to it that both are there.
     let path = |name: &str| matches.get_one::<PathBuf>(name).cloned().unwrap_or_default();
     let (dir, new) = (path("dir"), path("new"));
+    directories::require("the directory", &dir)?;
+    directories::refuse_inside_backup(&new)?;
     let report = salvage(&dir, &new, &mut |_| {})?;
     if matches.get_flag("json") {
         exit::print(format_args!("{}\n", as_json(&report)))?;

@@ -1,4 +1,4 @@
-//! Explains why a configuration file is not TOML.
+//! Explains why a configuration file is not TOML, and names files with secrets in messages.
 //!
 //! Guards: the message gives line and column. It repeats a value only if its setting is known and not secret, so that no password
 //! reaches a log.
@@ -7,7 +7,7 @@ use super::{Change, find, redis};
 
 /// Settings whose values are never shown.
 pub(super) fn is_secret(name: &str) -> bool {
-    matches!(name, "requirepass" | "user" | "join")
+    matches!(name, "requirepass" | "user" | "join" | "cluster-secret-file" | "tls-key-file")
 }
 
 /// The message for a syntax error at byte `offset` of `text`.
