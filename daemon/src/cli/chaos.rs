@@ -12,7 +12,7 @@ use corering_exec::exit::Failure;
 use serde_json::{Value, json};
 
 use crate::cli::cluster::invitation;
-use crate::cli::locks::with_address;
+use crate::cli::connect::with_address;
 
 /// Between two attempts while the cluster is not whole.
 const PAUSE: Duration = Duration::from_millis(200);

@@ -13,7 +13,7 @@ use corering_exec::exit::Failure;
 use corering_resp::Value;
 use serde_json::json;
 
-use crate::cli::locks::{connect_as, with_address};
+use crate::cli::connect::{connect_as, with_address};
 
 /// How long an order is given again while the lead moves.
 const TRIES: Duration = Duration::from_secs(20);

@@ -8,7 +8,7 @@ use clap::{Arg, ArgMatches, Command, value_parser};
 use corering_exec::exit;
 use corering_exec::exit::Failure;
 
-use crate::cli::locks::{Connection, connect, with_address};
+use crate::cli::connect::{Connection, connect, with_address};
 
 /// Adds its flags to those of `stat`.
 pub fn with_flags(command: Command) -> Command {

@@ -4,6 +4,7 @@ pub mod backup;
 pub mod bench;
 pub mod chaos;
 pub mod cluster;
+mod connect;
 mod last_entry;
 mod live;
 pub mod locks;

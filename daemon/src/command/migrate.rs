@@ -6,8 +6,7 @@
 //! Does not: hold up anybody. The exchange has a thread of its own.
 
 use std::collections::HashSet;
-use std::io::{self, Read, Write};
-use std::net::{TcpStream, ToSocketAddrs};
+use std::io;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
@@ -17,7 +16,8 @@ use corering_exec::errors::{CommandError, Outcome};
 use corering_exec::found::Found;
 use corering_exec::watched::Watched;
 use corering_rdb as rdb;
-use corering_resp::{ReplyReader, Request, Value};
+use corering_remote::{Connection, Error, Socket};
+use corering_resp::{Request, Value};
 use corering_types::args::integer;
 use corering_types::key::portable;
 use futures_channel::oneshot;
@@ -254,64 +254,33 @@ fn failed(doing: &'static str) -> impl Fn(io::Error) -> CommandError {
 /// What the other server said of each key.
 type Answers = Vec<Result<(), CommandError>>;
 
-struct Link {
-    stream: TcpStream,
-    replies: ReplyReader,
-    until: Instant,
-}
+/// The connection to the target, with Redis's error texts.
+struct Link(Connection);
 
 impl Link {
     fn open(to: &Target) -> Result<Link, CommandError> {
-        let until = Instant::now() + to.timeout;
-        let mut last = io::Error::new(io::ErrorKind::NotFound, "the host has no address");
-        for address in (to.host.as_str(), to.port).to_socket_addrs().map_err(failed("connecting"))? {
-            let left = until.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
-            match TcpStream::connect_timeout(&address, left) {
-                Ok(stream) => {
-                    stream.set_nodelay(true).map_err(failed("connecting"))?;
-                    stream.set_write_timeout(Some(to.timeout)).map_err(failed("connecting"))?;
-                    return Ok(Link { stream, replies: ReplyReader::new(), until });
-                }
-                Err(error) => last = error,
-            }
-        }
-        Err(failed("connecting")(last))
+        let deadline = Instant::now() + to.timeout;
+        let socket = Socket::connect_within(&to.host, to.port, to.timeout).map_err(failed("connecting"))?;
+        let mut connection = Connection::new(socket);
+        connection.set_deadline(deadline);
+        Ok(Link(connection))
     }
 
     fn send(&mut self, words: &[&[u8]]) -> Result<(), CommandError> {
-        let mut bytes = format!("*{}\r\n", words.len()).into_bytes();
-        for word in words {
-            bytes.extend_from_slice(format!("${}\r\n", word.len()).as_bytes());
-            bytes.extend_from_slice(word);
-            bytes.extend_from_slice(b"\r\n");
-        }
-        self.stream.write_all(&bytes).map_err(failed("writing"))
+        self.0.send(words).map_err(failed("writing"))
     }
 
-    /// An error is the other server's.
+    /// The inner error is an error reply of the target.
     fn answer(&mut self) -> Result<Result<Value, CommandError>, CommandError> {
-        let mut buffer = [0; 4096];
-        loop {
-            let value = self.replies.next_value();
-            match value.map_err(|error| {
-                CommandError::text(format!("IOERR the target instance answers nonsense: {}", error.0))
-            })? {
-                Some(Value::Error(text)) => {
-                    return Ok(Err(CommandError::bytes(
-                        [b"ERR Target instance replied with error: ", &text[..]].concat(),
-                    )));
-                }
-                Some(value) => return Ok(Ok(value)),
-                None => {}
+        match self.0.read_reply() {
+            Ok(Value::Error(text)) => {
+                Ok(Err(CommandError::bytes([b"ERR Target instance replied with error: ", &text[..]].concat())))
             }
-            let left = self.until.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                return Err(failed("reading")(io::ErrorKind::TimedOut.into()));
-            }
-            self.stream.set_read_timeout(Some(left)).map_err(failed("reading"))?;
-            match self.stream.read(&mut buffer).map_err(failed("reading"))? {
-                0 => return Err(failed("reading")(io::ErrorKind::UnexpectedEof.into())),
-                count => self.replies.feed(&buffer[..count]),
+            Ok(value) => Ok(Ok(value)),
+            Err(Error::Io(error)) => Err(failed("reading")(error)),
+            Err(Error::Closed) => Err(failed("reading")(io::ErrorKind::UnexpectedEof.into())),
+            Err(Error::Protocol(error)) => {
+                Err(CommandError::text(format!("IOERR the target instance sent an invalid reply: {}", error.0)))
             }
         }
     }
@@ -338,7 +307,7 @@ fn exchange(to: &Target, deleted: &[Vec<u8>], keys: &[Sent], replace: bool) -> R
     }
     for key in deleted {
         link.send(&[b"DEL", key])?;
-        link.until = Instant::now() + to.timeout;
+        link.0.set_deadline(Instant::now() + to.timeout);
         link.answer()??;
     }
     let mut answers = Vec::new();
@@ -350,7 +319,7 @@ fn exchange(to: &Target, deleted: &[Vec<u8>], keys: &[Sent], replace: bool) -> R
         }
         // One after the other: a server that answers while it is sent more than it takes would never be heard.
         let answer = link.send(&words).and_then(|()| {
-            link.until = Instant::now() + to.timeout;
+            link.0.set_deadline(Instant::now() + to.timeout);
             link.answer()
         });
         match answer {

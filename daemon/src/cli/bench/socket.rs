@@ -1,14 +1,12 @@
 //! A server behind a socket: ours, or any that speaks the protocol.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
-use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use corering_exec::exit;
 use corering_exec::exit::Failure;
-use corering_resp::{ReplyReader, Value};
+use corering_remote::{Connection, Socket};
+use corering_resp::Value;
 use hdrhistogram::Histogram;
 
 use super::keys;
@@ -16,6 +14,7 @@ use super::keys::{Keys, Values};
 use super::measure::{Measured, Run, Worked, histogram, record, run_threads};
 use super::open_loop::{Answered, Pace, Schedule};
 use super::plan::{Plan, Workload};
+use crate::cli::connect::connection_failed;
 
 /// A server that answers nothing for so long has failed.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -39,7 +38,7 @@ pub fn run(plan: &Plan, address: &str) -> Result<Vec<Measured>, Failure> {
 }
 
 fn fill(plan: &Plan, address: &str) -> Result<(), Failure> {
-    let mut connection = Connection::open(address)?;
+    let mut connection = connect(address)?;
     let mut values = Values::new(plan.value_len, plan.seed);
     let mut name = Vec::new();
     for first in (0..plan.keys).step_by(FILL_LEN as usize) {
@@ -51,117 +50,23 @@ fn fill(plan: &Plan, address: &str) -> Result<(), Failure> {
             connection.argument(&name);
             connection.argument(values.next());
         }
-        connection.flush()?;
-        connection.skip_reply()?;
+        connection.flush().map_err(connection_failed)?;
+        expect_success(&mut connection)?;
     }
     Ok(())
 }
 
-enum Socket {
-    Tcp(TcpStream),
-    Unix(UnixStream),
+fn connect(address: &str) -> Result<Connection, Failure> {
+    let socket = Socket::connect(address, None, PATIENCE);
+    socket.map(Connection::new).map_err(|error| Failure::usage(format!("cannot connect to {address}: {error}")))
 }
 
-impl Socket {
-    fn try_clone(&self) -> std::io::Result<Socket> {
-        Ok(match self {
-            Socket::Tcp(stream) => Socket::Tcp(stream.try_clone()?),
-            Socket::Unix(stream) => Socket::Unix(stream.try_clone()?),
-        })
+/// Discards the next reply. An error reply fails the benchmark.
+fn expect_success(connection: &mut Connection) -> Result<(), Failure> {
+    if connection.skip_reply().map_err(connection_failed)? {
+        return Err(Failure::new(exit::DISK, "the server answered with an error"));
     }
-
-    fn open(address: &str) -> std::io::Result<Socket> {
-        if address.contains('/') {
-            let stream = UnixStream::connect(address)?;
-            stream.set_read_timeout(Some(PATIENCE))?;
-            return Ok(Socket::Unix(stream));
-        }
-        let stream = TcpStream::connect(address)?;
-        stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
-        Ok(Socket::Tcp(stream))
-    }
-}
-
-/// One connection: requests are gathered, sent together, and their replies read one by one.
-struct Connection {
-    socket: Socket,
-    requests: Vec<u8>,
-    replies: ReplyReader,
-    buffer: Vec<u8>,
-}
-
-impl Connection {
-    fn open(address: &str) -> Result<Connection, Failure> {
-        let failed = |error| Failure::new(exit::USAGE, format!("cannot connect to {address}: {error}"));
-        Ok(Connection::over(Socket::open(address).map_err(failed)?))
-    }
-
-    fn over(socket: Socket) -> Connection {
-        Connection { socket, requests: Vec::new(), replies: ReplyReader::new(), buffer: vec![0; 64 << 10] }
-    }
-
-    fn begin(&mut self, arguments: usize) {
-        self.header(b'*', arguments);
-    }
-
-    fn argument(&mut self, bytes: &[u8]) {
-        self.header(b'$', bytes.len());
-        self.requests.extend_from_slice(bytes);
-        self.requests.extend_from_slice(b"\r\n");
-    }
-
-    fn header(&mut self, mark: u8, n: usize) {
-        self.requests.push(mark);
-        self.requests.extend_from_slice(itoa::Buffer::new().format(n).as_bytes());
-        self.requests.extend_from_slice(b"\r\n");
-    }
-
-    fn flush(&mut self) -> Result<(), Failure> {
-        let sent = match &mut self.socket {
-            Socket::Tcp(stream) => stream.write_all(&self.requests),
-            Socket::Unix(stream) => stream.write_all(&self.requests),
-        };
-        self.requests.clear();
-        sent.map_err(broken)
-    }
-
-    fn receive(&mut self) -> Result<(), Failure> {
-        let received = match &mut self.socket {
-            Socket::Tcp(stream) => stream.read(&mut self.buffer),
-            Socket::Unix(stream) => stream.read(&mut self.buffer),
-        };
-        match received.map_err(broken)? {
-            0 => Err(Failure::new(exit::DISK, "the server closed the connection")),
-            n => {
-                self.replies.feed(self.buffer.get(..n).unwrap_or_default());
-                Ok(())
-            }
-        }
-    }
-
-    fn skip_reply(&mut self) -> Result<(), Failure> {
-        loop {
-            match self.replies.next_is_error().map_err(|error| Failure::new(exit::DISK, error.to_string()))? {
-                Some(false) => return Ok(()),
-                Some(true) => return Err(Failure::new(exit::DISK, "the server answered with an error")),
-                None => self.receive()?,
-            }
-        }
-    }
-
-    fn reply(&mut self) -> Result<Value, Failure> {
-        loop {
-            match self.replies.next_value().map_err(|error| Failure::new(exit::DISK, error.to_string()))? {
-                Some(Value::Error(text)) => {
-                    let text = String::from_utf8_lossy(&text);
-                    return Err(Failure::new(exit::DISK, format!("the server answered: {text}")));
-                }
-                Some(value) => return Ok(value),
-                None => self.receive()?,
-            }
-        }
-    }
+    Ok(())
 }
 
 /// Take the replies in the order of their requests, each of which was due at a known time.
@@ -179,15 +84,11 @@ fn take_replies(
             std::thread::sleep(Duration::from_micros(50));
             continue;
         }
-        connection.skip_reply()?;
+        expect_success(&mut connection)?;
         answered.note(schedule.due(taken));
         taken += 1;
     }
     Ok(answered)
-}
-
-fn broken(error: std::io::Error) -> Failure {
-    Failure::new(exit::DISK, format!("the connection broke: {error}"))
 }
 
 struct Worker<'a> {
@@ -203,7 +104,7 @@ impl<'a> Worker<'a> {
     fn new(plan: &'a Plan, address: &str, thread: u32) -> Result<Worker<'a>, Failure> {
         Ok(Worker {
             plan,
-            connection: Connection::open(address)?,
+            connection: connect(address)?,
             keys: Keys::new(plan, thread),
             values: Values::new(plan.value_len, plan.seed ^ u64::from(thread)),
             cursor: b"0".to_vec(),
@@ -230,8 +131,7 @@ impl<'a> Worker<'a> {
 
     /// Send requests when they are due, all that are due together; another thread takes the replies.
     fn work_paced(mut self, workload: Workload, run: &Run, mut pace: Pace) -> Result<Worked, Failure> {
-        let socket = self.connection.socket.try_clone().map_err(broken)?;
-        let replies = Connection::over(socket);
+        let replies = self.connection.try_clone().map_err(connection_failed)?;
         let (sent, schedule) = (AtomicU64::new(0), pace.schedule());
         // All that will be sent; not known before the end.
         let all = AtomicU64::new(u64::MAX);
@@ -248,7 +148,7 @@ impl<'a> Worker<'a> {
                         together += 1;
                     }
                     sent.fetch_add(together, Ordering::Release);
-                    self.connection.flush()?;
+                    self.connection.flush().map_err(connection_failed)?;
                     run.count(together);
                 }
                 Ok(())
@@ -267,12 +167,12 @@ impl<'a> Worker<'a> {
             self.request(workload);
         }
         let began = Instant::now();
-        self.connection.flush()?;
+        self.connection.flush().map_err(connection_failed)?;
         for _ in 0..together {
             if workload == Workload::Scan {
                 self.take_cursor()?;
             } else {
-                self.connection.skip_reply()?;
+                expect_success(&mut self.connection)?;
             }
             record(&mut self.latencies, began);
         }
@@ -317,7 +217,10 @@ impl<'a> Worker<'a> {
     }
 
     fn take_cursor(&mut self) -> Result<(), Failure> {
-        let reply = self.connection.reply()?;
+        let reply = self.connection.read_reply().map_err(connection_failed)?;
+        if let Value::Error(text) = &reply {
+            return Err(Failure::new(exit::DISK, format!("the server answered: {}", String::from_utf8_lossy(text))));
+        }
         let cursor = reply.as_array().and_then(|items| items.first()?.as_bytes());
         self.cursor = cursor.ok_or_else(|| Failure::new(exit::DISK, "SCAN was answered without a cursor"))?.to_vec();
         Ok(())

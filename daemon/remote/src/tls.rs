@@ -1,12 +1,12 @@
-//! TLS for the commands that connect to a running server.
+//! TLS for connections to a server.
 //!
 //! Guards: the server's certificate is verified. It is accepted if it is itself in the file of `--cacert`, as a
 //! self-signed one is, or if an authority in that file has issued it for the host.
 
 use std::net::TcpStream;
+use std::path::Path;
 use std::sync::Arc;
 
-use clap::ArgMatches;
 use corering_acl::redact::redacted_path;
 use corering_tls::{certificates, certified_key};
 use rustls::client::WebPkiServerVerifier;
@@ -22,26 +22,36 @@ use rustls::{
 const SYSTEM_BUNDLES: [&str; 3] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/ca-bundle.pem"];
 
+/// Errors name these files by their flags: `--cacert`, `--cert` and `--key`.
+pub struct TlsOptions<'a> {
+    /// The server's certificate or its authority. Without it, the system's authorities are trusted.
+    pub cacert: Option<&'a Path>,
+    /// The client's certificate and private key.
+    pub identity: Option<(&'a Path, &'a Path)>,
+    /// The protocol to offer by ALPN.
+    pub alpn: Option<&'a str>,
+}
+
 #[derive(Debug)]
 struct Verifier {
-    /// The usual verifier refuses a certificate that is its own authority, as `openssl req -x509` makes them.
+    /// The standard verifier refuses a certificate that is its own authority, as `openssl req -x509` makes them.
     pinned: Vec<CertificateDer<'static>>,
-    usual: Arc<WebPkiServerVerifier>,
+    standard: Arc<WebPkiServerVerifier>,
 }
 
 impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if self.pinned.iter().any(|pinned| pinned == shown) {
+        if self.pinned.iter().any(|pinned| pinned == presented) {
             return Ok(ServerCertVerified::assertion());
         }
-        self.usual.verify_server_cert(shown, intermediates, name, ocsp, now)
+        self.standard.verify_server_cert(presented, intermediates, name, ocsp, now)
     }
 
     fn verify_tls12_signature(
@@ -50,7 +60,7 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.usual.verify_tls12_signature(message, certificate, signature)
+        self.standard.verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -59,31 +69,30 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.usual.verify_tls13_signature(message, certificate, signature)
+        self.standard.verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.usual.supported_verify_schemes()
+        self.standard.supported_verify_schemes()
     }
 }
 
-fn config(matches: &ArgMatches) -> Result<ClientConfig, String> {
-    let path = |name: &str| matches.get_one::<String>(name).map(std::path::Path::new);
-    let system = SYSTEM_BUNDLES.into_iter().map(std::path::Path::new).find(|path| path.exists());
-    let bundle = path("cacert").or(system).ok_or("this system has no certificate authorities: give --cacert")?;
+fn config(options: &TlsOptions<'_>) -> Result<ClientConfig, String> {
+    let system = SYSTEM_BUNDLES.into_iter().map(Path::new).find(|path| path.exists());
+    let bundle = options.cacert.or(system).ok_or("this system has no certificate authorities: give --cacert")?;
     let trusted = certificates("--cacert", bundle)?;
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(trusted.iter().cloned());
-    let usual = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider)).build();
-    let usual = usual.map_err(|error| format!("--cacert {}: {error}", bundle.display()))?;
-    let pinned = if path("cacert").is_some() { trusted } else { Vec::new() };
+    let standard = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider)).build();
+    let standard = standard.map_err(|error| format!("--cacert {}: {error}", bundle.display()))?;
+    let pinned = if options.cacert.is_some() { trusted } else { Vec::new() };
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Verifier { pinned, usual }));
-    let (Some(cert), Some(key)) = (path("cert"), path("key")) else { return Ok(builder.with_no_client_auth()) };
+        .with_custom_certificate_verifier(Arc::new(Verifier { pinned, standard }));
+    let Some((cert, key)) = options.identity else { return Ok(builder.with_no_client_auth()) };
     let private =
         PrivateKeyDer::from_pem_file(key).map_err(|error| format!("--key {}: {error}", redacted_path(key)))?;
     let own = certified_key(certificates("--cert", cert)?, private, &provider);
@@ -91,15 +100,14 @@ fn config(matches: &ArgMatches) -> Result<ClientConfig, String> {
     Ok(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))))
 }
 
-/// Completes the handshake with the server at `address`. `protocol` is offered by ALPN.
-pub fn handshake(
-    matches: &ArgMatches,
+/// Completes the handshake with the server at `address`.
+pub(crate) fn handshake(
+    options: &TlsOptions<'_>,
     address: &str,
-    protocol: Option<&str>,
     mut stream: TcpStream,
 ) -> Result<StreamOwned<ClientConnection, TcpStream>, String> {
-    let mut config = config(matches)?;
-    config.alpn_protocols.extend(protocol.map(|protocol| protocol.as_bytes().to_vec()));
+    let mut config = config(options)?;
+    config.alpn_protocols.extend(options.alpn.map(|protocol| protocol.as_bytes().to_vec()));
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
     let name = ServerName::try_from(host.to_owned()).map_err(|error| format!("{host}: {error}"))?;
     let mut connection = ClientConnection::new(Arc::new(config), name).map_err(|error| error.to_string())?;
