@@ -14,19 +14,13 @@ shift 2
 [ "${CI:-}" != true ] || export CARGO_INCREMENTAL=0
 [ -z "${CORERING_JOBS:-}" ] || export CARGO_BUILD_JOBS=$CORERING_JOBS
 
-# The engine has its canaries, the planted bugs that tests must find.
-selection=()
-for package in $packages; do
-    case $package in
-        all) selection+=(--workspace --features corering-sim/canaries) ;;
-        corering-sim) selection+=(-p "$package" --features corering-sim/canaries) ;;
-        corering-proof | corering-python | corering-features) selection+=(-p "$package") ;;
-        corering | corering-engine | corering-ffi | corering-benches | corering-peers | corering-fuzz | corering-exec | corering-types | corering-cluster)
-            selection+=(-p "$package" --features corering-engine/canaries) ;;
-        *) selection+=(-p "$package" --features corering-base/canaries) ;;
-    esac
-done
-[ "$packages" = all ] || selection+=(-p corering-features)
+# Every selection gets the engine as programs link it, plus the canaries: planted bugs that tests must find.
+selection=(--no-default-features --features corering-features/canaries)
+if [ "$packages" = all ]; then
+    selection+=(--workspace)
+else
+    for package in $packages corering-features; do selection+=(-p "$package"); done
+fi
 
 [ "$verb" = test ] || exec cargo "$verb" "${selection[@]}" "$@"
 

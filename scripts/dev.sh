@@ -30,7 +30,7 @@ t() {
     local package=corering-${1:-} arguments=()
     [ "${1:-}" != daemon ] || package=corering
     if ! cargo pkgid --quiet "$package" > /dev/null 2>&1; then
-        echo "usage: make t P=engine|daemon|resp|ffi|sim|proof|models|fuzz [F=filter] [T=lib|all|sim|real]" >&2
+        echo "usage: make t P=wal|lsm|raft|engine|types|daemon|… (a crate of ARCHITECTURE.md) [F=filter] [T=lib|all|sim|real]" >&2
         exit 2
     fi
     case ${3:-} in
@@ -43,9 +43,10 @@ t() {
 }
 
 quick() {
-    local skips
+    local skips packages
     mapfile -t skips < <(sed -n 's/^[a-z].*/--skip\n&/p' scripts/slow-tests.txt)
-    bash scripts/cargo.sh test "corering-engine corering-resp corering corering-ffi" --tests -- "${skips[@]}"
+    packages=$(for manifest in {engine,daemon}/{,*/}Cargo.toml ffi/Cargo.toml; do package_of "$manifest"; done | xargs)
+    bash scripts/cargo.sh test "$packages" --tests -- "${skips[@]}"
 }
 
 case ${1:-} in

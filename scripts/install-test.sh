@@ -96,6 +96,12 @@ mkdir "$work/cmake"
 cat > "$work/cmake/CMakeLists.txt" << CMAKE
 cmake_minimum_required(VERSION 3.18)
 project(uses_corering C CXX)
+find_package(corering 0.99 QUIET)
+if(corering_FOUND)
+  message(FATAL_ERROR "a request for a later version was accepted")
+endif()
+# As projects written for the first release ask for it.
+find_package(corering 0.1 REQUIRED)
 find_package(corering $series REQUIRED)
 foreach(language c cpp)
   foreach(kind corering corering_static)

@@ -29,7 +29,7 @@ pub extern "C" fn corering_abi_version() -> u32 {
     CORERING_ABI_VERSION
 }
 
-/// The version of the library, such as "0.1.0".
+/// The version of the library, such as "0.2.0".
 ///
 /// Owns: the library; the text is static.
 /// Writes: nothing.

@@ -21,7 +21,6 @@ mod lock_history;
 mod locks;
 mod lost_segment;
 mod order;
-#[cfg(feature = "canaries")]
 mod planted;
 #[path = "../support/register.rs"]
 mod register;

@@ -1,6 +1,5 @@
 //! What `make test` runs of the scenarios.
 
-#[cfg(feature = "canaries")]
 mod canaries;
 mod crashes;
 mod fence;
