@@ -1,4 +1,5 @@
-//! An executor for work beside which nothing else runs: each transfer is done when it is asked for, in the calling thread.
+//! A synchronous executor for a single task: each I/O operation runs immediately on the calling
+//! thread.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -6,7 +7,7 @@ use std::time::Duration;
 
 use super::{Blocking, DurableWay, Executor, File, IoDone, IoOp, LocalFuture, TaskClass};
 
-/// See the module.
+/// An executor that runs everything inline and cannot spawn tasks.
 pub struct AtOnce;
 
 impl AtOnce {
@@ -39,7 +40,7 @@ fn ready<T: 'static>(value: T) -> LocalFuture<'static, T> {
 
 impl Executor for AtOnce {
     fn spawn(&self, _class: TaskClass, _task: LocalFuture<'static, ()>) {
-        panic!("there are no tasks beside this one");
+        panic!("the inline executor cannot spawn tasks");
     }
 
     fn sleep(&self, _time: Duration) -> LocalFuture<'static, ()> {

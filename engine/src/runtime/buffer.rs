@@ -1,7 +1,9 @@
-//! Memory that the kernel reads and writes: aligned for direct I/O, and owned by an operation until it completes.
+//! I/O buffers: aligned for direct I/O, and owned by an operation until it completes.
 //!
-//! Guards: an [`IoBuf`] handed to an I/O cannot be freed or changed under it, because it was moved into it.
-//! Unsafe lives here alone: one allocation, and slots cut out of a region that each exist once.
+//! Guards: an [`IoBuf`] is moved into its operation, so it cannot be freed or modified while the
+//! kernel uses it.
+//! The unsafe code is confined to this file: one allocation, and region slots that each have a
+//! single handle.
 
 #![allow(unsafe_code)]
 
@@ -12,13 +14,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::BLOCK;
 
-/// Heap memory aligned to [`BLOCK`], zeroed at birth.
+/// Zero-initialised heap memory aligned to [`BLOCK`].
 pub struct AlignedBuf {
     ptr: NonNull<u8>,
     len: usize,
 }
 
-// SAFETY: the buffer owns its allocation alone; nothing about it is bound to a thread.
+// SAFETY: the buffer exclusively owns its allocation, which is not tied to a thread.
 unsafe impl Send for AlignedBuf {}
 // SAFETY: `&AlignedBuf` gives only `&[u8]`.
 unsafe impl Sync for AlignedBuf {}
@@ -37,7 +39,7 @@ impl AlignedBuf {
 
 impl Drop for AlignedBuf {
     fn drop(&mut self) {
-        let layout = Layout::from_size_align(self.len, BLOCK).expect("the layout it was made with");
+        let layout = Layout::from_size_align(self.len, BLOCK).expect("the layout was valid at allocation");
         // SAFETY: allocated in `zeroed` with this layout, freed once, here.
         unsafe { dealloc(self.ptr.as_ptr(), layout) };
     }
@@ -58,11 +60,11 @@ impl std::ops::DerefMut for AlignedBuf {
     }
 }
 
-/// Memory that outlives the process, cut into slots of equal length. Made by `Fs::shared_region`.
+/// Memory that outlives the process, divided into equal slots. Created by `Fs::shared_region`.
 pub struct SharedRegion {
     base: NonNull<u8>,
     len: usize,
-    /// One bit for each slot handed out, while slots of 1/64 of the region or more are in use.
+    /// Nonzero once the slots have been handed out.
     taken: AtomicU64,
     outlives_process: bool,
     /// Keeps the memory mapped (or allocated) as long as the region or one of its slots lives.
@@ -76,28 +78,29 @@ unsafe impl Sync for SharedRegion {}
 
 impl SharedRegion {
     /// # Safety
-    /// `base` is aligned to [`BLOCK`], valid for reads and writes of `len` bytes for as long as `keep` lives, and
-    /// nobody else writes there while slots are out.
+    /// `base` is aligned to [`BLOCK`] and valid for reads and writes of `len` bytes while `keep`
+    /// lives. Nothing else writes to it while slots are in use.
     pub unsafe fn from_raw(base: NonNull<u8>, len: usize, keep: Box<dyn std::any::Any + Send + Sync>) -> SharedRegion {
         assert_eq!(base.as_ptr() as usize % BLOCK, 0, "a region is aligned");
         SharedRegion { base, len, taken: AtomicU64::new(0), outlives_process: true, _keep: keep }
     }
 
-    /// Memory of this process alone.
+    /// Allocates a region in process-private memory.
     pub fn in_memory(len: usize) -> Arc<SharedRegion> {
         let buf = AlignedBuf::zeroed(len);
         let (base, len) = (buf.ptr, buf.len);
-        // SAFETY: the buffer is aligned and has so many bytes; it is kept as long as the region, and nobody else has it.
+        // SAFETY: the buffer is aligned and `len` bytes long. The region owns it exclusively and
+        // keeps it alive.
         let region = unsafe { SharedRegion::from_raw(base, len, Box::new(buf)) };
         Arc::new(region.of_this_process())
     }
 
-    /// The same memory, of which nothing is left when the process ends.
+    /// Marks the region as lost when the process exits.
     pub fn of_this_process(self) -> SharedRegion {
         SharedRegion { outlives_process: false, ..self }
     }
 
-    /// Whether what is stored here is found by the next opening if the process is killed. Else only what was written to a file is.
+    /// Whether stored data survives a process kill. If not, only data written to a file does.
     pub fn outlives_process(&self) -> bool {
         self.outlives_process
     }
@@ -110,7 +113,8 @@ impl SharedRegion {
         self.len == 0
     }
 
-    /// Cut the region into `count` slots and hand them all out. Panics if they are out already.
+    /// Divides the region into `count` slots and returns them all. Panics if they were already
+    /// taken.
     pub fn take_slots(self: &Arc<Self>, count: usize) -> Vec<SlotBuf> {
         let slot_len = self.len / count / BLOCK * BLOCK;
         assert!(count > 0 && slot_len > 0, "a region of {} bytes cannot hold {count} slots", self.len);
@@ -165,7 +169,8 @@ pub enum Backing {
     Slot(SlotBuf),
 }
 
-/// A buffer that travels with an I/O: `len` bytes of its backing, from `from` on, take part.
+/// A buffer owned by an I/O operation, which transfers `len` bytes of the backing starting at
+/// `from`.
 pub struct IoBuf {
     backing: Backing,
     from: usize,
@@ -187,7 +192,7 @@ impl IoBuf {
         self.backing
     }
 
-    /// The heap buffer back. Panics for a slot.
+    /// Returns the heap buffer. Panics for a slot.
     pub fn into_heap(self) -> AlignedBuf {
         match self.backing {
             Backing::Heap(buf) => buf,

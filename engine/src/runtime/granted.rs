@@ -1,18 +1,19 @@
-//! What of the machine this process may use: processors and memory, as its control groups say.
+//! CPU and memory limits of this process, according to its cgroups.
 //!
-//! Guards: every group above the process's own counts, the smallest limit wins; what cannot be read is no limit.
+//! Guards: every ancestor cgroup counts, and the smallest limit wins. An unreadable limit counts as
+//! unlimited.
 
 use std::fs;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::thread;
 
-/// Processors to count on: those that the process may run on, or fewer where a quota gives it less time than they have.
+/// The number of usable processors: those in the affinity mask, or fewer under a CPU quota.
 pub fn processors() -> usize {
     thread::available_parallelism().map_or(1, NonZero::get)
 }
 
-/// Bytes of memory beyond which the kernel ends the process, or begins to hold it up.
+/// The memory limit in bytes, beyond which the kernel kills or throttles the process.
 pub fn memory() -> u64 {
     let read = |path: &Path| fs::read_to_string(path).ok();
     let of_groups = memory_of_groups(&read);
@@ -28,18 +29,18 @@ fn memory_of_machine(read: &dyn Fn(&Path) -> Option<String>) -> u64 {
     total().unwrap_or(u64::MAX)
 }
 
-/// Where a hierarchy of control groups is mounted, and which files of it bound memory.
+/// The mount point of a cgroup hierarchy and its memory limit files.
 struct Hierarchy<'a> {
-    /// The group that is seen at the mount's place: in a container, the container's.
+    /// The cgroup visible at the mount point. In a container, this is the container's cgroup.
     root: &'a Path,
     place: &'a Path,
     files: &'static [&'static str],
-    /// The controllers of version 1, of which `memory` is one.
+    /// Whether this is a cgroup v1 hierarchy with the `memory` controller.
     is_old: bool,
 }
 
 impl<'a> Hierarchy<'a> {
-    /// From a line of `/proc/self/mountinfo`.
+    /// Parses a line of `/proc/self/mountinfo`.
     fn of(line: &'a str) -> Option<Hierarchy<'a>> {
         let (mount, system) = line.split_once(" - ")?;
         let mut mount = mount.split(' ').skip(3);
@@ -58,7 +59,7 @@ impl<'a> Hierarchy<'a> {
     fn group(&self, line: &str) -> Option<PathBuf> {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
         let is_ours = if self.is_old { controllers.split(',').any(|c| c == "memory") } else { controllers.is_empty() };
-        // A group outside of what is mounted here is seen as its root.
+        // A cgroup outside the mounted subtree is treated as its root.
         is_ours.then(|| self.place.join(Path::new(path).strip_prefix(self.root).unwrap_or(Path::new(""))))
     }
 }
@@ -70,7 +71,7 @@ fn memory_of_groups(read: &dyn Fn(&Path) -> Option<String>) -> u64 {
     for hierarchy in mounts.lines().filter_map(Hierarchy::of) {
         let Some(group) = groups.lines().find_map(|line| hierarchy.group(line)) else { continue };
         for above in group.ancestors().take_while(|dir| dir.starts_with(hierarchy.place)) {
-            // "max" is no number.
+            // "max" does not parse as a number and is skipped.
             let limits = hierarchy.files.iter().filter_map(|file| read(&above.join(file))?.trim().parse().ok());
             least = limits.fold(least, u64::min);
         }

@@ -1,18 +1,21 @@
-//! The door to the outside world, and the only room that reads a clock, randomness or a file, or names glommio or io_uring.
+//! The runtime abstraction: the only module that accesses clocks, randomness or files, or names
+//! glommio or io_uring.
 //!
-//! All logic above speaks to these traits, so that the same code runs on the machine (`host`) and in the seeded
-//! simulation (`sim`):
+//! All higher layers use these traits, so the same code runs on a real machine (`host`) and in the
+//! deterministic simulator (`corering_simulator`):
 //!
-//! - [`Host`]: what an engine needs of a machine: clock, chance, processors, a [`Fs`] rooted at the database's
-//!   directory, and a pinned thread for each shard.
-//! - [`Executor`]: what the tasks of one shard need: spawn, sleep, yield, and file I/O that does not block their core.
-//! - [`File`], [`Fs`]: blocking operations for what is rare (names, lengths, root records), of which a serving shard makes
-//!   those that may take long [off its core](off_core), and for a calling thread that makes its own write durable; the large and frequent
-//!   transfers go through [`Executor::io`].
+//! - [`Host`]: what an engine needs from a machine: clock, randomness, processors, a [`Fs`] rooted
+//!   at the database directory, and a pinned thread per shard.
+//! - [`Executor`]: what a shard's tasks need: spawn, sleep, yield, and file I/O that does not block
+//!   their core.
+//! - [`File`], [`Fs`]: blocking calls for rare operations (directory entries, file lengths,
+//!   superblocks), and for a calling thread that makes its own write durable. A serving shard runs
+//!   potentially slow calls [off its core](off_core). Large and frequent transfers go through
+//!   [`Executor::io`].
 //!
-//! Rules that both implementations keep: a name is durable only after [`Fs::sync_dir`]; bytes only after a sync that
-//! began after their write had returned; a buffer given to an I/O is owned by it until it completes, even if the
-//! future is dropped.
+//! Both implementations follow the same rules. A directory entry is durable only after
+//! [`Fs::sync_dir`]. Data is durable only after a sync that started after the write had returned.
+//! An I/O operation owns its buffer until it completes, even if the future is dropped.
 
 mod at_once;
 pub mod buffer;
@@ -52,56 +55,61 @@ use crate::canary::{Canary, planted};
 use crate::ids::ShardId;
 use crate::now::Now;
 
-/// The unit of direct I/O: offsets, lengths and addresses of every transfer are multiples of it.
+/// The unit of direct I/O: the offset, length and address of every transfer are multiples of it.
 pub const BLOCK: usize = 4096;
 
-/// Whoever writes much that nobody waits for has so many bytes of it made durable at a time. A sync of more, which a disk with a cache of
-/// its own would have to write first, holds up everybody's writes for as long: 64 MiB took a tenth of a second.
+/// Bulk background writers sync after this many bytes. On a disk with its own cache, a larger sync
+/// stalls all other writes until the data is written: 64 MiB took 0.1 s.
 pub const UNSYNCED_MAX: u64 = 4 << 20;
 
 pub type LocalFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 
-/// Time. Leases and intervals use `monotonic_ns`; only expiries, which users give as dates, use `wall_ms`.
+/// Time source. Leases and intervals use `monotonic_ns`. Only expiry times, which users give as
+/// dates, use `wall_ms`.
 pub trait Clock: Send + Sync {
     fn monotonic_ns(&self) -> u64;
     fn monotonic_ms(&self) -> u64 {
         self.monotonic_ns() / 1_000_000
     }
-    /// As `monotonic_ns`, but it goes on while the machine sleeps: for what other machines rely on meanwhile.
+    /// Like `monotonic_ns`, but keeps running while the machine is suspended. Use it for time
+    /// limits that other nodes rely on.
     fn boot_ns(&self) -> u64;
     /// Milliseconds since 1970. May jump in both directions.
     fn wall_ms(&self) -> u64;
-    /// What expiries are judged by.
+    /// The time against which expiry is checked.
     fn now(&self) -> Now {
         Now::at_ms(self.wall_ms())
     }
-    /// Hold the calling thread up for so long. Not on a shard's own thread, and not within the simulation.
+    /// Blocks the calling thread for `time`. Must not be called on a shard thread or in the
+    /// simulator.
     fn pause(&self, time: Duration);
 }
 
-/// How urgent a task is; a shard's core is shared out among the classes.
+/// Scheduling class of a task. The classes share the shard's core.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TaskClass {
-    /// Requests and the log: what somebody waits for.
+    /// Requests and the write-ahead log: work that a client waits for.
     Foreground,
-    /// Checkpoints, merges, zeroing of segments: a small share, more only when the core is idle.
+    /// Memtable flushes, compactions and segment zeroing. Gets a small share, and more only when
+    /// the core is idle.
     Background,
 }
 
 /// One transfer between memory and a file.
 #[derive(Debug)]
 pub enum IoOp {
-    /// Fill `buf` from `offset`; short only at the end of the file.
+    /// Fills `buf` from `offset`. The read is short only at end of file.
     Read { offset: u64, buf: IoBuf },
-    /// Write all of `buf` at `offset`.
+    /// Writes all of `buf` at `offset`.
     Write { offset: u64, buf: IoBuf },
-    /// Write all of `buf` at `offset`; when it returns, those bytes are durable. Says nothing of earlier writes.
+    /// Writes all of `buf` at `offset` and makes those bytes durable. Does not cover earlier
+    /// writes.
     WriteDurable { offset: u64, buf: IoBuf },
-    /// Make durable every write to this file that had returned before.
+    /// Makes all previously completed writes to this file durable.
     SyncData,
 }
 
-/// The outcome of an [`IoOp`]: bytes transferred, and the buffer back (none for a sync).
+/// The completion of an [`IoOp`]: the byte count and the returned buffer (`None` for a sync).
 #[derive(Debug)]
 pub struct IoDone {
     pub result: io::Result<usize>,
@@ -109,11 +117,11 @@ pub struct IoDone {
 }
 
 impl IoDone {
-    /// The outcome of a write of which every byte counts: its buffer back. A count that is short is a failure like any other, also
-    /// where the runtime promises that there is none.
+    /// Returns the buffer of a completed write. A short write is an error, even where the runtime
+    /// guarantees that none occurs.
     pub fn written(self) -> io::Result<IoBuf> {
         let done = self.result?;
-        let buf = self.buf.expect("a write gives its buffer back");
+        let buf = self.buf.expect("a write returns its buffer");
         if done == buf.len() || planted(Canary::IgnoreShortWrite) { Ok(buf) } else { Err(wrote_only(done, buf.len())) }
     }
 }
@@ -122,89 +130,97 @@ fn wrote_only(done: usize, len: usize) -> io::Error {
     io::Error::new(io::ErrorKind::WriteZero, format!("wrote {done} of {len} bytes"))
 }
 
-/// A read that ended before the file did.
+/// The error for a read that returned fewer bytes than the file has.
 pub(crate) fn read_only(done: usize, len: usize) -> io::Error {
     io::Error::new(io::ErrorKind::UnexpectedEof, format!("read {done} of {len} bytes"))
 }
 
-/// What a file has where nothing was written to it.
+/// How the unwritten part of a file was allocated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Space {
-    /// Reserved blocks that read as zeros. The first write there costs the file system more.
+    /// Reserved blocks that read as zeros. The first write to them costs the file system extra
+    /// work.
     Reserved,
-    /// Zeros that were written, because the file system cannot reserve.
+    /// Explicitly written zeros, because the file system cannot reserve blocks.
     Written,
 }
 
 /// An open file. The blocking calls may be made from any thread.
 pub trait File: Send + Sync {
     fn path(&self) -> &Path;
-    /// Bytes from the start to the end of the file.
+    /// The file length in bytes.
     fn size(&self) -> io::Result<u64>;
-    /// Fill `buf` from `offset`, short only at the end of the file; returns the bytes read.
+    /// Fills `buf` from `offset` and returns the byte count. The read is short only at end of file.
     fn read_blocking(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize>;
-    /// Fill `buf` from `offset`; the caller knows that the file has so many bytes there.
+    /// Fills all of `buf` from `offset`. The caller knows that the file is long enough.
     fn read_all_blocking(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
         let done = self.read_blocking(offset, buf)?;
         if done == buf.len() { Ok(()) } else { Err(read_only(done, buf.len())) }
     }
-    /// Write all of `buf`.
+    /// Writes all of `buf`.
     fn write_blocking(&self, offset: u64, buf: &[u8]) -> io::Result<()>;
-    /// Write all of `buf` and make those bytes durable, in one call where the kernel has one.
+    /// Writes all of `buf` and makes those bytes durable, in one system call where the kernel
+    /// supports it.
     fn write_durable_blocking(&self, offset: u64, buf: &[u8]) -> io::Result<()>;
     fn sync_data_blocking(&self) -> io::Result<()>;
-    /// Have `len` bytes of disk for the file and make it that long. ENOSPC here leaves the file's length as it was.
+    /// Allocates `len` bytes of disk space and extends the file to that length. ENOSPC leaves the
+    /// length unchanged.
     fn allocate(&self, len: u64) -> io::Result<Space>;
     fn set_len(&self, len: u64) -> io::Result<()>;
-    /// Return once direct writes that a process had under way when it ended have come down: the kernel lets go of its locks before
-    /// them. The file system waits for such writes before it reserves space; one that cannot ([`Space::Written`]) does not wait.
+    /// Waits for direct writes that an exited process left in flight: the kernel releases the
+    /// process's locks before they complete. The file system waits for such writes before it
+    /// reserves space. One that cannot reserve ([`Allocation::Written`]) does not wait.
     fn await_late_writes(&self) -> Space {
         Space::Reserved
     }
-    /// From `offset` up to here are only zeros, of which the file system knows; the end of the file if there is nothing else.
+    /// Returns the end of the range from `offset` that the file system knows to be zeros, or the
+    /// end of the file if no data follows.
     fn zeros_end(&self, offset: u64) -> io::Result<u64> {
         Ok(offset)
     }
-    /// Map the whole file for reading. From then on the disk is asked only for what is asked for here, through the mapping and by
-    /// reads: the kernel may be set to read megabytes ahead. On a failing disk the process gets SIGBUS (docs/c-abi.md says so to hosts).
+    /// Maps the whole file for reading and disables kernel readahead, which may be set to
+    /// megabytes, for the mapping and for reads. On a failing disk the process receives SIGBUS
+    /// (docs/c-abi.md warns host programs).
     fn map(&self) -> io::Result<Mapping>;
-    /// No name leads to the file any more: what is written there is lost when it is closed.
+    /// Whether the file is unlinked, so that its data is lost when it is closed.
     fn is_removed(&self) -> bool {
         false
     }
-    /// A number that the file keeps as long as it lives, wherever its directory goes, also in a snapshot of the file system, and that no copy
-    /// of it has. Zero where there is none.
+    /// An identifier that is stable for the file's lifetime, even if its directory moves or the
+    /// file system is snapshotted, and that differs in any copy of the file. Zero if unavailable.
     fn place(&self) -> u64 {
         0
     }
-    /// Names that lead to the file: with several, its bytes are of others, too.
+    /// The number of hard links. With more than one, other paths share the data.
     fn names(&self) -> u64 {
         1
     }
-    /// For the implementation of [`Executor::io`] to find its own.
+    /// Lets an implementation of [`Executor::io`] downcast to its own file type.
     fn as_any(&self) -> &dyn Any;
 }
 
-/// The bytes of a mapped file. Those that are not in memory come from the disk when they are touched, a page at a time, unless they were
-/// asked for before.
+/// The bytes of a memory-mapped file. Non-resident pages are faulted in one at a time unless they
+/// were fetched first.
 pub trait Mapped: Deref<Target = [u8]> + Send + Sync {
-    /// These are read now: have them from the disk at once, and some around them while there is memory for those.
+    /// The range is about to be read: loads it in one request, along with surrounding data while
+    /// memory allows.
     fn fetch(&self, _range: Range<usize>) {}
-    /// As [`Mapped::fetch`], which is to follow: have the disk begin, and do not wait.
+    /// Starts the I/O for an upcoming [`Mapped::fetch`] without waiting.
     fn begin_fetch(&self, _range: Range<usize>) {}
-    /// Who reads in order comes to these: have the disk begin.
+    /// Starts readahead of a range that a sequential reader will reach.
     fn fetch_ahead(&self, _range: Range<usize>) {}
-    /// Have these from the disk, and return once they are in memory. What cannot be read is an error here, not a signal to who touches it.
+    /// Loads the range and returns once it is resident. A read failure is reported as an error
+    /// here, instead of a signal on access.
     fn load_blocking(&self, _range: Range<usize>) -> io::Result<()> {
         Ok(())
     }
-    /// What was fetched may have gone again.
+    /// Whether fetched pages may have been evicted again.
     fn is_short_of_memory(&self) -> bool {
         false
     }
 }
 
-/// Bytes that are in memory.
+/// In-memory bytes.
 impl Mapped for Vec<u8> {}
 
 /// A mapped file.
@@ -213,36 +229,37 @@ pub type Mapping = Arc<dyn Mapped>;
 /// How to open a file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OpenMode {
-    /// It must exist; only reads.
+    /// The file must exist. Read-only.
     Read,
-    /// It must exist; buffered reads and writes.
+    /// The file must exist. Buffered reads and writes.
     ReadWrite,
-    /// It must not exist.
+    /// The file must not exist.
     CreateNew,
-    /// It must exist; direct I/O (every transfer a multiple of [`BLOCK`], from memory so aligned).
+    /// The file must exist. Direct I/O: every transfer and its memory are aligned to [`BLOCK`].
     Direct,
-    /// It must not exist; direct I/O.
+    /// The file must not exist. Direct I/O.
     CreateNewDirect,
 }
 
-/// Room on a file system.
+/// Free and total space of a file system.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DiskSpace {
-    /// What this process may still use.
+    /// Bytes still available to this process.
     pub free: u64,
     pub whole: u64,
 }
 
 /// A directory tree: all paths are relative to the database's directory.
 pub trait Fs: Send + Sync {
-    /// How much room there is; `None` where that is not known, and only a refused write tells.
+    /// Returns the free and total space. `None` if unknown: then only a failed write reveals a full
+    /// disk.
     fn space(&self) -> Option<DiskSpace> {
         None
     }
     /// The tree's root as a user would name it, for messages.
     fn root(&self) -> PathBuf;
-    /// The directory that the root's path leads to now, if that is no longer this one: it was replaced or mounted again. Fails if the path
-    /// leads nowhere.
+    /// Returns the directory that the root path now resolves to, if it was replaced or remounted.
+    /// Fails if the path no longer resolves.
     fn replacement(&self) -> io::Result<Option<Arc<dyn Fs>>> {
         Ok(None)
     }
@@ -253,73 +270,80 @@ pub trait Fs: Send + Sync {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>>;
     /// Replaces `to` if it exists.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Have a file, maybe of another tree, as `path` here, too, without a copy of its bytes, which change no more and are durable. False where the file
-    /// systems cannot: then nothing was made.
+    /// Links or clones an immutable, durable file, possibly from another tree, to `path` without
+    /// copying its data. Returns false, having created nothing, if the file systems do not support
+    /// this.
     fn adopt(&self, _file: &Arc<dyn File>, _path: &Path) -> io::Result<bool> {
         Ok(false)
     }
     fn remove_file(&self, path: &Path) -> io::Result<()>;
     fn remove_dir(&self, path: &Path) -> io::Result<()>;
-    /// Make the names in `path` durable.
+    /// Makes the directory entries in `path` durable.
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
-    /// Memory backed by the file at `path` (created with `len` bytes if missing), which outlives the process: what was
-    /// stored there before a SIGKILL is there at the next opening. A crash of the machine may keep any of its pages.
+    /// Returns memory backed by the file at `path`, which is created with `len` bytes if missing.
+    /// The memory outlives the process: data stored before a SIGKILL is there at the next open. A
+    /// machine crash may keep any subset of its pages.
     fn shared_region(&self, path: &Path, len: usize) -> io::Result<Arc<SharedRegion>> {
         self.shared_region_at(path, 0, len)
     }
-    /// The same of the bytes from `from` on, a multiple of [`BLOCK`]. A file that is too short grows.
+    /// Like [`Fs::shared_region`], starting at offset `from`, a multiple of [`BLOCK`]. Extends a
+    /// file that is too short.
     fn shared_region_at(&self, path: &Path, from: u64, len: usize) -> io::Result<Arc<SharedRegion>>;
-    /// Take the directory for this engine alone until the guard is dropped.
+    /// Locks the directory exclusively for this engine until the guard is dropped.
     fn lock(&self, path: &Path) -> Result<Box<dyn Any + Send + Sync>, LockError>;
-    /// Keep engines out until the guard is dropped, and change nothing. Others may read, too.
+    /// Takes a shared lock that excludes engines, but not other readers, until the guard is
+    /// dropped. Modifies nothing.
     fn lock_to_read(&self, path: &Path) -> Result<Box<dyn Any + Send + Sync>, LockError> {
         self.lock(path)
     }
 }
 
-/// Why [`Fs::lock`] did not.
+/// Why [`Fs::lock`] failed.
 #[derive(Debug)]
 pub enum LockError {
-    /// `pid`: who has it, if that process has a number here; this one, too.
+    /// `pid` is the holder, which may be this process, if it is visible in this PID namespace.
     Held {
         pid: Option<u32>,
     },
     Io(io::Error),
 }
 
-/// What the background of a core weighs, until it is told otherwise, where the foreground weighs 1000.
+/// The default scheduling weight of background tasks. The foreground weight is 1000.
 pub const BACKGROUND_WEIGHT: u32 = 50;
 
 /// What tasks on one shard's core need.
 pub trait Executor {
     fn spawn(&self, class: TaskClass, task: LocalFuture<'static, ()>);
     fn sleep(&self, time: Duration) -> LocalFuture<'static, ()>;
-    /// Let other tasks of this core run.
+    /// Lets other tasks on this core run.
     fn yield_now(&self) -> LocalFuture<'static, ()>;
-    /// The background weighs what this says, from now on, while both classes have work; the foreground weighs 1000.
+    /// Makes the background weight follow this value. It applies while both classes have work; the
+    /// foreground weight is 1000.
     fn weigh_background(&self, _weight: Arc<AtomicU32>) {}
-    /// Perform `op` on `file` without blocking this core.
+    /// Performs `op` on `file` without blocking this core.
     fn io(&self, file: &Arc<dyn File>, op: IoOp) -> LocalFuture<'static, IoDone>;
-    /// Have `work`, which may block, done beside this core, in the order in which works are given. It is done also when nobody waits for it
-    /// any more.
+    /// Runs `work`, which may block, on a helper thread, in submission order. It runs even if the
+    /// future is dropped.
     fn off_core(&self, work: Blocking) -> LocalFuture<'static, ()>;
-    /// The same of work that takes microseconds as a rule. It does not wait for that of [`Executor::off_core`], where that takes time.
+    /// The same for work that usually takes microseconds. It does not queue behind slow
+    /// [`Executor::off_core`] jobs.
     fn briefly_off_core(&self, work: Blocking) -> LocalFuture<'static, ()> {
         self.off_core(work)
     }
-    /// From now on nothing that is given to [`Executor::off_core`] is done, nor is that ever ready. Ready when all before is done.
+    /// Stops accepting [`Executor::off_core`] jobs: later ones never run and their futures never
+    /// resolve. Resolves when all earlier jobs are done.
     fn finish_off_core(&self) -> LocalFuture<'static, ()>;
-    /// What this core's thread has used of its processor; in the simulation nothing.
+    /// CPU usage of this core's thread. Zero in the simulator.
     fn usage(&self) -> CoreUsage {
         CoreUsage::default()
     }
-    /// Sockets served by this core's ring; none in the simulation.
+    /// Sockets served by this core's reactor. `None` in the simulator.
     fn net(&self) -> Option<net::Net> {
         None
     }
-    /// How this core best makes a write of `len` bytes durable, for which so many wait.
+    /// Chooses how to make a write of `len` bytes durable, given the number of waiters.
     fn durable_way(&self, len: usize, waiting: usize) -> DurableWay;
-    /// Making a write of `len` bytes durable this way took so long.
+    /// Records the latency of a durable write of `len` bytes.
     fn durable_took(&self, _way: DurableWay, _len: usize, _ns: u64) {}
 }
 
@@ -327,19 +351,19 @@ pub trait Executor {
 #[derive(Clone, Copy, Default, Debug)]
 pub struct CoreUsage {
     pub busy_ns: u64,
-    /// How often it had nothing to do.
+    /// Number of times the thread went to sleep.
     pub sleeps: u64,
 }
 
 /// Work for [`Executor::off_core`].
 pub type Blocking = Box<dyn FnOnce() + Send>;
 
-/// What `work`, which may block, gives; it is done beside the executor's core.
+/// Runs `work`, which may block, off the executor's core and returns its result.
 pub async fn off_core<T: Send + 'static>(executor: &dyn Executor, work: impl FnOnce() -> T + Send + 'static) -> T {
     outcome_of(work, |work| executor.off_core(work)).await
 }
 
-/// What `work` gives, once `way` has had it done.
+/// Submits `work` through `submit` and returns its result.
 pub(crate) async fn outcome_of<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
     way: impl FnOnce(Blocking) -> LocalFuture<'static, ()>,
@@ -348,15 +372,16 @@ pub(crate) async fn outcome_of<T: Send + 'static>(
     let give = Arc::clone(&given);
     way(Box::new(move || *give.lock() = Some(work()))).await;
     let given = given.lock().take();
-    given.expect("work off the core did not end by a panic")
+    given.expect("the off-core job did not panic")
 }
 
-/// The two ways of making a batch durable; which is better depends on device and load (benches/results/CHOICES.md).
+/// The two ways to make a batch durable. The better one depends on device and load
+/// (benches/results/CHOICES.md).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DurableWay {
     /// [`File::write_durable_blocking`] in the shard's own thread.
     Blocking,
-    /// [`IoOp::WriteDurable`] through the ring.
+    /// [`IoOp::WriteDurable`] through io_uring.
     Ring,
 }
 
@@ -365,28 +390,29 @@ pub type ShardMain = Box<dyn FnOnce(Rc<dyn Executor>) -> LocalFuture<'static, ()
 
 /// A started shard thread.
 pub trait ShardThread: Send + Sync {
-    /// To be asked once. Returns when the thread has what it runs on, or with what to do about it where the machine does not allow a ring.
+    /// Waits until the thread has set up its executor. Call it once. If the machine does not allow
+    /// that, the error names the remedy.
     fn started(&self) -> crate::error::Result<()> {
         Ok(())
     }
-    /// Wait for the end of the thread's main task. Must not be called from a shard's thread.
+    /// Waits for the thread's main task to finish. Must not be called from a shard thread.
     fn join(&self);
 }
 
-/// What an engine needs of the machine it runs on.
+/// What an engine needs from the machine it runs on.
 pub trait Host: Send + Sync {
     fn clock(&self) -> Arc<dyn Clock>;
     fn random_u64(&self) -> u64;
-    /// Another number after each start of the machine: what a process left in memory that outlives it may be there still only while
-    /// this is the same.
+    /// The boot ID, which changes at every reboot. Memory that outlives a process can be intact
+    /// only while this is unchanged.
     fn boot(&self) -> u64;
-    /// How the threads started so far do their I/O.
+    /// The I/O backends of the threads started so far.
     fn ring_use(&self) -> RingUse {
         RingUse::default()
     }
     /// Processors this process may use, in order.
     fn processors(&self) -> Vec<usize>;
-    /// How many processors' time this process may use: at most as many as it may run on.
+    /// The CPU quota of this process, in processors. At most the number that it may run on.
     fn processor_count(&self) -> usize {
         self.processors().len().max(1)
     }
@@ -395,17 +421,19 @@ pub trait Host: Send + Sync {
         u64::MAX
     }
     fn fs(&self) -> Arc<dyn Fs>;
-    /// Another directory of this machine, made if it is missing.
+    /// Opens another directory on this machine, creating it if missing.
     fn fs_at(&self, dir: &Path) -> crate::error::Result<Arc<dyn Fs>>;
-    /// Start a shard's thread, pinned to `processor` if one is given, without waiting until it has [`started`](ShardThread::started). Fails
-    /// with what to do about it where the machine does not allow enough locked memory.
+    /// Starts a shard thread, pinned to `processor` if given, without waiting until it has
+    /// [`started`](ShardThread::started). If the machine does not allow enough locked memory, the
+    /// error names the remedy.
     fn start_shard(
         &self,
         shard: ShardId,
         processor: Option<usize>,
         main: ShardMain,
     ) -> crate::error::Result<Box<dyn ShardThread>>;
-    /// Start an unpinned thread with its own executor, for work that may block without end and must not delay a shard.
+    /// Starts an unpinned thread with its own executor, for work that may block indefinitely and
+    /// must not delay a shard.
     fn start_worker(&self, _name: &str, main: ShardMain) -> crate::error::Result<Box<dyn ShardThread>> {
         self.start_shard(ShardId(u16::MAX), None, main)
     }

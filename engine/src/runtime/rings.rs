@@ -1,6 +1,7 @@
-//! Which of an engine's threads got a ring of io_uring, and why others did not.
+//! Tracks the I/O backend of each engine thread: io_uring, or system calls and the reason for that
+//! fallback.
 //!
-//! Guards: what is found is said once in the log, however many shards there are.
+//! Guards: each outcome is logged once, regardless of the shard count.
 
 use std::env;
 use std::fmt;
@@ -10,28 +11,29 @@ use parking_lot::Mutex;
 
 use super::glommio::why_no_ring;
 
-/// Chooses how shards' threads work, so that tests can run on a way that this machine would not take: `calls` or `turns`.
+/// Forces an I/O backend, `calls` or `turns`, so that tests can cover one that this machine would
+/// not select.
 const VARIABLE: &str = "CORERING_TEST_IO";
 
-/// What shards' threads are to work with.
+/// The I/O backend requested for shard threads.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Wish {
     /// The best that the machine allows.
     Best,
-    /// A ring without glommio, as where that cannot start.
+    /// io_uring without glommio, as when glommio cannot start.
     OwnTurns,
-    /// System calls, as where io_uring is blocked.
+    /// Plain system calls, as when io_uring is blocked.
     Calls,
 }
 
 /// How an engine's shards do their I/O.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct RingUse {
-    /// Shards whose threads have a ring of io_uring.
+    /// Number of shards that use io_uring.
     pub with: u32,
-    /// Shards whose threads make system calls instead, which is slower.
+    /// Number of shards that use plain system calls, which is slower.
     pub without: u32,
-    /// Why the first of those has no ring, and what to do for one.
+    /// Why the first of those could not use io_uring, and the remedy.
     pub why_without: Option<String>,
 }
 

@@ -1,7 +1,9 @@
-//! Threads beside a shard's own, for calls that block: changes of names, syncs of small files.
+//! A shard's helper threads for blocking calls, such as directory operations and syncs of small
+//! files.
 //!
-//! Guards: the works of a [`Lane`] are done in the order in which they were given, also when nobody waits for them any more, and none
-//! after [`Aside::end`]; a panic ends that one work alone. A lane's thread is started when it is first needed.
+//! Guards: the jobs of a [`Lane`] run in submission order, even if their futures are dropped. None
+//! runs after [`BlockingThreads::shut_down`]. A panic terminates only its own job. Each lane's
+//! thread starts on first use.
 
 use std::cell::{Cell, RefCell};
 use std::future;
@@ -21,16 +23,16 @@ struct Job {
 
 impl Job {
     fn perform(self, shard: ShardId) {
-        contain(shard, "beside its core", self.work);
+        contain(shard, "in an off-core job", self.work);
         self.done.complete(Ok(()));
     }
 }
 
-/// Which thread does a work.
+/// Selects the thread that runs a job.
 #[derive(Clone, Copy)]
 pub enum Lane {
     Usual,
-    /// For what takes microseconds as a rule, and must not wait behind a sync.
+    /// For jobs that usually take microseconds and must not queue behind a sync.
     Brief,
 }
 
@@ -38,11 +40,11 @@ type Worker = (Sender<Job>, JoinHandle<()>);
 
 pub struct Aside {
     shard: ShardId,
-    /// Where it may run; the shard's own thread, which starts it, may be pinned.
+    /// The CPU affinity of the helper threads. The shard thread that starts them may be pinned.
     processors: Vec<usize>,
-    /// By [`Lane`].
+    /// Indexed by [`Lane`].
     threads: RefCell<[Option<Worker>; 2]>,
-    /// Nothing more is taken.
+    /// Set once no more jobs are accepted.
     ended: Cell<bool>,
 }
 
@@ -57,11 +59,11 @@ impl Aside {
         }
         let (done, answer) = pending(None);
         if let Err(job) = self.send(lane, Job { work, done }) {
-            // No thread is to be had; the core is held up instead.
+            // No thread is available, so block the core instead.
             job.perform(self.shard);
         }
         Box::pin(async move {
-            // What went wrong is said already.
+            // Any failure has already been logged.
             let _ = answer.await;
         })
     }
@@ -82,7 +84,7 @@ impl Aside {
         let (shard, processors) = (self.shard, self.processors.clone());
         let run = move || {
             if let Err(error) = sys::keep_this_thread_on(&processors) {
-                tracing::debug!(%shard, %error, "a thread beside a shard stays on the shard's processor");
+                tracing::debug!(%shard, %error, "cannot set the CPU affinity of a helper thread; it stays on the shard's processor");
             }
             jobs.into_iter().for_each(|job| job.perform(shard));
         };
@@ -91,14 +93,14 @@ impl Aside {
             Err(error) => {
                 tracing::warn!(
                     %shard, %error,
-                    "cannot start a thread for calls that block; the shard's own makes them. Is the limit on tasks too low (`pids.max`, `ulimit -u`)?"
+                    "cannot start a thread for blocking calls; they will run on the shard thread. Check the task limit (`pids.max`, `ulimit -u`)"
                 );
                 None
             }
         }
     }
 
-    /// Take nothing more; ready when all that was taken is done.
+    /// Stops accepting jobs. Resolves when all accepted jobs are done.
     pub fn finish(&self) -> LocalFuture<'static, ()> {
         let last = [Lane::Usual, Lane::Brief].map(|lane| {
             let is_used = self.threads.borrow()[lane as usize].is_some();
@@ -112,12 +114,12 @@ impl Aside {
         })
     }
 
-    /// Take nothing more, and wait in this thread until all is done.
+    /// Stops accepting jobs and blocks until all accepted jobs are done.
     pub fn end(&self) {
         self.ended.set(true);
         for (sender, handle) in self.threads.take().into_iter().flatten() {
             drop(sender);
-            // It contains every panic.
+            // The thread catches every panic.
             let _ = handle.join();
         }
     }

@@ -1,4 +1,4 @@
-//! Whether this machine lets a shard's thread start, and what to do where it does not.
+//! Startup checks for a shard thread, and error messages that name the remedy.
 
 use std::io;
 use std::sync::mpsc::channel;
@@ -8,15 +8,15 @@ use crate::error::Error;
 use crate::ids::ShardId;
 use crate::runtime::host::sys;
 
-/// glommio refuses to start below this, whoever the user is.
+/// glommio refuses to start below this `RLIMIT_MEMLOCK`, for any user.
 const LOCKED_BYTES_MIN: u64 = 512 << 10;
 
 pub fn is_enough_locked_memory() -> bool {
     !matches!(sys::locked_memory_limit(), Ok(Some(limit)) if limit < LOCKED_BYTES_MIN)
 }
 
-/// glommio starts a thread of its own, and panics where it gets none, as under a limit on tasks. Two are tried at once, because a third
-/// party may start one, too, before it does.
+/// glommio spawns its own thread and panics if that fails, for example under a task limit. This
+/// probes with two threads at once, because something else may spawn one before glommio does.
 pub fn has_room_for_threads() -> bool {
     let (let_go, wait) = channel::<()>();
     let first = thread::Builder::new().spawn(move || wait.recv().is_ok());
@@ -26,12 +26,12 @@ pub fn has_room_for_threads() -> bool {
     both.iter().all(|started| matches!(started, Ok(true)))
 }
 
-/// No thread for a shard.
+/// The error for a shard thread that cannot be spawned.
 pub fn no_thread(shard: ShardId, error: &io::Error) -> Error {
     let what = if error.raw_os_error() == Some(libc::EAGAIN) {
         format!(
-            "no more threads may be started here, as shard {shard} needs one ({error}): raise the limit on tasks (`pids.max` of the \
-             control group, `docker run --pids-limit`, TasksMax= in a systemd unit, `ulimit -u`), or use fewer shards"
+            "no more threads may be started, but shard {shard} needs one ({error}): raise the task limit (`pids.max` of the \
+             cgroup, `docker run --pids-limit`, TasksMax= in a systemd unit, `ulimit -u`), or use fewer shards"
         )
     } else {
         format!("cannot start a thread for shard {shard}: {error}")
@@ -39,7 +39,7 @@ pub fn no_thread(shard: ShardId, error: &io::Error) -> Error {
     Error::Unsupported { what }
 }
 
-/// No descriptor for what a shard's thread sleeps on.
+/// The error for a failure to create a descriptor that the shard thread sleeps on.
 pub fn no_descriptor(error: &io::Error) -> Error {
     let what = match error.raw_os_error() {
         Some(libc::EMFILE | libc::ENFILE) => {
@@ -52,12 +52,12 @@ pub fn no_descriptor(error: &io::Error) -> Error {
     Error::Unsupported { what }
 }
 
-/// Why there is no ring, and what to do for one.
+/// Explains why io_uring is unavailable and names the remedy.
 pub fn why_no_ring(error: &io::Error) -> String {
     match error.raw_os_error() {
         Some(libc::ENOSYS | libc::EPERM | libc::EACCES) => format!(
-            "io_uring is blocked here ({error}), as the default seccomp profiles of most container runtimes do; to have it, allow \
-             io_uring_setup, io_uring_enter and io_uring_register in the profile; outside a container look at `sysctl kernel.io_uring_disabled`"
+            "io_uring is blocked ({error}), as it is by the default seccomp profile of most container runtimes; to enable it, allow \
+             io_uring_setup, io_uring_enter and io_uring_register in the profile; outside a container, check `sysctl kernel.io_uring_disabled`"
         ),
         Some(libc::ENOMEM) => {
             let limit = match sys::locked_memory_limit() {
@@ -65,11 +65,11 @@ pub fn why_no_ring(error: &io::Error) -> String {
                 _ => "of the user".to_owned(),
             };
             format!(
-                "there is no memory for a ring of io_uring ({error}) within the limit {limit} on locked memory, which all processes of the \
+                "not enough memory for an io_uring instance ({error}) within the locked memory limit {limit}, which all processes of the \
                  user share; raise it with `ulimit -l`, LimitMEMLOCK= in a systemd unit, or `docker run --ulimit memlock=…`"
             )
         }
-        _ => format!("there is no ring of io_uring: {error}"),
+        _ => format!("cannot set up io_uring: {error}"),
     }
 }
 

@@ -1,11 +1,12 @@
-//! The two glommio tasks that run a shard's tasks, and how the thread sleeps.
+//! The two glommio tasks that drive a shard's tasks, and the thread's sleep logic.
 //!
-//! Guards: whatever was started is handed to the kernel, and what has completed is taken, before the thread sleeps
-//! and at least every `TURN_TASKS` tasks; when both classes have work, glommio divides the core by their shares.
+//! Guards: operations are submitted and completions are reaped before the thread sleeps, and at
+//! least every `TASKS_PER_TURN` tasks. When both classes have work, glommio divides the core by
+//! their shares.
 //!
-//! The thread sleeps in its own ring: to sleep in glommio's costs six system calls more. So glommio must always have
-//! one of the two drivers to run: the foreground waits only while the background runs, and the background wakes it
-//! before it waits itself.
+//! The thread sleeps in its own reactor, because sleeping in glommio's costs six more system calls.
+//! glommio must therefore always have a runnable driver: the foreground waits only while the
+//! background runs, and the background wakes the foreground before it waits itself.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -20,7 +21,8 @@ use crate::runtime::TaskClass;
 use crate::runtime::host::sys;
 use crate::runtime::uring::{Ring, SpareTime, Wait};
 
-/// How long the foreground runs on when the background has work too; glommio then decides by their shares.
+/// The foreground's time slice when the background also has work. After it, glommio schedules by
+/// shares.
 const SLICE_NS: u64 = 250_000;
 
 pub struct Drivers {
@@ -29,7 +31,7 @@ pub struct Drivers {
     background: Signal,
 }
 
-/// Wakes a driver, which is always done by the other one.
+/// Wakes a driver. Only the other driver sets it.
 #[derive(Default)]
 struct Signal {
     set: Cell<bool>,
@@ -74,13 +76,13 @@ impl Drivers {
         self.runner.spare()
     }
 
-    /// The main task has ended: both drivers will.
+    /// Stops both drivers after the main task has finished.
     pub fn end(&self) {
         self.runner.end();
         self.background.set();
     }
 
-    /// Run foreground tasks and the ring until the main task has ended.
+    /// Runs foreground tasks and the reactor until the main task has finished.
     pub async fn run_foreground(&self) {
         let mut slice_start = sys::monotonic_ns();
         while !self.runner.is_over() {
@@ -108,18 +110,19 @@ impl Drivers {
         }
     }
 
-    /// Let the background's driver compete for the core, if it does not yet.
+    /// Makes the background driver runnable, if it is not already.
     async fn start_background(&self) {
         if !self.background.is_waited_for() {
             return;
         }
-        // glommio has yet to count the time since the foreground last gave way, most of it perhaps asleep, and gives
-        // a queue that starts the count of the one that runs. Else the background could claim its share of a sleep.
+        // glommio has not yet accounted the time since the foreground last yielded, which may be
+        // mostly sleep, and a newly active queue inherits the running queue's account. Yield first,
+        // or the background could claim a share of the sleep.
         glommio::executor().yield_task_queue_now().await;
         self.background.set();
     }
 
-    /// Run background tasks, one at a time, when glommio says so.
+    /// Runs background tasks, one at a time, when glommio schedules this driver.
     pub async fn run_background(&self) {
         while !self.runner.is_over() {
             if !self.runner.has_tasks(TaskClass::Background) {
@@ -133,7 +136,8 @@ impl Drivers {
                 self.runner.in_spare_time(|| self.runner.run_some(TaskClass::Background, 1));
             }
             if self.runner.foreground_has_work() {
-                // The foreground may have had its share, but what it began must go on: a sync is started when the write before it is done.
+                // The foreground may have used up its share, but its I/O must progress: a sync is
+                // submitted when the preceding write completes.
                 self.runner.turn(Wait::No);
                 self.foreground.set();
                 glommio::executor().yield_task_queue_now().await;

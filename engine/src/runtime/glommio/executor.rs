@@ -1,4 +1,4 @@
-//! What a shard's tasks see of their thread.
+//! The [`Executor`] implementation for a shard thread.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ impl Executor for ShardExecutor {
     }
 
     fn sleep(&self, time: Duration) -> LocalFuture<'static, ()> {
-        // Not glommio's timers, which it looks at only when it has nothing to run.
+        // glommio's timers are unsuitable: it checks them only when it has nothing to run.
         let ticket = self.ring.start(Op::Timer(TimerOp::new(time)));
         Box::pin(async move {
             ticket.await;

@@ -1,8 +1,8 @@
-//! Where woken tasks wait to be run, and the bell that rouses a sleeping thread.
+//! The run queue of woken tasks, and the eventfd that wakes a sleeping thread.
 //!
-//! Guards: a task pushed here is run, whatever the thread was doing: either the thread sees it at its last look before
-//! it sleeps, or the pusher sees that the thread sleeps and rings. A wake of a thread that is awake costs no system
-//! call.
+//! Guards: a pushed task always runs. Either the thread sees it in its last check before sleeping,
+//! or the pusher sees that the thread is asleep and signals the eventfd. Waking a task on a thread
+//! that is awake costs no system call.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -19,7 +19,7 @@ pub struct Inbox {
     foreground: SegQueue<Runnable>,
     background: SegQueue<Runnable>,
     sleep: Sleep,
-    /// The thread's ring waits for it to be added to.
+    /// The thread's reactor waits for this to be signalled.
     bell: Arc<OwnedFd>,
 }
 
@@ -40,13 +40,14 @@ impl Inbox {
         }
     }
 
-    /// From any thread.
+    /// May be called from any thread.
     pub fn push(&self, class: TaskClass, task: Runnable) {
         self.woken(class).push(task);
         if self.sleep.must_ring()
             && let Err(e) = sys::add_event(self.bell.as_fd())
         {
-            // The counter is read to zero at each wake, so it is not full; there is no other reason to fail.
+            // Each wake resets the counter, so it cannot overflow, and there is no other failure
+            // mode.
             tracing::error!(error = %e, "cannot wake a shard's thread");
         }
     }
@@ -59,7 +60,8 @@ impl Inbox {
         self.woken(class).is_empty()
     }
 
-    /// From here on a push rings; false: there is something to run, and the thread must not sleep.
+    /// From now on a push signals the eventfd. Returns false if a task is runnable: the thread must
+    /// not sleep.
     pub fn fall_asleep(&self) -> bool {
         self.sleep.fall_asleep(|| !self.foreground.is_empty() || !self.background.is_empty())
     }

@@ -1,12 +1,13 @@
-//! The descriptor that glommio leaks.
+//! Closes the eventfd that glommio leaks.
 //!
-//! glommio 0.9 frees a task without dropping its header, which holds a count of the executor's notifier: once an
-//! executor has run anything, the notifier and its eventfd stay for good, one for each start of a shard. A program
-//! that opens and closes databases all day would run out of descriptors.
+//! glommio 0.9 frees a task without dropping its header, which holds a reference to the executor's
+//! notifier. Once an executor has run anything, the notifier and its eventfd leak, one per shard
+//! start. A program that keeps opening and closing databases would run out of descriptors.
 //!
-//! Guards: only that eventfd is closed. It is recognised by its counter, which must grow by exactly the number of
-//! wakes made, twice; where none or several do, nothing is closed. Since its owner is leaked, nobody closes it again,
-//! and nobody writes to it: no waker of glommio's ever leaves the shard's thread.
+//! Guards: only that eventfd is closed. It is identified by its counter, which must grow by exactly
+//! the number of wakes, twice. If no eventfd or several match, nothing is closed. Its owner is
+//! leaked, so it is never closed again. It is never written again either, because no glommio waker
+//! leaves the shard thread.
 
 #![allow(unsafe_code)]
 
@@ -21,13 +22,15 @@ use glommio::{Latency, Shares};
 
 use crate::runtime::host::sys;
 
-/// How often the counter is made to grow between two looks: by chance, because another shard may end just now too.
+/// The number of wakes between counter samples. Random, because another shard may be exiting at the
+/// same time.
 fn numbers_of_wakes() -> Option<[u64; 2]> {
     let chance = sys::random_u64().ok()?;
     Some([3 + chance % 50, 3 + (chance >> 32) % 50])
 }
 
-/// A waker of the running executor whose every use by another thread adds one to its eventfd.
+/// Returns a waker of the running executor. Each use from another thread increments the executor's
+/// eventfd.
 pub async fn notifying_waker() -> Option<Waker> {
     let latency = Latency::Matters(Duration::from_millis(1));
     let queue = glommio::executor().create_task_queue(Shares::Static(1), latency, "notifying");
@@ -35,10 +38,10 @@ pub async fn notifying_waker() -> Option<Waker> {
     Some(glommio::spawn_local_into(task, queue).ok()?.await)
 }
 
-/// After the executor's last run, on its thread, which is then as foreign to it as any other: the eventfd behind
-/// `waker`, to be closed once the executor is gone.
+/// Finds the eventfd behind `waker`, to be closed once the executor is dropped. Call it on the
+/// executor's thread after the last run, when glommio treats that thread as foreign.
 pub fn leaked_event(waker: &Waker) -> Option<OwnedFd> {
-    // A read that the executor has left in the kernel takes what is there first.
+    // A read that the executor left pending in the kernel consumes the first increments.
     wake(waker, 2);
     let wakes = numbers_of_wakes()?;
     let mut looks = vec![counters()?];
@@ -54,7 +57,8 @@ pub fn leaked_event(waker: &Waker) -> Option<OwnedFd> {
     };
     let mut found = looks[0].keys().copied().filter(grew);
     let (Some(fd), None) = (found.next(), found.next()) else { return None };
-    // SAFETY: as said above, the descriptor is open, its owner is leaked, and this is its only other owner.
+    // SAFETY: the descriptor is open and its owner is leaked (see the module header), so this is
+    // its only live owner.
     Some(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
@@ -69,7 +73,7 @@ fn counters() -> Option<BTreeMap<RawFd, u64>> {
     let mut counters = BTreeMap::new();
     for entry in fs::read_dir("/proc/self/fdinfo").ok()? {
         let entry = entry.ok()?;
-        // Others open and close descriptors meanwhile.
+        // Other threads may open and close descriptors concurrently.
         let Ok(info) = fs::read_to_string(entry.path()) else { continue };
         let count = info.lines().find_map(|line| line.strip_prefix("eventfd-count:"));
         if let Some(count) = count.and_then(|text| u64::from_str_radix(text.trim(), 16).ok())

@@ -1,17 +1,21 @@
-//! A thread for each shard: pinned to its core if wished, run by a glommio executor where the machine allows one (else by
-//! `threads/`), with a ring of its own for I/O.
+//! The per-shard thread: optionally pinned to a core, run by a glommio executor where possible
+//! (otherwise by `threads/`), with its own reactor for I/O.
 //!
-//! Guards: a wake from any thread is seen soon, also by a busy core; a panic in a task ends that task alone; when the
-//! thread ends, every task's future has been dropped on it and the kernel holds none of its memory.
-//! Leaves to `uring/`: what is submitted and completed.
+//! Guards: a wake from any thread is noticed promptly, even on a busy core. A panic terminates only
+//! its own task. When the thread exits, every task's future has been dropped on it and the kernel
+//! holds none of its memory.
+//! Leaves to `uring/`: submissions and completions.
 //!
-//! glommio 0.9 divides the core between foreground and background by their shares, and does no more, because of what
-//! it does wrong:
-//! - it counts a task's references in 16 bits and queues one entry for each wake from another thread, so tasks are
-//!   `async-task`'s, in two queues that two glommio tasks run (`tasks.rs`, `inbox.rs`, `drivers.rs`);
-//! - it can go to sleep with tasks to run when its preemption timer fires at the wrong moment, and its sleep costs six
-//!   system calls, so the thread sleeps in its own ring and cuts its own time slices (`drivers.rs`);
-//! - it frees tasks without their headers and so leaks an eventfd for each executor (`leak.rs`).
+//! glommio 0.9 only divides the core between foreground and background by their shares, because it
+//! has these bugs:
+//! - It counts task references in 16 bits and queues one entry per cross-thread wake. Tasks
+//!   therefore come from `async-task` and wait in two queues, which two glommio tasks run
+//!   (`tasks.rs`, `run_queue.rs`, `drivers.rs`).
+//! - It can sleep with runnable tasks if its preemption timer fires at the wrong moment, and its
+//!   sleep costs six system calls. The thread therefore sleeps in its own reactor and does its own
+//!   time slicing (`drivers.rs`).
+//! - It frees tasks without dropping their headers, which leaks one eventfd per executor
+//!   (`leak.rs`).
 
 mod aside;
 mod check;
@@ -32,5 +36,5 @@ pub(crate) use sleep::Sleep;
 pub(crate) use thread::{ThreadPlan, start_thread};
 pub(crate) use weight::Weight;
 
-// For `sleep.rs`, which stands on loom's in `corering-models`.
+// For `sleep.rs`, which `corering-models` compiles against loom's primitives.
 use crate::sync;

@@ -1,8 +1,8 @@
-//! Runs woken tasks and the ring of a shard's thread. Who divides the core between the two classes of tasks calls it: `drivers.rs`, or
-//! `threads/turns.rs` where glommio cannot start.
+//! The event loop primitives of a shard thread: runs woken tasks and polls the reactor. The
+//! scheduler calls them: `drivers.rs`, or `threads/scheduler.rs` where glommio cannot start.
 //!
-//! Guards: at each turn, whatever was started is handed to the kernel and what has completed is taken; the thread sleeps only while no task is
-//! woken.
+//! Guards: each turn submits the started operations and reaps completions. The thread sleeps only
+//! while no task is runnable.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -16,10 +16,11 @@ use crate::runtime::TaskClass;
 use crate::runtime::host::sys::monotonic_ns;
 use crate::runtime::uring::{Ring, SpareTime, Wait};
 
-/// Tasks run between two looks at the ring: few enough to start I/O promptly, enough to share a system call.
+/// Tasks run between two reactor turns: few enough to submit I/O promptly, and enough to amortise a
+/// system call.
 pub const TURN_TASKS: usize = 32;
 
-/// So that a kernel which refuses everything does not fill the log.
+/// Keeps a persistently failing kernel call from flooding the log.
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(10);
 
 pub struct Runner {
@@ -27,7 +28,7 @@ pub struct Runner {
     inbox: Arc<Inbox>,
     ring: Ring,
     is_over: Cell<bool>,
-    /// When the foreground had nothing to do.
+    /// Time during which the foreground was idle.
     spare: Rc<SpareTime>,
 }
 
@@ -40,7 +41,7 @@ impl Runner {
         Rc::clone(&self.spare)
     }
 
-    /// The main task has ended.
+    /// Records that the main task has finished.
     pub fn end(&self) {
         self.is_over.set(true);
     }
@@ -53,19 +54,19 @@ impl Runner {
         !self.inbox.is_empty(class)
     }
 
-    /// Tasks to run, or transfers to start or to take.
+    /// Whether there are runnable foreground tasks, operations to submit or completions to reap.
     pub fn foreground_has_work(&self) -> bool {
         self.ring.has_work() || self.has_tasks(TaskClass::Foreground)
     }
 
-    /// Run at most so many tasks; says how many there were.
+    /// Runs at most `max` tasks and returns how many ran.
     pub fn run_some(&self, class: TaskClass, most: usize) -> usize {
         let mut ran = 0;
         while ran < most
             && let Some(runnable) = self.inbox.pop(class)
         {
-            // Tasks contain their own panics; this is for a panic while one is dropped.
-            contain(self.shard, "at its end", || runnable.run());
+            // Tasks catch their own panics. This catches a panic while a task is dropped.
+            contain(self.shard, "during cleanup", || runnable.run());
             ran += 1;
         }
         ran
@@ -78,21 +79,22 @@ impl Runner {
         done
     }
 
-    /// Hand over what was started, take what was answered, and sleep until there is something if asked to.
+    /// Submits operations and reaps completions. With [`Wait::Sleep`], sleeps until an event
+    /// arrives.
     pub fn turn(&self, wait: Wait) {
         let wait = match wait {
             Wait::Sleep if !self.inbox.fall_asleep() => Wait::No,
             other => other,
         };
-        // Awake before its own tasks are woken, which would ring its bell.
+        // Mark the thread awake before its tasks are woken, or they would signal its eventfd.
         let awake = || self.inbox.wake_up();
         let done = match wait {
             Wait::Sleep => self.in_spare_time(|| self.ring.turn(wait, awake)),
             Wait::No => self.ring.turn(wait, awake),
         };
         if let Err(error) = done {
-            // Nothing was lost: what was queued stays queued, and is tried again at the next turn.
-            tracing::error!(shard = %self.shard, %error, "the kernel does not take what a shard's thread asks for");
+            // Nothing is lost: queued operations stay queued and are retried on the next turn.
+            tracing::error!(shard = %self.shard, %error, "cannot submit or wait for I/O on a shard thread");
             std::thread::sleep(PAUSE_AFTER_ERROR);
         }
     }

@@ -1,7 +1,7 @@
-//! Whether a thread sleeps, so that whoever has work for it rings its bell, and nobody rings for a thread that is awake.
+//! A thread's sleep flag, which lets producers notify the thread only when it is asleep.
 //!
-//! Guards: work that was put where the thread looks is seen by its last look before it sleeps, or whoever put it there is told to
-//! ring.
+//! Guards: no lost wake-ups. Either the thread's last check before sleeping sees the queued work,
+//! or the producer is told to notify it.
 
 use std::sync::atomic::Ordering;
 
@@ -9,19 +9,21 @@ use super::sync::{AtomicBool, fence};
 
 #[derive(Default)]
 pub struct Sleep {
-    /// Set by the thread before its last look; whoever clears it rings.
+    /// Set by the thread before its last check. The producer that clears it must notify the thread.
     asleep: AtomicBool,
 }
 
 impl Sleep {
-    /// Called after work was put where the thread looks, from any thread. True: ring.
+    /// Call after queueing work, from any thread. Returns true if the caller must notify the
+    /// thread.
     pub fn must_ring(&self) -> bool {
-        // Either the work is seen by the thread's last look before it sleeps, or its mark is seen here.
+        // Either the thread's last check before sleeping sees the work, or this sees the flag.
         fence(Ordering::SeqCst);
         self.asleep.load(Ordering::Relaxed) && self.asleep.swap(false, Ordering::AcqRel)
     }
 
-    /// From here on whoever has work rings. False: `last_look` found some, and the thread must not sleep.
+    /// From now on producers notify the thread. Returns false if `has_work` found work: the thread
+    /// must not sleep.
     pub fn fall_asleep(&self, last_look: impl FnOnce() -> bool) -> bool {
         self.asleep.store(true, Ordering::Relaxed);
         fence(Ordering::SeqCst);

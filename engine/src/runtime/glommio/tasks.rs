@@ -1,7 +1,7 @@
-//! The tasks of one thread, from spawn to end.
+//! The lifecycle of one thread's tasks.
 //!
-//! Guards: a panic ends the task it happened in, is reported, and touches nothing else; `end_all` drops every future
-//! on this thread, even those whose wakers other threads still hold.
+//! Guards: a panic is logged and terminates only its own task. `cancel_all` drops every future on
+//! this thread, even if other threads still hold its waker.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -18,7 +18,7 @@ use super::inbox::Inbox;
 use crate::ids::ShardId;
 use crate::runtime::{LocalFuture, TaskClass};
 
-/// The tasks that have not ended.
+/// The unfinished tasks.
 type Alive = Rc<RefCell<Slab<Waker>>>;
 
 #[derive(Clone)]
@@ -46,25 +46,25 @@ impl Tasks {
         runnable.schedule();
     }
 
-    /// Drop the futures of all tasks, and of those spawned meanwhile, without running them.
+    /// Drops the futures of all tasks, including any spawned meanwhile, without running them.
     pub fn end_all(&self) {
         while !self.alive.borrow().is_empty() {
             let wakers: Vec<Waker> = self.alive.borrow().iter().map(|(_, waker)| waker.clone()).collect();
             for waker in wakers {
                 waker.wake();
             }
-            // A task that another thread is about to push comes within the next rounds.
+            // A task that another thread is about to push arrives in a later iteration.
             for class in [TaskClass::Foreground, TaskClass::Background] {
                 while let Some(runnable) = self.inbox.pop(class) {
                     // Dropping it drops the task's future.
-                    contain(self.shard, "while it was ended", || drop(runnable));
+                    contain(self.shard, "while it was cancelled", || drop(runnable));
                 }
             }
         }
     }
 }
 
-/// Run `f`; report its panic and go on.
+/// Runs `f`. If it panics, logs the panic and returns `None`.
 pub fn contain<T>(shard: ShardId, when: &str, f: impl FnOnce() -> T) -> Option<T> {
     match catch_unwind(AssertUnwindSafe(f)) {
         Ok(value) => Some(value),
@@ -83,7 +83,7 @@ fn text_of(payload: &(dyn Any + Send)) -> &str {
         .unwrap_or("(no message)")
 }
 
-/// A task's place among the living, given up when its future is gone.
+/// A task's entry in the set of live tasks, removed after its future is dropped.
 struct Registration {
     alive: Alive,
     key: usize,
@@ -97,7 +97,7 @@ impl Drop for Registration {
 }
 
 struct Contained {
-    /// None once it has ended.
+    /// `None` once the task has finished.
     future: Option<LocalFuture<'static, ()>>,
     shard: ShardId,
     /// Dropped after the future.

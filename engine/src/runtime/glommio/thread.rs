@@ -1,6 +1,7 @@
-//! The life of a shard's thread.
+//! The lifecycle of a shard thread.
 //!
-//! Guards: the caller learns at once whether it started; `join` returns when it has ended, however that came about.
+//! Guards: the caller learns promptly whether the thread started. `join` returns once the thread
+//! has exited, for whatever reason.
 
 use std::io;
 use std::rc::Rc;
@@ -28,21 +29,22 @@ use crate::runtime::threads::{CallQueue, Turns};
 use crate::runtime::uring::{BellOp, Disk, Op, Ring, SpareTime, Ways};
 use crate::runtime::{ShardMain, ShardThread, TaskClass};
 
-/// Never, so to speak. The drivers share out the time themselves, and glommio 0.9 loses wakes when this timer fires after
-/// it has looked at its events and before it has run the first task: it then goes to sleep with tasks to run.
+/// Effectively disables preemption, since the drivers do their own time slicing. glommio 0.9 loses
+/// wakes if this timer fires after it has polled its events and before it has run the first task:
+/// it then sleeps with runnable tasks.
 const PREEMPT: Duration = Duration::from_secs(1 << 30);
-/// glommio's rings carry nothing but its own timers.
+/// glommio's rings carry only its own timers.
 const GLOMMIO_RING_DEPTH: usize = 32;
 
-/// A shard's thread works for some ten microseconds and waits. On busy processors, 50 clients' durable writes went 8 to 30 %
-/// faster with the shortest slice that the kernel gives.
+/// A shard thread works for tens of microseconds and then waits. On busy processors, the kernel's
+/// shortest time slice made durable writes from 50 clients 8 to 30 % faster.
 const SLICE_NS: u64 = 100_000;
 
 pub struct ThreadPlan {
     pub shard: ShardId,
     pub name: String,
     pub processor: Option<usize>,
-    /// Where threads of this process may run.
+    /// The processors that threads of this process may run on.
     pub processors: Vec<usize>,
     pub disk: Disk,
     pub rings: Arc<Rings>,
@@ -51,14 +53,14 @@ pub struct ThreadPlan {
 struct Thread {
     shard: ShardId,
     handle: Mutex<Option<JoinHandle<()>>>,
-    /// Says once how the start went.
+    /// Delivers the startup result once.
     started: Mutex<Receiver<Result<()>>>,
 }
 
 impl ShardThread for Thread {
     fn started(&self) -> Result<()> {
         let ended =
-            |_| Error::Unsupported { what: format!("the thread of shard {} ended before it had started", self.shard) };
+            |_| Error::Unsupported { what: format!("the thread of shard {} exited during startup", self.shard) };
         self.started.lock().recv().map_err(ended)?
     }
 
@@ -68,19 +70,19 @@ impl ShardThread for Thread {
         if let Some(handle) = handle.take()
             && handle.join().is_err()
         {
-            tracing::error!("a shard's thread ended by a panic");
+            tracing::error!("a shard thread panicked");
         }
     }
 }
 
-/// Start a thread that makes its executor and runs `main` on it.
+/// Starts a thread that creates its executor and runs `main` on it.
 pub fn start_thread(plan: ThreadPlan, main: ShardMain) -> Result<Box<dyn ShardThread>> {
     let shard = plan.shard;
     let (start, started) = sync_channel(1);
     let handle = thread::Builder::new()
         .name(plan.name.clone())
         .spawn(move || {
-            contain(shard, "and took its thread with it", || run(plan, main, &start));
+            contain(shard, "and terminated its thread", || run(plan, main, &start));
         })
         .map_err(|e| check::no_thread(shard, &e))?;
     Ok(Box::new(Thread { shard, handle: Mutex::new(Some(handle)), started: Mutex::new(started) }))
@@ -88,11 +90,11 @@ pub fn start_thread(plan: ThreadPlan, main: ShardMain) -> Result<Box<dyn ShardTh
 
 fn run(mut plan: ThreadPlan, main: ShardMain, started: &SyncSender<Result<()>>) {
     if let Err(error) = sys::wish_for_slices_of(SLICE_NS) {
-        tracing::debug!(%error, "the scheduler does not take the wish for short slices");
+        tracing::debug!(%error, "cannot request short time slices from the scheduler");
     }
-    // Those that it starts inherit it.
+    // Threads spawned from this one inherit the signal mask.
     if let Err(error) = sys::take_errors_for_long_files() {
-        tracing::debug!(%error, "a file that grows too long ends the process");
+        tracing::debug!(%error, "cannot block SIGXFSZ; exceeding the file size limit will kill the process");
     }
     let parts = match pin(&plan).and_then(|()| make_parts(&mut plan)) {
         Ok(parts) => parts,
@@ -120,7 +122,7 @@ fn run(mut plan: ThreadPlan, main: ShardMain, started: &SyncSender<Result<()>>) 
 }
 
 fn pin(plan: &ThreadPlan) -> Result<()> {
-    // Before anything is allocated, so that its memory is near.
+    // Pin before allocating anything, so that the memory is NUMA-local.
     let Some(processor) = plan.processor else { return Ok(()) };
     sys::keep_this_thread_on(&[processor]).map_err(|e| Error::Unsupported {
         what: format!("cannot run shard {} on processor {processor}: {e}", plan.shard),
@@ -130,14 +132,14 @@ fn pin(plan: &ThreadPlan) -> Result<()> {
 struct Parts {
     inbox: Arc<Inbox>,
     ring: Ring,
-    /// None where glommio cannot start.
+    /// `None` if glommio cannot start.
     executor: Option<LocalExecutor>,
 }
 
 fn make_parts(plan: &mut ThreadPlan) -> Result<Parts> {
     let inbox = Arc::new(Inbox::new().map_err(|e| check::no_descriptor(&e))?);
     let ring = match plan.rings.wish() {
-        Wish::Calls => Err(io::Error::other("asked for by CORERING_TEST_IO")),
+        Wish::Calls => Err(io::Error::other("disabled by CORERING_TEST_IO")),
         Wish::Best | Wish::OwnTurns => Ring::new(),
     };
     match ring {
@@ -156,12 +158,13 @@ fn make_parts(plan: &mut ThreadPlan) -> Result<Parts> {
     }
 }
 
-/// glommio wants three more rings, and ends the process or panics where it misses something: it is asked only when that is there.
+/// glommio needs three more rings, and aborts or panics if a prerequisite is missing. So the
+/// prerequisites are checked first.
 fn make_executor(shard: ShardId, ring: &Ring) -> Option<LocalExecutor> {
     if !check::is_enough_locked_memory() || !ring.knows_usual_operations() || !check::has_room_for_threads() {
         return None;
     }
-    // Not glommio's own pinning: it wants to read the machine's topology, which containers may hide.
+    // Avoid glommio's own pinning: it reads the CPU topology, which containers may hide.
     let make = || {
         LocalExecutorBuilder::new(Placement::Unbound)
             .ring_depth(GLOMMIO_RING_DEPTH)
@@ -169,16 +172,16 @@ fn make_executor(shard: ShardId, ring: &Ring) -> Option<LocalExecutor> {
             .preempt_timer(PREEMPT)
             .make()
     };
-    match contain(shard, "while its executor was made", make)? {
+    match contain(shard, "while creating its executor", make)? {
         Ok(executor) => Some(executor),
         Err(error) => {
-            tracing::debug!(%shard, %error, "no executor of glommio's here");
+            tracing::debug!(%shard, %error, "cannot create a glommio executor");
             None
         }
     }
 }
 
-/// Makes the executor that a shard's tasks see, and its main task, at the end of which `end` is dropped.
+/// Creates the shard's executor and spawns its main task, which drops `on_exit` when it finishes.
 fn begin<T: 'static>(
     plan: &ThreadPlan,
     inbox: Arc<Inbox>,
@@ -199,7 +202,7 @@ fn begin<T: 'static>(
     }
     .shared();
     let main = async move {
-        // Also when the main task panics.
+        // Dropped even if the main task panics.
         let _end = end;
         main(executor).await;
     };
@@ -207,7 +210,7 @@ fn begin<T: 'static>(
     (tasks, aside)
 }
 
-/// What runs on glommio's executor, from the first task to the last.
+/// Runs the shard on glommio's executor, from the first task to the last.
 async fn live(plan: &ThreadPlan, inbox: Arc<Inbox>, ring: Ring, main: ShardMain) {
     let bell = ring.start(Op::Bell(BellOp::new(inbox.bell())));
     let drivers = Drivers::new(plan.shard, Arc::clone(&inbox), ring.clone());
@@ -217,7 +220,7 @@ async fn live(plan: &ThreadPlan, inbox: Arc<Inbox>, ring: Ring, main: ShardMain)
     let driver = Rc::clone(&drivers);
     let background = glommio::spawn_local_into(async move { driver.run_background().await }, queue)
         .expect("the queue was just made");
-    // So that the background begins to wait, and its count of time with it.
+    // Yield so that the background driver starts waiting, and its time accounting starts too.
     glommio::executor().yield_task_queue_now().await;
 
     let end = OnDrop(Rc::clone(&drivers), Drivers::end);
@@ -230,7 +233,7 @@ async fn live(plan: &ThreadPlan, inbox: Arc<Inbox>, ring: Ring, main: ShardMain)
     drop(bell);
 }
 
-/// The same without glommio.
+/// Runs the shard without glommio.
 fn take_turns(plan: &ThreadPlan, inbox: Arc<Inbox>, ring: Ring, main: ShardMain) {
     let bell = ring.start(Op::Bell(BellOp::new(inbox.bell())));
     let weight = Rc::new(Weight::default());

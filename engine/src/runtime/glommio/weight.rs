@@ -1,4 +1,5 @@
-//! How much of a core the background gets while the foreground has work too.
+//! The scheduling weight of background tasks: their share of the core while the foreground also has
+//! work.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -9,10 +10,10 @@ use glommio::SharesManager;
 
 use crate::runtime::BACKGROUND_WEIGHT;
 
-/// How soon a change counts.
+/// How soon a weight change takes effect.
 const PERIOD: Duration = Duration::from_millis(1);
 
-/// Shares of glommio's queue for the background; its own queue, in which the foreground runs, has 1000.
+/// The shares of the background task queue. glommio's default queue, which runs the foreground, has 1000.
 #[derive(Default)]
 pub struct Weight {
     followed: RefCell<Option<Arc<AtomicU32>>>,
@@ -26,7 +27,7 @@ impl Weight {
     pub fn now(&self) -> u64 {
         let followed = self.followed.borrow();
         let weight = followed.as_ref().map_or(BACKGROUND_WEIGHT, |weight| weight.load(Ordering::Relaxed));
-        // None at all would be never.
+        // A weight of zero would starve the background.
         u64::from(weight.max(1))
     }
 }

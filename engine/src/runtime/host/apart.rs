@@ -1,7 +1,8 @@
-//! A directory beside a database's own, in which that can be opened without a change to it.
+//! A scratch copy of a database directory, used to open the database without modifying it.
 //!
-//! Guards: nothing is written to the original. What an opening may write to is copied; tables, which are only read, are links.
-//! Crash leaves: the directory, among the machine's temporary files.
+//! Guards: nothing is written to the original. Files that opening may modify are copied. SSTables
+//! are only read, so they are symlinked.
+//! Crash leaves: the scratch directory, in the system's temporary directory.
 
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -12,11 +13,11 @@ use super::sys;
 use crate::error::{Error, Result};
 use crate::layout::{TopEntry, is_file_system_name};
 
-/// The directory. It goes with this.
+/// The scratch directory, which is removed on drop.
 pub struct Apart(PathBuf);
 
 impl Apart {
-    /// Files for which `is_only_read` says so are linked.
+    /// Files that match `is_read_only` are symlinked.
     pub fn of(original: &Path, is_only_read: &dyn Fn(&Path) -> bool) -> Result<Apart> {
         let name = format!("corering-read-{:016x}", sys::random_u64().map_err(failed(original))?);
         let apart = Apart(std::env::temp_dir().join(name));
@@ -33,7 +34,7 @@ impl Apart {
 impl Drop for Apart {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.0) {
-            tracing::warn!(path = %self.0.display(), %error, "cannot remove the copy that was made to read a database");
+            tracing::warn!(path = %self.0.display(), %error, "cannot remove the temporary copy of a database that was opened for reading");
         }
     }
 }
@@ -42,7 +43,8 @@ fn failed(path: &Path) -> impl Fn(io::Error) -> Error {
     move |error| Error::io("copy for reading", path, error)
 }
 
-/// Copies the files and directories for whose names `is_needed` holds. Sockets, such as that of a killed server, are left out.
+/// Copies the files and directories whose names match `is_needed`. Skips sockets, such as that of a
+/// killed server.
 fn fill(from: &Path, to: &Path, is_needed: fn(&str) -> bool, is_only_read: &dyn Fn(&Path) -> bool) -> Result<()> {
     DirBuilder::new().mode(0o700).create(to).map_err(|error| Error::io("create", to, error))?;
     for entry in fs::read_dir(from).map_err(failed(from))? {
@@ -57,7 +59,7 @@ fn fill(from: &Path, to: &Path, is_needed: fn(&str) -> bool, is_only_read: &dyn 
         } else if is_only_read(&from) {
             symlink(&from, &to).map_err(failed(&from))?;
         } else if kind.is_file() {
-            // Not its rights: it is written to.
+            // Do not copy the permissions: the copy must be writable.
             let copy = || io::copy(&mut fs::File::open(&from)?, &mut fs::File::create_new(&to)?);
             copy().map_err(failed(&from))?;
         }

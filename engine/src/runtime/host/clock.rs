@@ -1,4 +1,4 @@
-//! The machine's clocks.
+//! The system clocks.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

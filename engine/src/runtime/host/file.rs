@@ -1,7 +1,8 @@
-//! An open file of the machine, and its blocking operations.
+//! An open file on the host, and its blocking operations.
 //!
-//! Guards: a transfer is continued until it is whole; a sync that failed is reported and never made again, because
-//! the kernel may have dropped the pages; a file that could not be lengthened has its old length.
+//! Guards: a short transfer is continued until complete. A failed sync is reported and never
+//! retried, because the kernel may have dropped the dirty pages. A file that could not be extended
+//! keeps its old length.
 
 use std::any::Any;
 use std::fs::File as StdFile;
@@ -17,13 +18,13 @@ use super::map::{self, Shortage};
 use super::sys;
 use crate::runtime::{BLOCK, File, Mapping, Space};
 
-/// The most that one call transfers; the kernel's own limit is just below 2 GiB.
+/// The maximum size of one transfer. The kernel's own limit is just below 2 GiB.
 pub const PIECE_MAX: usize = 1 << 30;
 
 pub struct HostFile {
     file: StdFile,
     path: PathBuf,
-    /// Opened for direct I/O, and got it.
+    /// Whether direct I/O was requested and granted.
     direct: bool,
     shortage: Arc<Shortage>,
 }
@@ -41,12 +42,13 @@ impl HostFile {
         self.direct
     }
 
-    /// Its length and the number of its names, without its times. Once somebody has asked for those, as `fstat` does, Linux 6.13 and later
-    /// give the next write an exact time: that changes the inode, and can double what a durable write costs.
+    /// Returns the length and link count without querying timestamps. After a timestamp query such
+    /// as `fstat`, Linux 6.13 and later give the next write a fine-grained timestamp. That dirties
+    /// the inode and can double the cost of a durable write.
     fn size_and_names(&self) -> io::Result<(u64, u64)> {
         match sys::facts_of(&self.file, StatxFlags::SIZE | StatxFlags::NLINK) {
             Some(found) => Ok((found.stx_size, found.stx_nlink.into())),
-            // Some sandboxes forbid that call.
+            // Some sandboxes forbid `statx`.
             None => self.file.metadata().map(|found| (found.len(), found.nlink())),
         }
     }
@@ -58,17 +60,17 @@ impl AsFd for HostFile {
     }
 }
 
-/// With direct I/O a read that is not a whole number of blocks has met the end of the file, and asking for the rest
-/// would be refused as unaligned.
+/// With direct I/O, a read of a partial block has reached end of file. A further read would be
+/// rejected as unaligned.
 pub fn read_met_end(direct: bool, got: usize) -> bool {
     got == 0 || (direct && !got.is_multiple_of(BLOCK))
 }
 
 pub fn wrote_nothing() -> io::Error {
-    io::Error::new(io::ErrorKind::WriteZero, "the kernel wrote no bytes and gave no reason")
+    io::Error::new(io::ErrorKind::WriteZero, "the write transferred no bytes and reported no error")
 }
 
-/// As [`File::allocate`]; on failure the file has its old length.
+/// Like [`File::allocate`]. On failure the file keeps its old length.
 pub fn allocate_or_undo(file: &StdFile, len: u64) -> io::Result<Space> {
     let before = file.metadata()?.len();
     if len == 0 {
@@ -85,13 +87,13 @@ pub fn allocate_or_undo(file: &StdFile, len: u64) -> io::Result<Space> {
     done
 }
 
-/// ZFS says that it has reserved space and has not, nor does it wait for direct writes that are under way.
+/// ZFS reports success without reserving space, and does not wait for in-flight direct writes.
 fn is_zfs(file: &StdFile) -> bool {
     rustix::fs::fstatfs(file).is_ok_and(|fs| fs.f_type as u32 == 0x2fc1_2fc1)
 }
 
-/// For file systems without `fallocate`: the bytes beyond the old end are written. Buffered, through a second
-/// description, because the first may be open for direct I/O.
+/// Writes zeros past the old end, for file systems without `fallocate`. Uses buffered I/O through a
+/// second open file description, because the first may be open for direct I/O.
 fn fill(file: &StdFile, from: u64, to: u64) -> io::Result<()> {
     let again = std::fs::OpenOptions::new().write(true).open(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
     let zeros = vec![0_u8; 256 << 10];
@@ -101,7 +103,7 @@ fn fill(file: &StdFile, from: u64, to: u64) -> io::Result<()> {
         again.write_all_at(&zeros[..part], at)?;
         at += part as u64;
     }
-    // Delayed allocation could still find the disk full; reserve means now.
+    // Sync now, or delayed allocation could still hit a full disk later.
     again.sync_all()
 }
 
@@ -167,7 +169,7 @@ impl File for HostFile {
     }
 
     fn await_late_writes(&self) -> Space {
-        // All that there is, once more: that changes nothing, behind all direct writes to the file.
+        // Reallocating the whole file changes nothing, but waits for all direct writes to it.
         let reserve = |len| match sys::unshare(&self.file, len) {
             Ok(()) => Ok(Space::Reserved),
             Err(_) => self.allocate(len),
@@ -191,7 +193,7 @@ impl File for HostFile {
     }
 
     fn names(&self) -> u64 {
-        // Where that cannot be told, nobody may shorten it.
+        // If the count is unknown, report the file as shared so that it is never truncated.
         self.size_and_names().map_or(u64::MAX, |(_, names)| names)
     }
 

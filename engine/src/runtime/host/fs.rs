@@ -1,9 +1,9 @@
-//! The directory tree of a database on the machine's own file system.
+//! The directory tree of a database on the host file system.
 //!
-//! Guards: every path begins at the directory that was opened, whatever its name leads to by now: after a rename, or with another file
-//! system mounted there, no file of this database comes into another. No path leaves that directory. Direct I/O is used where the file
-//! system has it, and where it has not, that is found out once, said once, and buffered I/O serves in its place (a durable write is
-//! then still durable).
+//! Guards: every path is resolved relative to the directory descriptor. After a rename, or a mount
+//! over the directory, no file of this database ends up in another. No path escapes the directory.
+//! Direct I/O is used where supported. Otherwise that is detected and logged once, and buffered I/O
+//! is used instead; durable writes stay durable.
 
 use std::any::Any;
 use std::fs::{self, DirBuilder};
@@ -27,25 +27,28 @@ use super::owner::Owner;
 use super::{region, sys};
 use crate::runtime::{BLOCK, DiskSpace, File, Fs, LockError, OpenMode, SharedRegion};
 
-/// Files of a new database are its owner's alone.
+/// The files of a new database are accessible only to their owner.
 const MODE: u32 = 0o600;
 
 pub struct HostFs {
-    /// As the user named it, for messages.
+    /// The path as the user gave it, for messages.
     shown: PathBuf,
     /// The same path, independent of the working directory.
     absolute: PathBuf,
     dir: OwnedFd,
-    /// Receives the files that root creates here.
+    /// The user who is given the files that root creates here.
     owner: Option<Owner>,
-    /// Rights to new files. Those of the lock's file, so that a database which others may read stays so.
+    /// Permissions for new files. They follow the lock file, so a database that others may read
+    /// stays readable.
     mode: AtomicU32,
     direct_refused: AtomicBool,
-    /// It writes what is written again to new blocks, and a full disk has none, unless it is told for each file to write in place.
+    /// Btrfs is copy-on-write: an overwrite needs new blocks and fails on a full disk, unless the
+    /// file is marked NOCOW.
     is_btrfs: bool,
-    /// Of memory for its files.
+    /// Page cache pressure observed on this tree's files.
     shortage: Arc<Shortage>,
-    /// The directory is beside that of a database which must not change: some of its files are links there.
+    /// Set if this is a scratch copy of a database that must not change. Some of its files are
+    /// symlinks to the original.
     apart: Option<(Apart, Box<dyn Any + Send + Sync>)>,
 }
 
@@ -66,13 +69,13 @@ impl HostFs {
         })
     }
 
-    /// In a directory made to read the database in `shown`.
+    /// Opens a scratch directory created for reading the database at `display_path`.
     pub fn apart(shown: &Path, apart: Apart, kept: Box<dyn Any + Send + Sync>) -> io::Result<HostFs> {
         let fs = HostFs::new(apart.path())?;
         Ok(HostFs { shown: shown.to_path_buf(), apart: Some((apart, kept)), ..fs })
     }
 
-    /// As on a file system that has no direct I/O.
+    /// Behaves as on a file system without direct I/O.
     #[cfg(test)]
     pub fn without_direct(root: &Path) -> io::Result<HostFs> {
         let fs = HostFs::new(root)?;
@@ -80,11 +83,11 @@ impl HostFs {
         Ok(fs)
     }
 
-    /// The directory and a path that begins there.
+    /// Returns the directory descriptor and a path relative to it.
     fn at<'a>(&'a self, path: &'a Path) -> io::Result<(BorrowedFd<'a>, &'a Path)> {
         let inside = path.components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir));
         if !inside {
-            let what = format!("{} leaves the database's directory", path.display());
+            let what = format!("{} is outside the database directory", path.display());
             return Err(io::Error::new(io::ErrorKind::InvalidInput, what));
         }
         Ok((self.dir.as_fd(), if path.as_os_str().is_empty() { Path::new(".") } else { path }))
@@ -105,7 +108,7 @@ impl HostFs {
         self.open_at(path, OFlags::RDONLY | OFlags::DIRECTORY)
     }
 
-    /// Whether `file` got direct I/O.
+    /// Tries to enable direct I/O on `file` and returns whether it succeeded.
     fn make_direct(&self, file: &fs::File, path: &Path) -> io::Result<bool> {
         if self.direct_refused.load(Ordering::Relaxed) {
             return Ok(false);
@@ -116,16 +119,16 @@ impl HostFs {
                 Some((memory, offset)) if fits(memory) && fits(offset) => return Ok(true),
                 Some((memory, offset)) => {
                     sys::set_direct(file, false)?;
-                    format!("it wants memory aligned to {memory} and offsets to {offset} bytes")
+                    format!("it requires memory aligned to {memory} and offsets to {offset} bytes")
                 }
             },
-            Err(e) if e.raw_os_error() == Some(libc::EINVAL) => "the file system has none".to_string(),
+            Err(e) if e.raw_os_error() == Some(libc::EINVAL) => "the file system does not support it".to_string(),
             Err(e) => return Err(e),
         };
         if !self.direct_refused.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 path = %self.shown.join(path).display(),
-                "no direct I/O here ({reason}); using buffered I/O, which is slower and keeps the log in memory twice"
+                "no direct I/O ({reason}); using buffered I/O, which is slower and keeps the log in memory twice"
             );
         }
         Ok(false)
@@ -145,7 +148,7 @@ impl HostFs {
     }
 }
 
-/// Make a directory, for its owner alone, and the missing ones above it, each with a name that outlives a crash.
+/// Durably creates a directory, accessible only to its owner, and any missing parents.
 pub fn create_durably(dir: &Path) -> io::Result<()> {
     let dir = std::path::absolute(dir)?;
     let missing: Vec<&Path> = dir.ancestors().take_while(|dir| !dir.is_dir()).collect();
@@ -162,7 +165,7 @@ pub fn create_durably(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Zero says that the kernel has no direct I/O for the file.
+/// An alignment of zero means that the file does not support direct I/O.
 fn fits(alignment: u32) -> bool {
     alignment != 0 && BLOCK.is_multiple_of(alignment as usize)
 }
@@ -190,7 +193,7 @@ impl Fs for HostFs {
     fn create_dir(&self, path: &Path) -> io::Result<()> {
         let (dir, path) = self.at(path)?;
         let files = self.mode.load(Ordering::Relaxed);
-        // Who may read files may look through directories.
+        // Grant directory search permission to everyone who may read the files.
         mkdirat(dir, path, Mode::from_raw_mode(0o700 | files | (files & 0o044) >> 2))?;
         if let Some(owner) = self.owner {
             owner.receive(&self.open_at(path, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW)?);
@@ -201,7 +204,7 @@ impl Fs for HostFs {
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in Dir::new(self.open_dir(path)?)? {
-            // A name that is not Unicode is none of ours.
+            // The engine never creates names that are not valid UTF-8.
             if let Ok(name) = entry?.file_name().to_str()
                 && ![".", ".."].contains(&name)
             {
@@ -229,14 +232,15 @@ impl Fs for HostFs {
             OpenMode::Direct => (OFlags::RDWR, true),
             OpenMode::CreateNewDirect => (OFlags::RDWR | OFlags::CREATE | OFlags::EXCL, true),
         };
-        // Through a link there nothing is written.
+        // Never write through a symlink to the original database.
         let links = if self.apart.is_some() && access != OFlags::RDONLY { OFlags::NOFOLLOW } else { OFlags::empty() };
         let file = self.open_at(path, access | links)?;
         if access.contains(OFlags::CREATE) && self.is_btrfs {
-            // Only a file without bytes takes this. Where it is refused, a write on a full disk is, too.
+            // Only an empty file accepts this flag. If it is rejected, overwrites fail on a full
+            // disk.
             let _ = ioctl_setflags(&file, IFlags::NOCOW);
         }
-        // Not by O_DIRECT in `open`: where that is refused, the new file would already have been made.
+        // Do not pass O_DIRECT to `open`: if it is rejected, the new file has already been created.
         let direct = want_direct && self.make_direct(&file, path)?;
         Ok(Arc::new(HostFile::new(file, self.shown.join(path), direct, &self.shortage)))
     }
@@ -248,7 +252,7 @@ impl Fs for HostFs {
 
     fn adopt(&self, file: &Arc<dyn File>, path: &Path) -> io::Result<bool> {
         let Some(file) = file.as_any().downcast_ref::<HostFile>() else { return Ok(false) };
-        // A clone first: what harms one of the two files spares the other.
+        // Prefer a reflink clone, so that damage to one file does not affect the other.
         let clone = self.open_at(path, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL)?;
         if ioctl_ficlone(&clone, file).is_ok() {
             clone.sync_all()?;
@@ -283,7 +287,8 @@ impl Fs for HostFs {
         if region::stores_always_succeed(&self.dir) {
             return region::open(from, len, || self.open_at(path, OFlags::RDWR | OFlags::CREATE));
         }
-        // One of another build, or copied from another file system: nothing will be stored there.
+        // Remove a file left by another build or copied from another file system: nothing will be
+        // stored in it.
         match self.remove_file(path) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
             _ => region::in_memory(len),

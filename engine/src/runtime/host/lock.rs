@@ -1,13 +1,17 @@
-//! One engine for each directory: a lock on the directory itself, and one on a file in it, which is all that builds before this lock looked at.
+//! The directory lock that allows one engine per directory. It locks the directory itself and a
+//! lock file in it; older builds check only the lock file.
 //!
-//! Guards: two handles cannot both hold a directory, in one process or in two, also when the lock's file was removed. The kernel gives
-//! the lock back when the process ends that took it, whatever processes that one has forked: the locked files are open in a
-//! table of descriptors that only the thread in this module has, and a fork copies that of the thread which calls it.
-//! Does not: hold that last promise where the kernel (before 5.9) or a tool like valgrind keeps threads from having such a table. There a
-//! forked child shares the lock until both have closed it or the holder gives it up.
+//! Guards: two handles cannot both hold a directory, in one process or in two, even if the lock
+//! file was removed. The kernel releases the lock when the locking process exits, regardless of its
+//! forked children. The locked files are open in a descriptor table private to this module's
+//! thread, and a fork copies only the calling thread's table.
+//! Does not: keep that last guarantee where the kernel (before 5.9) or a tool such as valgrind
+//! prevents private descriptor tables. There a forked child shares the lock until both have closed
+//! it or the holder releases it.
 //!
-//! The holder also has a record lock on the file, which belongs to the whole process. By it the kernel says who the holder is, in the
-//! numbers of whoever asks; and it goes only with the last thread, so that no write of a killed process is still to begin.
+//! The holder also takes a process-wide POSIX record lock on the file. Through it the kernel
+//! reports the holder's PID in the caller's namespace. It is released only when the last thread
+//! exits, so a killed process cannot start another write afterwards.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -26,34 +30,35 @@ use rustix::process::{Flock, FlockOffsetType, FlockType, fcntl_getlk};
 use super::sys;
 use crate::runtime::LockError;
 
-/// So long a process that was killed may take to end.
+/// The maximum time to wait for a killed process to exit.
 const ENDING_MAX: Duration = Duration::from_secs(5);
-/// NFS and SMB (three versions) make the lock of a file a record lock, which would stand in the way of the other one.
+/// NFS and SMB (three versions) emulate `flock` with a record lock, which would conflict with our
+/// own record lock.
 const ONE_KIND_OF_LOCK: [u32; 4] = [0x6969, 0x517b, 0xff53_4d42, 0xfe53_4d42];
 /// The thread only waits.
 const STACK_BYTES: usize = 128 << 10;
 
-/// What a directory is taken for.
+/// The mode in which a directory is locked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Claim {
-    /// To write there. The lock's file is made if it is missing.
+    /// For writing. Creates the lock file if it is missing.
     Alone,
-    /// To read while nobody writes; others may read, too. Nothing is changed.
+    /// For reading: excludes writers but not other readers. Modifies nothing.
     ToRead,
 }
 
 pub struct DirLock {
-    /// Has the locked files open until it is told to end.
+    /// Keeps the locked files open until it is told to exit.
     keeper: Option<Keeper>,
-    /// The same files, where there is no such thread.
+    /// The locked files, if there is no such thread.
     _files: Option<Locked>,
-    /// The lock's file, with this process's record lock.
+    /// The lock file, which carries this process's record lock.
     named: Option<File>,
-    /// A forked child that drops its copy must leave its parent's alone.
+    /// The locking process. A forked child that drops its copy must not release the parent's lock.
     pid: u32,
 }
 
-/// What is locked as long as it is open.
+/// The files that stay locked while they are open.
 struct Locked {
     _dir: Option<File>,
     _file: Option<File>,
@@ -75,7 +80,7 @@ impl DirLock {
         Ok(lock)
     }
 
-    /// The rights to the lock's file.
+    /// The permissions of the lock file.
     pub fn mode(&self) -> Option<u32> {
         self.named.as_ref()?.metadata().ok().map(|meta| meta.mode())
     }
@@ -85,11 +90,11 @@ fn open(dir: BorrowedFd<'_>, name: &Path, flags: OFlags) -> io::Result<File> {
     Ok(File::from(openat(dir, name, flags | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR)?))
 }
 
-/// `false`: somebody else has the lock.
+/// Returns `false` if the lock is held elsewhere.
 fn is_given(mut lock: impl FnMut() -> rustix::io::Result<()>) -> io::Result<bool> {
     match rustix::io::retry_on_intr(&mut lock) {
         Ok(()) => Ok(true),
-        // The record locks' word for it may be either.
+        // Record locks may report a conflict with either code.
         Err(Errno::WOULDBLOCK | Errno::ACCESS) => Ok(false),
         Err(e) => Err(e.into()),
     }
@@ -121,23 +126,24 @@ fn lock_files(dir: BorrowedFd<'_>, name: &Path, claim: Claim) -> Result<Locked, 
     match file.as_ref().map_or(Ok(true), |file| is_given(|| flock(file, kind))) {
         Ok(true) => Ok(Locked { _dir: itself, _file: file }),
         Ok(false) => Err(held()),
-        // As above; what is only read can be read without.
+        // As above. A reader can proceed without this lock.
         Err(_) if claim == Claim::ToRead => Ok(Locked { _dir: itself, _file: file }),
         Err(e) => Err(LockError::Io(e)),
     }
 }
 
-/// The thread that holds the lock, and what ends it when it is dropped.
+/// The thread that holds the lock, and a sender that stops it when dropped.
 type Keeper = (Sender<()>, JoinHandle<()>);
 
-/// The thread that holds the lock; `None` where threads cannot have descriptors of their own.
+/// Starts the thread that holds the lock. Returns `None` if threads cannot have private descriptor
+/// tables.
 fn start_keeper(dir: BorrowedFd<'_>, name: &Path, claim: Claim) -> Result<Option<Keeper>, LockError> {
     if sys::under_valgrind() {
         return Ok(None);
     }
     let ((say, said), (end, ended)) = (channel(), channel());
     let (kept, name) = (dir.as_raw_fd(), name.to_path_buf());
-    // A handler of the host's that ran there would find none of the host's files open.
+    // A signal handler of the host program would find none of its files open on that thread.
     let spawned = sys::without_signals(|| {
         let keep = move || keep(kept, &name, claim, &say, &ended);
         thread::Builder::new().name("corering-lock".to_owned()).stack_size(STACK_BYTES).spawn(keep)
@@ -149,12 +155,12 @@ fn start_keeper(dir: BorrowedFd<'_>, name: &Path, claim: Claim) -> Result<Option
             let _ = thread.join();
             Err(refusal)
         }
-        // It has no table of its own.
+        // The thread could not get a private descriptor table.
         Err(_) => Ok(None),
     }
 }
 
-/// The thread. `dir` is open as long as the caller waits for what is said here.
+/// The body of the lock thread. `dir` stays open while the caller waits for the result.
 fn keep(dir: RawFd, name: &Path, claim: Claim, say: &Sender<Result<(), LockError>>, ended: &Receiver<()>) {
     let Ok(dir) = sys::leave_all_files_but(dir) else { return };
     match lock_files(dir, name, claim) {
@@ -167,14 +173,15 @@ fn keep(dir: RawFd, name: &Path, claim: Claim, say: &Sender<Result<(), LockError
     }
 }
 
-/// The lock is ours, but threads of a killed holder may still be in the kernel.
+/// Waits for the previous holder to exit. We have the `flock`, but threads of a killed holder may
+/// still be in the kernel.
 fn await_end_of_last(file: &File) -> Result<(), LockError> {
     let emulates = rustix::fs::fstatfs(file).is_ok_and(|fs| ONE_KIND_OF_LOCK.contains(&(fs.f_type as u32)));
     if emulates {
         return Ok(());
     }
     let began = Instant::now();
-    // Where there are no record locks, the other one has to do.
+    // Without record locks, the `flock` has to suffice.
     while !is_given(|| fcntl_lock(file, FlockOperation::NonBlockingLockExclusive)).unwrap_or(true) {
         if began.elapsed() > ENDING_MAX {
             return Err(LockError::Held { pid: holder(file) });
@@ -184,13 +191,14 @@ fn await_end_of_last(file: &File) -> Result<(), LockError> {
     Ok(())
 }
 
-/// Always as long, so that the file keeps its block: on a full disk there may be no other. The lock holds without a name, too.
+/// Writes a fixed-width record so that the file keeps its block: a full disk may have no other. The
+/// lock also works without the PID.
 fn name_holder(file: &File, pid: Option<u32>) {
     let name = pid.map_or_else(String::new, |pid| pid.to_string());
     let _ = file.write_all_at(format!("{name:>10}\n").as_bytes(), 0);
 }
 
-/// The process that holds the lock, if it has a number here.
+/// Returns the PID of the lock holder, if it is visible in this PID namespace.
 fn holder(file: &File) -> Option<u32> {
     let whole = Flock { start: 0, length: 0, pid: None, typ: FlockType::WriteLock, offset_type: FlockOffsetType::Set };
     match fcntl_getlk(file, &whole) {
@@ -213,8 +221,8 @@ fn is_locked_here(dir: BorrowedFd<'_>) -> bool {
     })
 }
 
-/// The process named in the file, by a build that has no record lock; only if it has the file open. Else it may be one that has ended, or
-/// have that number in another container.
+/// Returns the PID written to the file by a build without the record lock, but only if that process
+/// has the file open. Otherwise the PID may be stale or belong to another container.
 fn named_holder(file: &File) -> Option<u32> {
     let mut text = String::new();
     file.take(32).read_to_string(&mut text).ok()?;
@@ -229,7 +237,7 @@ impl Drop for DirLock {
     fn drop(&mut self) {
         let (keeper, named) = (self.keeper.take(), self.named.take());
         if process::id() != self.pid {
-            // The thread is the parent's.
+            // The thread belongs to the parent process.
             std::mem::forget(keeper);
             return;
         }

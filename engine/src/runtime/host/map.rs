@@ -1,7 +1,8 @@
-//! Whole files mapped for reading.
+//! Read-only memory mappings of whole files, with explicit prefetching.
 //!
-//! Guards: a page that is touched and not in memory brings nothing else with it from the disk. What is fetched comes in one request: with
-//! all around it while there is memory for that, so that a database which fits is soon in memory; alone once something had to go again.
+//! Guards: a page fault reads only its own page from disk. A fetch is a single request. It includes
+//! the surrounding window while memory allows, so a database that fits is soon cached. After an
+//! eviction is observed, it covers only the requested range.
 
 #![allow(unsafe_code)]
 
@@ -16,12 +17,13 @@ use memmap2::{Advice, Mmap};
 use super::sys;
 use crate::runtime::{BLOCK, Mapped};
 
-/// What is fetched together while there is memory: as many blocks as a word has bits. Twice and half as much were slower, where new memory is dear.
+/// The read-around window: one block per bit of a word. Twice and half this size were both slower
+/// where fresh memory is expensive.
 const AROUND: usize = u32::BITS as usize * BLOCK;
-/// So many fetches are taken to be short of memory after one was.
+/// The number of fetches for which memory pressure is assumed after an eviction is observed.
 const SHORT_FOR: u32 = 1 << 16;
 
-/// What was learnt of the kernel's memory for files: how many more fetches count as short of it.
+/// An estimate of page cache pressure: the number of further fetches that assume memory is short.
 #[derive(Default)]
 pub struct Shortage(AtomicU32);
 
@@ -34,7 +36,7 @@ impl Shortage {
         self.0.load(Ordering::Relaxed) > 0
     }
 
-    /// One of several that count at once may be lost.
+    /// Concurrent updates may be lost.
     fn count(&self) {
         let left = self.0.load(Ordering::Relaxed);
         if left > 0 {
@@ -45,11 +47,12 @@ impl Shortage {
 
 /// The bytes of a file.
 pub struct MappedFile {
-    /// An empty one has nothing to map.
+    /// `None` for an empty file.
     map: Option<Mmap>,
     /// One bit for each block that was fetched.
     fetched: Box<[AtomicU32]>,
-    /// Start and end of what was fetched ahead last. A hint: what is wrongly taken to be there comes page by page.
+    /// Start and end of the last readahead. Only a hint: pages wrongly assumed resident are faulted
+    /// in one at a time.
     ahead: [AtomicUsize; 2],
     shortage: Arc<Shortage>,
 }
@@ -62,7 +65,8 @@ impl Deref for MappedFile {
 }
 
 impl MappedFile {
-    /// Has the disk begin with these bytes, if they are not in memory. Gives the blocks of the first one's window that will come.
+    /// Starts reading the range unless it is resident. Returns the mask of blocks in its first
+    /// window that will be loaded.
     fn begin(&self, map: &Mmap, range: &Range<usize>) -> u32 {
         let (window, bit) = place_of(range);
         if sys::is_resident(&map[range.clone()]) {
@@ -79,7 +83,8 @@ impl MappedFile {
         u32::MAX
     }
 
-    /// Whether these bytes have come, or are on their way. To ask the kernel that for each block is a quarter of a scan's time.
+    /// Whether the range is covered by the last readahead. Asking the kernel for each block would
+    /// take a quarter of a scan's time.
     fn is_ahead(&self, range: &Range<usize>) -> bool {
         self.ahead[0].load(Ordering::Relaxed) <= range.start && range.end <= self.ahead[1].load(Ordering::Relaxed)
     }
@@ -89,7 +94,7 @@ impl MappedFile {
     }
 }
 
-/// The window in which these bytes begin, and the bit of their first block.
+/// Returns the window in which the range starts, and the bit of its first block.
 fn place_of(range: &Range<usize>) -> (usize, u32) {
     (range.start / AROUND, 1 << (range.start % AROUND / BLOCK))
 }
@@ -100,12 +105,13 @@ impl Mapped for MappedFile {
         self.shortage.count();
         let is_one_page = range.start / BLOCK == (range.end - 1) / BLOCK;
         let blocks = if is_one_page && self.shortage.lasts() || self.is_ahead(&range) {
-            // To touch it brings just this.
+            // A page fault loads exactly this block.
             place_of(&range).1
         } else {
             self.begin(map, &range)
         };
-        // Noted only now that it has come: who looks for it meanwhile is not to take it for gone again.
+        // Mark the blocks only after the data has arrived, so that a concurrent reader does not
+        // mistake them for evicted.
         std::hint::black_box(map[range.start]);
         let fetched = &self.fetched[place_of(&range).0];
         if fetched.load(Ordering::Relaxed) & blocks != blocks {
@@ -123,7 +129,8 @@ impl Mapped for MappedFile {
         let Some(map) = self.part(&range) else { return };
         self.ahead[0].store(range.start, Ordering::Relaxed);
         self.ahead[1].store(range.end, Ordering::Relaxed);
-        // What is read in order, either way, is asked for in order.
+        // Sequential reads, in either direction, request ranges in order, so checking both ends
+        // suffices.
         let ends = [range.start..range.start + 1, range.end - 1..range.end];
         if !ends.into_iter().all(|end| sys::is_resident(&map[end])) {
             read(map, range);
@@ -132,10 +139,10 @@ impl Mapped for MappedFile {
 
     fn load_blocking(&self, range: Range<usize>) -> io::Result<()> {
         let Some(map) = self.part(&range) else { return Ok(()) };
-        // In large requests; then the kernel waits for each page, and maps it.
+        // Issue large requests first. The kernel then waits for each page and maps it.
         read(map, range.clone());
         match map.advise_range(Advice::PopulateRead, range.start, range.len()) {
-            // Linux before 5.14 does not know this: to touch a page waits for it, too.
+            // Linux before 5.14 lacks `MADV_POPULATE_READ`. Touching each page also waits for it.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
                 map[range].iter().step_by(BLOCK).for_each(|byte| _ = std::hint::black_box(*byte));
                 Ok(())
@@ -149,7 +156,7 @@ impl Mapped for MappedFile {
     }
 }
 
-/// Has the disk begin. Who touches the bytes waits for them, also if the kernel will not have this.
+/// Starts an asynchronous read. An access waits for the data, even if the kernel rejects this hint.
 fn read(map: &Mmap, range: Range<usize>) {
     let _ = map.advise_range(Advice::WillNeed, range.start, range.len());
 }
@@ -161,11 +168,11 @@ pub fn whole(file: &File, shortage: &Arc<Shortage>) -> io::Result<MappedFile> {
     if len == 0 {
         return Ok(MappedFile { map: None, fetched, ahead: Default::default(), shortage });
     }
-    // SAFETY: files that are mapped are written once and never changed while the directory is locked, and shortened only when
-    // nobody can look at the mapping any more (`Keeper::remove_unread`); who else writes there can also write into the
-    // process's memory by other means.
+    // SAFETY: mapped files are written once and never modified while the directory is locked. The
+    // table manager truncates one only after its mapping has no readers left. Anyone else who can
+    // write to the file can also write to the process's memory by other means.
     let map = unsafe { memmap2::MmapOptions::new().len(len).map(file) }?;
-    // Hints; without them it is slower.
+    // These are only performance hints.
     let _ = map.advise(Advice::Random);
     let _ = sys::read_no_further(file);
     Ok(MappedFile { map: Some(map), fetched, ahead: Default::default(), shortage })
@@ -177,17 +184,18 @@ mod tests {
 
     use super::*;
 
-    /// Has the kernel forget the file; false where it does not, as on a file system that lives in memory.
+    /// Evicts the file from the page cache. Returns false if that has no effect, as on an in-memory
+    /// file system.
     fn forget(mapped: &MappedFile, file: &File) -> bool {
         let map = mapped.map.as_ref().unwrap();
-        // SAFETY: the bytes come from the file again when they are touched.
+        // SAFETY: the bytes are reloaded from the file on access.
         unsafe { map.unchecked_advise(memmap2::UncheckedAdvice::DontNeed) }.unwrap();
         // SAFETY: takes no pointers.
         assert_eq!(unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) }, 0);
         blocks(map).is_empty()
     }
 
-    /// The blocks that are in memory.
+    /// The resident blocks.
     fn blocks(map: &Mmap) -> Vec<usize> {
         (0..map.len() / BLOCK).filter(|block| sys::is_resident(&map[block * BLOCK..(block + 1) * BLOCK])).collect()
     }
@@ -201,21 +209,21 @@ mod tests {
         file.sync_all().unwrap();
         let mapped = whole(&file, &Arc::default()).unwrap();
         if !forget(&mapped, &file) {
-            eprintln!("nothing is forgotten here: {}", path.display());
+            eprintln!("cannot evict pages on this file system: {}", path.display());
             return;
         }
         let map = mapped.map.as_ref().unwrap();
         let at = |block: usize, len: usize| block * BLOCK..(block + len) * BLOCK;
 
         assert_eq!(map[at(70, 1)][0], 7);
-        assert_eq!(blocks(map), [70], "what is touched comes alone");
+        assert_eq!(blocks(map), [70], "a page fault loads only its own page");
         mapped.fetch(at(130, 2));
         assert_eq!(blocks(map), std::iter::once(70).chain(128..160).collect::<Vec<_>>());
         assert!(!mapped.is_short_of_memory());
 
         assert!(forget(&mapped, &file));
         mapped.fetch(at(140, 2));
-        assert!(mapped.is_short_of_memory(), "block 140 came with 130, and was gone");
+        assert!(mapped.is_short_of_memory(), "block 140 was loaded with 130 and then evicted");
         mapped.fetch(at(10, 3));
         assert_eq!(blocks(map), [10, 11, 12, 140, 141]);
         mapped.fetch_ahead(at(200, 56));

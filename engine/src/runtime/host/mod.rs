@@ -1,7 +1,7 @@
-//! The machine: real clocks, real files, a thread and a ring for each shard.
+//! The production host: real clocks, real files, and a thread and a reactor per shard.
 //!
-//! Guards: nothing above `runtime/` meets the operating system but through here.
-//! Leaves to `glommio/` and `uring/`: what runs inside a shard's thread.
+//! Guards: higher layers reach the operating system only through this module.
+//! Leaves to `glommio/` and `uring/`: everything that runs inside a shard thread.
 
 mod apart;
 mod clock;
@@ -32,16 +32,17 @@ use crate::runtime::rings::Rings;
 use crate::runtime::uring::{Disk, DiskFacts};
 use crate::runtime::{Clock, Executor, Fs, Host, LocalFuture, RingUse, ShardMain, ShardThread, granted};
 
-/// In messages, a thread that is no shard's.
+/// The shard ID that messages use for a thread that belongs to no shard.
 const APART: ShardId = ShardId(u16::MAX);
 
-/// Whether a directory, which need not exist, holds anything but what its file system created.
+/// Whether a directory, which need not exist, has entries other than those that the file system
+/// creates.
 pub fn has_entries(dir: &Path) -> bool {
     let is_own = |entry: &std::fs::DirEntry| entry.file_name().to_str().is_some_and(is_file_system_name);
     std::fs::read_dir(dir).is_ok_and(|mut names| names.any(|entry| !entry.is_ok_and(|entry| is_own(&entry))))
 }
 
-/// The host of an engine whose directory lies on this machine.
+/// The host for an engine whose directory is on this machine.
 pub struct Machine {
     clock: Arc<clock::SystemClock>,
     fs: Arc<fs::HostFs>,
@@ -50,14 +51,16 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// The machine seen from the directory `root`, which is made (with its parents) if it is missing and may be.
+    /// Creates a host rooted at `root`. With `create_if_missing`, creates the directory and its
+    /// parents.
     pub fn new(root: &Path, create_if_missing: bool) -> Result<Machine> {
         let fs = open_dir(root, create_if_missing)?;
         Ok(Machine { clock: Arc::new(clock::SystemClock), disk: Disk::probe(root), fs, rings: Arc::default() })
     }
 
-    /// A machine for an engine that changes nothing in `root`: what it writes goes to a directory among the temporary files, which goes with it.
-    /// Files for which `is_only_read` says so are not copied there, and cannot be written to. `kept` is held as long.
+    /// Creates a host for an engine that must not modify `root`. Writes go to a temporary
+    /// directory, which is removed with the host. Files that match `is_read_only` are not copied
+    /// there and cannot be written. `guard` is held for as long.
     pub fn apart_from(
         root: &Path,
         is_only_read: &dyn Fn(&Path) -> bool,
@@ -69,7 +72,7 @@ impl Machine {
         Ok(Machine { clock: Arc::new(clock::SystemClock), disk, fs: Arc::new(fs), rings: Arc::default() })
     }
 
-    /// Start a thread beside those of shards, with an executor as they have.
+    /// Starts a non-shard thread with the same kind of executor as a shard.
     pub fn start_thread(
         &self,
         name: &str,
@@ -80,12 +83,12 @@ impl Machine {
         start_thread(plan, Box::new(main))
     }
 
-    /// What the kernel says of the device under the directory.
+    /// The properties that the kernel reports for the directory's block device.
     pub fn disk_facts(&self) -> &DiskFacts {
         self.disk.facts()
     }
 
-    /// As on a file system that has no direct I/O.
+    /// Behaves as on a file system without direct I/O.
     #[cfg(test)]
     pub(crate) fn without_direct(root: &Path) -> Machine {
         let fs = fs::HostFs::without_direct(root).expect("a path");
@@ -118,7 +121,8 @@ impl Host for Machine {
     }
 
     fn boot(&self) -> u64 {
-        // Where it cannot be read, every opening counts as another boot: that is careful, not wrong.
+        // If the boot ID is unreadable, every open counts as a new boot, which is conservative but
+        // correct.
         let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id");
         id.map_or_else(|_| self.random_u64(), |id| xxhash_rust::xxh3::xxh3_64(id.trim().as_bytes()))
     }
@@ -129,7 +133,7 @@ impl Host for Machine {
 
     fn processors(&self) -> Vec<usize> {
         sys::allowed_processors().unwrap_or_else(|e| {
-            tracing::warn!(error = %e, "cannot ask for the processors to use; using processor 0");
+            tracing::warn!(error = %e, "cannot read the CPU affinity mask; using processor 0");
             vec![0]
         })
     }

@@ -1,7 +1,8 @@
 //! The owner of files that root creates in another user's directory.
 //!
-//! Guards: after root has opened, backed up or restored a database, its owner can still open it. Only descriptors of files that were just
-//! created are given away, never a path, so a link in the directory cannot redirect the change.
+//! Guards: after root has opened, backed up or restored a database, its owner can still open it.
+//! Ownership is changed only through descriptors of newly created files, never by path, so a
+//! symlink in the directory cannot redirect the change.
 
 use std::os::fd::AsFd;
 use std::os::unix::fs::fchown;

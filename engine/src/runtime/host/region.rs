@@ -1,10 +1,13 @@
-//! Memory that outlives the process: a shared mapping of a file whose every block is on disk already.
+//! Memory that outlives the process: a shared mapping of a file whose blocks are all allocated on
+//! disk.
 //!
-//! Guards: a store into the region cannot end the process by SIGBUS, because the file system has nothing left to do for it that may fail.
-//! That is so where a file's blocks, written when it was made, are written again in place. Other file systems take new blocks for what
-//! is written again (btrfs, ZFS; XFS after a copy that shares them), refuse the store once they have shut down (XFS), or have no shared
-//! mappings (some of FUSE, 9p). There it is ordinary memory, which says so ([`SharedRegion::outlives_process`]).
-//! Crash of the process leaves every store; crash of the machine leaves any of its pages, old or new.
+//! Guards: a store into the region cannot raise SIGBUS, because it needs no file system work that
+//! can fail. This holds where the blocks, written at creation, are overwritten in place. Other file
+//! systems allocate new blocks on overwrite (btrfs, ZFS, XFS after a reflink copy), reject stores
+//! after a shutdown (XFS), or lack shared mappings (some FUSE file systems, 9p). There the region
+//! is ordinary memory, as [`SharedRegion::outlives_process`] reports.
+//! Crash leaves: every store after a process crash; the old or new version of each page after a
+//! machine crash.
 
 #![allow(unsafe_code)]
 
@@ -20,17 +23,17 @@ use memmap2::{MmapMut, MmapOptions};
 use super::file::allocate_or_undo;
 use crate::runtime::{BLOCK, SharedRegion};
 
-/// File systems that write blocks again in place: ext2 to ext4, and memory.
+/// File systems that overwrite blocks in place: ext2 to ext4, and tmpfs.
 const IN_PLACE: [u32; 2] = [0xef53, 0x0102_1994];
 
-/// Whether stores into a mapped file of the file system with this directory cannot fail.
+/// Whether stores into a mapped file cannot fail on this directory's file system.
 pub fn stores_always_succeed(dir: &impl AsFd) -> bool {
     rustix::fs::fstatfs(dir).is_ok_and(|fs| IN_PLACE.contains(&(fs.f_type as u32)))
 }
 
 fn check_len(len: usize) -> io::Result<()> {
     if len == 0 || !len.is_multiple_of(BLOCK) {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "a shared region is a multiple of 4096 bytes long"));
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "the length of a shared region must be a multiple of 4096 bytes"));
     }
     Ok(())
 }
@@ -44,7 +47,8 @@ pub fn in_memory(len: usize) -> io::Result<Arc<SharedRegion>> {
 fn of_map(mut map: MmapMut) -> io::Result<SharedRegion> {
     let base = NonNull::new(map.as_mut_ptr()).ok_or_else(|| io::Error::other("a mapping at address zero"))?;
     let len = map.len();
-    // SAFETY: a mapping starts on a page and lives as long as `map`, which is kept; only slots write there.
+    // SAFETY: a mapping is page-aligned and lives as long as `map`, which the region keeps. Only
+    // slots write to it.
     Ok(unsafe { SharedRegion::from_raw(base, len, Box::new(map)) })
 }
 
@@ -52,16 +56,17 @@ pub fn open(from: u64, len: usize, open_file: impl FnOnce() -> io::Result<File>)
     check_len(len)?;
     let file = open_file()?;
     let before = file.metadata()?.len();
-    // Also for a file that is long enough: a copy made by a tool may have holes.
+    // Allocate even if the file is long enough: a copy made by a tool may have holes.
     allocate_or_undo(&file, from + len as u64)?;
     write_zeros(&file, before, from + len as u64)?;
-    // SAFETY: the file belongs to this database alone (its directory is locked), and nobody shortens it.
+    // SAFETY: the file belongs exclusively to this database (its directory is locked) and is never
+    // truncated.
     let map: MmapMut = unsafe { MmapOptions::new().offset(from).len(len).map_mut(&file) }?;
     Ok(Arc::new(of_map(map)?))
 }
 
-/// Blocks that were only reserved still cost the file system metadata at their first writeback; zeros written once
-/// leave nothing to be found out later.
+/// Reserved blocks still need a metadata update at their first writeback. Writing zeros once leaves
+/// nothing that can fail later.
 fn write_zeros(file: &File, from: u64, to: u64) -> io::Result<()> {
     let zeros = vec![0_u8; 256 << 10];
     let mut at = from;

@@ -1,7 +1,8 @@
-//! The system calls that the standard library has no safe way to make.
+//! Wrappers for system calls that have no safe interface in the standard library.
 //!
-//! Guards: every descriptor and pointer passed to the kernel lives for the whole call; results are turned into
-//! `io::Result` at once, with EINTR retried where the call then has had no effect.
+//! Guards: every descriptor and pointer passed to the kernel outlives the call. Results are
+//! converted to `io::Result` immediately. EINTR is retried where the interrupted call had no
+//! effect.
 
 #![allow(unsafe_code)]
 
@@ -13,7 +14,7 @@ use rustix::fs::{AtFlags, FallocateFlags, Statx, StatxFlags};
 
 use crate::runtime::{BLOCK, CoreUsage};
 
-/// `-1` becomes the error the kernel left behind.
+/// Converts `-1` into the error in `errno`.
 fn check(result: i64) -> io::Result<u64> {
     u64::try_from(result).map_err(|_| io::Error::last_os_error())
 }
@@ -31,7 +32,8 @@ pub fn write_dsync(file: &File, offset: u64, bytes: &[u8]) -> io::Result<usize> 
     check(written as i64).map(|n| n as usize)
 }
 
-/// Refuse a length beyond the limit on files. Asked for it, the kernel would send SIGXFSZ, which ends the process.
+/// Rejects a length above `RLIMIT_FSIZE`. Requesting it would raise SIGXFSZ, which kills the
+/// process.
 fn check_file_limit(len: u64) -> io::Result<()> {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: `limit` is written before the call returns.
@@ -39,9 +41,10 @@ fn check_file_limit(len: u64) -> io::Result<()> {
     if limit.rlim_cur < len { Err(io::Error::from_raw_os_error(libc::EFBIG)) } else { Ok(()) }
 }
 
-/// Have the calling thread get an error, not the signal SIGXFSZ, where a write goes beyond the limit on the length of files.
+/// Blocks SIGXFSZ on the calling thread, so that a write beyond the file size limit returns an
+/// error instead.
 pub fn take_errors_for_long_files() -> io::Result<()> {
-    // SAFETY: a set of signals is plain numbers, for which zeros are a value; it outlives the calls.
+    // SAFETY: `sigset_t` is plain data for which all zeros is valid. It outlives the calls.
     let blocked = unsafe {
         let mut set: libc::sigset_t = std::mem::zeroed();
         libc::sigemptyset(&raw mut set);
@@ -65,16 +68,18 @@ pub fn allocate(file: &File, from: u64, to: u64) -> io::Result<()> {
     }
 }
 
-/// Has all blocks of the file be its own: those that a copy shares with it would need new ones, and room for them, when they are written
-/// again. Returns behind all direct writes to the file, as [`allocate`] does. EOPNOTSUPP: the file system shares none, or cannot tell.
+/// Unshares all blocks of the file. Blocks shared with a reflink copy would need new space when
+/// overwritten. Like [`allocate`], waits for all direct writes to the file. EOPNOTSUPP means that
+/// the file system shares no blocks or cannot tell.
 pub fn unshare(file: &File, len: u64) -> io::Result<()> {
     let flags = FallocateFlags::UNSHARE_RANGE;
     Ok(rustix::io::retry_on_intr(|| rustix::fs::fallocate(file, flags, 0, len))?)
 }
 
-/// Where the next bytes from `offset` on begin that were written; `None` if none were. A file system that does not know says: here.
+/// Returns the offset of the next written data at or after `offset`, or `None` if there is none.
+/// Returns `offset` if the file system cannot tell.
 pub fn next_data(file: &File, offset: u64) -> io::Result<Option<u64>> {
-    // SAFETY: takes no pointers. The descriptor's place in the file, which this changes, is used by nobody.
+    // SAFETY: takes no pointers. This moves the file position, which is never used.
     let found = check(unsafe { libc::lseek(file.as_raw_fd(), offset_of(offset)?, libc::SEEK_DATA) });
     match found {
         Err(e) => match e.raw_os_error() {
@@ -86,7 +91,7 @@ pub fn next_data(file: &File, offset: u64) -> io::Result<Option<u64>> {
     }
 }
 
-/// Whether the kernel has the file's bytes behind all of this mapping in memory, as far as it tells.
+/// Whether all pages of this mapped range are in the page cache, as far as `mincore` reports.
 pub fn is_resident(bytes: &[u8]) -> bool {
     // SAFETY: takes no pointers.
     let page = usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).unwrap_or(BLOCK);
@@ -95,14 +100,14 @@ pub fn is_resident(bytes: &[u8]) -> bool {
     let mut there = [0_u8; 64];
     (start..end).step_by(page * there.len()).all(|at| {
         let len = (end - at).min(page * there.len());
-        // SAFETY: the kernel looks at the pages that `bytes` lie in, which are mapped, and fills a byte for each, of which there are
-        // no more than `there` has.
+        // SAFETY: the pages containing `bytes` are mapped. The kernel writes one byte per page, and
+        // `residency` has a byte for each.
         let told = unsafe { libc::mincore(bytes.as_ptr().with_addr(at).cast_mut().cast(), len, there.as_mut_ptr()) };
         told != 0 || there[..len.div_ceil(page)].iter().all(|page| page & 1 == 1)
     })
 }
 
-/// Read from the disk what is asked for, and nothing ahead of it.
+/// Disables kernel readahead for the file.
 pub fn read_no_further(file: &File) -> io::Result<()> {
     // SAFETY: takes no pointers.
     match unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_RANDOM) } {
@@ -111,7 +116,8 @@ pub fn read_no_further(file: &File) -> io::Result<()> {
     }
 }
 
-/// Turn direct I/O on an open file on or off. EINVAL: the file system has none.
+/// Enables or disables direct I/O on an open file. EINVAL means that the file system does not
+/// support it.
 pub fn set_direct(file: &File, on: bool) -> io::Result<()> {
     // SAFETY: takes no pointers.
     let flags = check(i64::from(unsafe { libc::fcntl(file.as_raw_fd(), libc::F_GETFL) }))? as libc::c_int;
@@ -120,19 +126,20 @@ pub fn set_direct(file: &File, on: bool) -> io::Result<()> {
     check(i64::from(unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETFL, flags) })).map(drop)
 }
 
-/// What direct I/O on this file must be aligned to (memory, offsets); `None` where the kernel does not say.
-/// Zeros mean that there is no direct I/O.
+/// Returns the direct I/O alignment for memory and for offsets, or `None` if the kernel does not
+/// report it. Zeros mean that direct I/O is unsupported.
 pub fn direct_alignment(file: &File) -> Option<(u32, u32)> {
     facts_of(file, StatxFlags::DIOALIGN).map(|found| (found.stx_dio_mem_align, found.stx_dio_offset_align))
 }
 
-/// What the kernel knows of a file; `None` unless it tells all that is `wanted`.
+/// Calls `statx`. Returns `None` unless all `wanted` fields are reported.
 pub fn facts_of(file: &File, wanted: StatxFlags) -> Option<Statx> {
     let found = rustix::fs::statx(file, c"", AtFlags::EMPTY_PATH, wanted).ok()?;
     StatxFlags::from_bits_retain(found.stx_mask).contains(wanted).then_some(found)
 }
 
-/// When a file was made, which `cp`, `tar` and `rsync` cannot give to a copy; `None` where the file system does not keep it.
+/// Returns the file's birth time, which `cp`, `tar` and `rsync` cannot preserve. `None` if the file
+/// system does not record it.
 pub fn birth_of(file: &File) -> Option<[u8; 12]> {
     let stat = facts_of(file, StatxFlags::BTIME)?;
     let mut birth = [0; 12];
@@ -141,25 +148,27 @@ pub fn birth_of(file: &File) -> Option<[u8; 12]> {
     Some(birth)
 }
 
-/// Gives the calling thread a table of descriptors of its own, in which only `dir` is open, until the thread ends. Other threads keep
-/// theirs, and a process that they fork gets a copy of that one. `dir` is open when this is called.
+/// Gives the calling thread a private descriptor table, in which only `dir` is open, until it
+/// exits. Other threads keep their table, and processes that they fork inherit that one. `dir` must
+/// be open.
 pub fn leave_all_files_but(dir: RawFd) -> io::Result<BorrowedFd<'static>> {
     let kept = libc::c_uint::try_from(dir).map_err(|_| io::Error::from_raw_os_error(libc::EBADF))?;
     let below = kept.checked_sub(1).map(|last| (0, last));
-    // What lies above it is not even copied.
+    // Descriptors above `dir` are not even copied.
     for (first, last) in [Some((kept + 1, libc::c_uint::MAX)), below].into_iter().flatten() {
-        // SAFETY: takes no pointers. It closes nothing of other threads, as it makes this thread's table another one first.
+        // SAFETY: takes no pointers. It unshares this thread's table first, so it closes no
+        // descriptor of another thread.
         check(unsafe { libc::syscall(libc::SYS_close_range, first, last, libc::CLOSE_RANGE_UNSHARE) })?;
     }
-    // SAFETY: open in this thread's table, where nobody closes it.
+    // SAFETY: `dir` is open in this thread's table and is never closed there.
     Ok(unsafe { BorrowedFd::borrow_raw(dir) })
 }
 
-/// Runs `start`, whose threads get no signals.
+/// Runs `start` with all signals blocked, so that threads it spawns receive none.
 pub fn without_signals<T>(start: impl FnOnce() -> T) -> T {
-    // SAFETY: sets of signals are plain numbers, for which zeros are a value.
+    // SAFETY: `sigset_t` is plain data for which all zeros is valid.
     let (mut all, mut before): (libc::sigset_t, libc::sigset_t) = unsafe { std::mem::zeroed() };
-    // SAFETY: both sets outlive the calls, which fail only for a first argument that makes no sense.
+    // SAFETY: both sets outlive the calls, which fail only for an invalid first argument.
     unsafe {
         libc::sigfillset(&raw mut all);
         libc::pthread_sigmask(libc::SIG_BLOCK, &raw const all, &raw mut before);
@@ -188,7 +197,7 @@ pub fn monotonic_ns() -> u64 {
     clock_ns(libc::CLOCK_MONOTONIC)
 }
 
-/// The same, and the time for which the machine slept.
+/// Like [`monotonic_ns`], but includes time spent suspended.
 pub fn boot_ns() -> u64 {
     clock_ns(libc::CLOCK_BOOTTIME)
 }
@@ -200,17 +209,18 @@ fn clock_ns(clock: libc::clockid_t) -> u64 {
     (time.tv_sec as u64) * 1_000_000_000 + time.tv_nsec as u64
 }
 
-/// What the calling thread has used of its processor.
+/// CPU usage of the calling thread.
 pub fn thread_usage() -> CoreUsage {
-    // SAFETY: `rusage` is plain numbers, for which zeros are a value.
+    // SAFETY: `rusage` is plain data for which all zeros is valid.
     let mut usage: libc::rusage = unsafe { std::mem::zeroed() };
-    // SAFETY: `usage` is written before the call returns. It cannot fail: every Linux knows this of a thread.
+    // SAFETY: `usage` is written before the call returns. It cannot fail: every Linux supports
+    // `RUSAGE_THREAD`.
     unsafe { libc::getrusage(libc::RUSAGE_THREAD, &raw mut usage) };
     let ns = |time: libc::timeval| (time.tv_sec as u64) * 1_000_000_000 + (time.tv_usec as u64) * 1000;
     CoreUsage { busy_ns: ns(usage.ru_utime) + ns(usage.ru_stime), sleeps: usage.ru_nvcsw as u64 }
 }
 
-/// Room for 65,536 processors.
+/// Enough for 65,536 processors.
 const MASK_WORDS: usize = 1024;
 type Mask = [u64; MASK_WORDS];
 
@@ -223,7 +233,7 @@ pub fn allowed_processors() -> io::Result<Vec<usize>> {
     Ok((0..MASK_WORDS * 64).filter(|cpu| mask[cpu / 64] >> (cpu % 64) & 1 == 1).collect())
 }
 
-/// Let the calling thread run on these processors alone.
+/// Sets the CPU affinity of the calling thread.
 pub fn keep_this_thread_on(processors: &[usize]) -> io::Result<()> {
     let mut mask: Mask = [0; MASK_WORDS];
     for processor in processors {
@@ -235,7 +245,8 @@ pub fn keep_this_thread_on(processors: &[usize]) -> io::Result<()> {
     check(i64::from(done)).map(drop)
 }
 
-/// Run the calling thread ahead of all that have ordinary priority. For one that sleeps nearly always.
+/// Gives the calling thread real-time priority over all normal threads. Meant for a thread that is
+/// almost always asleep.
 pub fn run_this_thread_first() -> io::Result<()> {
     let lowest = libc::sched_param { sched_priority: 1 };
     // SAFETY: `lowest` outlives the call, which only reads it.
@@ -243,16 +254,16 @@ pub fn run_this_thread_first() -> io::Result<()> {
     check(i64::from(done)).map(drop)
 }
 
-/// Ask the scheduler to give the calling thread the processor for `ns` at a time, and thereby sooner: a thread whose slice is
-/// shorter goes before others when it wakes. Kernels before 6.12 take the wish and ignore it.
+/// Requests a time slice of `ns` for the calling thread. A thread with a shorter slice is scheduled
+/// sooner when it wakes. Kernels before 6.12 accept the request and ignore it.
 pub fn wish_for_slices_of(ns: u64) -> io::Result<()> {
-    // SAFETY: plain numbers, for which zeros are a value.
+    // SAFETY: `sched_attr` is plain data for which all zeros is valid.
     let mut attr: libc::sched_attr = unsafe { std::mem::zeroed() };
     let size = size_of::<libc::sched_attr>() as u32;
     // SAFETY: the size given is that of `attr`, which is written before the call returns.
     check(unsafe { libc::syscall(libc::SYS_sched_getattr, 0, &raw mut attr, size, 0) })?;
     if attr.sched_policy != libc::SCHED_OTHER as u32 {
-        // Somebody has chosen already.
+        // Keep an explicitly chosen scheduling policy.
         return Ok(());
     }
     attr.size = size;
@@ -262,7 +273,7 @@ pub fn wish_for_slices_of(ns: u64) -> io::Result<()> {
     check(unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attr, 0) }).map(drop)
 }
 
-/// Bytes of memory that an unprivileged process may lock; `None`: without limit.
+/// Bytes of memory that an unprivileged process may lock. `None` means unlimited.
 pub fn locked_memory_limit() -> io::Result<Option<u64>> {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: `limit` is written before the call returns.
@@ -271,15 +282,16 @@ pub fn locked_memory_limit() -> io::Result<Option<u64>> {
     Ok((limit.rlim_cur != libc::RLIM_INFINITY).then_some(limit.rlim_cur))
 }
 
-/// A counter that can be polled: writes add, a read takes all and blocks (or is polled for) at zero.
+/// Creates an eventfd. Writes add to its counter. A read resets it, and blocks (or can be polled)
+/// while it is zero.
 pub fn event_counter() -> io::Result<OwnedFd> {
     // SAFETY: takes no pointers.
     let fd = check(i64::from(unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) }))?;
-    // SAFETY: a descriptor that the call just made and nobody else knows.
+    // SAFETY: the descriptor was just created and has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(fd as i32) })
 }
 
-/// Sleep until the descriptor can be read from, a signal comes, or the time is over.
+/// Sleeps until the descriptor is readable, a signal arrives, or the timeout expires.
 pub fn wait_readable(fd: BorrowedFd<'_>, ms_max: u16) -> io::Result<()> {
     let mut wanted = libc::pollfd { fd: fd.as_raw_fd(), events: libc::POLLIN, revents: 0 };
     // SAFETY: one entry, which outlives the call.
@@ -289,25 +301,25 @@ pub fn wait_readable(fd: BorrowedFd<'_>, ms_max: u16) -> io::Result<()> {
     }
 }
 
-/// Whether valgrind runs this process: it has its own library loaded before all others.
+/// Whether the process runs under valgrind, which preloads its own library.
 pub fn under_valgrind() -> bool {
     std::env::var_os("LD_PRELOAD").is_some_and(|libraries| libraries.to_string_lossy().contains("vgpreload"))
 }
 
-/// One `fdatasync`, never made again: after a failure the kernel may have dropped the pages, and a second call would
-/// lie. (The standard library's `sync_data` retries on EINTR.)
+/// Calls `fdatasync` once and never retries. After a failure the kernel may have dropped the dirty
+/// pages, so a retry would falsely succeed. (The standard library's `sync_data` retries on EINTR.)
 pub fn sync_data_once(file: &File) -> io::Result<()> {
     // SAFETY: takes no pointers.
     check(i64::from(unsafe { libc::fdatasync(file.as_raw_fd()) })).map(drop)
 }
 
-/// One `fsync`, never made again, as above.
+/// Calls `fsync` once and never retries, for the same reason.
 pub fn sync_once(file: &File) -> io::Result<()> {
     // SAFETY: takes no pointers.
     check(i64::from(unsafe { libc::fsync(file.as_raw_fd()) })).map(drop)
 }
 
-/// Add one to an event counter.
+/// Adds one to an eventfd.
 pub fn add_event(event: BorrowedFd<'_>) -> io::Result<()> {
     let one = 1_u64.to_ne_bytes();
     // SAFETY: `one` is 8 bytes that outlive the call and are only read.

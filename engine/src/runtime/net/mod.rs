@@ -1,11 +1,12 @@
-//! Sockets for the daemon, served by the ring of the shard's thread that uses them.
+//! Sockets for the daemon, served by the reactor of the shard thread that uses them.
 //!
-//! Guards: dropping a future loses no byte that was received and reorders none that was sent; a descriptor is closed
-//! only after the kernel has given back every operation on it.
-//! Leaves to the caller: how long to wait, how much to keep, and what the bytes mean.
+//! Guards: dropping a future loses no received bytes and reorders no sent bytes. A descriptor is
+//! closed only after every operation on it has completed.
+//! Leaves to the caller: timeouts, buffer limits and the protocol.
 //!
-//! [`Bound`] sockets are made on any thread, before or after the shards start; [`Net`], which every shard's executor
-//! has, turns one into a [`Listener`] of its own thread, and its connections are [`Stream`]s.
+//! A [`BoundSocket`] can be created on any thread, before or after the shards start. [`Net`], which
+//! every shard executor provides, turns it into a thread-local [`Listener`], whose connections are
+//! [`Stream`]s.
 
 mod bound;
 mod connect;
@@ -39,23 +40,23 @@ impl Net {
         Net { ring }
     }
 
-    /// Accept connections on this thread.
+    /// Accepts connections on this thread.
     pub fn listener(&self, bound: Bound) -> Listener {
         Listener::new(self.ring.clone(), bound)
     }
 
-    /// Go on with a connection that another thread has parted with.
+    /// Attaches a connection that another thread has detached.
     pub fn stream(&self, parted: Parted) -> Stream {
         Stream::on(self.ring.clone(), parted)
     }
 }
 
-/// How connections over TCP behave.
+/// Options for TCP connections.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TcpOptions {
-    /// Send small answers at once.
+    /// Send small replies immediately (`TCP_NODELAY`).
     pub nodelay: bool,
-    /// Ask a silent peer whether it is there after so much time; `None` never asks.
+    /// Idle time before keepalive probes start. `None` disables them.
     pub keepalive: Option<Duration>,
     /// Connections that may wait to be accepted.
     pub backlog: u32,
@@ -71,7 +72,8 @@ impl TcpOptions {
     fn apply(&self, socket: &Socket) -> io::Result<()> {
         socket.set_tcp_nodelay(self.nodelay)?;
         if let Some(time) = self.keepalive {
-            // A third of the time between the questions, as is usual, and at least the second that the kernel counts in.
+            // Probe at a third of the idle time, as is customary, but at least one second apart,
+            // the kernel's granularity.
             let every = (time / 3).max(Duration::from_secs(1));
             socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(time).with_interval(every).with_retries(3))?;
         }
@@ -79,11 +81,11 @@ impl TcpOptions {
     }
 }
 
-/// One end of a connection, as one would name it.
+/// The address of one end of a connection.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Address {
     Tcp(SocketAddr),
-    /// A socket in the file system; a client's end has no name.
+    /// A Unix domain socket. The client end has no path.
     Unix(Option<PathBuf>),
 }
 

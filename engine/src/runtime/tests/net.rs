@@ -1,4 +1,4 @@
-//! Sockets: echo, ends of streams, dropped futures, shutdown, unix sockets.
+//! Socket tests: echo, end of stream, dropped futures, shutdown, Unix sockets.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -25,7 +25,7 @@ pub fn bound() -> (Bound, SocketAddr) {
     (bound, address)
 }
 
-/// Send back all that comes, until the peer has ended; then end too.
+/// Echoes all input until the peer closes its side, then closes this side.
 async fn echo(stream: Stream) {
     let mut buf = Vec::with_capacity(4096);
     loop {
@@ -44,7 +44,7 @@ pub async fn serve(executor: Rc<dyn Executor>, listener: Listener, connections: 
     serve_each(executor, listener, connections, echo).await;
 }
 
-/// Accept so many connections and run each in a task of its own, until all have ended.
+/// Accepts `connections` connections, runs each in its own task, and waits for all of them.
 async fn serve_each<F: Future<Output = ()> + 'static>(
     executor: Rc<dyn Executor>,
     listener: Listener,
@@ -68,7 +68,7 @@ async fn serve_each<F: Future<Output = ()> + 'static>(
     }
 }
 
-/// Serve `connections` echoes while `client` runs on a thread of its own.
+/// Serves `connections` echo connections while `client` runs on its own thread.
 fn with_echo(connections: usize, client: impl FnOnce(SocketAddr) + Send + 'static) {
     let dir = tempfile::tempdir().unwrap();
     let (bound, address) = bound();
@@ -117,7 +117,7 @@ fn a_large_message_survives_full_socket_buffers() {
         let mut reader = writer.try_clone().unwrap();
         let expected = sent.clone();
         let reading = thread::spawn(move || {
-            // Late, so that both directions are full before anything is read.
+            // Start late, so that the buffers of both directions fill before anything is read.
             thread::sleep(Duration::from_millis(50));
             let mut got = Vec::new();
             reader.read_to_end(&mut got).unwrap();
@@ -129,7 +129,8 @@ fn a_large_message_survives_full_socket_buffers() {
     });
 }
 
-/// One thing at a time there and back, from where the kernel begins to receive by itself on.
+/// Runs one request and reply at a time. After a few rounds the server switches to multishot
+/// receives.
 fn talk(stream: &mut TcpStream, rounds: std::ops::Range<usize>) {
     for round in rounds {
         let sent = pattern(round % 90 + 1);
@@ -165,7 +166,7 @@ fn more_connections_than_shared_buffers_are_served() {
                 TaskClass::Foreground,
                 Box::pin(async move {
                     loop {
-                        // Meanwhile something comes from all of them.
+                        // Block the thread so that all connections have data pending.
                         thread::sleep(Duration::from_millis(5));
                         e.sleep(Duration::from_millis(1)).await;
                     }
@@ -178,7 +179,7 @@ fn more_connections_than_shared_buffers_are_served() {
     client.join().unwrap();
 }
 
-/// Several at once, which together have more than the shared buffers hold.
+/// Several connections together send more than the provided buffers hold.
 #[test]
 fn a_flood_that_nobody_takes_is_held_back() {
     const FLOOD: usize = 6 << 20;
@@ -212,13 +213,13 @@ fn a_flood_that_nobody_takes_is_held_back() {
                     }
                     executor.sleep(Duration::from_millis(100)).await;
                     let (first, mut flood) = stream.recv(Vec::with_capacity(FLOOD)).await;
-                    assert!((1..1 << 20).contains(&first.unwrap()), "{} bytes were taken for nobody", flood.len());
+                    assert!((1..1 << 20).contains(&first.unwrap()), "{} bytes were buffered without a reader", flood.len());
                     while flood.len() < FLOOD {
                         let (count, bytes) = stream.recv(flood).await;
                         assert!(count.unwrap() > 0);
                         flood = bytes;
                     }
-                    // What comes behind it may be there already.
+                    // The data after the flood may already have arrived.
                     let behind = flood.split_off(FLOOD);
                     assert!(flood == pattern(FLOOD));
                     stream.send_all(behind).await.unwrap();
@@ -280,7 +281,7 @@ fn shutdown_wakes_a_receive_and_a_send() {
     client.join().unwrap();
 }
 
-/// Poll once with a waker that does nothing, then drop.
+/// Polls once with a no-op waker, then drops the future.
 fn poll_once<F: Future>(future: F) -> Option<F::Output> {
     let mut future = pin!(future);
     match future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
@@ -308,7 +309,7 @@ fn dropped_receives_and_sends_lose_and_reorder_nothing() {
     let received = on_shard(&machine(dir.path()), move |executor| {
         Box::pin(async move {
             let listener = executor.net().unwrap().listener(bound);
-            assert!(poll_once(listener.accept()).is_none(), "nobody has called yet, or the next accept has it");
+            assert!(poll_once(listener.accept()).is_none(), "the first poll only starts the accept; the next call gets the connection");
             let stream = listener.accept().await.unwrap();
             let mut all = Vec::new();
             for round in 0.. {
@@ -328,7 +329,7 @@ fn dropped_receives_and_sends_lose_and_reorder_nothing() {
             }
             for (round, part) in all.chunks(9_000).enumerate() {
                 if round % 2 == 0 {
-                    // Dropped at once; the kernel sends it all the same.
+                    // Dropped immediately. The kernel still sends the data.
                     assert!(poll_once(stream.send_all(part.to_vec())).is_none());
                 } else {
                     stream.send_all(part.to_vec()).await.unwrap();
@@ -350,7 +351,7 @@ fn dropping_a_stream_with_operations_in_flight_closes_it() {
     let client = thread::spawn(move || {
         let mut stream = TcpStream::connect(address).unwrap();
         let mut got = Vec::new();
-        // The end or a reset, but not silence.
+        // Expect end of stream or a reset, but not a timeout.
         stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
         match stream.read_to_end(&mut got) {
             Ok(_) => {}
@@ -365,7 +366,8 @@ fn dropping_a_stream_with_operations_in_flight_closes_it() {
             assert!(poll_once(stream.send_all(vec![0; 64 << 20])).is_none());
             executor.sleep(Duration::from_millis(10)).await;
             drop(stream);
-            // The thread goes on, so that it is the drop that closed it and not the thread's end.
+            // Keep the thread alive, to show that the drop closed the socket and not the thread's
+            // exit.
             executor.sleep(Duration::from_millis(500)).await;
         })
     });
@@ -420,7 +422,7 @@ fn a_unix_socket_has_its_mode_and_replaces_only_a_dead_one() {
     on_shard(&machine(dir.path()), move |executor| {
         Box::pin(async move {
             let listener = executor.net().unwrap().listener(bound);
-            // One of them was the look whether the socket is alive.
+            // One of the connections is the liveness probe of the second bind.
             serve(executor, listener, 2).await;
         })
     });
@@ -439,7 +441,7 @@ fn a_port_is_shared_among_our_cores_and_with_nobody_else() {
     assert_eq!(bound.len(), 3);
     let Address::Tcp(address) = bound[0].local_address().clone() else { panic!("bound to a port") };
     assert!(bound.iter().all(|b| b.local_address() == &Address::Tcp(address)));
-    let error = Bound::tcp(address, 1, TcpOptions::default()).err().expect("somebody listens there");
+    let error = Bound::tcp(address, 1, TcpOptions::default()).err().expect("the port is in use");
     assert_eq!(error.kind(), std::io::ErrorKind::AddrInUse);
 }
 
@@ -461,7 +463,7 @@ fn a_turn_that_was_waited_for_in_vain_is_passed_on() {
             let mut context = Context::from_waker(Waker::noop());
             assert!(first.as_mut().poll(&mut context).is_pending());
             let mut second: Pin<Box<_>> = Box::pin(stream.recv(Vec::with_capacity(1)));
-            assert!(second.as_mut().poll(&mut context).is_pending(), "the first call has the turn");
+            assert!(second.as_mut().poll(&mut context).is_pending(), "the first call holds the receive lock");
             drop(second);
             drop(first);
             let mut all = Vec::new();
@@ -495,7 +497,7 @@ fn another_thread_goes_on_with_a_connection_at_rest() {
             assert_eq!(count.unwrap(), 3);
             stream.send_all(received).await.unwrap();
             let early = poll_once(stream.recv(Vec::with_capacity(9)));
-            assert!(early.is_some() || !stream.is_at_rest(), "the kernel has its socket");
+            assert!(early.is_some() || !stream.is_at_rest(), "a receive is in flight");
             let (count, received) =
                 if let Some(early) = early { early } else { stream.recv(Vec::with_capacity(9)).await };
             assert_eq!((count.unwrap(), &received[..]), (3, &b"two"[..]));
@@ -506,7 +508,7 @@ fn another_thread_goes_on_with_a_connection_at_rest() {
         Box::pin(async move {
             let stream = executor.net().unwrap().stream(take.recv().unwrap());
             stream.send_all(b"two".to_vec()).await.unwrap();
-            assert_eq!(stream.recv(Vec::new()).await.0.unwrap(), 0, "the client has ended");
+            assert_eq!(stream.recv(Vec::new()).await.0.unwrap(), 0, "the client has closed the connection");
         })
     });
     client.join().unwrap();

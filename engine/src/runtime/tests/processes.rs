@@ -1,5 +1,5 @@
-//! What two processes see of one directory. The other process is this test program, told by its environment to play
-//! a part.
+//! Tests with two processes on one directory. The child process is this test binary, with its role
+//! set by an environment variable.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -12,7 +12,7 @@ const PART: &str = "CORERING_TEST_PLAYS";
 const DIR: &str = "CORERING_TEST_DIR";
 const WAY: &str = "CORERING_TEST_IO";
 
-/// The other process's side; does nothing in an ordinary run.
+/// The entry point of the child process. Does nothing in a normal test run.
 #[test]
 fn the_other_process() {
     let (Ok(part), Ok(dir)) = (std::env::var(PART), std::env::var(DIR)) else { return };
@@ -37,15 +37,15 @@ fn the_other_process() {
             println!("{}", way_taken(&host));
             return;
         }
-        other => panic!("no such part: {other}"),
+        other => panic!("unknown role: {other}"),
     };
     println!("ready");
-    // Until it is killed, or the test is.
+    // Block until this process or the test is killed.
     let _ = std::io::stdin().lines().next();
     drop(guard);
 }
 
-/// How a shard writes here, and why so.
+/// Performs a write, and describes the I/O backend that it used and the reason.
 fn way_taken(host: &dyn Host) -> String {
     let file = host.fs().open(Path::new("written"), OpenMode::CreateNewDirect).unwrap();
     let written = on_shard(host, move |executor| {
@@ -76,7 +76,7 @@ fn a_shard_starts_without_a_ring_and_says_why() {
     }
 }
 
-/// These tests again, on the ways that this machine does not take by itself.
+/// Reruns the runtime tests on the backends that this machine does not select by default.
 #[test]
 fn the_runtime_keeps_its_promises_without_glommio_and_without_io_uring() {
     if std::env::var_os(WAY).is_some() {
@@ -85,7 +85,7 @@ fn the_runtime_keeps_its_promises_without_glommio_and_without_io_uring() {
     for way in ["calls", "turns"] {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["runtime::tests::", "--skip", "runtime::tests::processes"]).env(WAY, way).stdin(Stdio::null());
-        // They judge times, which the tests that run beside these would spoil.
+        // These tests check timings, which concurrent tests would distort.
         command.args(["--skip", "is_seen_soon", "--skip", "soon_interrupts"]);
         let output = command.output().unwrap();
         assert!(output.status.success(), "{way}: {}", String::from_utf8_lossy(&output.stdout));
@@ -108,7 +108,7 @@ fn start(part: &str, dir: &Path) -> Child {
         .unwrap();
     let said = BufReader::new(child.stdout.take().unwrap()).lines();
     let ready = said.map_while(Result::ok).any(|line| line.contains("ready"));
-    assert!(ready, "the other process plays its part");
+    assert!(ready, "the child process is ready");
     child
 }
 
@@ -167,7 +167,7 @@ fn a_shared_region_has_all_its_blocks() {
     use std::os::unix::fs::MetadataExt;
     let dir = tempfile::tempdir().unwrap();
     let fs = machine(dir.path()).fs();
-    // Shorter, and with a hole, as a tool that copies files may leave it.
+    // A short, sparse file, as a copy tool may leave it.
     std::fs::File::create(dir.path().join("region")).unwrap().set_len(3 * BLOCK as u64).unwrap();
     let region = fs.shared_region(Path::new("region"), 64 * BLOCK).unwrap();
     assert_eq!(region.len(), 64 * BLOCK);

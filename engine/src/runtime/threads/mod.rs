@@ -1,9 +1,11 @@
-//! How a shard's thread works where io_uring is not to be had, as in most containers: system calls.
+//! The fallback I/O backend, for hosts without io_uring such as most containers: epoll and blocking
+//! system calls.
 //!
-//! Guards: the same promises as a ring's (`uring/`), at a higher price.
+//! Guards: the same guarantees as the io_uring backend (`uring/`), at a higher cost.
 //!
-//! Files are read, written and synced by threads beside the shard's own ([`workers`]); sockets are asked when `epoll` says that they
-//! are ready ([`queue`]); the tasks take turns without glommio ([`turns`]), which cannot start without io_uring.
+//! Worker threads read, write and sync files ([`workers`]). Sockets are accessed when `epoll`
+//! reports them ready ([`queue`]). A simple scheduler runs the tasks ([`scheduler`]), because
+//! glommio cannot start without io_uring.
 
 mod queue;
 mod sys;

@@ -1,7 +1,8 @@
-//! What one thread asks of the kernel without a ring, and the answers.
+//! Emulates a submission queue and a completion queue with epoll and plain system calls.
 //!
-//! Guards: a socket is asked only when it may have an answer, so that the thread never blocks but in its sleep; nothing that became ready is
-//! missed: the kernel tells of each change once, and what it told is kept until a call says that nothing is left.
+//! Guards: a socket is accessed only when it may be ready, so the thread blocks only in its sleep.
+//! No readiness is missed: epoll is edge-triggered, and readiness is remembered until a call shows
+//! that the socket is drained.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -15,32 +16,32 @@ use super::workers::Workers;
 use crate::runtime::host::sys::monotonic_ns;
 use crate::runtime::uring::{Answer, Call, Calls, Part, Wait};
 
-/// A busy thread looks after its sockets and timers so often; each look is a system call.
+/// How often a busy thread polls its sockets and timers. Each poll is a system call.
 const LOOK_NS: u64 = 50_000;
 
 /// One direction of a socket.
 #[derive(Default)]
 struct Side {
-    /// A call may have an answer at once.
+    /// A request may complete immediately.
     is_ready: bool,
-    /// Waits until it may.
+    /// The request that waits for readiness.
     waiting: Option<(usize, Call)>,
 }
 
 #[derive(Default)]
 struct Endpoint {
-    /// The kernel was told to tell.
+    /// The descriptor is registered with epoll.
     is_known: bool,
     reading: Side,
     writing: Side,
-    /// Every call has an answer.
+    /// The socket is shut down or has failed, so every read completes immediately.
     is_ending: bool,
 }
 
-/// Where an operation waits.
+/// What an operation is waiting for.
 #[derive(Clone, Copy, Default)]
 enum Place {
-    /// For a worker, or nowhere.
+    /// A worker thread, or nothing.
     #[default]
     Elsewhere,
     Timer {
@@ -53,18 +54,19 @@ enum Place {
 pub struct CallQueue {
     poll: Poll,
     workers: Workers,
-    /// By descriptor.
+    /// Indexed by descriptor.
     endpoints: Vec<Endpoint>,
-    /// When, and whose.
+    /// Deadline and operation key.
     timers: BTreeSet<(u64, usize)>,
-    /// By operation.
+    /// Indexed by operation key.
     places: Vec<Place>,
     answers: Vec<(usize, i32)>,
     looked_ns: u64,
 }
 
 impl CallQueue {
-    /// For the calling thread. Its workers have this name and may run on these processors.
+    /// Creates a queue for the calling thread. `name` and `processors` are the name and CPU
+    /// affinity of its workers.
     pub fn new(name: String, processors: Vec<usize>) -> io::Result<CallQueue> {
         let (poll, workers) = (Poll::new()?, Workers::new(name, processors)?);
         poll.add(workers.bell())?;
@@ -80,11 +82,11 @@ impl CallQueue {
     }
 
     pub fn begin_socket(&mut self, socket: &Socket, listens: bool) {
-        // Another one may have had the number.
+        // The descriptor number may have been reused.
         *self.endpoint(socket.as_raw_fd()) = Endpoint::default();
-        // Others may have taken the connection when this thread comes to accept it.
+        // Another thread may take the connection before this one accepts it.
         if listens && let Err(error) = socket.set_nonblocking(true) {
-            tracing::warn!(%error, "a listening socket may hold up a shard's thread");
+            tracing::warn!(%error, "cannot make a listening socket non-blocking; it may stall a shard thread");
         }
     }
 
@@ -95,7 +97,7 @@ impl CallQueue {
     }
 
     fn endpoint(&mut self, fd: RawFd) -> &mut Endpoint {
-        let at = usize::try_from(fd).expect("a descriptor is a number from zero on");
+        let at = usize::try_from(fd).expect("a descriptor is not negative");
         if self.endpoints.len() <= at {
             self.endpoints.resize_with(at + 1, Endpoint::default);
         }
@@ -109,7 +111,7 @@ impl CallQueue {
         self.places[key] = place;
     }
 
-    /// Make the calls of the operation `key`, or have them made.
+    /// Executes the requests of operation `key`, or hands them to a worker.
     pub fn push(&mut self, key: usize, calls: Calls) {
         self.put(key, Place::Elsewhere);
         match calls.0 {
@@ -131,7 +133,7 @@ impl CallQueue {
                 self.put(key, Place::Writing(fd));
                 let endpoint = self.endpoint(fd);
                 endpoint.writing.waiting = Some((key, call));
-                // The buffer of a socket seldom is full.
+                // A socket's send buffer is rarely full.
                 endpoint.writing.is_ready = true;
                 self.try_writing(fd);
             }
@@ -144,10 +146,10 @@ impl CallQueue {
         self.answers.push((key, result));
     }
 
-    /// Ask for an early end. What a worker does is not interrupted.
+    /// Cancels an operation. A job on a worker is not interrupted.
     pub fn cancel(&mut self, key: usize) {
         match self.places.get(key).copied().unwrap_or_default() {
-            // It was answered, or soon will be.
+            // It has completed, or will soon.
             Place::Elsewhere => return,
             Place::Timer { due_ns } => {
                 self.timers.remove(&(due_ns, key));
@@ -158,7 +160,7 @@ impl CallQueue {
         self.answer(key, -libc::ECANCELED);
     }
 
-    /// Make the kernel tell when the descriptor is ready, and at once if it is.
+    /// Registers the descriptor with epoll, which reports it immediately if it is already ready.
     fn watch(&mut self, fd: RawFd) -> io::Result<()> {
         if !self.endpoint(fd).is_known {
             self.poll.add(fd)?;
@@ -178,7 +180,7 @@ impl CallQueue {
                 Call::Bell { .. } => true,
                 _ => false,
             };
-            // What a Unix socket that does not block says after it was shut down.
+            // A non-blocking Unix socket returns EAGAIN after it was shut down.
             let is_closed = is_ending && result == -libc::EAGAIN && matches!(call, Call::Accept { .. });
             let result = if is_closed { -libc::EINVAL } else { result };
             let endpoint = self.endpoint(fd);
@@ -219,14 +221,14 @@ impl CallQueue {
         !self.answers.is_empty() || self.workers.has_done() || monotonic_ns() - self.looked_ns > LOOK_NS
     }
 
-    /// Look what became ready, and wait for something if wished.
+    /// Polls for readiness and optionally waits for an event.
     pub fn enter(&mut self, wait: Wait) -> io::Result<()> {
         let now = monotonic_ns();
         self.end_timers(now);
         let has_answers = !self.answers.is_empty();
         let time = match wait {
             Wait::Sleep if !has_answers && self.workers.fall_asleep() => self.until_next_timer(now),
-            // It looked just now, and has something to do.
+            // The last poll was recent and there is work to do.
             _ if now - self.looked_ns <= LOOK_NS && (wait == Wait::No || has_answers) => return Ok(()),
             _ => Some(Duration::ZERO),
         };
@@ -267,7 +269,7 @@ impl CallQueue {
         }
     }
 
-    /// Take what was answered.
+    /// Passes every available completion to `on_completion`.
     pub fn answers(&mut self, mut take: impl FnMut(Answer<'_>)) {
         let mut give = |key, part, result| take(Answer { key, part, result, bytes: None, has_more: false });
         for (key, result) in self.answers.drain(..) {

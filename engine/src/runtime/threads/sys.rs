@@ -1,7 +1,7 @@
-//! The system calls that carry out what operations ask for.
+//! The system calls that execute requests in the fallback backend, and an epoll wrapper.
 //!
-//! Guards: each uses only the memory and the descriptor that its operation keeps until the answer; an error comes back as a negative
-//! number, as a ring gives it, and nothing is made again here.
+//! Guards: each call uses only memory and a descriptor that its operation keeps alive until
+//! completion. An error is returned as a negative errno, as in io_uring. Nothing is retried here.
 
 #![allow(unsafe_code)]
 
@@ -11,20 +11,22 @@ use std::time::Duration;
 
 use crate::runtime::uring::Call;
 
-/// Answers seen at one look.
+/// The maximum number of events per poll.
 const EVENTS: usize = 64;
 
-/// What the call gave, or the error that the kernel left behind.
+/// Converts a system call result to a count or a negative errno.
 fn answer(result: isize) -> i32 {
     let error = || -io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO);
     if result < 0 { error() } else { i32::try_from(result).unwrap_or(i32::MAX) }
 }
 
-/// Make one call, which may block. Timers and what goes on by itself are no calls of this kind.
+/// Executes one request, which may block. Timers, polls and multishot receives are not supported
+/// here.
 pub fn make(call: Call) -> i32 {
     match call {
         Call::Read { fd, memory, len, at } => {
-            // SAFETY: the operation keeps the memory, of which it gives the length, and the descriptor until the answer.
+            // SAFETY: the operation keeps the `len` bytes of memory and the descriptor valid until
+            // completion.
             answer(unsafe { libc::pread(fd, memory.cast(), len as usize, at as i64) })
         }
         Call::Write { fd, memory, len, at, is_durable } => {
@@ -37,7 +39,7 @@ pub fn make(call: Call) -> i32 {
         Call::Sync { fd } => answer(unsafe { libc::fdatasync(fd) } as isize),
         Call::Accept { fd } => {
             let no_address = std::ptr::null_mut();
-            // SAFETY: no address is asked for.
+            // SAFETY: no peer address is requested.
             answer(unsafe { libc::accept4(fd, no_address, std::ptr::null_mut(), libc::SOCK_CLOEXEC) } as isize)
         }
         Call::Receive { fd, memory, len } => {
@@ -49,13 +51,13 @@ pub fn make(call: Call) -> i32 {
             // SAFETY: as for a read; the memory is only read.
             answer(unsafe { libc::send(fd, memory.cast(), len as usize, flags) })
         }
-        // SAFETY: an event counter writes eight bytes, for which the operation has room.
+        // SAFETY: an eventfd read writes eight bytes, which is the size of the operation's buffer.
         Call::Bell { fd, memory } => answer(unsafe { libc::read(fd, memory.cast(), 8) }),
         Call::AwaitReadable { .. } | Call::Receives { .. } | Call::Timer { .. } => -libc::EOPNOTSUPP,
     }
 }
 
-/// What the calling thread has used of its processor.
+/// CPU time used by the calling thread.
 pub fn thread_time_ns() -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `time` is written before the call returns. It cannot fail: the clock exists on every Linux.
@@ -63,19 +65,20 @@ pub fn thread_time_ns() -> u64 {
     (time.tv_sec as u64) * 1_000_000_000 + time.tv_nsec as u64
 }
 
-/// The descriptors that a thread waits for.
+/// An epoll instance with the descriptors that a thread waits for.
 pub struct Poll {
     epoll: OwnedFd,
     events: [libc::epoll_event; EVENTS],
 }
 
-/// What became of a descriptor.
+/// A readiness event.
 #[derive(Clone, Copy, Debug)]
 pub struct Event {
     pub fd: RawFd,
     pub is_readable: bool,
     pub is_writable: bool,
-    /// The other side sends no more, or all is over: from now on every call says something at once.
+    /// The peer has closed its side or the connection has failed, so every read now returns
+    /// immediately.
     pub is_ending: bool,
 }
 
@@ -86,12 +89,13 @@ impl Poll {
         if fd < 0 {
             return Err(io::Error::last_os_error());
         }
-        // SAFETY: a descriptor that the call just made and nobody else knows.
+        // SAFETY: the descriptor was just created and has no other owner.
         let epoll = unsafe { OwnedFd::from_raw_fd(fd) };
         Ok(Poll { epoll, events: [libc::epoll_event { events: 0, u64: 0 }; EVENTS] })
     }
 
-    /// Tell each time when the descriptor becomes ready, and at once if it is.
+    /// Registers the descriptor as edge-triggered. It is reported immediately if it is already
+    /// ready.
     pub fn add(&self, fd: RawFd) -> io::Result<()> {
         let wanted = libc::EPOLLIN | libc::EPOLLOUT | libc::EPOLLRDHUP | libc::EPOLLET;
         let mut event = libc::epoll_event { events: wanted as u32, u64: fd as u64 };
@@ -103,16 +107,17 @@ impl Poll {
     }
 
     pub fn remove(&self, fd: BorrowedFd<'_>) {
-        // SAFETY: no event is needed to remove one. It fails only for a descriptor that was not added.
+        // SAFETY: removal needs no event argument. It fails only for a descriptor that was not
+        // added.
         unsafe { libc::epoll_ctl(self.epoll.as_raw_fd(), libc::EPOLL_CTL_DEL, fd.as_raw_fd(), std::ptr::null_mut()) };
     }
 
-    /// What became ready, waiting for it for at most `time` (`None`: for ever).
+    /// Returns the ready descriptors, waiting for at most `time` (`None`: indefinitely).
     pub fn wait(&mut self, time: Option<Duration>) -> io::Result<impl Iterator<Item = Event> + use<>> {
         let ms = match time {
             None => -1,
             Some(time) if time.is_zero() => 0,
-            // `epoll_wait` knows only whole milliseconds.
+            // `epoll_wait` has only millisecond resolution.
             Some(time) if time < Duration::from_millis(1) => {
                 self.nap(time);
                 0
@@ -120,7 +125,7 @@ impl Poll {
             Some(time) => i32::try_from(time.as_millis()).unwrap_or(i32::MAX),
         };
         let room = EVENTS as i32;
-        // SAFETY: the kernel writes at most as many events as there is room for.
+        // SAFETY: the kernel writes at most `capacity` events, the length of the array.
         let count = unsafe { libc::epoll_wait(self.epoll.as_raw_fd(), self.events.as_mut_ptr(), room, ms) };
         let count = match usize::try_from(count) {
             Ok(count) => count,
@@ -141,11 +146,11 @@ impl Poll {
         }))
     }
 
-    /// Until something is ready or the time is over.
+    /// Waits until a descriptor is ready or the timeout expires.
     fn nap(&self, time: Duration) {
         let mut wanted = libc::pollfd { fd: self.epoll.as_raw_fd(), events: libc::POLLIN, revents: 0 };
         let time = libc::timespec { tv_sec: 0, tv_nsec: i64::from(time.subsec_nanos()) };
-        // SAFETY: one entry and a time, which outlive the call. A failure is a short nap.
+        // SAFETY: the entry and the timeout outlive the call. A failure only shortens the wait.
         unsafe { libc::ppoll(&raw mut wanted, 1, &raw const time, std::ptr::null()) };
     }
 }

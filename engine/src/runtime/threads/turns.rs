@@ -1,7 +1,8 @@
-//! Runs a shard's tasks where glommio cannot.
+//! The fallback scheduler, which runs a shard's tasks where glommio cannot start.
 //!
-//! Guards: the ring has its turn before the thread sleeps and at least every [`TURN_TASKS`] tasks; while both classes have work, the
-//! background gets what it weighs: it earns a part of all time that passes, and pays for its own.
+//! Guards: the reactor gets a turn before the thread sleeps and at least every [`TASKS_PER_TURN`]
+//! tasks. While both classes have work, the background gets its weighted share: it earns credit for
+//! a fraction of elapsed time and spends it as it runs.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -13,9 +14,9 @@ use crate::runtime::glommio::{Inbox, Runner, TURN_TASKS, Weight};
 use crate::runtime::host::sys::monotonic_ns;
 use crate::runtime::uring::{Ring, SpareTime, Wait};
 
-/// What the foreground weighs.
+/// The scheduling weight of the foreground.
 const FOREGROUND: u64 = 1000;
-/// So much time at most the background saves up, and may take at once from the foreground.
+/// The most credit that the background can accumulate and then spend in one burst.
 const CREDIT_NS_MAX: i64 = 250_000;
 
 pub struct Turns {
@@ -32,12 +33,12 @@ impl Turns {
         self.runner.spare()
     }
 
-    /// The main task has ended.
+    /// Stops the scheduler after the main task has finished.
     pub fn end(&self) {
         self.runner.end();
     }
 
-    /// Run tasks of both classes until the main task has ended.
+    /// Runs tasks of both classes until the main task has finished.
     pub fn run(&self) {
         let (mut credit_ns, mut counted_to) = (0_i64, monotonic_ns());
         while !self.runner.is_over() {
@@ -60,7 +61,8 @@ impl Turns {
             credit_ns = credit_ns.saturating_add_unsigned(earned).min(CREDIT_NS_MAX);
             counted_to = now;
             if credit_ns > 0 {
-                // Not by the clock: that other programs had the processor meanwhile is not the task's doing.
+                // Charge CPU time, not elapsed time: the task is not responsible for preemption by
+                // other programs.
                 let used = thread_time_ns();
                 self.runner.run_some(TaskClass::Background, 1);
                 credit_ns = credit_ns.saturating_sub_unsigned(thread_time_ns() - used);

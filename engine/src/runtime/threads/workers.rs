@@ -1,8 +1,8 @@
-//! Threads that read, write and sync files for one shard.
+//! The worker thread pool that reads, writes and syncs files for one shard.
 //!
-//! Guards: what was given is answered exactly once, also when no thread is to be had: then by the shard's own, which is held up. A
-//! second call of a pair begins only when the first has done all that it should. When the workers are dropped, their threads have ended.
-//! A thread that has had nothing to do for a while ends.
+//! Guards: every job completes exactly once. If no thread can be started, the job runs on the shard
+//! thread and blocks it. The second request of a linked pair starts only if the first fully
+//! succeeded. Dropping the pool joins its threads. An idle thread exits after a timeout.
 
 #![allow(unsafe_code)]
 
@@ -21,27 +21,27 @@ use crate::runtime::glommio::Sleep;
 use crate::runtime::host;
 use crate::runtime::uring::{Call, Calls, Part};
 
-/// A log's write and its sync, a table that is written and one that is merged, and what is read for those: they wait for the disk, not
-/// for processors.
+/// Enough for a log write and its sync, a memtable flush, a compaction, and their reads. The
+/// threads wait for the disk, not for CPU.
 const THREADS_MAX: usize = 6;
 const IDLE: Duration = Duration::from_secs(10);
 
-/// What a shard's operation asked for.
+/// The requests of one operation.
 struct Job {
     key: usize,
     calls: Calls,
 }
 
-// SAFETY: the pointers of its calls are into memory that the operation leaves alone until it was answered.
+// SAFETY: its requests point into memory that the operation does not touch until completion.
 unsafe impl Send for Job {}
 
-/// An operation's key, a part of it, and what became of that.
+/// An operation key, the request part, and its result.
 pub type Done = (usize, Part, i32);
 
 #[derive(Default)]
 struct Jobs {
     waiting: VecDeque<Job>,
-    /// Also some that have ended.
+    /// May include threads that have exited.
     threads: Vec<JoinHandle<()>>,
     alive: usize,
     /// Threads that wait for a job.
@@ -53,7 +53,7 @@ struct Shared {
     jobs: Mutex<Jobs>,
     given: Condvar,
     done: SegQueue<Done>,
-    /// Of the shard's thread.
+    /// The sleep flag of the shard thread.
     sleep: Sleep,
     bell: OwnedFd,
 }
@@ -61,11 +61,11 @@ struct Shared {
 pub struct Workers {
     shared: Arc<Shared>,
     name: String,
-    /// Where they may run; the shard's own thread, which starts them, may be pinned.
+    /// The CPU affinity of the workers. The shard thread that starts them may be pinned.
     processors: Vec<usize>,
 }
 
-/// Whether the call did all that it was asked for.
+/// Whether the request succeeded without a short write.
 fn is_whole(call: Call, result: i32) -> bool {
     match call {
         Call::Write { len, .. } => u32::try_from(result) == Ok(len),
@@ -77,7 +77,7 @@ impl Shared {
     fn perform(&self, Job { key, calls: (first, second) }: Job) {
         let result = make(first);
         let then = second.map(|call| if is_whole(first, result) { make(call) } else { -libc::ECANCELED });
-        // Together, so that the shard's thread is woken once.
+        // Push both results before notifying, so that the shard thread is woken once.
         if let Some(result) = then {
             self.done.push((key, Part::Sync, result));
         }
@@ -89,7 +89,7 @@ impl Shared {
         }
     }
 
-    /// The life of a worker.
+    /// The main loop of a worker.
     fn work(&self) {
         let mut jobs = self.jobs.lock();
         loop {
@@ -125,7 +125,7 @@ impl Workers {
         Ok(Workers { shared, name, processors })
     }
 
-    /// Becomes readable when something was done while the shard's thread slept.
+    /// Becomes readable when a job completes while the shard thread is asleep.
     pub fn bell(&self) -> RawFd {
         self.shared.bell.as_raw_fd()
     }
@@ -141,13 +141,13 @@ impl Workers {
                     jobs.alive += 1;
                 }
                 Err(error) if jobs.alive == 0 => {
-                    tracing::warn!(%error, "cannot start a thread for files; the shard's own is held up by them");
+                    tracing::warn!(%error, "cannot start a file I/O thread; file I/O will block the shard thread");
                     let alone = jobs.waiting.pop_back();
                     drop(jobs);
                     alone.into_iter().for_each(|job| self.shared.perform(job));
                     return;
                 }
-                // The others will come to it.
+                // An existing worker will run the job.
                 Err(_) => {}
             }
         }
@@ -159,7 +159,7 @@ impl Workers {
         let (shared, processors) = (Arc::clone(&self.shared), self.processors.clone());
         thread::Builder::new().name(self.name.clone()).spawn(move || {
             if let Err(error) = host::keep_this_thread_on(&processors) {
-                tracing::debug!(%error, "a thread for files stays on its shard's processor");
+                tracing::debug!(%error, "cannot set the CPU affinity of a file I/O thread; it stays on its shard's processor");
             }
             shared.work();
         })
@@ -173,7 +173,8 @@ impl Workers {
         self.shared.done.pop()
     }
 
-    /// From here on what is done rings the bell. False: something is done already, and the shard's thread must not sleep.
+    /// From now on completions signal the eventfd. Returns false if one is already pending: the
+    /// shard thread must not sleep.
     pub fn fall_asleep(&self) -> bool {
         self.shared.sleep.fall_asleep(|| self.has_done())
     }

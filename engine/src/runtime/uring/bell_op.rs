@@ -1,4 +1,5 @@
-//! The read that a shard's thread always has on its bell, so that another thread can end its sleep.
+//! The read that a shard thread always has pending on its eventfd, so that another thread can wake
+//! it.
 
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
@@ -7,7 +8,7 @@ use super::call::Call;
 
 pub struct BellOp {
     bell: Arc<OwnedFd>,
-    /// On the heap, because the kernel writes to it and the operation may move. What it holds is of no interest.
+    /// Boxed because the kernel writes to it and the operation may move. The value is unused.
     count: Box<[u8; 8]>,
 }
 
@@ -22,7 +23,7 @@ impl BellOp {
 
     pub fn completed(&self, answer: i32) {
         if answer < 0 && answer != -libc::EINTR && answer != -libc::ECANCELED {
-            tracing::error!(code = -answer, "the bell of a shard's thread cannot be read");
+            tracing::error!(code = -answer, "cannot read the wake-up eventfd of a shard thread");
         }
     }
 }

@@ -1,12 +1,12 @@
-//! What operations ask of the kernel, however it is asked: through a ring, or by system calls.
+//! I/O requests and completions, independent of the backend (io_uring or plain system calls).
 
 use std::os::fd::RawFd;
 use std::time::Duration;
 
 use io_uring::types::Timespec;
 
-/// One thing for the kernel to do. The memory belongs to the operation that asks, which keeps it whole and untouched until the call was
-/// answered.
+/// One request to the kernel. The issuing operation owns the memory and keeps it valid and
+/// untouched until completion.
 #[derive(Clone, Copy, Debug)]
 pub enum Call {
     Read {
@@ -22,7 +22,7 @@ pub enum Call {
         at: u64,
         is_durable: bool,
     },
-    /// Make the data of a file durable.
+    /// Makes a file's data durable (`fdatasync`).
     Sync {
         fd: RawFd,
     },
@@ -37,51 +37,52 @@ pub enum Call {
         memory: *mut u8,
         len: u32,
     },
-    /// Receive again and again, into buffers of the ring.
+    /// A multishot receive into provided buffers.
     Receives {
         fd: RawFd,
     },
-    /// All of it, as far as the kernel can go on by itself.
+    /// Sends all bytes, as far as the kernel can continue by itself.
     Send {
         fd: RawFd,
         memory: *const u8,
         len: u32,
     },
-    /// Answered when so much time has passed.
+    /// Completes when `after` has elapsed.
     Timer {
         after: Duration,
         kernel_time: *const Timespec,
     },
-    /// Take what was added to an event counter, once there is something.
+    /// Reads an eventfd once it has been signalled.
     Bell {
         fd: RawFd,
         memory: *mut u8,
     },
 }
 
-/// Calls to make together. The second begins when the first has done all that it should, or else is cancelled.
+/// A request and an optional linked one. The second starts if the first fully succeeds, and is
+/// cancelled otherwise.
 pub type Calls = (Call, Option<Call>);
 
-/// Which of the calls made together an answer belongs to.
+/// Which request of a linked pair a completion belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Part {
     Transfer = 0,
     Sync = 1,
 }
 
-/// An answer to a call: as the system call would give it, with an error as a negative number.
+/// The completion of a request: the system call's result, with an error as a negative errno.
 pub struct Answer<'a> {
-    /// The operation that asked.
+    /// The operation that issued the request.
     pub key: usize,
     pub part: Part,
     pub result: i32,
-    /// What a receive that goes on by itself has got.
+    /// The data delivered by a multishot receive.
     pub bytes: Option<&'a [u8]>,
-    /// Others will follow it.
+    /// More completions will follow for this request.
     pub has_more: bool,
 }
 
-/// Whether a turn may sleep until something is answered.
+/// Whether a reactor turn may sleep until a completion arrives.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Wait {
     Sleep,

@@ -1,15 +1,16 @@
-//! What the device under a directory can do, and so how a write there is best made durable.
+//! Probes the block device under a directory to choose how writes are made durable.
 //!
-//! Measured (benches/results/CHOICES.md has the numbers). On a device with a volatile cache and no FUA, an asynchronous write with
-//! RWF_DSYNC ends with a flush in a kernel worker that waits for a timer tick when all processors are busy: 4 ms. A
-//! write linked to a data sync does not. On a device with FUA, or without a cache to flush, RWF_DSYNC completes
-//! without a worker and is the best.
+//! The choice is based on measurements (benches/results/CHOICES.md). On a device with a volatile
+//! cache and no FUA, an asynchronous RWF_DSYNC write ends with a flush in a kernel worker. When all
+//! processors are busy, that worker waits for a timer tick: 4 ms. A write linked to a data sync
+//! avoids this. On a device with FUA or without a volatile cache, RWF_DSYNC completes without a
+//! worker and is fastest.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// How the ring makes a write durable.
+/// How an io_uring write is made durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RingSync {
     /// The write carries RWF_DSYNC.
@@ -24,7 +25,7 @@ pub struct Disk {
     facts: DiskFacts,
 }
 
-/// What the kernel says of a device; `None` where it does not.
+/// The properties that the kernel reports for a block device. `None` if not reported.
 #[derive(Clone, Debug, Default)]
 pub struct DiskFacts {
     /// "write back" or "write through".
@@ -33,12 +34,13 @@ pub struct DiskFacts {
     pub fua: Option<bool>,
     pub scheduler: Option<String>,
     pub nr_requests: Option<u64>,
-    /// A disk that turns.
+    /// Whether it is a spinning disk.
     pub rotational: Option<bool>,
 }
 
 impl Disk {
-    /// Look at the device of `dir`. What cannot be found out counts as a device with a cache and without FUA.
+    /// Probes the device of `dir`. An unknown device is assumed to have a volatile cache and no
+    /// FUA.
     pub fn probe(dir: &Path) -> Disk {
         let queue = queue_of(dir);
         let fact = |name: &str| {
@@ -54,7 +56,7 @@ impl Disk {
             rotational: yes("rotational"),
         };
         let ring_sync = judge(facts.write_cache.as_deref(), facts.fua);
-        tracing::debug!(dir = %dir.display(), ?facts, ?ring_sync, "looked at the disk");
+        tracing::debug!(dir = %dir.display(), ?facts, ?ring_sync, "probed the block device");
         Disk { ring_sync, facts }
     }
 
@@ -62,7 +64,8 @@ impl Disk {
         &self.facts
     }
 
-    /// There is no ring: a thread that waits for its write has it made durable in one call, on every device.
+    /// Configures the fallback backend: a thread that blocks on its write makes it durable in one
+    /// call, on every device.
     pub fn is_written_by_calls(&mut self) {
         self.ring_sync = RingSync::WriteThrough;
     }
@@ -79,7 +82,8 @@ fn judge(write_cache: Option<&str>, fua: Option<bool>) -> RingSync {
     }
 }
 
-/// The kernel's description of the device: a partition has none of its own, but lies inside its disk's.
+/// Finds the device's `queue` directory in sysfs. A partition has none, so its parent disk's is
+/// used.
 fn queue_of(dir: &Path) -> Option<PathBuf> {
     let device = fs::metadata(dir).ok()?.dev();
     let name = format!("/sys/dev/block/{}:{}", libc::major(device), libc::minor(device));

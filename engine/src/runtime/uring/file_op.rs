@@ -1,7 +1,7 @@
-//! A transfer between memory and a file, from its submission to its last completion.
+//! A file read, write or sync, from submission to its last completion.
 //!
-//! Guards: short transfers are continued; the bytes of a durable write are under a sync that began after the last of
-//! them was written; a sync that failed is reported and not made again.
+//! Guards: short transfers are continued. A durable write is covered by a sync that started after
+//! its last byte was written. A failed sync is reported and never retried.
 
 use std::io;
 use std::os::fd::RawFd;
@@ -13,7 +13,7 @@ use crate::runtime::host::{HostFile, PIECE_MAX, read_met_end, wrote_nothing};
 use crate::runtime::threads::make;
 use crate::runtime::{File, IoBuf, IoDone, IoOp};
 
-/// Transfers that the kernel turned away without a reason that will last are tried so many times.
+/// The maximum number of retries after a transient error.
 const TRIES_MAX: u32 = 64;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -24,7 +24,7 @@ enum Kind {
     Sync,
 }
 
-/// What the kernel answered to the calls of one submission.
+/// The results of the requests in one submission.
 #[derive(Clone, Copy, Default)]
 struct Answers {
     transfer: Option<i32>,
@@ -46,7 +46,7 @@ pub struct FileOp {
 }
 
 impl FileOp {
-    /// Gives the operation back where the file is none of the machine's.
+    /// Fails with a completion that returns the buffer if the file is not a host file.
     pub fn new(file: &Arc<dyn File>, op: IoOp, ring_sync: RingSync) -> Result<FileOp, IoDone> {
         let (kind, offset, buf) = match op {
             IoOp::Read { offset, buf } => (Kind::Read, offset, Some(buf)),
@@ -81,7 +81,8 @@ impl FileOp {
         (self.len() - self.done).min(PIECE_MAX)
     }
 
-    /// What to ask for next. The pointers are into `self.buf`, which must stay untouched until every call has been answered.
+    /// Returns the next requests. They point into `self.buf`, which must stay untouched until all
+    /// of them complete.
     pub fn calls(&mut self) -> Calls {
         self.answers = Answers::default();
         let (fd, len) = (self.fd, self.piece() as u32);
@@ -105,14 +106,16 @@ impl FileOp {
         }
     }
 
-    /// All calls of a submission were answered: is there more to submit?
+    /// Called when all requests of a submission have completed. Returns whether there are more to
+    /// submit.
     pub fn wants_more(&mut self) -> bool {
         self.result = self.judge();
         self.result.is_none()
     }
 
-    /// The kernel cancels what it has no thread for, as under a limit on tasks (`pids.max`). It did not begin: this thread does it, and is held
-    /// up. (Nobody else cancels transfers with files.)
+    /// The kernel cancels a request if it cannot start a worker thread, for example under a task
+    /// limit (`pids.max`). The request never started, so this thread executes it and blocks.
+    /// Nothing else cancels file I/O.
     fn make_up_for_cancelled(&mut self) {
         const CANCELLED: Option<i32> = Some(-libc::ECANCELED);
         let mut answers = self.answers;
@@ -156,7 +159,7 @@ impl FileOp {
         }
     }
 
-    /// The transfer itself failed; a sync linked to it did not run.
+    /// Handles a failure of the transfer itself. A linked sync did not run.
     fn judge_refusal(&mut self, code: i32) -> Option<io::Result<usize>> {
         match code {
             libc::EINTR | libc::EAGAIN if self.tries < TRIES_MAX => {
@@ -172,7 +175,7 @@ impl FileOp {
     }
 
     pub fn into_done(mut self) -> IoDone {
-        let result = self.result.take().unwrap_or_else(|| Err(io::Error::other("the transfer has not ended")));
+        let result = self.result.take().unwrap_or_else(|| Err(io::Error::other("the transfer has not completed")));
         IoDone { result, buf: self.buf.take() }
     }
 }

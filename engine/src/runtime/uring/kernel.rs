@@ -1,6 +1,7 @@
-//! A ring of io_uring: what one thread asks of the kernel, in batches, and the answers.
+//! The io_uring backend: one thread's submission queue and completion queue.
 //!
-//! Guards: calls that belong together are handed over together; memory that the kernel may write to outlives the ring.
+//! Guards: linked requests are submitted together. Memory that the kernel may write to outlives the
+//! ring.
 
 #![allow(unsafe_code)]
 
@@ -15,53 +16,56 @@ use super::call::{Answer, Call, Calls, Part, Wait};
 use super::pool::{GROUP, Pool};
 use crate::runtime::host::sys;
 
-/// Entries that wait for one `io_uring_enter`; more wait behind them in memory.
+/// Submission queue size: the most entries per `io_uring_enter`. Further entries wait in the
+/// backlog.
 const SUBMISSIONS: u32 = 256;
 const COMPLETIONS: u32 = 4096;
 
 /// The longest sleep in a `poll`.
 const POLL_MS_MAX: u16 = 10;
 
-/// Completions carry the operation in the low bits and the part of it above.
+/// `user_data` holds the operation key in the low bits and the [`RequestPart`] from this bit up.
 const PART_SHIFT: u32 = 56;
 
-/// `IORING_ENTER_GETEVENTS`: also run what the kernel has put off until we are ready for it.
+/// `IORING_ENTER_GETEVENTS`: also runs the task work that the kernel has deferred.
 const ENTER_GETEVENTS: u32 = 1;
 
-/// Marks the answer to a request to cancel, in which nobody is interested: the cancelled operation has its own.
+/// The `user_data` of cancel requests. Their completions are ignored: the cancelled operation gets
+/// its own.
 const CANCEL: u64 = u64::MAX;
 
-/// Where a thread sleeps until something completes.
+/// The system call in which a thread waits for completions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Bed {
-    /// In the call that hands over what was started.
+    /// The `io_uring_enter` that submits the queued entries.
     Enter,
-    /// In a `poll` of the ring, one call more. valgrind runs one thread at a time and does not let another run while one is in
-    /// `io_uring_enter` (3.19), which it takes for a call that does not block.
+    /// A `poll` on the ring, which costs one more call. valgrind (3.19) runs one thread at a time
+    /// and treats `io_uring_enter` as non-blocking, so no other thread runs during it.
     Poll,
 }
 
-/// An entry alone, or a linked pair.
+/// A single entry or a linked pair.
 type Entries = (squeue::Entry, Option<squeue::Entry>);
 
 pub struct KernelQueue {
     io: IoUring,
     bed: Bed,
-    /// For receives that go on by themselves; made for the first.
+    /// Provided buffers for multishot receives, created on first use.
     pool: OnceCell<Option<Pool>>,
-    /// Entries for which the submission queue has had no room yet.
+    /// Entries that did not fit into the submission queue yet.
     backlog: VecDeque<Entries>,
-    /// Entries that the kernel has not seen.
+    /// The number of entries not yet submitted to the kernel.
     unsubmitted: usize,
 }
 
 fn build(bed: Bed) -> io::Result<IoUring> {
     let plain = || IoUring::builder().setup_cqsize(COMPLETIONS).build(SUBMISSIONS);
     if bed == Bed::Poll {
-        // A ring that puts its work off until it is entered does not end a poll of it.
+        // A ring with deferred task work does not wake a `poll` on it.
         return plain();
     }
-    // Completions then cost no interrupt of the running thread, only a look when it is ready for them.
+    // With these flags, completions do not interrupt the running thread. It collects them when it
+    // is ready.
     let best = IoUring::builder()
         .setup_single_issuer()
         .setup_coop_taskrun()
@@ -70,16 +74,16 @@ fn build(bed: Bed) -> io::Result<IoUring> {
         .setup_cqsize(COMPLETIONS)
         .build(SUBMISSIONS);
     match best {
-        // A kernel before 6.1 does not know these flags.
+        // Kernels before 6.1 do not support these flags.
         Err(e) if e.raw_os_error() == Some(libc::EINVAL) => plain(),
         other => other,
     }
 }
 
-/// A ring may be allowed, and its use not.
+/// Tests the ring with a no-op: a sandbox may allow creating a ring but not using it.
 fn try_out(io: &mut IoUring) -> io::Result<()> {
-    // SAFETY: it has no pointers.
-    unsafe { io.submission().push(&opcode::Nop::new().build()) }.expect("an empty queue has room");
+    // SAFETY: a no-op entry has no pointers.
+    unsafe { io.submission().push(&opcode::Nop::new().build()) }.expect("an empty submission queue has a free entry");
     io.submit_and_wait(1)?;
     let done = io.completion().next().map_or(0, |done| done.result());
     if done < 0 { Err(io::Error::from_raw_os_error(-done)) } else { Ok(()) }
@@ -100,7 +104,7 @@ fn entry(call: Call) -> squeue::Entry {
         Call::Receive { fd, memory, len } => opcode::Recv::new(types::Fd(fd), memory, len).build(),
         Call::Receives { fd } => opcode::RecvMulti::new(types::Fd(fd), GROUP).build(),
         Call::Send { fd, memory, len } => {
-            // With MSG_WAITALL the kernel itself goes on after a short send.
+            // With MSG_WAITALL the kernel itself continues a short send.
             opcode::Send::new(types::Fd(fd), memory, len).flags(libc::MSG_NOSIGNAL | libc::MSG_WAITALL).build()
         }
         Call::Timer { kernel_time, .. } => opcode::Timeout::new(kernel_time).build(),
@@ -109,7 +113,7 @@ fn entry(call: Call) -> squeue::Entry {
 }
 
 impl KernelQueue {
-    /// A ring for the calling thread.
+    /// Creates a ring for the calling thread.
     pub fn new() -> io::Result<KernelQueue> {
         let bed = if sys::under_valgrind() { Bed::Poll } else { Bed::Enter };
         let mut io = build(bed)?;
@@ -123,9 +127,9 @@ impl KernelQueue {
         told.is_ok() && (0..=opcode::Recv::CODE).all(|code| probe.is_supported(code))
     }
 
-    /// Whether the kernel can go on receiving by itself, into buffers of the ring.
+    /// Whether the kernel supports multishot receives into provided buffers.
     pub fn can_go_on(&self) -> bool {
-        // valgrind does not know of memory that the kernel writes so.
+        // valgrind does not see kernel writes to provided buffers.
         let make = || if self.bed == Bed::Poll { None } else { Pool::new(&self.io).ok() };
         self.pool.get_or_init(make).is_some()
     }
@@ -144,7 +148,7 @@ impl KernelQueue {
         !self.io.completion().is_empty() || self.kernel_has_work()
     }
 
-    /// Queue the calls of the operation `key`.
+    /// Queues the requests of operation `key`.
     pub fn push(&mut self, key: usize, calls: Calls) {
         let (first, second) = calls;
         let first = entry(first).user_data(user_data(key, Part::Transfer));
@@ -160,7 +164,7 @@ impl KernelQueue {
         self.fill_queue();
     }
 
-    /// Ask for an early end of the operation's first call.
+    /// Requests cancellation of the operation's first request.
     pub fn cancel(&mut self, key: usize) {
         let target = user_data(key, Part::Transfer);
         self.backlog.push_back((opcode::AsyncCancel::new(target).build().user_data(CANCEL), None));
@@ -168,7 +172,7 @@ impl KernelQueue {
         self.fill_queue();
     }
 
-    /// Move entries from the backlog into the submission queue, never one half of a linked pair.
+    /// Moves entries from the backlog into the submission queue. Never splits a linked pair.
     fn fill_queue(&mut self) {
         let mut queue = self.io.submission();
         while let Some((first, second)) = self.backlog.front() {
@@ -177,18 +181,19 @@ impl KernelQueue {
                 break;
             }
             for entry in [Some(first), second.as_ref()].into_iter().flatten() {
-                // SAFETY: the entry's pointers are into memory that its operation neither frees nor touches before it was answered.
-                unsafe { queue.push(entry) }.expect("there is room, as was just checked");
+                // SAFETY: the entry points into memory that its operation neither frees nor touches
+                // before completion.
+                unsafe { queue.push(entry) }.expect("free space was just checked");
             }
             self.backlog.pop_front();
         }
     }
 
-    /// Hand over what was queued, and wait for an answer if wished: one system call, or none if there is nothing to hand over, to take or to
-    /// wait for.
+    /// Submits the queued entries and optionally waits for a completion. Makes one system call, or
+    /// none if there is nothing to submit, reap or wait for.
     pub fn enter(&mut self, wait: Wait) -> io::Result<()> {
         let wait_for = match (wait, self.bed) {
-            // What is there already must be taken before the thread sleeps.
+            // Pending completions must be reaped before the thread sleeps.
             (Wait::Sleep, Bed::Enter) if self.io.completion().is_empty() => 1,
             (Wait::Sleep, Bed::Poll) => {
                 self.submit(0)?;
@@ -210,13 +215,14 @@ impl KernelQueue {
         unsafe { BorrowedFd::borrow_raw(self.io.as_raw_fd()) }
     }
 
-    /// One `io_uring_enter`, more only where the backlog is longer than the queue.
+    /// Calls `io_uring_enter` once, or repeatedly if the backlog exceeds the submission queue.
     fn submit(&mut self, wait_for: u32) -> io::Result<()> {
         loop {
             self.fill_queue();
             let count = self.io.submission().len();
             let wait_for = if self.backlog.is_empty() { wait_for } else { 0 };
-            // SAFETY: no argument is passed; the entries submitted are valid as said in `fill_queue`.
+            // SAFETY: no argument is passed. The submitted entries are valid, as explained in
+            // `fill_queue`.
             let entered =
                 unsafe { self.io.submitter().enter::<libc::sigset_t>(count as u32, wait_for, ENTER_GETEVENTS, None) };
             if let Ok(taken) = entered {
@@ -226,14 +232,15 @@ impl KernelQueue {
                 Ok(_) if self.backlog.is_empty() => return Ok(()),
                 Ok(_) => {}
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
-                // The kernel wants its completions taken, or is short of memory for now: the entries stay queued.
+                // The completion queue must be drained, or the kernel is temporarily short of
+                // memory. The entries stay queued.
                 Err(e) if matches!(e.raw_os_error(), Some(libc::EBUSY | libc::EAGAIN)) => return Ok(()),
                 Err(e) => return Err(e),
             }
         }
     }
 
-    /// Take what was answered.
+    /// Passes every available completion to `on_completion`.
     pub fn answers(&mut self, mut take: impl FnMut(Answer<'_>)) {
         let mut pool = self.pool.get_mut().and_then(Option::as_mut);
         for done in self.io.completion() {
@@ -252,7 +259,7 @@ impl KernelQueue {
         }
     }
 
-    /// The kernel may go on writing to the ring's buffers: they stay.
+    /// Leaks the provided buffers, because the kernel may still write to them.
     pub fn leak_buffers(&mut self) {
         std::mem::forget(self.pool.take());
     }
@@ -261,7 +268,7 @@ impl KernelQueue {
 impl Drop for KernelQueue {
     fn drop(&mut self) {
         if let Some(Some(_)) = self.pool.get() {
-            // Else the ring's end, which comes next, lets go of them.
+            // If this fails, closing the ring, which happens next, releases them.
             let _ = self.io.submitter().unregister_buf_ring(GROUP);
         }
     }

@@ -1,8 +1,9 @@
-//! What a shard's thread has done beside itself, for its files and sockets: through a ring of io_uring, where there is one.
+//! The reactor for a shard thread's asynchronous file and socket I/O, backed by io_uring where
+//! available.
 //!
-//! Guards: the kernel never holds memory that somebody else may free or touch: an operation owns its buffers from
-//! submission to its last completion, whether or not anyone still waits for it, and the ring is drained before its
-//! memory goes.
+//! Guards: the kernel never holds memory that other code may free or touch. An operation owns its
+//! buffers from submission to its last completion, even if its future is dropped. The reactor is
+//! drained before its memory is freed.
 //! Leaves to `glommio/`: when the thread runs, submits and sleeps.
 
 mod bell_op;

@@ -1,8 +1,8 @@
-//! Accept, receive and send, from submission to completion.
+//! Socket operations (accept, receive and send), from submission to completion.
 //!
-//! Guards: the socket stays open and the buffer stays whole until the kernel has answered; a send goes on until all
-//! is sent; a connection that was accepted for nobody is closed. A receive that goes on by itself holds a bounded number of
-//! bytes that nobody has taken, and ends then.
+//! Guards: the socket stays open and the buffer stays valid until completion. A send continues
+//! until all bytes are sent. A connection accepted for an abandoned operation is closed. A
+//! multishot receive buffers a bounded number of unread bytes and then stops.
 
 #![allow(unsafe_code)]
 
@@ -15,16 +15,17 @@ use socket2::Socket;
 use super::call::Call;
 use super::pool;
 
-/// The most that one call sends or receives.
+/// The maximum size of one send or receive.
 const PIECE_MAX: usize = 1 << 30;
 
-/// With so many bytes that nobody has taken, a receive that goes on by itself is to end.
+/// A multishot receive is stopped once it holds this many unread bytes.
 const HELD_MAX: usize = 8 * pool::PIECE;
 
 enum Kind {
     Accept {
         accepted: Option<OwnedFd>,
-        /// The socket does not block, because a thread without a ring serves it as well, and nobody was there.
+        /// No connection was pending, and the socket is non-blocking because a thread without
+        /// io_uring also serves it.
         must_wait: bool,
     },
     /// Bytes are appended to `buf`.
@@ -32,11 +33,11 @@ enum Kind {
         buf: Vec<u8>,
         received: usize,
     },
-    /// Goes on by itself, into buffers that all connections share.
+    /// A multishot receive into provided buffers that all connections share.
     Receives {
-        /// Received, and not taken yet.
+        /// Bytes received but not yet read.
         held: Vec<u8>,
-        /// Too much is held, or nobody wants more.
+        /// Set when too much is unread or the reader wants no more.
         is_ending: bool,
     },
     Send {
@@ -61,13 +62,13 @@ impl NetOp {
         NetOp::new(socket, Kind::Accept { accepted: None, must_wait: false })
     }
 
-    /// Receive into the spare capacity of `buf`, of which there must be some.
+    /// Receives into the spare capacity of `buf`, which must not be zero.
     pub fn receive(socket: &Rc<Socket>, buf: Vec<u8>) -> NetOp {
         assert!(buf.len() < buf.capacity(), "an empty receive would look like the end of the stream");
         NetOp::new(socket, Kind::Receive { buf, received: 0 })
     }
 
-    /// Receive all that comes, until it is ended, into the ring's [`pool`].
+    /// Receives continuously into the ring's provided buffers until stopped.
     pub fn receives(socket: &Rc<Socket>) -> NetOp {
         NetOp::new(socket, Kind::Receives { held: Vec::new(), is_ending: false })
     }
@@ -76,7 +77,8 @@ impl NetOp {
         NetOp::new(socket, Kind::Send { buf, sent: 0 })
     }
 
-    /// What to ask for next. The pointers are into the operation's buffer, which must stay untouched until it was answered.
+    /// Returns the next request. It points into the operation's buffer, which must stay untouched
+    /// until completion.
     pub fn call(&mut self) -> Call {
         let fd = self.socket.as_raw_fd();
         match &mut self.kind {
@@ -100,14 +102,16 @@ impl NetOp {
         self.answer = answer;
     }
 
-    /// Bytes of a receive that goes on. True: it is to end, since nobody takes them.
+    /// Buffers data from a multishot receive. Returns true if the receive must be cancelled because
+    /// too much is unread.
     pub fn received(&mut self, bytes: &[u8]) -> bool {
         let Kind::Receives { held, .. } = &mut self.kind else { return false };
         held.extend_from_slice(bytes);
         held.len() >= HELD_MAX && self.end()
     }
 
-    /// Append to `buf` what a receive that goes on has got, at most its spare capacity. `None`: nothing.
+    /// Appends buffered multishot data to `buf`, up to its spare capacity. Returns `None` if there
+    /// is none.
     pub fn take_received(&mut self, buf: &mut Vec<u8>) -> Option<usize> {
         let Kind::Receives { held, .. } = &mut self.kind else { return None };
         if held.is_empty() {
@@ -125,7 +129,8 @@ impl NetOp {
         Some(count)
     }
 
-    /// A receive that goes on is to end, and not to be started again. False: it was to end already.
+    /// Marks a multishot receive as stopping, so that it is not resubmitted. Returns false if it
+    /// was already stopping.
     pub fn end(&mut self) -> bool {
         match &mut self.kind {
             Kind::Receives { is_ending, .. } => !std::mem::replace(is_ending, true),
@@ -140,7 +145,7 @@ impl NetOp {
         if let Kind::Receives { is_ending, .. } = self.kind
             && (self.answer > 0 || self.answer == -libc::ENOBUFS || self.answer == -libc::ECANCELED)
         {
-            // It may stop for want of buffers, or to let others go before it.
+            // The kernel may end a multishot receive for lack of buffers, or for fairness.
             return !is_ending;
         }
         if let Kind::Accept { must_wait, .. } = &mut self.kind
@@ -156,13 +161,15 @@ impl NetOp {
         };
         match &mut self.kind {
             Kind::Accept { accepted, .. } => {
-                // SAFETY: the kernel made this descriptor for this operation and told nobody else.
+                // SAFETY: the kernel created this descriptor for this operation, and it has no
+                // other owner.
                 *accepted = Some(unsafe { OwnedFd::from_raw_fd(self.answer) });
                 false
             }
             Kind::Receive { buf, received } => {
                 *received = count;
-                // SAFETY: the kernel has written `count` bytes, at most what was spare, behind the buffer's end.
+                // SAFETY: the kernel has written `count` bytes, at most the spare capacity, past
+                // the buffer's length.
                 unsafe { buf.set_len(buf.len() + count) };
                 false
             }
@@ -187,12 +194,12 @@ impl NetOp {
         }
     }
 
-    /// Whether a receive that went on by itself came to the end of the stream.
+    /// Whether a multishot receive reached the end of the stream.
     pub fn take_end(&mut self) -> io::Result<bool> {
         self.failure.take().map_or(Ok(self.answer == 0), Err)
     }
 
-    /// Bytes moved by a receive or a send, and the buffer back.
+    /// Returns the bytes transferred by a receive or a send, and the buffer.
     #[inline]
     pub fn take_moved(&mut self) -> (io::Result<usize>, Vec<u8>) {
         let (count, buf) = match &mut self.kind {

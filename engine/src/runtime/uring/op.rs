@@ -1,4 +1,4 @@
-//! Anything that a shard's thread can have done beside itself.
+//! The asynchronous operations of a shard thread's reactor.
 
 use super::bell_op::BellOp;
 use super::call::{Calls, Part};
@@ -15,8 +15,8 @@ pub enum Op {
 }
 
 impl Op {
-    /// What to ask for next. The calls' pointers are into memory that the operation owns, which must stay untouched until all of them
-    /// were answered.
+    /// Returns the next requests. They point into memory owned by the operation, which must stay
+    /// untouched until all of them complete.
     pub fn calls(&mut self) -> Calls {
         match self {
             Op::File(op) => op.calls(),
@@ -30,13 +30,14 @@ impl Op {
         match self {
             Op::File(op) => op.completed(part, answer),
             Op::Net(op) => op.completed(answer),
-            // That time has passed comes as an error, ETIME.
+            // An expired timer completes with the error ETIME.
             Op::Timer(_) => {}
             Op::Bell(op) => op.completed(answer),
         }
     }
 
-    /// Bytes of an operation that goes on. True: it is to end, since nobody takes them.
+    /// Delivers data to a multishot operation. Returns true if it must be cancelled because too
+    /// much is unread.
     pub fn received(&mut self, bytes: &[u8]) -> bool {
         match self {
             Op::Net(op) => op.received(bytes),
@@ -44,7 +45,8 @@ impl Op {
         }
     }
 
-    /// An operation that goes on is to end, and not to be submitted again. False: it was to end already.
+    /// Marks a multishot operation as stopping, so that it is not resubmitted. Returns false if it
+    /// was already stopping.
     pub fn end(&mut self) -> bool {
         match self {
             Op::Net(op) => op.end(),
@@ -52,7 +54,7 @@ impl Op {
         }
     }
 
-    /// All calls were answered: is there more to ask for?
+    /// Called when all requests have completed. Returns whether there are more to submit.
     pub fn wants_more(&mut self) -> bool {
         match self {
             Op::File(op) => op.wants_more(),
@@ -62,7 +64,8 @@ impl Op {
         }
     }
 
-    /// Whether to tell the kernel when nobody waits for it any more. A transfer with a file ends soon by itself.
+    /// Whether to cancel the operation when its future is dropped. File I/O finishes soon by
+    /// itself.
     pub fn is_cancelled_when_abandoned(&self) -> bool {
         matches!(self, Op::Net(_) | Op::Timer(_) | Op::Bell(_))
     }

@@ -1,6 +1,8 @@
-//! Buffers that the kernel takes for what connections receive, whichever has something first.
+//! The provided buffer ring: receive buffers that the kernel assigns to whichever connection has
+//! data first.
 //!
-//! Guards: a buffer belongs to the kernel from when it is given until a completion names it, and to nobody else meanwhile.
+//! Guards: the kernel exclusively owns a buffer from when it is provided until a completion returns
+//! it.
 
 #![allow(unsafe_code)]
 
@@ -13,28 +15,28 @@ use io_uring::{IoUring, Probe, opcode};
 
 use crate::runtime::AlignedBuf;
 
-/// The kernel's name for them.
+/// The buffer group ID.
 pub const GROUP: u16 = 0;
-/// Enough for requests that come one at a time. All of them together stay in the processor's cache.
+/// Large enough for unpipelined requests. All buffers together fit into the CPU cache.
 pub const PIECE: usize = 1 << 10;
-/// A power of two. When all are filled, the kernel tells, and is asked again.
+/// A power of two. When all buffers are full, the kernel ends the receive and it is resubmitted.
 const PIECES: u16 = 128;
 
 pub struct Pool {
-    /// What the kernel may take: a ring, of which the first entry's reserved bytes are the end.
+    /// The ring of available buffers. The reserved bytes of the first entry hold the tail.
     entries: NonNull<BufRingEntry>,
     end: u16,
     pieces: NonNull<u8>,
-    /// Where both lie.
+    /// Owns the memory of `entries` and `buffers`.
     _memory: [AlignedBuf; 2],
 }
 
 impl Pool {
-    /// Fails where the kernel cannot go on receiving by itself, which it does from 6.0 on.
+    /// Fails if the kernel lacks multishot receive, which was added in 6.0.
     pub fn new(io: &IoUring) -> io::Result<Pool> {
         let mut probe = Probe::new();
         io.submitter().register_probe(&mut probe)?;
-        // It came with the same release.
+        // `IORING_OP_SEND_ZC` was added in the same release.
         if !probe.is_supported(opcode::SendZc::CODE) {
             return Err(io::ErrorKind::Unsupported.into());
         }
@@ -47,21 +49,22 @@ impl Pool {
             _memory: [entries, pieces],
         };
         let address = pool.entries.as_ptr() as u64;
-        // SAFETY: the memory is aligned to a page, has room for so many entries, and is kept until the ring has gone.
+        // SAFETY: the memory is page-aligned, holds `BUFFER_COUNT` entries, and is kept until the
+        // ring is closed.
         unsafe { io.submitter().register_buf_ring_with_flags(address, PIECES, GROUP, 0)? };
         (0..PIECES).for_each(|id| pool.give(id));
         Ok(pool)
     }
 
     fn piece(&self, id: u16) -> NonNull<u8> {
-        assert!(id < PIECES, "the kernel names a buffer that it was given");
+        assert!(id < PIECES, "the kernel returns only buffers that were provided");
         // SAFETY: inside the allocation, as was just checked.
         unsafe { self.pieces.add(usize::from(id) * PIECE) }
     }
 
     fn give(&mut self, id: u16) {
         let address = self.piece(id).as_ptr() as u64;
-        // SAFETY: inside the allocation; the kernel reads only entries before the end.
+        // SAFETY: inside the allocation. The kernel reads only entries before the tail.
         let entry = unsafe { self.entries.add(usize::from(self.end % PIECES)).as_mut() };
         entry.set_addr(address);
         entry.set_len(PIECE as u32);
@@ -72,9 +75,11 @@ impl Pool {
         end.store(self.end, Ordering::Release);
     }
 
-    /// Have a look at the buffer into which the kernel has received so many bytes. It may take it again after that.
+    /// Passes the `len` received bytes of buffer `id` to the closure, then returns the buffer to
+    /// the kernel.
     pub fn look<T>(&mut self, id: u16, len: usize, look: impl FnOnce(&[u8]) -> T) -> T {
-        // SAFETY: the completion that named the buffer gave it back to us, with `len` bytes written.
+        // SAFETY: the completion transferred ownership of the buffer back, with `len` bytes
+        // written.
         let seen = look(unsafe { std::slice::from_raw_parts(self.piece(id).as_ptr(), len.min(PIECE)) });
         self.give(id);
         seen

@@ -1,8 +1,11 @@
-//! What one thread has under way: operations in slots, asked for in batches, answers handed to those who wait.
+//! The per-thread reactor: tracks in-flight operations in slots, submits them in batches, and wakes
+//! their tasks on completion.
 //!
-//! Guards: a slot keeps its operation, and with it the buffers and the descriptor, until every call made for it was answered; dropping a
-//! ticket only says that nobody waits. The end waits for them all.
-//! Leaves to the queue how the kernel is asked: through a ring (`kernel.rs`), or without one (`runtime/threads/`).
+//! Guards: a slot keeps its operation, with its buffers and descriptor, until all of its requests
+//! have completed. Dropping an [`OpHandle`] only marks the operation as abandoned. Dropping the
+//! reactor waits for all operations.
+//! Leaves to the backend: how requests reach the kernel, through io_uring (`kernel.rs`) or plain
+//! system calls (`threads/`).
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -21,7 +24,7 @@ use crate::runtime::threads::CallQueue;
 
 struct Slot {
     op: Op,
-    /// Calls that were not answered yet.
+    /// The number of requests that have not completed.
     unanswered: u32,
     waker: Option<Waker>,
     state: SlotState,
@@ -35,7 +38,7 @@ enum SlotState {
     Complete,
 }
 
-/// How the kernel is asked.
+/// How requests reach the kernel.
 enum Queue {
     Ring(Box<KernelQueue>),
     Calls(Box<CallQueue>),
@@ -74,25 +77,26 @@ impl Queue {
 struct State {
     queue: Queue,
     slots: Slab<Slot>,
-    /// Slots that a look at the answers ended; empty between looks.
+    /// Scratch list of the slots that finished in one pass over the completions. Empty between
+    /// passes.
     ended: Vec<usize>,
-    /// Room for the wakers of one look; empty between looks.
+    /// Scratch list of the wakers for one pass. Empty between passes.
     wakers: Vec<Waker>,
 }
 
-/// A handle to what this thread has under way.
+/// A handle to this thread's in-flight operations.
 #[derive(Clone)]
 pub struct Ring {
     state: Rc<RefCell<State>>,
 }
 
 impl Ring {
-    /// For the calling thread, through a ring of io_uring.
+    /// Creates an io_uring reactor for the calling thread.
     pub fn new() -> io::Result<Ring> {
         Ok(Ring::on(Queue::Ring(Box::new(KernelQueue::new()?))))
     }
 
-    /// For the calling thread, by system calls.
+    /// Creates a reactor for the calling thread that uses plain system calls.
     pub fn of_calls(queue: CallQueue) -> Ring {
         Ring::on(Queue::Calls(Box::new(queue)))
     }
@@ -102,7 +106,7 @@ impl Ring {
         Ring { state: Rc::new(RefCell::new(state)) }
     }
 
-    /// Start an operation at once; the kernel is asked for it with the others of this turn.
+    /// Queues an operation immediately. It is submitted with the others of this turn.
     pub fn start(&self, op: Op) -> Ticket {
         let mut state = self.state.borrow_mut();
         let key = state.slots.insert(Slot { op, unanswered: 0, waker: None, state: SlotState::InFlight });
@@ -110,7 +114,7 @@ impl Ring {
         Ticket { ring: self.clone(), key: Some(key) }
     }
 
-    /// Whether the kernel has all that programs usually ask of a ring, and says so.
+    /// Whether the kernel reports support for all commonly used io_uring opcodes.
     pub fn knows_usual_operations(&self) -> bool {
         match &self.state.borrow().queue {
             Queue::Ring(ring) => ring.knows_usual_operations(),
@@ -118,7 +122,7 @@ impl Ring {
         }
     }
 
-    /// Whether the kernel can go on receiving by itself, into buffers of the ring.
+    /// Whether the kernel supports multishot receives into provided buffers.
     pub fn can_go_on(&self) -> bool {
         match &self.state.borrow().queue {
             Queue::Ring(ring) => ring.can_go_on(),
@@ -126,14 +130,14 @@ impl Ring {
         }
     }
 
-    /// This thread serves a socket from now on. One that `listens` may be served by others as well.
+    /// Registers a socket with this thread. Other threads may also serve a listener.
     pub fn begin_socket(&self, socket: &Socket, listens: bool) {
         if let Queue::Calls(queue) = &mut self.state.borrow_mut().queue {
             queue.begin_socket(socket, listens);
         }
     }
 
-    /// Another thread is to serve a socket, which is at rest.
+    /// Deregisters an idle socket so that another thread can serve it.
     pub fn part_with_socket(&self, socket: &Socket) {
         if let Queue::Calls(queue) = &mut self.state.borrow_mut().queue {
             queue.part_with_socket(socket);
@@ -148,7 +152,8 @@ impl Ring {
         }
     }
 
-    /// Ask for what was started and take what was answered. `awake` is called once the thread does not sleep any more, before anybody is woken.
+    /// Submits started operations and reaps completions. Calls `awake` after the sleep ends and
+    /// before any task is woken.
     pub fn turn(&self, wait: Wait, awake: impl FnOnce()) -> io::Result<()> {
         let mut state = self.state.borrow_mut();
         let mut wakers = std::mem::take(&mut state.wakers);
@@ -165,7 +170,7 @@ impl Ring {
 }
 
 impl State {
-    /// Make the slot's next calls.
+    /// Queues the slot's next requests.
     fn push_slot(&mut self, key: usize) {
         let slot = &mut self.slots[key];
         let calls = slot.op.calls();
@@ -173,7 +178,7 @@ impl State {
         self.queue.push(key, calls);
     }
 
-    /// Nobody waits for the slot's operation any more. What may be dropped now is handed out.
+    /// Marks the slot's operation as abandoned. Returns what the caller may now drop.
     fn abandon(&mut self, key: usize) -> (Option<Slot>, Option<Waker>) {
         let slot = &mut self.slots[key];
         if slot.state == SlotState::Complete {
@@ -193,16 +198,16 @@ impl State {
         Ok(())
     }
 
-    /// Give every answer to its slot; short transfers go on.
+    /// Delivers each completion to its slot, and resubmits short transfers.
     fn take_answers(&mut self, wakers: &mut Vec<Waker>) {
         let mut ended = std::mem::take(&mut self.ended);
-        // Slots that go on receiving what nobody takes: seldom one.
+        // Multishot receives with too much unread data. This is rare.
         let mut too_much = Vec::new();
         let slots = &mut self.slots;
         self.queue.answers(|answer| {
             let key = answer.key;
             let Some(slot) = slots.get_mut(key) else {
-                tracing::error!(key, "an answer for an operation that does not exist");
+                tracing::error!(key, "received a completion for an unknown operation");
                 return;
             };
             slot.op.completed(answer.part, answer.result);
@@ -210,7 +215,7 @@ impl State {
                 if slot.op.received(bytes) {
                     too_much.push(key);
                 }
-                // Also where it ends with this, to be started again.
+                // Wake even if this is the final completion and the operation will be resubmitted.
                 wakers.extend(slot.waker.take());
             }
             if answer.has_more {
@@ -238,11 +243,11 @@ impl State {
 }
 
 impl Drop for State {
-    /// The kernel must have given back everything before its buffers are freed.
+    /// Waits for all in-flight operations, because the kernel may use their buffers until then.
     fn drop(&mut self) {
         while self.slots.iter().any(|(_, slot)| slot.state != SlotState::Complete) {
             if let Err(e) = self.enter(Wait::Sleep, &mut Vec::new()) {
-                tracing::error!(error = %e, "cannot wait for what is under way; its buffers are leaked");
+                tracing::error!(error = %e, "cannot wait for in-flight I/O; leaking its buffers");
                 std::mem::forget(std::mem::take(&mut self.slots));
                 if let Queue::Ring(ring) = &mut self.queue {
                     ring.leak_buffers();
@@ -252,15 +257,17 @@ impl Drop for State {
     }
 }
 
-/// The right to one operation's outcome. Dropped, the operation ends by itself and its outcome is dropped too.
+/// A future for one operation's result. If it is dropped, the operation finishes on its own and the
+/// result is discarded.
 pub struct Ticket {
     ring: Ring,
-    /// None once the outcome was taken.
+    /// `None` once the result was taken.
     key: Option<usize>,
 }
 
 impl Ticket {
-    /// Take something from an operation that goes on; waits until it has something. `None`: it has ended, and has no more.
+    /// Polls a multishot operation for data. Returns `None` once it has finished and has no data
+    /// left.
     pub fn poll_news<T>(&self, context: &mut Context<'_>, take: impl FnOnce(&mut Op) -> Option<T>) -> Poll<Option<T>> {
         let Some(key) = self.key else { return Poll::Ready(None) };
         let mut state = self.ring.state.borrow_mut();
@@ -274,17 +281,17 @@ impl Ticket {
         }
     }
 
-    /// Waits for the operation's end, and gives what `take` makes of it.
+    /// Polls for completion and returns the result of applying `take` to the operation.
     #[inline(always)]
     pub fn poll_outcome<T>(&mut self, context: &mut Context<'_>, take: impl FnOnce(&mut Op) -> T) -> Poll<T> {
         let mut slot = std::task::ready!(self.poll_slot(context));
         Poll::Ready(take(&mut slot.op))
     }
 
-    /// Waits for the operation's end, and takes its slot out of the ring.
+    /// Polls for completion and removes the slot from the reactor.
     #[inline(always)]
     fn poll_slot(&mut self, context: &mut Context<'_>) -> Poll<Slot> {
-        let key = self.key.expect("an outcome is taken once");
+        let key = self.key.expect("a result is taken only once");
         let mut state = self.ring.state.borrow_mut();
         let slot = &mut state.slots[key];
         if slot.state != SlotState::Complete {
@@ -295,7 +302,7 @@ impl Ticket {
         Poll::Ready(state.slots.remove(key))
     }
 
-    /// Have an operation that goes on end soon.
+    /// Asks a multishot operation to stop.
     pub fn end(&self) {
         let Some(key) = self.key else { return };
         let mut state = self.ring.state.borrow_mut();
@@ -307,7 +314,7 @@ impl Ticket {
 }
 
 impl Slot {
-    /// Have the task woken at the next news.
+    /// Registers the task's waker for the next event.
     fn register(&mut self, context: &mut Context<'_>) {
         match &mut self.waker {
             Some(waker) => waker.clone_from(context.waker()),
@@ -329,7 +336,7 @@ impl Drop for Ticket {
     fn drop(&mut self) {
         let Some(key) = self.key else { return };
         let unwanted = self.ring.state.borrow_mut().abandon(key);
-        // Outside the borrow: to drop a waker may drop a task, and with it another ticket.
+        // Outside the borrow: dropping a waker may drop a task, and with it another handle.
         drop(unwanted);
     }
 }

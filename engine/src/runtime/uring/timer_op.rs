@@ -1,4 +1,4 @@
-//! A point in time, waited for by the kernel.
+//! A timer operation, implemented by the kernel.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use super::call::Call;
 
 pub struct TimerOp {
     after: Duration,
-    /// On the heap, because the kernel reads it at the submission and the operation may move before that.
+    /// Boxed because the kernel reads it at submission, and the operation may move before that.
     time: Box<types::Timespec>,
 }
 

@@ -1,42 +1,48 @@
-//! Chooses between the ways of making a write durable by how long they take on this device under this load.
+//! Adaptively chooses between blocking and io_uring durable writes, from their measured latency on
+//! this device under this load.
 //!
-//! Guards: a way that has become much slower than the other is left within some hundred writes, and tried again now and then, more
-//! rarely each time that it loses.
+//! Guards: a mode that has become much slower than the other is abandoned within a few hundred
+//! writes. It is retried periodically, less often after each loss.
 //!
-//! The shard's thread itself writes short batches: nobody else has to be woken, which saves 13 to 18 us of about 80. That is the same for
-//! all lengths, while the time for which its core is held up grows (64 KiB: 80 us, 1 MiB: 300 us): so it counts for more the longer the
-//! batch is, and long ones go through the ring. What is measured may say otherwise: a device that waits for a timer tick when it is asked
-//! in one of the ways, or a thread that is not run for a while after it slept.
+//! The shard thread writes short batches itself. No other thread has to be woken, which saves 13 to
+//! 18 us out of about 80. That saving is the same for all lengths, but the time for which the core
+//! is blocked grows (64 KiB: 80 us, 1 MiB: 300 us). Blocking time is therefore weighted more for
+//! longer batches, and long batches go through io_uring. Measurements can override this: a device
+//! may wait for a timer tick in one mode, or a thread may be scheduled late after sleeping.
 //!
-//! While the ring writes, the thread serves others, and the next batch grows. So the ring is taken to cost only the time in which there was
-//! nobody to serve, and once several wait for the write, the time for which a thread blocks counts three times. Clients of one server that
-//! each wait for their own put, by two processors: 1: 3.6k puts a second with a thread that blocks, 3.0k through the ring; 4: 8.0k and 7.8k;
-//! 8: 11.0k and 14.0k; 16: 17k and 26k; 50: 41k and 57k.
+//! During an io_uring write the thread serves other clients and the next batch grows. Such a write
+//! is therefore charged only for the time that the thread was idle. Once several clients wait for
+//! the write, blocking time counts three times. Measured puts per second (blocking, io_uring) on
+//! one server with two processors, by number of clients that each wait for their own put: 1: 3.6k,
+//! 3.0k; 4: 8.0k, 7.8k; 8: 11.0k, 14.0k; 16: 17k, 26k; 50: 41k, 57k.
 
 use std::cell::Cell;
 use std::rc::Rc;
 
 use crate::runtime::DurableWay;
 
-/// Lengths that differ by less than a factor of two are one class, from a block on.
+/// The number of size classes. They are powers of two, starting at one block.
 const CLASSES: usize = 10;
 const SHORTEST: usize = 4096;
-/// Of so many bytes a blocking write counts twice.
+/// At this length, the time of a blocking write counts twice.
 const DOUBLED_AT: f64 = (256 << 10) as f64;
-/// From so many on that wait for a write, they are a crowd, for whom the thread has other things to do meanwhile; then the time for which it
-/// blocks counts so often.
+/// With at least this many waiters, the thread has other work to do during the write, so blocking
+/// time is multiplied by `CONTENDED_WEIGHT`.
 const CROWD: usize = 3;
 const CROWD_WEIGHT: f64 = 3.0;
-/// What a wake-up is taken to cost before anything was measured, in parts of the write.
+/// The assumed ratio of io_uring to blocking latency before any measurement. It accounts for the
+/// wake-up.
 const FIRST_GUESS: f64 = 1.25;
-/// How much the newest time weighs, and that of a trial, of which there are few.
+/// Moving average weights of a normal sample and of a trial sample. Trials are rare, so they weigh
+/// more.
 const WEIGHT: f64 = 1.0 / 16.0;
 const TRIAL_WEIGHT: f64 = 0.5;
-/// Writes between two trials of the other way, at first and at most.
+/// The initial and maximum number of writes between trials of the other mode.
 const TRIAL_MIN: u32 = 64;
 const TRIAL_MAX: u32 = 4096;
 
-/// How long, in all, a shard's thread had nobody to serve: asleep, or in the background.
+/// The total time for which a shard thread had no foreground work: asleep, or running background
+/// tasks.
 #[derive(Default)]
 pub struct SpareTime(Cell<u64>);
 
@@ -46,22 +52,23 @@ impl SpareTime {
     }
 }
 
-/// One shard's; see the module. It has one durable write under way at a time.
+/// One shard's choice of durable write mode; see the module header. A shard has one durable write
+/// in flight at a time.
 pub struct Ways {
-    /// For those for whom few wait, and for the others.
+    /// Statistics for writes with few waiters, and for contended writes.
     classes: [[Class; CLASSES]; 2],
     spare: Rc<SpareTime>,
-    /// What there was of it when the write under way began.
+    /// The idle time when the current write started.
     spare_before: Cell<u64>,
-    /// Whether several wait for that one.
+    /// Whether several clients wait for the current write.
     crowded: Cell<bool>,
 }
 
 struct Class {
-    /// Smoothed, in ns; zero: never taken.
+    /// Moving average latency in ns. Zero if never measured.
     blocking: Cell<f64>,
     ring: Cell<f64>,
-    /// Writes until the other way is tried.
+    /// Writes left until the other mode is tried.
     left: Cell<u32>,
     interval: Cell<u32>,
 }
@@ -90,7 +97,7 @@ impl Class {
         }
     }
 
-    /// What blocks the thread counts `held` times.
+    /// Returns the cheaper mode, with blocking time multiplied by `blocking_cost`.
     fn best(&self, held: f64) -> DurableWay {
         let (blocking, ring) = match (self.blocking.get(), self.ring.get()) {
             (0.0, 0.0) => (1.0, FIRST_GUESS),
@@ -123,7 +130,7 @@ impl Ways {
         self.class(len).best(crowd * (1.0 + len as f64 / DOUBLED_AT))
     }
 
-    /// How the next write of `len` bytes, which begins now, is made durable; `waiting` wait for it.
+    /// Chooses the mode for a write of `len` bytes that starts now and has `waiting` waiters.
     pub fn choose(&self, len: usize, waiting: usize) -> DurableWay {
         self.spare_before.set(self.spare.0.get());
         self.crowded.set(waiting >= CROWD);
@@ -137,7 +144,7 @@ impl Ways {
         other(best)
     }
 
-    /// The write of `len` bytes took so long.
+    /// Records that a write of `len` bytes took `ns`.
     pub fn took(&self, way: DurableWay, len: usize, ns: u64) {
         let ns = match way {
             DurableWay::Blocking => ns,
@@ -146,7 +153,7 @@ impl Ways {
         let (class, before) = (self.class(len), self.best(len));
         let smoothed = class.of(way);
         let ns = ns.max(1) as f64;
-        // The first is taken as it is.
+        // The first sample initialises the average.
         let old = if smoothed.get() == 0.0 { ns } else { smoothed.get() };
         let weight = if way == before { WEIGHT } else { TRIAL_WEIGHT };
         smoothed.set(old + (ns - old) * weight);
@@ -159,10 +166,10 @@ impl Ways {
                 ?after,
                 blocking_ns = class.blocking.get(),
                 ring_ns = class.ring.get(),
-                "another way of making writes durable"
+                "switched the durable write mode"
             );
         } else if way != after {
-            // It was tried, and lost.
+            // The trial lost.
             class.interval.set((class.interval.get() * 2).min(TRIAL_MAX));
         }
     }
@@ -174,12 +181,13 @@ mod tests {
 
     const BLOCKING: u64 = 60_000;
 
-    /// The way most of the last hundred of `count` writes took, and how many took the other.
+    /// Runs `count` writes. Returns the mode that most of the last hundred used, and how many used
+    /// the other.
     fn run(ways: &Ways, len: usize, count: u32, ns: impl Fn(DurableWay) -> u64) -> (DurableWay, u32) {
         run_among(ways, len, count, (1, 0), ns)
     }
 
-    /// The same while so many wait, and have so many hundredths of the time.
+    /// The same with `waiting` waiters, who keep the thread busy for `busy` percent of the time.
     fn run_among(
         ways: &Ways,
         len: usize,
@@ -225,7 +233,7 @@ mod tests {
     fn a_way_that_becomes_slow_is_left_and_found_again_when_it_is_fast() {
         let ways = Ways::new(Rc::default());
         let usual = |way| if way == DurableWay::Blocking { BLOCKING } else { BLOCKING + 15_000 };
-        // The thread is not run for 4 ms after it slept in a system call.
+        // The thread is not scheduled for 4 ms after sleeping in a system call.
         let slow = |way| if way == DurableWay::Blocking { 4_000_000 } else { BLOCKING + 15_000 };
         assert_eq!(run(&ways, 4096, 5000, usual).0, DurableWay::Blocking);
         assert_eq!(run(&ways, 4096, 200, slow).0, DurableWay::Ring);
@@ -237,7 +245,7 @@ mod tests {
         let ways = Ways::new(Rc::default());
         let closely = |way| if way == DurableWay::Blocking { BLOCKING } else { 2 * BLOCKING };
         assert_eq!(run_among(&ways, 4096, 1000, (CROWD, 0), closely).0, DurableWay::Ring);
-        // They do not change what is best for one.
+        // Contended writes do not affect the choice for a single waiter.
         assert_eq!(run(&ways, 4096, 1000, closely).0, DurableWay::Blocking);
     }
 
