@@ -1,7 +1,8 @@
-//! Sockets that are bound and listen, not yet served by any thread.
+//! Bound, listening sockets that no thread serves yet.
 //!
-//! Guards: a port or a socket file that somebody else serves is refused, although every core gets a socket of its
-//! own on the same port; a socket file left behind by a dead process is replaced, a living one is not.
+//! Guards: binding fails if another process serves the port or socket file, even though every core
+//! gets its own socket on the same port. A stale socket file from a dead process is replaced; a
+//! live one is not.
 
 use std::fs;
 use std::io;
@@ -14,20 +15,20 @@ use socket2::{Domain, SockAddr, Socket, Type};
 
 use super::{Address, TcpOptions};
 
-/// A listening socket; `Send`, to be handed to the thread that will serve it.
+/// A listening socket. It is `Send`, so it can be handed to the thread that will serve it.
 pub struct Bound {
     pub(super) socket: Socket,
     pub(super) address: Address,
     pub(super) tcp: Option<TcpOptions>,
-    /// The socket's file goes when the last of its listeners does.
+    /// The socket file is removed when its last listener is dropped.
     pub(super) file: Option<Arc<SocketFile>>,
 }
 
 impl Bound {
-    /// `count` sockets on one address, among which the kernel spreads the connections. Port 0 lets it choose one port
-    /// for all. Refused when anything else listens there.
+    /// Binds `count` sockets to one address; the kernel spreads connections among them. With port 0
+    /// the kernel chooses one port for all. Fails if anything else listens there.
     pub fn tcp(address: SocketAddr, count: usize, options: TcpOptions) -> io::Result<Vec<Bound>> {
-        // With SO_REUSEPORT a second server of the same user would share the port without a word.
+        // With SO_REUSEPORT, a second server of the same user would silently share the port.
         Bound::tcp_beside(Bound::check_tcp(address)?, count, options)
     }
 
@@ -44,7 +45,8 @@ impl Bound {
         remove_dead(path)
     }
 
-    /// As [`Bound::tcp`], where sockets of this process may listen already: connections go to those, too, until they are closed.
+    /// Like [`BoundSocket::tcp`], but this process may already listen there. The existing sockets
+    /// also get connections until they are closed.
     pub fn tcp_beside(address: SocketAddr, count: usize, options: TcpOptions) -> io::Result<Vec<Bound>> {
         (0..count).map(|_| Bound::tcp_shared(address, options)).collect()
     }
@@ -57,19 +59,20 @@ impl Bound {
         Ok(Bound { socket, address: Address::Tcp(address), tcp: Some(options), file: None })
     }
 
-    /// A socket at `path`, which only users with the rights of `mode` may connect to.
+    /// Binds a Unix socket at `path`. `mode` controls who may connect.
     pub fn unix(path: &Path, mode: u32, waiting: u32) -> io::Result<Bound> {
         remove_dead(path)?;
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
         socket.bind(&SockAddr::unix(path)?)?;
         let file = Arc::new(SocketFile { path: std::path::absolute(path)?, inode: fs::symlink_metadata(path)?.ino() });
-        // Before `listen`, so that nobody connects under the mode that the umask gave.
+        // Set the mode before `listen`, so that no client connects under the umask's permissions.
         fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
         socket.listen(backlog(waiting))?;
         Ok(Bound { socket, address: Address::Unix(Some(path.to_path_buf())), tcp: None, file: Some(file) })
     }
 
-    /// As [`Bound::unix`], where this process may listen already: new connections come to the new socket.
+    /// Like [`BoundSocket::unix`], but this process may already listen there. New connections go to
+    /// the new socket.
     pub fn unix_replacing(path: &Path, mode: u32, waiting: u32) -> io::Result<Bound> {
         if fs::symlink_metadata(path).is_ok_and(|meta| meta.file_type().is_socket()) {
             fs::remove_file(path)?;
@@ -77,7 +80,7 @@ impl Bound {
         Bound::unix(path, mode, waiting)
     }
 
-    /// The same socket for another thread; connections go to whichever accepts first.
+    /// Clones the socket for another thread. A connection goes to whichever thread accepts first.
     pub fn try_clone(&self) -> io::Result<Bound> {
         let socket = self.socket.try_clone()?;
         Ok(Bound { socket, address: self.address.clone(), tcp: self.tcp, file: self.file.clone() })
@@ -88,7 +91,7 @@ impl Bound {
     }
 }
 
-/// A socket for blocking calls, which nobody shares.
+/// Creates a blocking listener with exclusive use of the port.
 pub fn listener(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = tcp_socket(address)?;
     socket.bind(&address.into())?;
@@ -110,7 +113,7 @@ fn backlog(waiting: u32) -> i32 {
     i32::try_from(waiting).unwrap_or(i32::MAX)
 }
 
-/// Remove the file of a socket on which nobody listens any more.
+/// Removes a stale socket file, on which no process listens.
 fn remove_dead(path: &Path) -> io::Result<()> {
     match fs::symlink_metadata(path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -122,7 +125,7 @@ fn remove_dead(path: &Path) -> io::Result<()> {
         Ok(_) => {}
     }
     let caller = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-    // Not to wait for a server whose queue is full: that one is alive.
+    // Do not wait for a server whose backlog is full: that server is alive.
     caller.set_nonblocking(true)?;
     match caller.connect(&SockAddr::unix(path)?) {
         Err(e) if e.kind() == io::ErrorKind::ConnectionRefused => fs::remove_file(path),
@@ -134,7 +137,7 @@ fn remove_dead(path: &Path) -> io::Result<()> {
     }
 }
 
-/// The name of a socket in the file system.
+/// The file system entry of a Unix socket.
 pub struct SocketFile {
     path: PathBuf,
     inode: u64,

@@ -1,6 +1,7 @@
-//! Connections that this process opens, to other nodes of its cluster.
+//! Outgoing TCP connections to other nodes of the cluster.
 //!
-//! Guards: a peer that is gone without a word is noticed within seconds, and little waits in the kernel where nothing can overtake it.
+//! Guards: a peer that disappears silently is detected within seconds. Little data queues in the
+//! kernel, where urgent messages cannot overtake it.
 
 use std::io;
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
@@ -13,14 +14,14 @@ use socket2::{Domain, Socket, TcpKeepalive, Type};
 use super::{Net, Stream};
 use crate::runtime::{Executor, off_core};
 
-/// What was sent and not acknowledged for so long breaks the connection.
+/// The connection fails if sent data stays unacknowledged for this long.
 const GONE: Duration = Duration::from_secs(5);
-/// Bytes that the kernel takes beyond those that are under way.
+/// The limit on unsent bytes in the kernel, in addition to those in flight.
 const UNSENT_MAX: u32 = 128 << 10;
-/// How often it is asked whether a connection is still wanted.
+/// How often a pending connect checks for cancellation.
 const LOOK: Timespec = Timespec { tv_sec: 0, tv_nsec: 10_000_000 };
 
-/// Set a connection between nodes up, at either end.
+/// Sets the socket options for a connection between nodes, at either end.
 pub fn tune(stream: &TcpStream) -> io::Result<()> {
     let socket = socket2::SockRef::from(stream);
     socket.set_tcp_nodelay(true)?;
@@ -36,7 +37,7 @@ pub fn allow_stalls(stream: &TcpStream) -> io::Result<()> {
     socket2::SockRef::from(stream).set_tcp_user_timeout(None)
 }
 
-/// Connect to `address`, a host and a port. Each address of the host is tried for so long.
+/// Connects to `address`, a host and a port. `timeout` applies to each address of the host.
 pub fn connect(address: &str, patience: Duration) -> io::Result<TcpStream> {
     connect_while(address, patience, &|| true)
 }
@@ -62,7 +63,7 @@ fn connect_while(address: &str, patience: Duration, is_wanted: &dyn Fn() -> bool
     for address in address.to_socket_addrs()? {
         let connected = connect_to(address, patience, is_wanted);
         match connected.and_then(|stream| tune(&stream).and_then(|()| Ok((stream.local_addr()?, stream)))) {
-            // Where nobody listens on this machine, TCP may connect a socket to itself.
+            // If no local process listens on the port, TCP may connect a socket to itself.
             Ok((local, _)) if local == address => failed = io::ErrorKind::ConnectionRefused.into(),
             Ok((_, stream)) => return Ok(stream),
             Err(error) => failed = error,
@@ -72,7 +73,8 @@ fn connect_while(address: &str, patience: Duration, is_wanted: &dyn Fn() -> bool
 }
 
 impl Net {
-    /// As [`connect`], for a task of this thread. `executor` is the thread's own. It waits for a silent host only while `is_wanted`.
+    /// Like [`connect`], for a task on this thread, whose executor is `executor`. Stops waiting for
+    /// an unresponsive host once `is_wanted` returns false.
     pub async fn connect(
         &self,
         executor: &dyn Executor,
@@ -84,7 +86,7 @@ impl Net {
         self.adopt(stream)
     }
 
-    /// Go on with a connection that was made by calls that block.
+    /// Attaches a connection that was established with blocking calls.
     pub fn adopt(&self, stream: TcpStream) -> io::Result<Stream> {
         Stream::new(self.ring.clone(), Socket::from(stream))
     }
@@ -101,7 +103,7 @@ mod tests {
         let address = listener.local_addr().unwrap().as_socket().unwrap().to_string();
         let (long, began) = (Duration::from_secs(100), Instant::now());
         assert_eq!(connect(&address, long).unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
-        // Behind the first connection it answers none.
+        // After the first connection the backlog is full, so further attempts get no response.
         listener.listen(0).unwrap();
         let _first = connect(&address, long).unwrap();
         let mut further = Vec::new();

@@ -1,6 +1,6 @@
-//! Connections to one thread.
+//! A listener that accepts connections on one thread.
 //!
-//! Guards: a connection accepted for a future that was dropped is given to the next call.
+//! Guards: a connection accepted for a dropped future is returned by the next call.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -23,7 +23,7 @@ pub struct Listener {
     address: Address,
     tcp: Option<TcpOptions>,
     accepting: Turns,
-    /// The accept in flight, whoever started it.
+    /// The accept in flight, which an earlier call may have started.
     under_way: RefCell<Option<Ticket>>,
     _file: Option<Arc<SocketFile>>,
 }
@@ -46,8 +46,9 @@ impl Listener {
         &self.address
     }
 
-    /// The next connection. Those that the peer has reset already are skipped. An error usually says that descriptors or
-    /// memory have run out (EMFILE, ENFILE, ENOMEM): wait a little and call again. After `close` it is EINVAL.
+    /// Accepts the next connection, skipping those that the peer has already reset. An error
+    /// usually means that descriptors or memory ran out (EMFILE, ENFILE, ENOMEM): wait briefly and
+    /// retry. After `close`, the error is EINVAL.
     pub async fn accept(&self) -> io::Result<Stream> {
         use io::ErrorKind::{ConnectionAborted, ConnectionReset, NotConnected};
         loop {
@@ -75,9 +76,10 @@ impl Listener {
         Stream::new(self.ring.clone(), socket)
     }
 
-    /// Accept no more: calls under way end with an error.
+    /// Stops accepting. Pending calls fail with an error.
     pub fn close(&self) {
-        // On a listening socket this wakes whoever accepts; it fails only for one that is closed already.
+        // On a listening socket this wakes pending accepts. It fails only if the socket is already
+        // closed.
         let _ = self.socket.shutdown(std::net::Shutdown::Both);
     }
 }

@@ -1,9 +1,10 @@
-//! One connection.
+//! An asynchronous TCP or Unix socket connection.
 //!
-//! Guards: bytes are received and sent in order, each once. A receive whose future was dropped goes on, and its bytes
-//! are given to the next call; a send whose future was dropped, or that nobody waits for, goes on, and the next one waits for it.
-//! Dropping the stream cancels what is in flight and closes the socket once the kernel has let go of it.
-//! Another thread may go on with a stream while nothing is in flight.
+//! Guards: bytes are received and sent in order, exactly once. A receive continues if its future is
+//! dropped, and the next call gets its bytes. A send continues if its future is dropped or never
+//! awaited, and the next send waits for it. Dropping the stream cancels in-flight operations and
+//! closes the socket once they complete. A stream can move to another thread while nothing is in
+//! flight.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -18,11 +19,12 @@ use super::Address;
 use super::turns::Turns;
 use crate::runtime::uring::{NetOp, Op, PIECE, Ring, Ticket};
 
-/// Room that is made for a receive into a buffer that has none.
+/// The capacity reserved when a receive is given a full buffer.
 const ROOM: usize = 16 << 10;
 
-/// After so many receives in a row that were short, the kernel goes on receiving by itself, into buffers that the thread's connections
-/// share. Who sends much has its bytes put where they are wanted, which saves a copy.
+/// After this many consecutive short receives, the stream switches to a multishot receive into the
+/// thread's shared buffers. Bulk senders keep receiving directly into the caller's buffer, which
+/// saves a copy.
 const SHORT_BEFORE: u32 = 4;
 
 pub struct Stream {
@@ -32,25 +34,25 @@ pub struct Stream {
     peer: Address,
     receiving: Turns,
     sending: Turns,
-    /// The operations in flight, whoever started them.
+    /// The operations in flight, which earlier calls may have started.
     receive: RefCell<Option<Ticket>>,
     send: RefCell<Option<Ticket>>,
-    /// The receive in flight goes on by itself.
+    /// The receive in flight is multishot.
     goes_on: Cell<bool>,
-    /// Receives in a row that were short.
+    /// The number of consecutive short receives.
     short: Cell<u32>,
-    /// Received for a future that was dropped, and too much for the call that found it.
+    /// Bytes received for a dropped future that did not fit into the next call's buffer.
     left_over: RefCell<Vec<u8>>,
 }
 
-/// A connection between two threads.
+/// A connection that is moving between threads.
 pub struct Parted {
     socket: Socket,
     local: Address,
     peer: Address,
 }
 
-/// Wait for the operation in flight, and give what `take` makes of it. `None`: there is none.
+/// Waits for the operation in flight and applies `take` to it. Returns `None` if there is none.
 #[inline(always)]
 fn outcome<T>(place: &RefCell<Option<Ticket>>, take: impl Fn(&mut NetOp) -> T) -> impl Future<Output = Option<T>> {
     poll_fn(move |context| {
@@ -88,16 +90,17 @@ impl Stream {
         }
     }
 
-    /// Whether nothing is in flight, and nothing received that nobody has taken.
+    /// Whether no operation is in flight and no received bytes are unread.
     pub fn is_at_rest(&self) -> bool {
-        // An operation holds the socket until the kernel has given it back.
+        // An operation holds a reference to the socket until it completes.
         Rc::strong_count(&self.socket) == 1
             && self.receive.borrow().is_none()
             && self.send.borrow().is_none()
             && self.left_over.borrow().is_empty()
     }
 
-    /// Take the connection off this thread, for another's [`Net::stream`](super::Net::stream). `None`, and it ends, unless it is at rest.
+    /// Detaches the connection from this thread, for another thread's
+    /// [`Net::stream`](super::Net::stream). If it is not idle, closes it and returns `None`.
     pub fn part(self) -> Option<Parted> {
         if !self.is_at_rest() {
             return None;
@@ -116,8 +119,9 @@ impl Stream {
         &self.peer
     }
 
-    /// Append what has arrived to `buf`, at most its spare capacity (if it has none, some is made); waits until
-    /// something has. An empty buffer may come back as another one. Zero bytes: the peer has ended its side, or `shutdown` was called.
+    /// Waits for data and appends it to `buf`, up to its spare capacity (a full buffer is grown
+    /// first). An empty buffer may be swapped for another. Zero bytes means that the peer closed
+    /// its side or `shutdown` was called.
     pub async fn recv(&self, mut buf: Vec<u8>) -> (io::Result<usize>, Vec<u8>) {
         let _turn = self.receiving.take().await;
         if buf.len() == buf.capacity() {
@@ -143,7 +147,7 @@ impl Stream {
             self.short.set(if is_short { self.short.get().saturating_add(1) } else { 0 });
             return (received, buf);
         }
-        // A receive that an earlier, dropped call began, with a buffer of its own.
+        // An earlier, dropped call started this receive with its own buffer.
         let Some((result, received)) = outcome(&self.receive, NetOp::take_moved).await else { return (Ok(0), buf) };
         match result {
             Ok(count) => {
@@ -155,7 +159,7 @@ impl Stream {
         }
     }
 
-    /// Returns bytes that were received to the stream: the next receive gives them again.
+    /// Pushes received bytes back, so that the next receive returns them again.
     pub fn put_back(&self, mut bytes: Vec<u8>) {
         let mut left_over = self.left_over.borrow_mut();
         bytes.append(&mut left_over);
@@ -166,14 +170,15 @@ impl Stream {
         *self.receive.borrow_mut() = Some(self.ring.start(Op::Net(op)));
     }
 
-    /// The receive in flight, which goes on by itself, is to end soon.
+    /// Asks the multishot receive in flight to stop.
     fn end_receive(&self) {
         if let Some(ticket) = &*self.receive.borrow() {
             ticket.end();
         }
     }
 
-    /// The next bytes of a receive that goes on by itself. `None`: it was ended, because much came or nobody wants more.
+    /// Reads the next bytes of a multishot receive. Returns `None` if it was stopped, because of
+    /// bulk data or a pause.
     async fn next(&self, buf: &mut Vec<u8>) -> Option<io::Result<usize>> {
         let news = poll_fn(|context| match &*self.receive.borrow() {
             None => Poll::Ready(None),
@@ -197,7 +202,7 @@ impl Stream {
         }
     }
 
-    /// Receive nothing until somebody asks for it. What has come is kept for the next receive.
+    /// Stops receiving until the next `recv`. Data already received is kept for that call.
     pub async fn pause(&self) {
         let _turn = self.receiving.take().await;
         if !self.goes_on.get() {
@@ -221,8 +226,8 @@ impl Stream {
         count
     }
 
-    /// Begin to send all of `buf`, once everything before it was sent. Gives the buffer of that for further use, or its failure.
-    /// Calls are served one after the other.
+    /// Starts sending all of `buf` once the previous send has finished. Returns the previous send's
+    /// buffer for reuse, or its error. Concurrent calls are serialised.
     pub async fn send(&self, buf: Vec<u8>) -> io::Result<Vec<u8>> {
         let _turn = self.sending.take().await;
         let (sent, earlier) = outcome(&self.send, NetOp::take_moved).await.unwrap_or((Ok(0), Vec::new()));
@@ -233,31 +238,31 @@ impl Stream {
         Ok(earlier)
     }
 
-    /// Wait until the kernel has taken all that was to be sent.
+    /// Waits until the kernel has accepted all pending data.
     pub async fn sent(&self) -> io::Result<Vec<u8>> {
         self.send(Vec::new()).await
     }
 
-    /// Send all of `buf`; done when the kernel has taken it, and with it all before it.
+    /// Sends all of `buf`. Finishes when the kernel has accepted it and all earlier data.
     pub async fn send_all(&self, buf: Vec<u8>) -> io::Result<Vec<u8>> {
         self.send(buf).await?;
         self.sent().await
     }
 
-    /// Take nothing more from the peer: a receive under way returns zero bytes. What is sent goes on.
+    /// Shuts down the read side: a pending receive returns zero bytes. Sends continue.
     pub fn stop_receiving(&self) {
-        // It fails only where the peer has gone already.
+        // Fails only if the peer is already gone.
         let _ = self.socket.shutdown(Shutdown::Read);
     }
 
-    /// End this side: the peer reads to the end; it may still send.
+    /// Shuts down the write side. The peer reads to end of stream and may still send.
     pub fn finish(&self) -> io::Result<()> {
         self.socket.shutdown(Shutdown::Write)
     }
 
-    /// End both sides: a receive under way returns zero bytes, a send fails.
+    /// Shuts down both sides: a pending receive returns zero bytes, and a send fails.
     pub fn shutdown(&self) {
-        // It fails only where the peer has gone already.
+        // Fails only if the peer is already gone.
         let _ = self.socket.shutdown(Shutdown::Both);
     }
 }

@@ -1,4 +1,4 @@
-//! Who may use one direction of a stream: one task at a time, the others wait.
+//! A single-threaded async mutex that serialises the tasks using one direction of a socket.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -10,7 +10,7 @@ pub struct Turns {
     waiting: RefCell<Vec<Waker>>,
 }
 
-/// Gives the turn back when dropped.
+/// Releases the lock when dropped.
 pub struct Turn<'a>(&'a Turns);
 
 impl Turns {
@@ -30,7 +30,8 @@ impl Turns {
         self.waiting.borrow_mut().push(waker.clone());
     }
 
-    /// One alone might have been dropped meanwhile, and would wake nobody else.
+    /// Wakes all waiters, because a single one might have been dropped and would not pass the wake
+    /// on.
     #[cold]
     fn wake_all(&self) {
         self.waiting.take().into_iter().for_each(Waker::wake);

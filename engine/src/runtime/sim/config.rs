@@ -1,20 +1,21 @@
-//! The machine that is simulated, and the habits that each seed draws for it.
+//! The simulator's configuration, and the parameters that each seed draws for it.
 //!
-//! A fixed set of habits would leave most schedules unreachable: with every operation equally slow, a background task
-//! never overtakes a sync. So a seed draws how fast its disk is, how its tasks are chosen and how long they run.
+//! Fixed parameters would leave most schedules unreachable: if every operation is equally slow, a
+//! background task never overtakes a sync. So each seed draws the disk latency, the scheduling
+//! policy and the task run times.
 
 use super::points::OpKind;
 use super::rng::Rng;
 use crate::runtime::DurableWay;
 
-/// How long operations on the disk take.
+/// The latency of disk operations.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Latency {
     /// Shortest and longest time of a transfer.
     pub transfer_ns: (u64, u64),
     pub sync_ns: (u64, u64),
     pub name_ns: (u64, u64),
-    /// One operation in so many takes up to 100 times longer.
+    /// One in this many operations takes up to 100 times longer.
     pub tail_one_in: u64,
 }
 
@@ -30,26 +31,27 @@ impl Latency {
     }
 }
 
-/// How the next task is chosen among those that can run.
+/// How the next task is chosen among the runnable ones.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Policy {
-    /// Each with the same chance.
+    /// Uniformly at random.
     Uniform,
     /// The one that has waited longest.
     Oldest,
-    /// By priorities drawn for each task and redrawn now and then: one task may be kept waiting for very long
-    /// (Burckhardt and others, "A Randomized Scheduler with Probabilistic Guarantees of Finding Bugs", 2010).
+    /// By random per-task priorities that are occasionally redrawn, so one task may starve for a
+    /// long time (Burckhardt et al., "A Randomized Scheduler with Probabilistic Guarantees of
+    /// Finding Bugs", 2010).
     Priorities,
 }
 
 /// How long a task's step takes on its core.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Pace {
-    /// No time at all for most: many tasks can run at the same moment.
+    /// Most steps take no time, so many tasks can run at the same instant.
     Instant,
     /// Up to a microsecond.
     Steady,
-    /// As `Steady`, but a core stands still for milliseconds now and then.
+    /// Like `Steady`, but a core occasionally stalls for milliseconds.
     Stalls,
 }
 
@@ -77,24 +79,25 @@ pub struct SimConfig {
     pub latency: Latency,
     pub policy: Policy,
     pub pace: Pace,
-    /// A background task is chosen once in so many times while a foreground task could run.
+    /// While a foreground task is runnable, a background task is chosen one time in this many.
     pub background_one_in: u64,
-    /// Which way is said to be best for durable writes; each time another one if not fixed.
+    /// The durable write mode that executors recommend. `None` picks one at random each time.
     pub durable_way: Option<DurableWay>,
-    /// Bytes of disk; none for no limit.
+    /// Disk capacity in bytes. `None` means unlimited.
     pub capacity: Option<u64>,
-    /// Look at shared regions after every poll, so that dying between a store and the next operation is a point too.
+    /// Check shared regions after every poll, which adds a crash point between a store and the next
+    /// operation.
     pub region_points: bool,
-    /// Polls in one call of the run loop after which it counts as making no progress.
+    /// The number of polls in one run after which it counts as a livelock.
     pub step_budget: u64,
-    /// Virtual time in one call of the run loop after which it counts as making no progress.
+    /// The virtual time in one run after which it counts as a livelock.
     pub time_budget_ns: u64,
     /// Print every traced event to stderr.
     pub log: bool,
 }
 
 impl SimConfig {
-    /// The habits of a seed, on a machine of two processors.
+    /// The configuration that `seed` draws, for a machine with two processors.
     pub fn of_seed(seed: u64) -> SimConfig {
         let mut rng = Rng::stream(seed, "config");
         let speeds = [(20_000, 60_000), (1_000, 2_000_000), (0, 1_000), (5_000, 5_000)];

@@ -1,8 +1,10 @@
-//! The executor: every task of every shard and client on one thread, the next one chosen by the seed.
+//! The simulator's executor: runs all shard and client tasks on one thread, in an order chosen by
+//! the seed.
 //!
-//! Virtual time stands still while a task can run on a free core; then it jumps to the next moment at which a core is
-//! free, a timer fires or a transfer completes. Nothing runnable and nothing due is a deadlock; too many polls or too
-//! much virtual time in one run is a livelock; both name the tasks that wait.
+//! Virtual time stands still while a task can run on a free core. It then jumps to the next instant
+//! at which a core becomes free, a timer fires or an I/O completes. With nothing runnable and
+//! nothing scheduled, the run is a deadlock. With too many polls or too much virtual time, it is a
+//! livelock. Both reports name the waiting tasks.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -26,7 +28,8 @@ pub(super) type Hook = Box<dyn FnMut(&CrashPoint, Phase, DiskImage)>;
 pub(super) type StepHook = Box<dyn FnMut() -> Result<(), String>>;
 
 thread_local! {
-    /// The simulations of this thread, for calls that arrive through `Send` handles and need the executor.
+    /// This thread's simulations, for calls that arrive through `Send` handles and need the
+    /// executor.
     static CORES: RefCell<BTreeMap<u64, Weak<Core>>> = const { RefCell::new(BTreeMap::new()) };
     static NEXT_ID: Cell<u64> = const { Cell::new(1) };
 }
@@ -39,7 +42,7 @@ fn core_of(id: u64) -> Option<Rc<Core>> {
     CORES.with(|cores| cores.borrow().get(&id).and_then(Weak::upgrade))
 }
 
-/// Show a crash point to the harness that watches.
+/// Calls the harness's crash point hook.
 pub(super) fn show_point(id: u64, point: &CrashPoint, phase: Phase, image: DiskImage) {
     let Some(core) = core_of(id) else { return };
     let hook = core.hook.borrow_mut().take();
@@ -49,7 +52,7 @@ pub(super) fn show_point(id: u64, point: &CrashPoint, phase: Phase, image: DiskI
     }
 }
 
-/// Run the simulation until `done`, if this is called from outside of its tasks.
+/// Runs the simulation until `done`, unless called from one of its tasks.
 pub(super) fn drive(id: u64, done: &mut dyn FnMut() -> bool) {
     let Some(core) = core_of(id).filter(|core| !core.running.get() && !core.is_of_world.get()) else { return };
     match core.run(None, done) {
@@ -65,11 +68,11 @@ struct Task {
     is_main: bool,
     priority: u64,
     alive: Alive,
-    /// None while it is polled, and for the driver's own future.
+    /// `None` while the task is being polled, and for the driver's own future.
     future: Option<LocalFuture<'static, ()>>,
 }
 
-/// The future that the driver waits for; it need not be `'static`.
+/// The future that the caller blocks on. It need not be `'static`.
 pub(super) struct Driver<'a> {
     id: TaskId,
     poll: &'a mut dyn FnMut(&mut Context<'_>) -> Poll<()>,
@@ -85,11 +88,11 @@ pub(super) struct Core {
     pub shared: Arc<Shared>,
     tasks: RefCell<BTreeMap<TaskId, Task>>,
     ready: Arc<Mutex<Ready>>,
-    /// Room for those of them whose core is free.
+    /// Scratch list of the woken tasks whose core is free.
     free: RefCell<Vec<Woken>>,
     next_task: Cell<TaskId>,
     running: Cell<bool>,
-    /// Several machines share their time: only [`World`](super::World) runs it.
+    /// The machine shares its time with others, so only [`World`](super::World) may run it.
     is_of_world: Cell<bool>,
     pub hook: RefCell<Option<Hook>>,
     pub step_hook: RefCell<Option<StepHook>>,
@@ -157,10 +160,10 @@ impl Core {
         id
     }
 
-    /// Run until `done` says so or the driver's future is ready.
+    /// Runs until `done` returns true or the driver's future is ready.
     pub fn run(self: &Rc<Core>, driver: Option<Driver<'_>>, done: &mut dyn FnMut() -> bool) -> Result<(), Stop> {
-        assert!(!self.is_of_world.get(), "a machine of a world is run by the world");
-        assert!(!self.running.replace(true), "a simulation is run from outside of its tasks");
+        assert!(!self.is_of_world.get(), "a machine in a world must be run by the world");
+        assert!(!self.running.replace(true), "a simulation must be run from outside its tasks");
         let mut driver = driver;
         if let Some(driver) = &mut driver {
             driver.id = self.insert(Arc::from("driver"), None, TaskClass::Foreground, None, false, None);
@@ -214,7 +217,8 @@ impl Core {
         self.is_of_world.set(true);
     }
 
-    /// When there is something to do next, by this machine's clock; `None`: nothing can run and nothing is due.
+    /// The time of the next event on this machine's clock. `None` if nothing is runnable or
+    /// scheduled.
     pub fn next_at(&self) -> Option<u64> {
         let state = self.shared.lock();
         if !state.starts.is_empty() || state.crashed.is_some() {
@@ -223,7 +227,7 @@ impl Core {
         Some(self.next_moment(&state)?.max(state.now))
     }
 
-    /// When the first core with a woken task is free, or something is due.
+    /// The earliest time at which a woken task's core is free or an event is due.
     fn next_moment(&self, state: &State) -> Option<u64> {
         let mut next = state.due.first_key_value().map(|(due, _)| due.0);
         for task in &self.ready.lock().woken {
@@ -233,7 +237,8 @@ impl Core {
         next
     }
 
-    /// Do one thing of what [`Core::next_at`] told of, at the time `now` of this machine's clock.
+    /// Executes one step of the work that [`Core::next_at`] reported, at time `now` on this
+    /// machine's clock.
     pub fn step_at(self: &Rc<Core>, now: u64) -> Result<(), Stop> {
         {
             let mut state = self.shared.lock();
@@ -242,7 +247,7 @@ impl Core {
         self.start_shards();
         self.died()?;
         self.ask_step_hook(0)?;
-        assert!(!self.running.replace(true), "a world is run from outside of its tasks");
+        assert!(!self.running.replace(true), "a world must be run from outside its tasks");
         let done = self.take_step(&mut None, &mut 0);
         self.running.set(false);
         done.map(drop)
@@ -331,7 +336,7 @@ impl Core {
         Step::Poll(id)
     }
 
-    /// Returns whether it was the driver's future and is ready.
+    /// Polls a task. Returns whether it was the driver's future and is now ready.
     fn poll(&self, id: TaskId, driver: &mut Option<Driver<'_>>) -> Result<bool, Stop> {
         let taken = {
             let mut tasks = self.tasks.borrow_mut();
@@ -388,12 +393,12 @@ impl Core {
         {
             let life = state.life;
             drop(state);
-            // Dying there is noticed by the run loop.
+            // The run loop notices a crash at this point.
             let _ = self.shared.perform(life, &OpInfo::name(OpKind::RegionStore, &path), |_| Ok(()));
         }
     }
 
-    /// A task came to its end; with a shard's main task, all of the shard's tasks do.
+    /// Removes a finished task. If it is a shard's main task, drops all of the shard's tasks.
     fn ended(&self, id: TaskId) {
         let Some(task) = self.tasks.borrow_mut().remove(&id) else { return };
         let (Some(shard), true) = (task.shard, task.is_main) else { return };
@@ -413,9 +418,9 @@ impl Core {
         waiting.into_iter().for_each(Waker::wake);
     }
 
-    /// Drop every task, as the end of a process does.
+    /// Drops every task, as a process exit does.
     pub fn kill_tasks(&self) {
-        assert!(!self.running.get(), "a simulation is crashed from outside of its tasks");
+        assert!(!self.running.get(), "a simulation must be crashed from outside its tasks");
         let unstarted = std::mem::take(&mut self.shared.lock().starts);
         drop(unstarted);
         loop {
@@ -483,7 +488,7 @@ fn pick(state: &mut State, tasks: &mut BTreeMap<TaskId, Task>, free: &[Woken]) -
     }
 }
 
-/// A destructor that panics in a killed process is seen by nobody.
+/// Drops a future and ignores panics: a destructor panic in a killed process is unobservable.
 fn drop_quietly(future: Option<LocalFuture<'static, ()>>) {
     let _ = catch_unwind(AssertUnwindSafe(|| drop(future)));
 }

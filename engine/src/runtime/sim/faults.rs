@@ -1,8 +1,8 @@
-//! What may go wrong with the disk, decided by a table of rules that the harness fills.
+//! Disk fault injection, driven by a table of rules from the harness.
 //!
-//! Nothing strikes by default. A rule names the files (a pattern on the path), the fault, and when it strikes; the
-//! simulation only decides by its seed where a rule leaves it a choice. What the engine must answer to each is the
-//! harness's table, not this module's.
+//! No faults are injected by default. A rule names the files (a path pattern), the fault and its
+//! trigger. The seed decides only what the rule leaves open. The harness, not this module, defines
+//! how the engine must respond to each fault.
 
 use std::path::Path;
 
@@ -15,23 +15,27 @@ pub enum Fault {
     ReadError,
     /// EIO; any sectors of the write may have reached the disk.
     WriteError,
-    /// ENOSPC from a write, an allocation, a longer length or a new name; nothing was done.
+    /// ENOSPC from a write, allocation, file extension or creation. The operation has no effect.
     NoSpace,
-    /// EIO; what the sync covered is durable in parts, and the rest never will be, whatever a later sync says.
+    /// EIO. Part of the covered data is durable. The rest never will be, even if a later sync
+    /// succeeds.
     SyncError,
-    /// EIO from a sync of a directory; the names it covered may or may not be durable, and a later sync does not help.
+    /// EIO from a directory sync. The covered entries may or may not be durable, and a later sync
+    /// does not help.
     SyncDirError,
-    /// EIO from create, open, rename or remove; nothing was done.
+    /// EIO from create, open, rename or remove. The operation has no effect.
     NameError,
-    /// Fewer bytes than asked for although the file has more; breaks the promise of `IoOp::Read`.
+    /// Reads fewer bytes than requested although the file has more. Violates the contract of
+    /// `IoOp::Read`.
     ShortRead,
-    /// Fewer bytes written than given, and the count says so; breaks the promise of `IoOp::Write`.
+    /// Writes fewer bytes than given and reports that count. Violates the contract of
+    /// `IoOp::Write`.
     ShortWrite,
     /// Success is reported and nothing was written.
     LostWrite,
-    /// Success is reported and the bytes are at another block of the same file.
+    /// Success is reported, but the data is written to another block of the same file.
     MisdirectedWrite,
-    /// A bit of what is about to be read (or mapped) has flipped on the medium, and stays so.
+    /// A bit of the data about to be read or mapped flips permanently on the medium.
     BitRot,
     /// The operation takes up to thousands of times longer.
     Slow,
@@ -53,7 +57,7 @@ impl Fault {
         Fault::Slow,
     ];
 
-    /// Whether the caller is told that all went well.
+    /// Whether the faulty operation reports success.
     pub fn is_a_lie(self) -> bool {
         matches!(self, Fault::LostWrite | Fault::MisdirectedWrite)
     }
@@ -76,20 +80,21 @@ impl Fault {
     }
 }
 
-/// When a rule strikes, of the operations that its pattern and fault fit.
+/// Which of the matching operations trigger a rule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum When {
-    /// Each with this chance in a million.
+    /// Each one with this probability, in parts per million.
     Chance(u32),
     /// Only the n-th, counted from 0.
     Nth(u64),
-    /// The n-th and all after it: a disk that broke and stays broken.
+    /// The n-th and all later ones: a permanent disk failure.
     From(u64),
 }
 
 #[derive(Clone, Debug)]
 pub struct FaultRule {
-    /// `*` stands for any bytes, also `/`; anything else for itself. `*.seg`, `shard-0/*`, `*`.
+    /// A path pattern. `*` matches any bytes, including `/`; all else is literal. Examples:
+    /// `*.seg`, `shard-0/*`, `*`.
     pub files: String,
     pub fault: Fault,
     pub when: When,
@@ -101,7 +106,7 @@ impl FaultRule {
     }
 }
 
-/// The rules in force and how often each was asked.
+/// The active rules, each with its count of matching operations.
 #[derive(Clone, Default, Debug)]
 pub struct Faults {
     rules: Vec<(FaultRule, u64)>,
@@ -116,8 +121,8 @@ impl Faults {
         self.rules.push((rule, 0));
     }
 
-    /// The first rule that strikes this operation. Every rule that fits counts it, so that a one-shot does not depend on
-    /// what other rules did before it.
+    /// Returns the fault of the first rule that this operation triggers. Every matching rule counts
+    /// the operation, so a one-shot rule is independent of other rules.
     pub(super) fn strike(&mut self, rng: &mut Rng, op: OpKind, path: &Path) -> Option<Fault> {
         self.ask(rng, op, path, |fault| fault != Fault::Slow)
     }
@@ -151,19 +156,21 @@ impl Faults {
     }
 }
 
-/// A row of a harness's table of faults: which may strike which files, and why the engine survives it.
+/// A row of a harness's fault table: which fault may affect which files, and why the engine
+/// survives it.
 #[derive(Clone, Copy, Debug)]
 pub struct FaultRow {
-    /// What the files are, in words: "log segment".
+    /// A description of the files, such as "log segment".
     pub kind: &'static str,
     pub files: &'static str,
     pub fault: Fault,
-    /// Chance in a million for each operation, when the row is drawn.
+    /// The probability per operation, in parts per million, when the row is selected.
     pub chance: u32,
     pub why_we_survive: &'static str,
 }
 
-/// A seed's own mix: about one row in three, each with its chance or as one strike at an early operation.
+/// Draws a seed's fault mix: about one row in three, each either probabilistic or a one-shot at an
+/// early operation.
 pub fn draw(rows: &[FaultRow], rng: &mut Rng) -> Faults {
     let mut rules = Vec::new();
     for row in rows {
@@ -175,7 +182,7 @@ pub fn draw(rows: &[FaultRow], rng: &mut Rng) -> Faults {
     Faults::new(rules)
 }
 
-/// Does `pattern` with its stars cover all of `text`?
+/// Whether the wildcard `pattern` matches all of `text`.
 fn matches(pattern: &str, text: &str) -> bool {
     let mut parts = pattern.split('*');
     let first = parts.next().unwrap_or("");
@@ -216,6 +223,6 @@ mod tests {
         };
         assert_eq!(struck(&mut once, &mut rng), [false, true, false, false]);
         assert_eq!(struck(&mut broken, &mut rng), [false, true, true, true]);
-        assert_eq!(once.strike(&mut rng, OpKind::Sync, path), None, "a write fault does not strike a sync");
+        assert_eq!(once.strike(&mut rng, OpKind::Sync, path), None, "a write fault does not affect a sync");
     }
 }

@@ -1,7 +1,8 @@
-//! An open file, and transfers that complete later.
+//! Simulated open files and asynchronous I/O.
 //!
-//! A blocking call takes effect at once and keeps its core busy for as long as it takes. A transfer takes effect when it
-//! completes; until then a crash may leave any part of it.
+//! A blocking call takes effect immediately and keeps its core busy for its duration. An
+//! asynchronous transfer takes effect when it completes. Until then a crash may leave any part of
+//! it.
 
 use std::any::Any;
 use std::future::Future;
@@ -27,7 +28,7 @@ pub(super) struct SimFile {
     pub ino: Ino,
     pub path: Arc<Path>,
     pub rules: Rules,
-    /// Its count says whether the file is open.
+    /// Its reference count shows whether the file is open.
     pub token: Arc<()>,
 }
 
@@ -56,7 +57,7 @@ impl SimFile {
     }
 }
 
-/// What the file had when it was mapped.
+/// A copy of the file's contents at the time of mapping.
 struct SimMapping {
     bytes: Vec<u8>,
     file: SimFile,
@@ -158,7 +159,7 @@ impl File for SimFile {
                 None => {}
             }
             let bytes = state.disk.inode(self.ino).read_all();
-            // It does not keep the file open.
+            // A mapping does not keep the file open.
             let file = SimFile { token: Arc::new(()), ..self.share() };
             Ok(Arc::new(SimMapping { bytes, file }) as Mapping)
         })
@@ -182,11 +183,12 @@ fn facts(op: &IoOp) -> (OpKind, u64, &[u8]) {
     }
 }
 
-/// A transfer that its task waits for; dropping it leaves the transfer going.
+/// The future of an asynchronous transfer. Dropping it does not cancel the transfer.
 pub(super) struct Transfer {
     shared: Arc<Shared>,
     life: u64,
-    /// Not submitted yet: a ring may take an operation when it is asked for, or only when the task first waits.
+    /// Not yet submitted. A reactor may submit an operation when it is created, or only on its
+    /// first poll.
     waiting: Option<(SimFile, IoOp)>,
     id: Option<u64>,
 }
@@ -260,7 +262,7 @@ impl Drop for Transfer {
     }
 }
 
-/// The transfer's time has come: it takes effect, and its task is woken.
+/// Completes a transfer that is due: applies it and wakes its task.
 pub(super) fn complete(shared: &Shared, id: u64) {
     let (life, path, kind, offset, len, content) = {
         let state = shared.lock();
@@ -302,7 +304,7 @@ fn take_effect(state: &mut State, flight: InFlight) -> IoDone {
 }
 
 impl SimFile {
-    /// Another handle of the same open file, for a transfer to hold.
+    /// Returns another handle to the same open file, for a transfer to hold.
     pub fn share(&self) -> SimFile {
         SimFile {
             shared: Arc::clone(&self.shared),

@@ -1,4 +1,4 @@
-//! The tree of files as an engine sees it.
+//! The simulated file system, as an engine sees it.
 
 use std::any::Any;
 use std::io;
@@ -16,7 +16,7 @@ use crate::runtime::{BLOCK, DiskSpace, File, Fs, LockError, OpenMode, SharedRegi
 pub(super) struct SimFs {
     pub shared: Arc<Shared>,
     pub life: u64,
-    /// Where the tree begins on the disk.
+    /// The root of this tree on the simulated disk.
     pub below: PathBuf,
 }
 
@@ -40,7 +40,7 @@ impl SimFs {
         })
     }
 
-    /// For what changes nothing and cannot fail by itself.
+    /// Runs a read-only operation, for which no faults are injected.
     fn look<T>(&self, look: impl FnOnce(&State) -> io::Result<T>) -> io::Result<T> {
         let state = self.shared.lock();
         if state.is_dead(self.life) {
@@ -119,7 +119,7 @@ impl Fs for SimFs {
         })
     }
 
-    /// Half of the seeds have a disk that cannot.
+    /// For half of the seeds, the disk does not support links.
     fn adopt(&self, file: &Arc<dyn File>, path: &Path) -> io::Result<bool> {
         let path = &self.below.join(path);
         let Some(file) = file.as_any().downcast_ref::<SimFile>() else { return Ok(false) };
@@ -186,7 +186,7 @@ impl Fs for SimFs {
     }
 }
 
-/// The file of a region, made or grown to have at least `len` bytes.
+/// Returns the backing file of a region, created or extended to at least `len` bytes.
 fn region_file(state: &mut State, path: &Path, len: u64) -> io::Result<u64> {
     let there = state.disk.names.file(path).ok();
     let lacks = len.saturating_sub(there.map_or(0, |ino| state.disk.inode(ino).len()));

@@ -1,4 +1,5 @@
-//! The simulated machine behind the engine's traits: clock, chance, timers, executors and shard threads.
+//! The simulated host behind the runtime traits: clock, randomness, timers, executors and shard
+//! threads.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -24,7 +25,7 @@ use crate::runtime::{
 pub(super) struct SimHost {
     pub shared: Arc<Shared>,
     pub life: u64,
-    /// The directory of the disk that is the engine's.
+    /// The engine's directory on the simulated disk.
     pub below: PathBuf,
 }
 
@@ -32,7 +33,7 @@ struct SimClock {
     shared: Arc<Shared>,
 }
 
-/// Milliseconds since 1970 when a simulation begins.
+/// Milliseconds since 1970 at the start of a simulation.
 const BIRTH_MS: u64 = 1_700_000_000_000;
 
 impl Clock for SimClock {
@@ -113,7 +114,8 @@ struct SimThread {
 }
 
 impl ShardThread for SimThread {
-    /// Outside of any task, runs the simulation until the shard has ended. Inside one it cannot wait, and returns at once.
+    /// Outside a task, runs the simulation until the shard has exited. Inside a task it cannot wait
+    /// and returns immediately.
     fn join(&self) {
         let ended = |shared: &Shared| {
             let state = shared.lock();
@@ -125,7 +127,7 @@ impl ShardThread for SimThread {
     }
 }
 
-/// Ready when every shard started in this life has ended.
+/// Resolves when every shard started in this epoch has exited.
 pub(super) struct ShardsEnded {
     pub shared: Arc<Shared>,
     pub life: u64,
@@ -149,7 +151,7 @@ impl Future for ShardsEnded {
     }
 }
 
-/// What the tasks of one shard, or those of a harness, run on.
+/// The executor for the tasks of one shard or of a harness.
 pub(super) struct SimExecutor {
     pub shared: Arc<Shared>,
     pub core: Weak<Core>,
@@ -208,7 +210,7 @@ impl Executor for SimExecutor {
     }
 }
 
-/// What is done off one shard's core: by a thread of its own, one work after the other.
+/// A shard's off-core jobs, which run sequentially on their own simulated thread.
 #[derive(Default)]
 pub(super) struct Aside {
     jobs: RefCell<VecDeque<(Blocking, Completer<()>)>>,
@@ -237,7 +239,7 @@ impl Aside {
         }
         Box::pin(async move {
             if done.await.is_err() {
-                // It will never be done: this life is over.
+                // The job will never run, because this epoch has ended.
                 std::future::pending().await
             }
         })
@@ -303,7 +305,7 @@ impl Future for Yield {
     }
 }
 
-/// An executor for tasks outside of any shard: each is a thread of its own.
+/// An executor for tasks outside any shard. Each task runs on its own simulated thread.
 pub(super) fn outside(shared: &Arc<Shared>, core: &Rc<Core>, life: u64, name: &str) -> SimExecutor {
     SimExecutor {
         shared: Arc::clone(shared),

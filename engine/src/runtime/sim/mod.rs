@@ -1,7 +1,8 @@
-//! A machine made of a seed: one thread, virtual time, a disk that keeps only what it must.
+//! The deterministic simulator: a seeded machine with one thread, virtual time, and a disk that
+//! keeps only what was made durable.
 //!
-//! The engine's own code runs on it unchanged, through the traits of [`crate::runtime`]. The same seed, the same
-//! configuration and the same program give the same [`Sim::trace_hash`], in debug and in release.
+//! The engine runs on it unchanged, through the runtime traits. The same seed, configuration and
+//! program give the same [`Sim::trace_hash`], in debug and release builds.
 //!
 //! ```
 //! use corering_engine::runtime::{OpenMode, sim::{CrashKind, Sim}};
@@ -59,14 +60,14 @@ use self::host::{ShardsEnded, SimHost};
 use self::state::{Shared, State};
 use super::{Executor, Host, LocalFuture, TaskClass};
 
-/// A simulated machine. Clones are handles of the same one, for tasks that spawn others.
+/// A simulated machine. Clones are handles to the same machine, for tasks that spawn other tasks.
 #[derive(Clone)]
 pub struct Sim {
     core: Rc<Core>,
 }
 
 impl Sim {
-    /// An empty disk and the habits of `seed`.
+    /// Creates a machine with an empty disk and a configuration derived from `seed`.
     pub fn new(seed: u64) -> Sim {
         Sim::with(seed, SimConfig::of_seed(seed), Disk::new())
     }
@@ -86,24 +87,25 @@ impl Sim {
         self.shared().lock().seed
     }
 
-    /// The machine as the engine sees it, until the next crash.
+    /// The engine's view of the machine, valid until the next crash.
     pub fn host(&self) -> Arc<dyn Host> {
         self.host_at("")
     }
 
-    /// The same for an engine whose directory is one of the disk's.
+    /// The same for an engine whose root is the directory `dir` of the disk.
     pub fn host_at(&self, dir: &str) -> Arc<dyn Host> {
         let life = self.shared().lock().life;
         Arc::new(SimHost { shared: Arc::clone(self.shared()), life, below: dir.into() })
     }
 
-    /// An executor for code outside of the engine: each task it spawns is a thread of its own.
+    /// An executor for code outside the engine. Each task it spawns runs on its own simulated
+    /// thread.
     pub fn executor(&self, name: &str) -> Rc<dyn Executor> {
         let life = self.shared().lock().life;
         Rc::new(host::outside(self.shared(), &self.core, life, name))
     }
 
-    /// Start a client: a task on a thread of its own.
+    /// Starts a client: a task on its own simulated thread.
     pub fn spawn<T: 'static>(&self, name: &str, task: impl Future<Output = T> + 'static) -> JoinHandle<T> {
         let joint = Rc::new(RefCell::new(Joint { value: None, waker: None }));
         let handle = JoinHandle { joint: Rc::clone(&joint) };
@@ -122,18 +124,19 @@ impl Sim {
         handle
     }
 
-    /// Run until `done`, which is asked before each step, says so.
+    /// Runs until `done`, which is checked before each step, returns true.
     pub fn run_until(&self, mut done: impl FnMut() -> bool) -> Result<(), Stop> {
         self.core.run(None, &mut done)
     }
 
-    /// Run so much virtual time.
+    /// Runs for `ns` of virtual time.
     pub fn run_for(&self, ns: u64) -> Result<(), Stop> {
         let executor = self.executor("timer");
         self.block_on(executor.sleep(std::time::Duration::from_nanos(ns)))
     }
 
-    /// Run until the future is ready. A stop before that ends this life: only [`Sim::crash`] goes on from there.
+    /// Runs until the future is ready. An earlier stop ends this epoch, and only [`Sim::crash`] can
+    /// continue from there.
     pub fn block_on<T>(&self, future: impl Future<Output = T>) -> Result<T, Stop> {
         let mut future = pin!(future);
         let mut value = None;
@@ -146,7 +149,8 @@ impl Sim {
         };
         let ran = self.core.run(Some(Driver::new(&mut poll)), &mut || false);
         if let Err(stop) = ran {
-            // The future is dropped on return: by then its world is dead and its shards are gone.
+            // The future is dropped on return. By then the process must be dead and its shards
+            // gone.
             self.shared().lock().die();
             self.core.kill_tasks();
             return Err(stop);
@@ -154,40 +158,41 @@ impl Sim {
         Ok(value.expect("the run ended because the future was ready"))
     }
 
-    /// Ready when every shard started so far in this life has ended.
+    /// Resolves when every shard started so far in this epoch has exited.
     pub fn shards_ended(&self) -> impl Future<Output = ()> + use<> {
         let life = self.shared().lock().life;
         ShardsEnded { shared: Arc::clone(self.shared()), life }
     }
 
-    /// Die at a crash point of this life: the run stops with [`Stop::Crashed`].
+    /// Arms a crash point of this epoch. The run stops there with [`Stop::Crashed`].
     pub fn crash_at(&self, index: u64, phase: Phase) {
         self.shared().lock().points.plan(Some((index, phase)));
     }
 
-    /// No longer die where [`Sim::crash_at`] said.
+    /// Disarms the crash point set by [`Sim::crash_at`].
     pub fn crash_nowhere(&self) {
         self.shared().lock().points.plan(None);
     }
 
-    /// Crash points met so far in this life.
+    /// The number of crash points passed so far in this epoch.
     pub fn crash_points(&self) -> u64 {
         self.shared().lock().points.count()
     }
 
-    /// End this life, with damage chosen by the seed: every task is dropped, every handle is dead, and the disk keeps
-    /// what `kind` makes it keep. [`Sim::host`] then gives the next life's machine.
+    /// Crashes the machine and ends this epoch, with damage chosen by the seed. Every task is
+    /// dropped, every handle becomes invalid, and the disk keeps what `kind` guarantees.
+    /// [`Sim::host`] then returns the host of the next epoch.
     pub fn crash(&self, kind: CrashKind) {
         let seed = self.shared().lock().rng_damage.next_u64();
         self.crash_with(kind, seed);
     }
 
-    /// As [`Sim::crash`], with damage chosen by `damage_seed`.
+    /// Like [`Sim::crash`], with damage chosen by `damage_seed`.
     pub fn crash_with(&self, kind: CrashKind, damage_seed: u64) {
         {
             let mut state = self.shared().lock();
             state.die();
-            let image = state.death.take().expect("it died just now");
+            let image = state.death.take().expect("the crash image was just taken");
             state.disk = image.after_crash(kind, damage_seed);
             let fingerprint = state.disk.fingerprint();
             state.trace.mix(&[0xc4a5, fingerprint], || format!("crash of the {kind:?}"));
@@ -198,8 +203,8 @@ impl Sim {
         state.points.restart();
     }
 
-    /// End this life and begin no other: all tasks are dropped, also those that hold a handle of this simulation and
-    /// would keep it in memory.
+    /// Ends this epoch without restarting. Drops all tasks, including those whose handle to this
+    /// simulation would keep it in memory.
     pub fn power_off(&self) {
         self.shared().lock().die();
         self.end_life();
@@ -212,14 +217,14 @@ impl Sim {
         self.core.kill_tasks();
     }
 
-    /// What the disk would be asked to survive if the run died now.
+    /// Returns the disk state that a crash right now would act on.
     pub fn image(&self) -> DiskImage {
         let mut state = self.shared().lock();
         let death = state.death.clone();
         death.unwrap_or_else(|| state.image())
     }
 
-    /// Look at the disk or change it, past clock, faults and crash points.
+    /// Inspects or modifies the disk, bypassing the clock, fault injection and crash points.
     pub fn disk<T>(&self, f: impl FnOnce(&mut Disk) -> T) -> T {
         let mut state = self.shared().lock();
         if let Some(death) = &mut state.death {
@@ -229,14 +234,15 @@ impl Sim {
         f(&mut state.disk)
     }
 
-    /// Be shown every crash point with the disk at that moment, from within the run. The hook must not run this
-    /// simulation; others it may.
+    /// Calls `hook` at every crash point, from within the run, with the disk state at that moment.
+    /// The hook must not run this simulation, but may run others.
     pub fn watch_points(&self, hook: impl FnMut(&CrashPoint, Phase, DiskImage) + 'static) {
         *self.core.hook.borrow_mut() = Some(Box::new(hook));
         self.shared().lock().points.watched = true;
     }
 
-    /// Ask before every step whether all is well; if not, the run stops with [`Stop::Broken`].
+    /// Checks an invariant before every step. If it fails, the run stops with
+    /// [`Stop::InvariantViolated`].
     pub fn watch_steps(&self, hook: impl FnMut() -> Result<(), String> + 'static) {
         *self.core.step_hook.borrow_mut() = Some(Box::new(hook));
     }
@@ -245,28 +251,28 @@ impl Sim {
         self.shared().lock().faults = faults;
     }
 
-    /// One rule more, which counts operations from now on.
+    /// Adds a fault rule, which counts operations from now on.
     pub fn add_fault(&self, rule: FaultRule) {
         self.shared().lock().faults.add(rule);
     }
 
-    /// The files of which a write was lost or went astray, and which of these it was, in the order in which that happened; from the
-    /// `from`-th on.
+    /// Returns the lost and misdirected writes as file and fault, in order of occurrence, starting
+    /// at index `from`.
     pub fn lies(&self, from: usize) -> Vec<(String, Fault)> {
         self.shared().lock().lies[from..].to_vec()
     }
 
-    /// Switch all faults off or on, for a phase in which the disk must behave.
+    /// Disables or enables all fault injection, for phases that need a reliable disk.
     pub fn faults_enabled(&self, on: bool) {
         self.shared().lock().faults_on = on;
     }
 
-    /// Bytes of disk; none for no limit.
+    /// Sets the disk capacity in bytes. `None` means unlimited.
     pub fn set_capacity(&self, capacity: Option<u64>) {
         self.shared().lock().disk.capacity = capacity;
     }
 
-    /// Set the wall clock forward or back.
+    /// Moves the wall clock forward or backward.
     pub fn jump_wall_ms(&self, by: i64) {
         self.shared().lock().wall_offset_ms += by;
     }
@@ -279,7 +285,7 @@ impl Sim {
         self.shared().lock().trace.counters.clone()
     }
 
-    /// Equal for two runs that did the same.
+    /// A hash that is equal for two identical runs.
     pub fn trace_hash(&self) -> u64 {
         self.shared().lock().trace.hash()
     }
@@ -290,7 +296,7 @@ struct Joint<T> {
     waker: Option<Waker>,
 }
 
-/// A spawned client's result. Dropping it lets the client go on.
+/// A spawned client's result. Dropping it detaches the client.
 pub struct JoinHandle<T> {
     joint: Rc<RefCell<Joint<T>>>,
 }

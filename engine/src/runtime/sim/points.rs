@@ -1,12 +1,13 @@
-//! The places where a run can die: every operation that changes what a disk holds has an index.
+//! Crash points: every operation that changes the disk has an index at which a run can crash.
 //!
-//! A run with the same seed meets the same points in the same order, so a run that only counts is followed by others
-//! that die at each: before the operation took effect, or after it did and before anybody learnt of it.
+//! Runs with the same seed pass the same points in the same order. So one run can count the points
+//! and later runs can crash at each: before the operation takes effect, or after it does but before
+//! the caller learns of it.
 
 use std::fmt;
 use std::path::PathBuf;
 
-/// What an engine does to a disk.
+/// The kind of a disk operation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum OpKind {
     Open,
@@ -23,14 +24,15 @@ pub enum OpKind {
     RemoveDir,
     Allocate,
     SetLen,
-    /// Memory of a shared region changed since the last point; not an operation, but a state to die in.
+    /// A shared region changed since the last point. This is not an operation, but a state in which
+    /// to crash.
     RegionStore,
-    /// Not an operation either: a scenario came to its end, and may die there.
+    /// Not an operation either: the scenario has finished, and may crash there.
     End,
 }
 
 impl OpKind {
-    /// Does the disk differ after it, so that dying there is a case of its own?
+    /// Whether the operation changes the disk, which makes it a distinct crash point.
     pub fn is_point(self) -> bool {
         match self {
             OpKind::Open | OpKind::Read | OpKind::Map => false,
@@ -53,16 +55,17 @@ impl OpKind {
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Phase {
-    /// The operation was asked for and has not taken effect (an asynchronous write is in flight: any part may have).
+    /// The operation was issued but has not taken effect. An in-flight asynchronous write may be
+    /// partly applied.
     Before,
-    /// It has taken effect; whoever asked has not been told.
+    /// The operation has taken effect, but the caller has not been notified.
     After,
 }
 
-/// One place where a run can die.
+/// One point at which a run can crash.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CrashPoint {
-    /// Counted from 0 since the start of the current life.
+    /// Counted from 0 since the start of the current epoch.
     pub index: u64,
     pub kind: OpKind,
     pub path: PathBuf,
@@ -84,7 +87,7 @@ impl fmt::Display for CrashPoint {
 pub(super) struct Points {
     next: u64,
     plan: Option<(u64, Phase)>,
-    /// Somebody wants to be shown every point.
+    /// A hook is installed for every point.
     pub watched: bool,
 }
 
@@ -106,7 +109,7 @@ impl Points {
         self.plan == Some((index, phase))
     }
 
-    /// A new life counts from 0 and has no plan to die.
+    /// Resets the count and disarms the crash point for a new epoch.
     pub fn restart(&mut self) {
         self.next = 0;
         self.plan = None;

@@ -1,4 +1,5 @@
-//! The tasks of a simulation that were woken. It is looked through at every step, so it has all that the choice of one needs.
+//! The simulator's run queue of woken tasks. It is scanned at every step, so each entry has all the
+//! data that scheduling needs.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,13 +17,13 @@ pub(super) struct Woken {
     pub id: TaskId,
     pub lane: Lane,
     pub class: TaskClass,
-    /// Smaller for who was woken earlier.
+    /// The wake order: smaller means woken earlier.
     pub order: u64,
 }
 
 #[derive(Default)]
 pub(super) struct Ready {
-    /// In the order of their ids. None has ended.
+    /// Sorted by ID. Contains no finished task.
     pub woken: Vec<Woken>,
     next: u64,
 }
@@ -71,7 +72,7 @@ impl Wake for TaskWaker {
     }
 }
 
-/// A task can be woken for as long as it holds this.
+/// A task can be woken only while it holds this guard.
 pub(super) struct Alive(pub Arc<TaskWaker>);
 
 impl Drop for Alive {

@@ -1,8 +1,8 @@
-//! The memory of a shared region, and the only unsafe code of the simulation.
+//! The memory of simulated shared regions. This is the simulator's only unsafe code.
 //!
-//! The engine holds the one handle to each slot and writes there without telling anybody; the simulation reads the
-//! pages between polls and keeps what changed as versions of the file's blocks. A life's memory is its own: what a dead
-//! engine's destructors still store is seen by nobody.
+//! The engine holds the only handle to each slot and writes to it without notice. The simulator
+//! reads the pages between polls and records changes as versions of the file's blocks. Each epoch
+//! has its own memory, so stores by a crashed engine's destructors have no effect.
 
 #![allow(unsafe_code)]
 
@@ -19,7 +19,7 @@ pub(super) struct RegionMemory {
     len: usize,
 }
 
-// SAFETY: the memory is owned by this value and bound to no thread.
+// SAFETY: this value owns the memory, which is not tied to a thread.
 unsafe impl Send for RegionMemory {}
 // SAFETY: `&RegionMemory` only reads, and only in the simulation's thread between polls, where no slot is being written.
 unsafe impl Sync for RegionMemory {}
@@ -29,7 +29,7 @@ fn layout(len: usize) -> Layout {
 }
 
 impl RegionMemory {
-    /// Memory with the file's bytes from the block `first` on, in whole blocks.
+    /// Allocates whole blocks, initialised with the file's data from block `first`.
     fn of(inode: &Inode, first: usize, len: usize) -> RegionMemory {
         let len = len.max(1).next_multiple_of(BLOCK);
         // SAFETY: the layout has a size above zero.
@@ -37,7 +37,7 @@ impl RegionMemory {
         let Some(ptr) = NonNull::new(ptr) else { handle_alloc_error(layout(len)) };
         let memory = RegionMemory { ptr, len };
         for block in 0..len / BLOCK {
-            // SAFETY: the block lies inside the allocation, which nobody else has yet.
+            // SAFETY: the block is inside the allocation, which is not shared yet.
             let page = unsafe { std::slice::from_raw_parts_mut(ptr.as_ptr().add(block * BLOCK), BLOCK) };
             page.copy_from_slice(inode.page(first + block));
         }
@@ -46,28 +46,28 @@ impl RegionMemory {
 
     fn page(&self, block: usize) -> &[u8; BLOCK] {
         assert!(block < self.len / BLOCK);
-        // SAFETY: inside the allocation and initialised; nobody writes it now (see `Sync`).
+        // SAFETY: inside the allocation and initialised. There is no concurrent write (see `Sync`).
         unsafe { self.ptr.add(block * BLOCK).cast::<[u8; BLOCK]>().as_ref() }
     }
 }
 
 impl Drop for RegionMemory {
     fn drop(&mut self) {
-        // SAFETY: allocated in `of` with this layout, freed once, here.
+        // SAFETY: allocated in `load` with this layout, and freed only here.
         unsafe { dealloc(self.ptr.as_ptr(), layout(self.len)) };
     }
 }
 
-/// A region that is mapped now.
+/// A currently mapped region.
 pub(super) struct LiveRegion {
     pub ino: Ino,
-    /// The block of the file with which it begins.
+    /// The file block at which the region starts.
     first: usize,
     memory: Arc<RegionMemory>,
 }
 
 impl LiveRegion {
-    /// Map the file: the region for the engine, and our view of it.
+    /// Maps the file. Returns the simulator's view and the engine's region.
     pub fn map(ino: Ino, inode: &Inode, first: usize, len: usize) -> (LiveRegion, Arc<SharedRegion>) {
         let memory = Arc::new(RegionMemory::of(inode, first, len));
         let keep = Box::new(Arc::clone(&memory));
@@ -76,17 +76,17 @@ impl LiveRegion {
         (LiveRegion { ino, first, memory }, Arc::new(region))
     }
 
-    /// The block of the file behind it.
+    /// The first file block after the region.
     pub fn end(&self) -> usize {
         self.first + self.memory.len / BLOCK
     }
 
-    /// The engine has let go of it.
+    /// Whether the engine has dropped the region.
     pub fn is_unmapped(&self) -> bool {
         Arc::strong_count(&self.memory) == 1
     }
 
-    /// The blocks that differ from what the file is known to hold.
+    /// The blocks that differ from the file's recorded contents.
     pub fn changes<'a>(&'a self, inode: &'a Inode) -> impl Iterator<Item = (usize, &'a [u8; BLOCK])> {
         let blocks = (0..self.memory.len / BLOCK).map(|block| (self.first + block, self.memory.page(block)));
         blocks.filter(|(block, page)| inode.page(*block) != *page)

@@ -1,7 +1,8 @@
-//! The one source of chance of a simulation: xoshiro256** seeded by splitmix64 (Blackman and Vigna, 2018).
+//! The simulator's only random number generator: xoshiro256** seeded by splitmix64 (Blackman and
+//! Vigna, 2018).
 //!
-//! Own code because the stream is part of what a seed means: a generator from a crate may change with its version, and
-//! every recorded seed would then replay something else.
+//! It is implemented here because the stream defines what a seed means. A crate's generator may
+//! change between versions, and every recorded seed would then replay a different run.
 
 /// A seeded generator. Two with the same seed give the same numbers on every machine and in every build.
 #[derive(Clone, Debug)]
@@ -27,7 +28,8 @@ impl Rng {
         Rng { state }
     }
 
-    /// The stream for one purpose, so that drawing more of one kind does not shift another.
+    /// Returns an independent stream for one purpose, so that extra draws for one purpose do not
+    /// shift another.
     pub fn stream(seed: u64, purpose: &str) -> Rng {
         let label = purpose.bytes().fold(0u64, |h, b| splitmix(h ^ u64::from(b)));
         Rng::new(splitmix(seed ^ splitmix(label)))

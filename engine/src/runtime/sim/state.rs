@@ -1,5 +1,5 @@
-//! Everything of a simulation that its host, files and timers share: one lock, taken for one step and never held while
-//! code of the engine, a waker or a harness runs.
+//! The simulator state shared by its host, files and timers. One lock protects it. The lock is
+//! taken for one step and never held while engine, waker or harness code runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -18,10 +18,10 @@ use super::rng::Rng;
 use super::trace::Trace;
 use crate::runtime::{IoDone, IoOp, ShardMain};
 
-/// A core, or a thread outside of the engine: what runs there runs one after the other.
+/// A core, or a thread outside the engine. Tasks on one lane run sequentially.
 pub(super) type Lane = usize;
 
-/// When something is due; the middle word, drawn by the seed, orders what is due at the same time.
+/// The key of a scheduled event, starting with its time. The middle word is random and breaks ties.
 pub(super) type DueKey = (u64, u64, u64);
 
 pub(super) enum Due {
@@ -34,7 +34,7 @@ pub(super) struct InFlight {
     pub ino: Ino,
     pub path: Arc<Path>,
     pub op: IoOp,
-    /// Changes up to this number had returned when it was submitted.
+    /// The changes up to this sequence number had completed at submission.
     pub upto: u64,
 }
 
@@ -45,7 +45,7 @@ pub(super) struct Rules {
     pub direct: bool,
 }
 
-/// Where the task that waits for a transfer finds it.
+/// The completion slot of a transfer, for the task that waits on it.
 #[derive(Default)]
 pub(super) struct IoSlot {
     pub done: Option<IoDone>,
@@ -70,20 +70,20 @@ pub(super) struct State {
     pub disk: Disk,
     pub faults: Faults,
     pub faults_on: bool,
-    /// Files of which a write was lost or went astray.
+    /// Files with a lost or misdirected write.
     pub lies: Vec<(String, Fault)>,
     pub trace: Trace,
     pub points: Points,
     pub now: u64,
     pub wall_offset_ms: i64,
-    /// For so long the machine slept; `now` stood still.
+    /// Total time that the machine was suspended. `now` does not advance meanwhile.
     pub slept_ns: u64,
-    /// Every crash begins a new life; handles of an old one are dead.
+    /// Every crash starts a new epoch. Handles from older epochs are invalid.
     pub life: u64,
     pub crashed: Option<(CrashPoint, Phase)>,
-    /// The disk when this life ended; what its destructors still do changes nothing.
+    /// The disk state when this epoch crashed. Later writes by destructors do not affect it.
     pub death: Option<DiskImage>,
-    /// A task or the driver's future is being polled right now, on this lane.
+    /// The lane on which a task or the driver's future is currently being polled.
     pub polling: Option<Lane>,
     pub busy_until: Vec<u64>,
     pub due: BTreeMap<DueKey, Due>,
@@ -158,7 +158,7 @@ impl State {
         key
     }
 
-    /// The lane that is being polled does nothing else for so long.
+    /// Keeps the lane that is being polled busy for `ns`.
     pub fn occupy(&mut self, ns: u64) {
         if let Some(lane) = self.polling {
             self.busy_until[lane] = self.busy_until[lane].max(self.now) + ns;
@@ -183,7 +183,7 @@ impl State {
         self.disk.forget_unreachable(|ino| open.contains(&ino));
     }
 
-    /// Is there room for `bytes` more?
+    /// Whether the disk has space for `bytes` more.
     pub fn has_room(&self, bytes: u64) -> bool {
         match self.disk.capacity {
             Some(capacity) if bytes > 0 => self.disk.used(|ino| self.is_open(ino)) + bytes <= capacity,
@@ -213,7 +213,8 @@ impl State {
         ns
     }
 
-    /// Take what the engine stored in shared regions as changes of their files. Returns the first that changed.
+    /// Records the engine's stores to shared regions as changes to their files. Returns the path of
+    /// the first changed file.
     pub fn observe_regions(&mut self) -> Option<PathBuf> {
         let mut changed = None;
         let regions = std::mem::take(&mut self.regions);
@@ -237,14 +238,14 @@ impl State {
         Some(PathBuf::from(named.map_or_else(|| format!("(removed, inode {ino})"), |(path, _)| path)))
     }
 
-    /// Nothing of this life takes effect any more.
+    /// Freezes the disk state: nothing that this epoch does takes effect any more.
     pub fn die(&mut self) {
         if self.death.is_none() {
             self.death = Some(self.image());
         }
     }
 
-    /// Every handle of this life is dead from now on. What is given back is to be dropped outside of the lock.
+    /// Invalidates every handle of this epoch. Drop the returned value outside the lock.
     pub fn end_life(&mut self) -> impl Sized + use<> {
         self.life += 1;
         self.handles.clear();
@@ -259,7 +260,7 @@ impl State {
         )
     }
 
-    /// The disk now, with the writes in flight.
+    /// The current disk state, including in-flight writes.
     pub fn image(&mut self) -> DiskImage {
         self.observe_regions();
         let torn = |flight: &InFlight| match &flight.op {
@@ -280,7 +281,7 @@ pub struct DiskImage {
 }
 
 impl DiskImage {
-    /// What a crash at that moment leaves, by the choices of `seed`.
+    /// The disk that a crash at that moment leaves, with damage chosen by `seed`.
     pub fn after_crash(&self, kind: super::CrashKind, seed: u64) -> Disk {
         self.disk.after_crash(kind, seed, &self.in_flight)
     }
@@ -291,13 +292,13 @@ pub(super) struct Shared {
     state: Mutex<State>,
 }
 
-/// What a blocking call is, for its crash point and the trace.
+/// Describes an operation, for its crash point and the trace.
 pub(super) struct OpInfo<'a> {
     pub kind: OpKind,
     pub path: &'a Path,
     pub offset: u64,
     pub len: usize,
-    /// Hash of what is written.
+    /// Hash of the written data.
     pub content: u64,
 }
 
@@ -307,7 +308,7 @@ impl<'a> OpInfo<'a> {
     }
 }
 
-/// Unwinds out of the task that reached the point where the run dies.
+/// The panic payload that unwinds the task that reached the armed crash point.
 pub(super) struct CrashUnwind;
 
 pub(super) fn dead() -> io::Error {
@@ -323,7 +324,7 @@ impl Shared {
         self.state.lock()
     }
 
-    /// Let `apply` take effect as one operation of that life: through its crash point, traced and counted.
+    /// Runs `apply` as one operation of `epoch`: passes its crash point, traces it and counts it.
     pub fn perform<T>(
         &self,
         life: u64,
@@ -359,7 +360,7 @@ impl Shared {
         result
     }
 
-    /// Show a point to whoever watches, and die there if that is the plan.
+    /// Reports a crash point to the hook, if there is one, and crashes if the point is armed.
     fn pass<'a>(
         &'a self,
         mut state: MutexGuard<'a, State>,
@@ -375,7 +376,7 @@ impl Shared {
         if !state.points.strikes(point.index, phase) {
             return Ok(state);
         }
-        state.trace.mix(&[0xdead], || format!("dies at {point}, {phase:?}"));
+        state.trace.mix(&[0xdead], || format!("crashes at {point}, {phase:?}"));
         state.crashed = Some((point.clone(), phase));
         state.die();
         let unwind = state.polling.is_some() && !std::thread::panicking();

@@ -1,4 +1,4 @@
-//! Why a run stopped before what it was asked for.
+//! The reasons for which a simulation run stops early.
 
 use std::fmt;
 
@@ -10,10 +10,10 @@ pub struct Stuck {
     pub seed: u64,
     pub now_ns: u64,
     pub steps: u64,
-    /// Tasks that wait for something.
+    /// The blocked tasks.
     pub waiting: Vec<String>,
     pub runnable: Vec<String>,
-    /// The last tasks that ran, the latest at the end.
+    /// The most recently polled tasks, oldest first.
     pub recent: Vec<String>,
 }
 
@@ -28,22 +28,23 @@ impl fmt::Display for Stuck {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Stop {
-    /// It reached the point where it was to die; call `Sim::crash` to go on with what survives.
+    /// The run reached the armed crash point. Call `Sim::crash` to continue with the surviving
+    /// state.
     Crashed { point: CrashPoint, phase: Phase },
-    /// Nobody can run and nothing is due.
+    /// No task is runnable and no event is scheduled.
     Deadlock(Box<Stuck>),
     /// The budget of polls or of virtual time was used up.
     Livelock(Box<Stuck>),
     /// A task panicked, or the driver's future did.
     Panicked { task: String, message: String, stuck: Box<Stuck> },
-    /// What a harness watches at every step is no longer so.
+    /// An invariant that the harness checks at every step failed.
     Broken { message: String, stuck: Box<Stuck> },
 }
 
 impl fmt::Display for Stop {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Stop::Crashed { point, phase } => write!(f, "died at {point}, {phase:?}"),
+            Stop::Crashed { point, phase } => write!(f, "crashed at {point}, {phase:?}"),
             Stop::Deadlock(stuck) => write!(f, "deadlock: nothing can run and nothing is due; {stuck}"),
             Stop::Livelock(stuck) => write!(f, "no progress within the budget; {stuck}"),
             Stop::Panicked { task, message, stuck } => write!(f, "{task} panicked: {message}; {stuck}"),

@@ -1,5 +1,6 @@
-//! What a run did, as one number: two runs with the same hash took the same choices, moved the same bytes at the same
-//! virtual times; and as counters and a short memory of the last tasks for the report of a run that got stuck.
+//! The execution trace of a run. Two runs with the same trace hash made the same choices and moved
+//! the same bytes at the same virtual times. Counters and the most recent tasks are also kept, to
+//! report on a stuck run.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -12,7 +13,7 @@ use super::rng::splitmix;
 /// How many of the last polled tasks a report names.
 const RECENT: usize = 24;
 
-/// What was done so far, for tests and for summaries of many seeds.
+/// Counts of what a run has done, for tests and for summaries over many seeds.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Counters {
     pub polls: u64,
@@ -21,7 +22,7 @@ pub struct Counters {
     pub bytes_written: u64,
     /// Operations by kind, counted when they take effect.
     pub ops: BTreeMap<OpKind, u64>,
-    /// Faults that struck.
+    /// Injected faults by kind.
     pub faults: BTreeMap<Fault, u64>,
 }
 
@@ -34,7 +35,7 @@ impl Counters {
         self.faults.get(&fault).copied().unwrap_or(0)
     }
 
-    /// Add another run's counts to these.
+    /// Adds another run's counts to these.
     pub fn absorb(&mut self, other: &Counters) {
         self.polls += other.polls;
         self.timers_fired += other.timers_fired;
@@ -78,7 +79,7 @@ impl Trace {
         self.hash
     }
 
-    /// Mix words into the hash; `text` is only built when the run is being logged.
+    /// Mixes words into the hash. `text` is built only when the run is being logged.
     pub fn mix(&mut self, words: &[u64], text: impl FnOnce() -> String) {
         for word in words {
             self.hash = splitmix(self.hash ^ *word).rotate_left(5);

@@ -1,4 +1,4 @@
-//! Reads, writes and syncs as they take effect on the disk, with the faults that strike them.
+//! Applies reads, writes and syncs to the simulated disk, with fault injection.
 
 use std::io;
 use std::path::Path;
@@ -18,7 +18,8 @@ pub(super) fn enospc() -> io::Error {
     io::Error::from_raw_os_error(libc::ENOSPC)
 }
 
-/// Direct I/O has rules that a kernel answers with EINVAL; breaking them is our mistake, so it stops the run.
+/// Checks the open mode and the direct I/O alignment. A kernel would return an error such as
+/// EINVAL, but a violation is our bug, so it stops the run.
 pub(super) fn check_rules(rules: Rules, kind: OpKind, path: &Path, offset: u64, bytes: &[u8]) {
     let path = path.display();
     let reads = kind == OpKind::Read;
@@ -54,7 +55,7 @@ impl State {
         Ok(n)
     }
 
-    /// Flip a bit among `len` bytes of the medium.
+    /// Flips one bit within `len` bytes of the medium.
     pub fn rot(&mut self, ino: Ino, offset: u64, len: u64) {
         if len == 0 {
             return;
@@ -64,7 +65,7 @@ impl State {
         self.disk.inode_mut(ino).damage(at, |byte| byte ^ (1 << bit));
     }
 
-    /// Returns the bytes written: fewer than given only by [`Fault::ShortWrite`].
+    /// Returns the bytes written. The count is short only under [`Fault::ShortWrite`].
     pub fn write(&mut self, ino: Ino, path: &Path, offset: u64, data: &[u8], durable: bool) -> io::Result<usize> {
         assert!(
             !self.regions.iter().any(|r| r.ino == ino),
@@ -84,7 +85,8 @@ impl State {
                 return Err(eio());
             }
             Some(Fault::ShortWrite) if data.len() >= SECTOR => {
-                // As often near the beginning as near the end: a long write may end in what nobody misses.
+                // Make early cut-offs as likely as late ones: the tail of a long write may hold
+                // nothing that matters.
                 let sectors = data.len() / SECTOR;
                 let most = 1 << self.rng_faults.index(sectors.ilog2() as usize + 1);
                 self.rng_faults.index(most) * SECTOR
@@ -109,7 +111,7 @@ impl State {
         Ok(done)
     }
 
-    /// Some sectors of a write that failed.
+    /// Writes a random subset of the sectors of a failed write.
     fn write_parts(&mut self, ino: Ino, offset: u64, data: &[u8]) {
         let seq = self.disk.next_seq();
         for at in (0..data.len()).step_by(SECTOR) {
@@ -120,14 +122,14 @@ impl State {
         }
     }
 
-    /// Another block of the same file, or the next one if it has only one.
+    /// Picks another block of the same file, or the next block if the file has only one.
     fn elsewhere(&mut self, ino: Ino, offset: u64) -> u64 {
         let blocks = (self.disk.inode(ino).len() / BLOCK as u64).max(2);
         let block = (offset / BLOCK as u64 + 1 + self.rng_faults.below(blocks - 1)) % blocks;
         block * BLOCK as u64 + offset % BLOCK as u64
     }
 
-    /// A sync of what had returned when change `upto` was the last.
+    /// Syncs the changes up to sequence number `up_to_seq`.
     pub fn sync(&mut self, ino: Ino, path: &Path, upto: u64) -> io::Result<()> {
         if self.strike(OpKind::Sync, path).is_some() {
             self.sync_failed(ino, upto);

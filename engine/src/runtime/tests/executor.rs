@@ -1,4 +1,4 @@
-//! Tasks on a shard's thread: wakes, panics, fairness, ends.
+//! Tests of tasks on a shard thread: wakes, panics, fairness and shutdown.
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, pending, poll_fn};
@@ -65,7 +65,7 @@ fn a_sleep_is_not_short_and_not_much_too_long() {
             }
             over_us.sort_unstable();
             assert!(over_us[2] < 50_000, "slept too long by {over_us:?} us");
-            // Dropped ones are no trouble, nor are many.
+            // Many timers, and dropped timers, must work too.
             let many: Vec<_> = (0..2000).map(|i| executor.sleep(Duration::from_micros(i))).collect();
             drop(executor.sleep(Duration::from_secs(3600)));
             for sleep in many {
@@ -91,7 +91,7 @@ impl Letter {
         }
     }
 
-    /// When the letter was sent.
+    /// Waits for the send and returns its timestamp.
     async fn receive(&self) -> u64 {
         poll_fn(|context: &mut Context<'_>| {
             *self.waker.lock().unwrap() = Some(context.waker().clone());
@@ -104,7 +104,8 @@ impl Letter {
     }
 }
 
-/// Nanoseconds from a wake on a foreign thread to the run of the task, while `busy` keeps the shard's core occupied.
+/// Measures the nanoseconds from a cross-thread wake until the task runs. With `busy`, another task
+/// occupies the shard's core.
 fn foreign_wakes(host: &Machine, class: TaskClass, busy: bool, rounds: usize, pause: Duration) -> Vec<u64> {
     let clock = Instant::now();
     let letter = Arc::new(Letter::default());
@@ -112,7 +113,7 @@ fn foreign_wakes(host: &Machine, class: TaskClass, busy: bool, rounds: usize, pa
     let receiver = Arc::clone(&letter);
     let sender = thread::spawn(move || {
         while next.recv().is_ok() {
-            // Until the shard's thread sleeps, or is busy again.
+            // Wait until the shard thread is asleep or busy again.
             thread::sleep(pause);
             letter.send(&clock);
         }
@@ -158,7 +159,8 @@ fn a_wake_from_a_foreign_thread_is_seen_soon() {
         let took = foreign_wakes(&host, class, busy, 300, Duration::from_micros(300));
         let (p50, p99) = (took[150], took[297]);
         println!("foreign wake, {label}: p50 {:.1} us, p99 {:.1} us", p50 as f64 / 1e3, p99 as f64 / 1e3);
-        // Generous, because other programs share the machine; a wake that waits for a timer takes a hundred times as long.
+        // A generous limit, because other programs share the machine. A wake that waits for a timer
+        // takes a hundred times as long.
         assert!(p50 < 2_000_000, "{label}: half of the wakes took more than {p50} ns");
     }
 }
@@ -166,7 +168,7 @@ fn a_wake_from_a_foreign_thread_is_seen_soon() {
 #[test]
 fn wakes_from_many_threads_are_never_lost() {
     let (_dir, host) = here();
-    // Letters of all threads, taken by one task that sleeps when there is none.
+    // All threads push messages for one task, which sleeps when there are none.
     let inbox = Arc::new((crossbeam_queue::SegQueue::new(), atomic_waker::AtomicWaker::new()));
     const EACH: u64 = 20_000;
     let senders: Vec<_> = (0..4_u64)
@@ -233,7 +235,7 @@ fn a_panic_ends_its_task_alone() {
                         panic!("planted: after a sleep");
                     }),
                 );
-                // Ended by the thread's end, in a drop that panics.
+                // This task is dropped at thread exit, and its drop panics.
                 let planted = PanicsWhenDropped;
                 executor.spawn(
                     class,
@@ -276,14 +278,14 @@ fn a_panic_of_the_main_task_ends_the_thread_and_frees_who_joins() {
     });
     let thread = host.start_shard(ShardId(3), None, main).unwrap();
     thread::scope(|scope| {
-        // Two at once, and once more after the end.
+        // Join twice concurrently, and once more after the exit.
         scope.spawn(|| thread.join());
         scope.spawn(|| thread.join());
     });
     thread.join();
     assert!(dropped.load(Ordering::SeqCst), "the tasks left behind were dropped");
 
-    // Also where the main task panics before it is a future.
+    // The same holds if the main closure panics before it returns a future.
     let main = Box::new(|_: Rc<dyn Executor>| -> LocalFuture<'static, ()> { panic!("planted: no future") });
     host.start_shard(ShardId(4), None, main).unwrap().join();
 }
@@ -295,7 +297,7 @@ fn a_waker_may_outlive_its_task_and_its_thread() {
     for _ in 0..20 {
         let kept: Arc<Mutex<Vec<Waker>>> = Arc::default();
         let (keep, all) = (Arc::clone(&kept), Arc::clone(&kept));
-        // Foreign wakes while the thread ends.
+        // Wake from another thread while the shard thread exits.
         let stop = Arc::new(AtomicBool::new(false));
         let (waking, stop2) = (Arc::clone(&kept), Arc::clone(&stop));
         let foreign = thread::spawn(move || {
@@ -339,7 +341,8 @@ fn descriptors() -> usize {
     std::fs::read_dir("/proc/self/fd").unwrap().count()
 }
 
-/// Other tests run beside this one, and glommio's helper threads end a little later: wait for the count to come back.
+/// Waits for the descriptor count to drop again: other tests run concurrently, and glommio's helper
+/// threads exit a little later.
 fn assert_no_leak(before: usize) {
     let mut now = 0;
     for _ in 0..200 {
@@ -382,7 +385,7 @@ fn many_starts_and_stops_leak_no_descriptors() {
             shard.join();
         }
     }
-    // A leak of one for each start would be 120.
+    // A leak of one descriptor per start would add 120.
     assert_no_leak(before);
 }
 
@@ -414,7 +417,8 @@ fn a_pinned_shard_runs_on_its_processor() {
     }
 }
 
-/// Steps of 20 us made by each class in `time` while both want the core, after a foreground task has slept for `before`.
+/// Counts the 20 us steps that each class makes in `time` while both compete for the core, after a
+/// foreground task has slept for `before`.
 fn shares(before: Duration, time: Duration) -> (u64, u64) {
     let (_dir, host) = here();
     on_shard(&host, move |executor| {
@@ -442,8 +446,8 @@ fn shares(before: Duration, time: Duration) -> (u64, u64) {
     })
 }
 
-/// Other programs that take the core away for some milliseconds distort a short look at it, so that one good look of
-/// several is asked for; where time is divided wrongly, every look shows it.
+/// Requires one fair sample out of several. Other programs can distort a short sample by taking the
+/// core for milliseconds, but a scheduling bug shows in every sample.
 fn assert_shares(before: Duration, time: Duration, fair: impl Fn(u64, u64) -> bool) {
     let mut looks = Vec::new();
     for _ in 0..10 {
@@ -465,7 +469,7 @@ fn a_busy_foreground_leaves_the_background_its_share() {
 
 #[test]
 fn the_background_has_no_claim_to_the_time_that_the_foreground_slept() {
-    // It would have one to 35 ms.
+    // Such a claim would amount to 35 ms.
     assert_shares(Duration::from_millis(700), Duration::from_millis(40), |fore, back| fore > 3 * back);
 }
 
@@ -565,5 +569,5 @@ fn work_off_the_core_is_done_though_nobody_waits_and_a_panic_ends_it_alone() {
             executor.off_core(Box::new(|| panic!("again"))).await;
         })
     });
-    assert_eq!(done.load(Ordering::Relaxed), 10, "all is done once the shard's thread has ended");
+    assert_eq!(done.load(Ordering::Relaxed), 10, "all jobs have run once the shard thread has exited");
 }

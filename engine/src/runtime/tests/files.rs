@@ -1,4 +1,5 @@
-//! Files on three kinds of file systems: a disk with direct I/O, memory, and one that has no direct I/O.
+//! File tests on three kinds of file system: a disk with direct I/O, tmpfs, and one without direct
+//! I/O.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,7 +12,7 @@ use crate::runtime::host::Machine;
 use crate::runtime::sim::Sim;
 use crate::runtime::{AlignedBuf, BLOCK, Executor, File, Host, IoBuf, IoOp, LocalFuture, OpenMode, Space};
 
-/// The same claim on each kind of file system.
+/// Runs the same check on each kind of file system.
 fn everywhere(claim: impl Fn(&Machine)) {
     let disk = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
     claim(&machine(disk.path()));
@@ -79,7 +80,7 @@ fn a_read_is_short_only_at_the_end_of_the_file() {
     everywhere(|host| {
         let file = new_file(host, "f");
         file.write_blocking(0, &filled(3 * BLOCK, 9)).unwrap();
-        // An end inside a block, as a tool that copies files may leave it.
+        // End the file inside a block, as a copy tool may.
         file.set_len(2 * BLOCK as u64 + 100).unwrap();
         let expect = [(0, 8, 2 * BLOCK + 100), (2, 1, 100), (2, 4, 100), (3, 1, 0), (900, 1, 0)];
         for (block, blocks, moved) in expect {
@@ -126,7 +127,8 @@ fn more_operations_than_the_ring_has_places_all_complete() {
             Box::pin(async move {
                 const OPS: u64 = 6000;
                 let at = |i: u64| i * BLOCK as u64;
-                // Started before any is waited for; every third is a linked pair.
+                // Start all operations before awaiting any. Every 300th is a durable write, which
+                // may be a linked pair.
                 let started: Vec<_> = (0..OPS)
                     .map(|i| {
                         let buf = filled(BLOCK, i as u8);
@@ -160,14 +162,15 @@ fn a_dropped_future_leaves_its_operation_whole() {
             Box::pin(async move {
                 for round in 0..50_u64 {
                     let offset = round * len as u64;
-                    // Dropped at once, dropped after a turn, and read into memory that nobody has any more.
+                    // Drop futures immediately and after a reactor turn, including reads whose
+                    // buffers only the operation still owns.
                     drop(executor.io(&file, IoOp::WriteDurable { offset, buf: filled(len, round as u8) }));
                     drop(executor.io(&file, IoOp::Read { offset: 0, buf: empty(len) }));
                     let waited = executor.io(&file, IoOp::Read { offset: 0, buf: empty(len) });
                     executor.yield_now().await;
                     drop(waited);
                 }
-                // And some still in flight when the thread ends.
+                // Some operations are still in flight when the thread exits.
             })
         });
         for round in 0..50_u8 {
@@ -235,7 +238,8 @@ impl TinyDisk {
         match done {
             Ok(output) if output.status.success() => Some(TinyDisk { dir }),
             other => {
-                // As `corering_proof::disk::say_skipped`, whose crate would make comparisons in other unit tests ambiguous.
+                // Same as `corering_proof::disk::say_skipped`. Linking that crate would make
+                // comparisons in other unit tests ambiguous.
                 let line = format!("SKIPPED tiny-disk: cannot mount a tmpfs ({other:?})\n");
                 let list = std::env::var_os("CORERING_TEST_SKIPS").unwrap_or("/dev/stderr".into());
                 let mut list = std::fs::File::options().create(true).append(true).open(list).unwrap();
@@ -270,7 +274,7 @@ fn a_full_disk_is_an_error_that_leaves_lengths_alone() {
     assert_eq!(file.write_durable_blocking(0, &filled(len, 1)).unwrap_err().raw_os_error(), Some(libc::ENOSPC));
     on_shard(&host, move |executor| {
         Box::pin(async move {
-            // Part of it fits: the transfer is continued until the disk says no.
+            // Part of the data fits, so the transfer continues until ENOSPC.
             let ops =
                 [IoOp::Write { offset: 0, buf: filled(len, 1) }, IoOp::WriteDurable { offset: 0, buf: filled(len, 1) }];
             for op in ops {
@@ -310,7 +314,8 @@ fn names_lengths_and_mappings() {
     });
 }
 
-/// A write within a tick of the kernel's clock leaves a file's time alone, unless somebody has asked for that.
+/// A write within one kernel clock tick leaves the file's timestamp unchanged, unless the timestamp
+/// was queried.
 #[test]
 fn a_look_at_a_file_does_not_make_its_next_write_change_the_inode() {
     everywhere(|host| {
@@ -354,7 +359,7 @@ fn the_end_of_zeros_is_where_something_was_written() {
     assert_eq!(claim(new_file(&*sim.host(), "f")), [12, 12, 12, 16]);
     everywhere(|host| {
         let ends = claim(new_file(host, "f"));
-        // Some file systems know nothing of it.
+        // Some file systems do not track unwritten ranges.
         assert!([[12, 12, 12, 16], [0, 3, 12, 13]].contains(&ends), "{ends:?}");
     });
 }

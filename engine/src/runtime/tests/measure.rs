@@ -1,4 +1,5 @@
-//! Numbers for benches/results/CHOICES.md, printed and not judged: `cargo test --release -p corering-engine measure -- --ignored --nocapture`.
+//! Measurements for benches/results/CHOICES.md. They are printed, not checked:
+//! `cargo test --release -p corering-engine measure -- --ignored --nocapture`.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -23,7 +24,7 @@ fn zeroed_file(host: &dyn Host) -> Arc<dyn File> {
     file
 }
 
-/// Microseconds of durable writes of `len` bytes, made for `time`.
+/// Makes durable writes of `len` bytes for `time` and returns their latencies in microseconds.
 async fn durable_writes(
     executor: &Rc<dyn Executor>,
     file: &Arc<dyn File>,
@@ -54,7 +55,7 @@ async fn durable_writes(
     took
 }
 
-/// Both ways in turns, so that what else the machine does meets them alike.
+/// Alternates between the two modes, so that other load on the machine affects both equally.
 fn compare_durable_writes(host: &Machine, file: &Arc<dyn File>, processor: Option<usize>, len: usize, label: &str) {
     let file = Arc::clone(file);
     let main = move |executor: Rc<dyn Executor>| -> LocalFuture<'static, _> {
@@ -154,8 +155,8 @@ fn thread_cpu() -> Duration {
     Duration::from_nanos(text.split(' ').next().unwrap().parse().unwrap())
 }
 
-/// Requests answered per second, and processor time of the shard's thread for each, over some connections that each
-/// send some requests at once.
+/// Measures requests per second and the shard thread's CPU time per request, for several connection
+/// counts and pipeline depths.
 #[test]
 #[ignore = "a measurement"]
 fn measure_echo() {

@@ -1,4 +1,4 @@
-//! The machine under test, from outside: only the traits of `runtime`.
+//! Black-box tests of the production runtime, through its traits only.
 
 mod executor;
 mod files;
@@ -16,7 +16,7 @@ use super::host::Machine;
 use super::{Executor, Host, LocalFuture};
 use crate::ids::ShardId;
 
-/// Run `main` on a thread of its own shard and wait for its answer and the thread's end.
+/// Runs `main` on its own shard thread, and waits for its result and for the thread to exit.
 fn on_shard<T: Send + 'static>(
     host: &dyn Host,
     main: impl FnOnce(Rc<dyn Executor>) -> LocalFuture<'static, T> + Send + 'static,
@@ -36,11 +36,11 @@ fn on_processor<T: Send + 'static>(
         }) as LocalFuture<'static, ()>
     });
     let thread = host.start_shard(ShardId(0), processor, body).expect("the shard starts");
-    let result = result.recv_timeout(Duration::from_secs(60)).expect("the shard's main task answers");
+    let result = result.recv_timeout(Duration::from_secs(60)).expect("the shard's main task returns a result");
     thread.join();
     result
 }
 
 fn machine(dir: &Path) -> Machine {
-    Machine::new(dir, false).expect("the directory is there")
+    Machine::new(dir, false).expect("the directory exists")
 }

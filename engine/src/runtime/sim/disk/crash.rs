@@ -1,37 +1,40 @@
-//! How much of what was not durable a crash leaves. One seed decides all of it.
+//! The crash model: how much unsynced data survives a crash. One seed decides all of it.
 //!
-//! Independent choices for every block hide the rare orders that break protocols (everything of one file, nothing of
-//! another), so each crash, and each file in it, first draws a style, and the style makes the choices.
+//! Independent choices per block would hide the rare outcomes that break protocols, such as all of
+//! one file and none of another. So each crash, and each file in it, first draws a style, which
+//! then guides the choices.
 
 use super::super::rng::Rng;
 
-/// The unit that a disk writes whole.
+/// The unit that a disk writes atomically.
 pub const SECTOR: usize = 512;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum CrashKind {
-    /// The process was killed: the kernel keeps every write that had returned, and shared regions whole.
+    /// The process was killed. The kernel keeps every completed write and all of each shared
+    /// region.
     Process,
-    /// The machine stopped: only what was synced is sure.
+    /// The machine lost power. Only synced data is guaranteed to survive.
     Machine,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::runtime::sim) enum Style {
-    /// Nothing that was not synced.
+    /// No unsynced change survives.
     Old,
-    /// Everything.
+    /// Every change survives.
     New,
-    /// Everything up to one moment, nothing after it.
+    /// Changes up to one sequence number survive, and none after it.
     Until(u64),
-    /// Each block on its own.
+    /// Each block is decided independently.
     Blocks,
-    /// Each sector on its own.
+    /// Each sector is decided independently.
     Sectors,
 }
 
 impl Style {
-    /// How many of the changes with these numbers survive (a prefix: later bytes of one place replace earlier ones).
+    /// How many of the changes with these sequence numbers survive. They form a prefix, because
+    /// later writes to a location replace earlier ones.
     pub fn prefix(&self, rng: &mut Rng, seqs: impl ExactSizeIterator<Item = u64>) -> usize {
         match *self {
             Style::Old => 0,
@@ -46,7 +49,7 @@ impl Style {
     }
 }
 
-/// The choices of one crash.
+/// The random choices of one crash.
 pub struct Damage {
     pub(in crate::runtime::sim) rng: Rng,
     everywhere: Option<Style>,
@@ -80,7 +83,7 @@ impl Damage {
         }
     }
 
-    /// Which parts of a write in flight were done: ranges of its bytes, in sectors.
+    /// Returns the sector-aligned byte ranges of an in-flight write that reached the disk.
     pub(in crate::runtime::sim) fn torn(&mut self, len: usize) -> Vec<std::ops::Range<usize>> {
         let style = self.rng.below(4);
         let cut = self.rng.index(len / SECTOR + 1);

@@ -1,8 +1,10 @@
-//! The content of one file: what reads see, what a crash of the machine is sure to leave, and everything it may leave.
+//! The contents of one simulated file: what reads see, what is guaranteed to survive a machine
+//! crash, and what may survive.
 //!
-//! Each block keeps a chain: `base` (durable), the versions written since (any of which a crash may leave), and `cur`
-//! (what reads see). The length keeps its own chain. A sync moves the base forward; a failed one breaks the tie between
-//! `cur` and the chain: reads still see bytes that can no longer become durable.
+//! Each block has a version chain: `base` (durable), the unsynced versions (any of which a crash
+//! may leave), and `cur` (what reads see). The length has its own chain. A sync advances the base.
+//! A failed sync detaches `cur` from the chain: reads still see bytes that can no longer become
+//! durable.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,15 +16,15 @@ use crate::runtime::sim::rng::{Rng, splitmix};
 /// One version of a block; `None` is all zeroes.
 pub type Page = Option<Arc<[u8; BLOCK]>>;
 
-/// How many versions of a block are kept beside its base; with more, one in the middle is forgotten, which only makes
-/// fewer of the allowed outcomes possible.
+/// The maximum number of unsynced versions per block. Beyond it a middle version is dropped, which
+/// only reduces the set of legal outcomes that can occur.
 const VERSIONS_MAX: usize = 12;
 
 #[derive(Clone)]
 struct Version {
     seq: u64,
     page: Page,
-    /// Zeroes because the file was cut here: whether they count depends on which length survives.
+    /// The zeroes come from a truncation. Whether they apply depends on which length survives.
     cut: bool,
 }
 
@@ -31,7 +33,7 @@ struct Chain {
     base: Page,
     since: Vec<Version>,
     cur: Page,
-    /// It takes up space on the disk.
+    /// Whether the block occupies disk space.
     reserved: bool,
 }
 
@@ -41,7 +43,7 @@ pub struct Inode {
     /// Blocks whose chain has versions that are not durable.
     dirty: BTreeSet<usize>,
     len: u64,
-    /// The durable length and the number of the change that made it so.
+    /// The sequence number of the change that set the durable length, and that length.
     base_len: (u64, u64),
     lens_since: Vec<(u64, u64)>,
 }
@@ -76,7 +78,7 @@ fn patched(page: &Page, at: usize, data: &[u8]) -> Page {
     Some(Arc::new(new))
 }
 
-/// The pieces of a range of bytes, block by block: block, offset in it, range of the data.
+/// Splits a byte range by block. Yields the block, the offset within it, and the range of the data.
 fn pieces(offset: u64, len: usize) -> impl Iterator<Item = (usize, usize, std::ops::Range<usize>)> {
     let mut done = 0;
     std::iter::from_fn(move || {
@@ -128,7 +130,7 @@ impl Chain {
         self.cur = new;
     }
 
-    /// The versions up to `upto` become durable.
+    /// Makes the versions up to `up_to_seq` durable.
     fn sync(&mut self, upto: u64) {
         let n = self.since.partition_point(|v| v.seq <= upto);
         if let Some(last) = self.since.drain(..n).next_back() {
@@ -146,7 +148,7 @@ impl Inode {
         self.chains.iter().filter(|chain| chain.reserved).count() as u64 * BLOCK as u64
     }
 
-    /// Bytes of disk that a write there, or a reservation, would newly take.
+    /// The additional disk space that a write or reservation of this range would take.
     pub fn space_for(&self, offset: u64, len: u64) -> u64 {
         let blocks = to_usize(offset / BLOCK as u64)..blocks_of(offset + len);
         let taken = |block: &usize| self.chains.get(*block).is_some_and(|chain| chain.reserved);
@@ -172,7 +174,7 @@ impl Inode {
         }
     }
 
-    /// Fill `buf` from `offset`; short at the end of the file.
+    /// Fills `buf` from `offset`. The read is short at end of file.
     pub fn read(&self, offset: u64, buf: &mut [u8]) -> usize {
         let n = to_usize(self.len.saturating_sub(offset).min(buf.len() as u64));
         for (block, within, range) in pieces(offset, n) {
@@ -191,7 +193,8 @@ impl Inode {
         }
     }
 
-    /// Write and make durable those bytes, and the length if they lie beyond a length that a crash could leave.
+    /// Writes the bytes durably. Also makes the length durable if a crash could otherwise leave one
+    /// that excludes them.
     pub fn write_durable(&mut self, seq: u64, offset: u64, data: &[u8]) {
         self.before_write(seq, offset, data.len());
         let end = offset + data.len() as u64;
@@ -226,7 +229,7 @@ impl Inode {
         self.len = len;
     }
 
-    /// Zeroes from `len` on.
+    /// Zeroes everything from `len` on.
     fn cut(&mut self, seq: u64, len: u64) {
         let whole = blocks_of(len);
         let within = to_usize(len % BLOCK as u64);
@@ -244,7 +247,7 @@ impl Inode {
         }
     }
 
-    /// Everything written with a number up to `upto` becomes durable.
+    /// Makes all changes up to `up_to_seq` durable.
     pub fn sync(&mut self, upto: u64) {
         let chains = &mut self.chains;
         self.dirty.retain(|block| {
@@ -261,7 +264,7 @@ impl Inode {
         }
     }
 
-    /// A sync that reports an error: each block it covered became durable or is lost to every later sync.
+    /// A failed sync: each covered block either became durable or is lost to every later sync.
     pub fn sync_failed(&mut self, upto: u64, rng: &mut Rng) {
         let chains = &mut self.chains;
         self.dirty.retain(|block| {
@@ -277,7 +280,7 @@ impl Inode {
         }
     }
 
-    /// What is left when the machine stops: everything left is durable and seen.
+    /// Applies a machine crash. Whatever survives is durable and visible.
     pub fn crash(&mut self, damage: &mut Damage) {
         let style = damage.style_of_file();
         let rng = &mut damage.rng;
@@ -307,7 +310,7 @@ impl Inode {
         }
     }
 
-    /// Change bytes in every version, as a failing medium does.
+    /// Corrupts a byte in every version, as a failing medium does.
     pub fn damage(&mut self, offset: u64, change: impl Fn(u8) -> u8) {
         let (block, within) = (to_usize(offset / BLOCK as u64), to_usize(offset % BLOCK as u64));
         self.grow(block + 1);
@@ -321,7 +324,7 @@ impl Inode {
         chain.cur = if shared { chain.base.clone() } else { changed(&chain.cur) };
     }
 
-    /// Content and length as reads see them, as one number.
+    /// A hash of the contents and length that reads see.
     pub fn fingerprint(&self) -> u64 {
         let blocks = self.chains.iter().enumerate().filter(|(_, c)| c.cur.is_some());
         blocks.fold(splitmix(self.len), |h, (i, c)| {
@@ -329,7 +332,7 @@ impl Inode {
         })
     }
 
-    /// A page of a shared region that was found changed.
+    /// Records a changed page of a shared region.
     pub fn store_page(&mut self, seq: u64, block: usize, page: &[u8; BLOCK]) {
         self.write(seq, block as u64 * BLOCK as u64, page);
     }
@@ -339,7 +342,7 @@ impl Inode {
         self.chains.get(block).map_or(bytes(&None), |c| bytes(&c.cur))
     }
 
-    /// Where the first block behind `offset` begins that was ever written, or the file's end.
+    /// The offset of the first written block at or after `offset`, or the end of the file.
     pub fn zeros_end(&self, offset: u64) -> u64 {
         let first = to_usize(offset / BLOCK as u64);
         let written = self.chains.iter().skip(first).position(|chain| chain.cur.is_some());
@@ -353,7 +356,7 @@ impl Inode {
     }
 }
 
-/// One version of a block that a crash may leave.
+/// Picks one version of a block that a crash may leave.
 fn survivor(chain: &Chain, len_seq: u64, style: &super::crash::Style, rng: &mut Rng) -> Page {
     let cut_after = chain.since.iter().position(|v| v.cut && v.seq > len_seq).unwrap_or(chain.since.len());
     let possible = &chain.since[..cut_after];

@@ -1,7 +1,8 @@
-//! A disk that keeps its promises and nothing more: content, length and names each become durable by their own sync.
+//! A simulated disk with the minimum durability guarantees: file contents, file lengths and
+//! directory entries each become durable only through their own sync.
 //!
-//! Cloning a [`Disk`] is cheap (files are shared until one side writes), so a harness can keep the disk of every crash
-//! point of a run and damage each in several ways.
+//! Cloning a [`Disk`] is cheap because files are copy-on-write. A harness can keep the disk at
+//! every crash point of a run and damage each in several ways.
 
 pub mod crash;
 pub mod inode;
@@ -19,7 +20,8 @@ pub use self::names::{Ino, Node};
 use super::rng::splitmix;
 use crate::runtime::BLOCK;
 
-/// The content of a simulated disk. The calls here are for harnesses: they go around clock, faults and crash points.
+/// The contents of a simulated disk. These methods are for harnesses: they bypass the clock, fault
+/// injection and crash points.
 #[derive(Clone, Default)]
 pub struct Disk {
     pub(super) names: Names,
@@ -27,11 +29,11 @@ pub struct Disk {
     next_id: u64,
     seq: u64,
     pub(super) capacity: Option<u64>,
-    /// How often the machine was started: [`crate::runtime::Host::boot`].
+    /// The number of machine reboots, which `Host::boot` returns.
     pub(super) boot: u64,
 }
 
-/// A write that was in flight when a run died.
+/// A write that was in flight when a run crashed.
 #[derive(Clone)]
 pub(super) struct Torn {
     pub ino: Ino,
@@ -44,7 +46,8 @@ impl Disk {
         Disk::default()
     }
 
-    /// Number of the last change; syncs and crashes speak of changes up to a number.
+    /// The sequence number of the last change. Syncs and crashes refer to changes up to a sequence
+    /// number.
     pub(super) fn seq(&self) -> u64 {
         self.seq
     }
@@ -74,7 +77,7 @@ impl Disk {
         Ok(ino)
     }
 
-    /// Another name for a file.
+    /// Creates a hard link.
     pub(super) fn link_file(&mut self, ino: Ino, path: &Path) -> io::Result<()> {
         let seq = self.next_seq();
         self.names.create(seq, path, Node::File(ino))
@@ -85,24 +88,24 @@ impl Disk {
         self.names.create(seq, path, Node::Dir(id))
     }
 
-    /// Bytes in use by files that have a name. Holes take none.
+    /// Bytes used by linked files. Holes take no space.
     pub fn bytes_used(&self) -> u64 {
         self.used(|_| false)
     }
 
-    /// Bytes in use by files that have a name or that `open` says are open.
+    /// Bytes used by files that are linked or for which `open` returns true.
     pub(super) fn used(&self, open: impl Fn(Ino) -> bool) -> u64 {
         let linked = self.names.linked();
         self.inodes.iter().filter(|(ino, _)| linked.contains(ino) || open(**ino)).map(|(_, inode)| inode.space()).sum()
     }
 
-    /// Forget files that can never be seen again.
+    /// Drops the inodes that can never be reached again.
     pub(super) fn forget_unreachable(&mut self, open: impl Fn(Ino) -> bool) {
         let reachable = self.names.reachable();
         self.inodes.retain(|ino, _| reachable.contains(ino) || open(*ino));
     }
 
-    /// What a crash of that kind leaves, by the choices of `seed`.
+    /// The disk that a crash of this kind leaves, with damage chosen by `seed`.
     pub(super) fn after_crash(&self, kind: CrashKind, seed: u64, in_flight: &[Torn]) -> Disk {
         let mut disk = self.clone();
         let mut damage = Damage::new(seed, disk.seq);
@@ -133,7 +136,7 @@ impl Disk {
         Ok(self.inode(self.names.file(path.as_ref())?).read_all())
     }
 
-    /// Create or replace a file, durable with its name.
+    /// Durably creates or replaces a file and its directory entry.
     pub fn write(&mut self, path: impl AsRef<Path>, bytes: &[u8]) -> io::Result<()> {
         let path = path.as_ref();
         let ino = match self.names.file(path) {
@@ -150,7 +153,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Make everything durable, as a clean shutdown of the machine does.
+    /// Makes everything durable, as a clean machine shutdown does.
     pub fn settle(&mut self) {
         let seq = self.seq;
         for inode in self.inodes.values_mut() {
@@ -162,17 +165,17 @@ impl Disk {
         self.forget_unreachable(|_| false);
     }
 
-    /// Rot: flip one bit, on the medium and in every cache.
+    /// Simulates bit rot: flips one bit on the medium and in every cache.
     pub fn flip_bit(&mut self, path: impl AsRef<Path>, byte: u64, bit: u8) -> io::Result<()> {
         let ino = self.names.file(path.as_ref())?;
         if byte >= self.inode(ino).len() {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "the bit lies behind the end of the file"));
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "the bit is past the end of the file"));
         }
         self.inode_mut(ino).damage(byte, |b| b ^ (1 << bit));
         Ok(())
     }
 
-    /// Exchange two blocks of two files (or one): what a confused disk does.
+    /// Swaps two blocks of one or two files, as faulty disk firmware might.
     pub fn swap_blocks(&mut self, a: (&Path, u64), b: (&Path, u64)) -> io::Result<()> {
         let files = [(self.names.file(a.0)?, a.1), (self.names.file(b.0)?, b.1)];
         let pages = files.map(|(ino, block)| {
@@ -191,7 +194,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Names, lengths and bytes as the next opening sees them, as one number.
+    /// A hash of the names, lengths and contents that the next open would see.
     pub fn fingerprint(&self) -> u64 {
         let dirs = self.names.dirs().into_iter().fold(0, |h, (_, name)| splitmix(h ^ text(&name)));
         self.names

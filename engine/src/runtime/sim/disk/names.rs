@@ -1,8 +1,10 @@
-//! The tree of names, apart from what they name: what is seen, what is durable, and the operations in between.
+//! The simulated directory tree: the visible entries, the durable entries, and the unsynced
+//! operations between them.
 //!
-//! An operation sets one or two names at once (a rename takes one away and gives another) and survives whole or not at
-//! all. It is durable once every directory it touched was synced after it. A crash of the machine keeps either a prefix
-//! of the others (a journaling file system) or any subset in which an operation on a name follows the ones before it.
+//! An operation sets one or two entries (a rename removes one and adds another) and survives
+//! atomically. It is durable once every directory it touched has been synced. A machine crash keeps
+//! either a prefix of the unsynced operations, as a journaling file system does, or any subset in
+//! which an operation on a name survives only with the earlier ones on that name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -28,7 +30,7 @@ struct NameOp {
     sets: Vec<(Key, Option<Node>)>,
     /// Directories it touched that were not synced since.
     unsynced: BTreeSet<DirId>,
-    /// A failed sync covered it; no later one will make it durable.
+    /// A failed sync covered it, so no later sync will make it durable.
     forsaken: bool,
 }
 
@@ -146,7 +148,7 @@ impl Names {
         Ok(self.children(self.dir(path)?).map(|(name, _)| name.clone()).collect())
     }
 
-    /// Every name in `dir` set so far becomes durable, with the operations it rests on.
+    /// Makes every entry in `dir` durable, along with the operations it depends on.
     pub fn sync(&mut self, dir: DirId) {
         for op in self.since.iter_mut().filter(|op| !op.forsaken) {
             op.unsynced.remove(&dir);
@@ -170,7 +172,7 @@ impl Names {
         });
     }
 
-    /// Every name becomes durable.
+    /// Makes every entry durable.
     pub fn settle(&mut self) {
         self.since.clear();
         self.base = self.cur.clone();
@@ -182,7 +184,7 @@ impl Names {
         }
     }
 
-    /// What is left when the machine stops.
+    /// Applies a machine crash.
     pub fn crash(&mut self, damage: &mut Damage) {
         let style = damage.style_of_file();
         let rng = &mut damage.rng;
@@ -221,17 +223,17 @@ impl Names {
         self.base.retain(|key, _| reached.contains(&key.0));
     }
 
-    /// Names that a file has now.
+    /// The number of hard links to a file.
     pub fn names_of(&self, ino: Ino) -> u64 {
         files(self.cur.values()).filter(|other| *other == ino).count() as u64
     }
 
-    /// Files that have a name now.
+    /// The files that are currently linked.
     pub fn linked(&self) -> BTreeSet<Ino> {
         files(self.cur.values()).collect()
     }
 
-    /// Files that have a name now or may have one after a crash.
+    /// The files that are linked now or may be after a crash.
     pub fn reachable(&self) -> BTreeSet<Ino> {
         let set_to = self.since.iter().flat_map(|op| op.sets.iter().filter_map(|s| s.1.as_ref()));
         files(self.cur.values().chain(self.base.values()).chain(set_to)).collect()
@@ -253,7 +255,7 @@ impl Names {
         found
     }
 
-    /// Directories, as one number with the files: for telling two trees apart.
+    /// All directories, for the disk's fingerprint.
     pub fn dirs(&self) -> Vec<(DirId, String)> {
         self.cur.iter().filter(|(_, n)| matches!(n, Node::Dir(_))).map(|(k, _)| k.clone()).collect()
     }

@@ -1,16 +1,17 @@
-//! The deaths that led to a failure, as text that leads there again.
+//! The chain of crashes that led to a failure, and its text form for replay.
 //!
-//! `7/12b:m3/2a:p0` means: the scenario with seed 7 dies at point 12 before it took effect, the machine stops, damage 3;
-//! the recovery after it dies at its point 2 after it took effect, the process is killed, damage 0.
+//! `7/12b:m3/2a:p0` means: the scenario with seed 7 has a machine crash with damage 3, before point
+//! 12 takes effect. The following recovery has a process crash with damage 0, after its point 2
+//! takes effect.
 
 use std::fmt;
 
 use crate::runtime::sim::{CrashKind, Phase};
 
-/// The environment variable that makes [`super::enumerate`] run one failure again, with a log of what happens.
+/// The environment variable that makes [`super::enumerate`] replay one failure, with an event log.
 pub const REPLAY_VARIABLE: &str = "SIM_REPLAY";
 
-/// One death of a chain.
+/// One crash in a chain.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Death {
     pub point: u64,
@@ -50,14 +51,14 @@ impl Death {
     }
 }
 
-/// A run that did not end as it must.
+/// A failed run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Failure {
     pub scenario: String,
     pub seed: u64,
-    /// How it got there; empty if the scenario itself failed.
+    /// The crashes that led to the failure. Empty if the scenario itself failed.
     pub deaths: Vec<Death>,
-    /// The same deaths in words.
+    /// The same crashes in readable form.
     pub story: Vec<String>,
     pub message: String,
 }
@@ -82,7 +83,7 @@ impl fmt::Display for Failure {
 
 impl std::error::Error for Failure {}
 
-/// A seed and a chain of deaths, as [`Failure::replay`] writes them.
+/// Parses a seed and a chain of crashes, as [`Failure::replay`] writes them.
 pub(super) fn parse(text: &str) -> Option<(u64, Vec<Death>)> {
     let mut parts = text.split('/');
     let seed = parts.next()?.parse().ok()?;

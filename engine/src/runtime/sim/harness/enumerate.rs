@@ -1,8 +1,10 @@
-//! Runs a scenario once, keeps the disk and the model at every crash point, and recovers from each.
+//! Crash point enumeration: runs a scenario once, captures the disk and the model at every crash
+//! point, and recovers from each.
 //!
-//! A run with the same seed that died there would leave exactly that disk, so one run serves for all deaths in it. After
-//! each death the check opens what is left and compares it with the model: what the world outside knew at that moment.
-//! The check's own crash points are died at as well, and those of the recovery after that.
+//! A run with the same seed that crashed at a point would leave exactly that disk, so one run
+//! serves for all crashes. After each crash, the check opens the surviving disk and compares it
+//! with the model: what clients knew at that moment. Crashes are also injected during the check,
+//! and during the recovery after that.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -17,26 +19,26 @@ use crate::runtime::sim::{
 };
 use crate::runtime::{Executor, Host, LocalFuture};
 
-/// What to run and how often to die.
+/// What to run and how many crashes to inject.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// The name of the test, for the command that replays a failure.
     pub scenario: String,
     pub seed: u64,
     pub config: SimConfig,
-    /// Strike during the scenario, not during the checks.
+    /// Faults injected during the scenario, but not during the checks.
     pub faults: Faults,
     pub kinds: Vec<CrashKind>,
-    /// Ways of damage tried for each death.
+    /// The number of damage variants tried for each crash.
     pub damages: u64,
-    /// Die at so many of the scenario's points, chosen by the seed; none for all.
+    /// Crash at this many of the scenario's points, chosen by the seed. `None` means all.
     pub points_max: Option<usize>,
-    /// Die so often during each recovery, and once in each recovery after that.
+    /// Crash this many times during each recovery, and once in each recovery after that.
     pub recovery_deaths: usize,
 }
 
 impl Plan {
-    /// Every point, both kinds, three ways of damage, two deaths in each recovery.
+    /// Every point, both crash kinds, three damage variants, and two crashes in each recovery.
     pub fn new(scenario: &str, seed: u64) -> Plan {
         Plan {
             scenario: scenario.to_string(),
@@ -51,25 +53,26 @@ impl Plan {
     }
 }
 
-/// What a scenario, or a check, is given: a machine and the model.
+/// The context of a scenario or a check: a machine and the model.
 pub struct Life<M> {
     pub sim: Sim,
     pub host: Arc<dyn Host>,
-    /// For timers and transfers of the scenario itself.
+    /// For the scenario's own timers and I/O.
     pub executor: Rc<dyn Executor>,
-    /// What the world outside knows. Borrow it for a moment only: it is copied at every crash point.
+    /// What clients know. Borrow it only briefly, because it is cloned at every crash point.
     pub model: Rc<RefCell<M>>,
-    /// How the life before this one ended; none in the first. A check notes in the model at once what that death may
-    /// have taken: the next one may come before the check ends, and be of the milder kind.
+    /// How the previous run crashed, or `None` in the first run. A check must immediately record in
+    /// the model what that crash may have lost: the next crash may come before the check ends, and
+    /// be of the milder kind.
     pub died_of: Option<CrashKind>,
 }
 
-/// How much was tried.
+/// Coverage statistics of an enumeration.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Summary {
     /// Crash points of the scenario.
     pub points: u64,
-    /// Different disks recovered from, after one, two and three deaths.
+    /// The number of distinct disks recovered after one, two and three crashes.
     pub recoveries: [u64; 3],
     pub counters: Counters,
 }
@@ -89,14 +92,14 @@ impl fmt::Display for Summary {
         let [first, second, third] = self.recoveries;
         write!(
             f,
-            "{} crash points; recovered {first} times, {second} after dying in that, {third} after dying again; ",
+            "{} crash points; {first} recoveries after one crash, {second} after two, {third} after three; ",
             self.points
         )?;
         write!(f, "{}", self.counters)
     }
 }
 
-/// A moment of a run in which it might have died.
+/// The state captured at a crash point.
 struct Moment<M> {
     point: CrashPoint,
     phase: Phase,
@@ -104,8 +107,8 @@ struct Moment<M> {
     model: M,
 }
 
-/// Run `scenario`, then `check` on what each death leaves. A check must leave the model as the world outside then knows
-/// it (what it read, a later recovery must show again).
+/// Runs `scenario`, then `check` on the disk that each crash leaves. A check must update the model
+/// to what clients then know: a later recovery must show again whatever it read.
 pub fn enumerate<M, S, C>(plan: &Plan, model: M, scenario: S, check: C) -> Result<Summary, Box<Failure>>
 where
     M: Clone + 'static,
@@ -119,21 +122,22 @@ where
     }
 }
 
-/// Run only the deaths of [`Failure::replay`], and print what happens to stderr. Does nothing for another seed.
+/// Replays only the crashes from [`Failure::replay`] and logs the events to stderr. Does nothing
+/// for another seed.
 pub fn replay<M, S, C>(plan: &Plan, text: &str, model: M, scenario: S, check: C) -> Result<Summary, Box<Failure>>
 where
     M: Clone + 'static,
     S: Fn(Life<M>) -> LocalFuture<'static, Result<(), String>>,
     C: Fn(Life<M>) -> LocalFuture<'static, Result<(), String>>,
 {
-    let (seed, deaths) = parse(text).unwrap_or_else(|| panic!("{text} is not a replay"));
+    let (seed, deaths) = parse(text).unwrap_or_else(|| panic!("{text} is not a valid replay string"));
     if seed != plan.seed {
         return Ok(Summary::default());
     }
     let died = deaths.len();
     let summary = run(plan, Some(deaths), model, scenario, check)?;
     let reached = summary.recoveries.iter().filter(|n| **n > 0).count();
-    assert_eq!(reached, died, "the scenario does not come to the places where {text} says that it dies");
+    assert_eq!(reached, died, "the scenario does not reach the crash points in {text}");
     Ok(summary)
 }
 
@@ -159,14 +163,14 @@ struct Run<'a, C> {
     plan: &'a Plan,
     check: &'a C,
     summary: Summary,
-    /// The deaths so far, with their words.
+    /// The crashes so far, with their descriptions.
     chain: Vec<(Death, String)>,
-    /// Only this chain is to be replayed.
+    /// If set, only this chain is replayed.
     only: Option<Vec<Death>>,
 }
 
 impl<C> Run<'_, C> {
-    /// One life on `disk`: its crash points if it may die, or its failure.
+    /// Runs `body` once on `disk`. Returns its crash points if `may_crash`, or its failure.
     fn live<M: Clone + 'static>(
         &mut self,
         disk: Disk,
@@ -216,7 +220,7 @@ impl<C> Run<'_, C> {
         Ok(std::mem::take(&mut *moments.borrow_mut()))
     }
 
-    /// Recover from each different disk that dying there in that way may leave.
+    /// Recovers from each distinct disk that a crash of this kind may leave at this point.
     fn die<M: Clone + 'static>(&mut self, moment: &Moment<M>, kind: CrashKind, damages: u64) -> Result<(), Box<Failure>>
     where
         C: Fn(Life<M>) -> LocalFuture<'static, Result<(), String>>,
@@ -233,7 +237,7 @@ impl<C> Run<'_, C> {
             if !seen.insert(disk.fingerprint()) {
                 continue;
             }
-            let words = format!("died at {}, {:?}; crash of the {kind:?}, damage {damage}", moment.point, moment.phase);
+            let words = format!("crashed at {}, {:?}; {kind:?} crash, damage {damage}", moment.point, moment.phase);
             self.chain.push((death, words));
             self.recover(disk, moment.model.clone(), kind, damage_seed)?;
             self.chain.pop();
@@ -267,7 +271,7 @@ impl<C> Run<'_, C> {
         Ok(())
     }
 
-    /// So many of the moments, in their order; all of them for a replay, which picks its own.
+    /// Samples at most `max` states, in order. A replay gets all of them and picks its own.
     fn sample<M>(&self, moments: Vec<Moment<M>>, max: usize, seed: u64) -> Vec<Moment<M>> {
         if self.only.is_some() || moments.len() <= max {
             return moments;

@@ -1,4 +1,5 @@
-//! Scenarios died at everywhere, and seeds run by the hundred: what tests plug an engine into.
+//! The test harness: runs a scenario with a crash at every crash point, and runs many seeds in
+//! parallel.
 
 mod deaths;
 mod enumerate;

@@ -1,4 +1,5 @@
-//! A range of seeds on all cores. Each runs alone in a thread: threads share nothing but the next number.
+//! Runs a range of seeds on all cores. Each seed runs on one thread, and the threads share only the
+//! seed counter.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -9,10 +10,12 @@ use parking_lot::Mutex;
 
 use crate::runtime::sim::core::message_of;
 
-/// The environment variable that chooses the seeds of a test: `100..2000`, or one.
+/// The environment variable that selects a test's seeds: a range such as `100..2000`, or a single
+/// seed.
 pub const SEEDS_VARIABLE: &str = "SIM_SEEDS";
 
-/// The seeds asked for by [`SEEDS_VARIABLE`], else `usual`; only the one of a replay if there is one.
+/// The seeds from [`SEEDS_VARIABLE`], or `default` if it is unset. During a replay, only the
+/// replayed seed.
 pub fn seeds_asked(usual: Range<u64>) -> Range<u64> {
     if let Ok(replay) = std::env::var(super::REPLAY_VARIABLE)
         && let Some((seed, _)) = super::deaths::parse(&replay)
@@ -23,7 +26,7 @@ pub fn seeds_asked(usual: Range<u64>) -> Range<u64> {
     parse_seeds(&text).unwrap_or_else(|| panic!("{SEEDS_VARIABLE}={text} is neither a seed nor a range like 0..100"))
 }
 
-/// `100..2000`, or one.
+/// Parses a range such as `100..2000`, or a single seed.
 pub fn parse_seeds(text: &str) -> Option<Range<u64>> {
     match text.split_once("..") {
         Some((from, to)) => Some(from.trim().parse().ok()?..to.trim().parse().ok()?),
@@ -31,16 +34,16 @@ pub fn parse_seeds(text: &str) -> Option<Range<u64>> {
     }
 }
 
-/// A seed that did not end as it must.
+/// A failed seed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SeedFailure {
     pub seed: u64,
     pub message: String,
 }
 
-/// Run every seed on `threads` threads. `progress` hears how many are done and how many of them failed. After
-/// `failures_max` failures no more seeds are begun. Returns the results and failures in the order of their seeds, so
-/// that they do not depend on the threads.
+/// Runs every seed on `threads` threads. `progress` receives the numbers of finished and failed
+/// seeds. No more seeds start after `failures_max` failures. Results and failures are sorted by
+/// seed, so they do not depend on thread timing.
 pub fn run_seeds<T: Send>(
     seeds: Range<u64>,
     threads: usize,

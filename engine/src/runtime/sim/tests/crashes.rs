@@ -1,4 +1,4 @@
-//! What a crash keeps and what it may take, each shown by a seed that does it.
+//! Tests of what a crash keeps and what it may lose, each demonstrated by some seed.
 
 use super::*;
 use crate::runtime::IoOp;
@@ -21,7 +21,7 @@ fn outcomes<T: Ord>(
         .collect()
 }
 
-/// The first byte of each of the file's blocks; empty if it is gone.
+/// The first byte of each block of the file, or `None` if the file is gone.
 fn firsts(disk: &mut Disk, path: &str) -> Option<Vec<u8>> {
     disk.read(path).ok().map(|bytes| bytes.iter().step_by(BLOCK).copied().collect())
 }
@@ -181,7 +181,7 @@ fn a_rename_is_whole_or_not_at_all_and_may_outrun_the_content() {
     let has = |a: &[u8], new: Option<&[u8]>| seen.contains(&(a.to_vec(), new.map(<[u8]>::to_vec)));
     assert!(has(b"old", Some(b"")) && has(b"old", Some(b"new")), "{seen:?}");
     assert!(has(b"new", None), "{seen:?}");
-    assert!(has(b"", None), "the name without the content, for want of a sync before the rename: {seen:?}");
+    assert!(has(b"", None), "without a sync before the rename, the name may survive without the content: {seen:?}");
     let content: [&[u8]; 3] = [b"", b"new", &[0; 3]];
     for (a, new) in &seen {
         let done = new.is_none() && content.contains(&a.as_slice());
@@ -242,7 +242,7 @@ fn a_cut_and_what_was_there_before_it_do_not_mix() {
     for bytes in outcomes(CrashKind::Machine, prepare, |disk| disk.read("a").unwrap()) {
         let second: Vec<u8> = bytes.iter().skip(BLOCK).copied().collect();
         let old = second.iter().filter(|b| **b == 1).count();
-        assert!(old == 0 || old == BLOCK, "{old} bytes from before the cut among new ones");
+        assert!(old == 0 || old == BLOCK, "{old} bytes from before the truncation among new ones");
     }
     let seen = outcomes(CrashKind::Machine, prepare, |disk| firsts(disk, "a").unwrap());
     assert!(seen.contains(&vec![1]) && seen.contains(&vec![1, 1]) && seen.contains(&vec![1, 2]), "{seen:?}");
@@ -286,7 +286,7 @@ fn a_region_is_found_again_by_the_next_life() {
     sim.crash(CrashKind::Process);
     slots[0].fill(8);
     let again = sim.host().fs().shared_region(Path::new("r"), BLOCK).unwrap();
-    assert_eq!(again.take_slots(1)[0][0], 9, "what a dead life stores is seen by nobody");
+    assert_eq!(again.take_slots(1)[0][0], 9, "stores from a crashed epoch have no effect");
 }
 
 #[test]
@@ -311,7 +311,7 @@ fn the_handles_of_a_dead_life_do_nothing() {
     assert!(host.start_shard(crate::ids::ShardId(0), None, Box::new(|_| Box::pin(async {}))).is_err());
     let never = executor.io(&file, IoOp::SyncData);
     let never = sim.spawn("for ever", never);
-    assert!(matches!(sim.run_until(|| false), Err(Stop::Deadlock(_))), "an operation of a dead life never completes");
+    assert!(matches!(sim.run_until(|| false), Err(Stop::Deadlock(_))), "an operation from a crashed epoch never completes");
     assert!(!never.is_finished());
     sim.host().fs().lock(Path::new("")).expect("the lock died with its holder");
     drop(lock);
@@ -370,7 +370,7 @@ fn every_change_of_the_disk_is_a_point_to_die_at() {
     assert_eq!(sim.crash_points(), expected.len() as u64);
 }
 
-/// What an engine's last handle does: tell its shard to end, wait for it, and store a last word.
+/// Mimics an engine's last handle, whose destructor joins its shard and makes final writes.
 struct Handle {
     fs: Arc<dyn Fs>,
     thread: Box<dyn crate::runtime::ShardThread>,
@@ -417,7 +417,7 @@ fn destructors_of_a_dead_life_neither_hang_nor_change_anything() {
         assert_eq!(dropped.get(), 1 + stopped as u32, "{by}");
         sim.crash(CrashKind::Process);
         let found = sim.disk(|disk| disk.read("r").ok().map(|bytes| bytes[0]));
-        // A panic unwinds in a living world, so the destructor does what it says, as at an ordinary end.
+        // A panic unwinds in a live process, so the destructor takes effect as in a normal exit.
         let expected = if matches!(by, "none" | "panic") { None } else { Some(1) };
         assert_eq!(found, expected, "{by}");
     }

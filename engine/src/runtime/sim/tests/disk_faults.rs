@@ -1,4 +1,5 @@
-//! Each fault does what its name says, to the files its rule names and no others.
+//! Fault injection tests: each fault has its documented effect, and only on the files that its rule
+//! matches.
 
 use super::*;
 use crate::runtime::IoOp;
@@ -29,7 +30,7 @@ fn a_failed_read_or_write_is_eio_and_the_next_one_works() {
     let (sim, file) = with_fault(1, Fault::WriteError, When::Nth(0));
     assert_eq!(errno(file.write_blocking(0, &buf(2, 4))), Some(libc::EIO));
     let after = bytes(&sim);
-    assert!(after.contains(&1) && after.contains(&2), "a failed write was done in part");
+    assert!(after.contains(&1) && after.contains(&2), "a failed write was partly applied");
 }
 
 #[test]

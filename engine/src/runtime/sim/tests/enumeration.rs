@@ -1,7 +1,8 @@
-//! A toy protocol over three files, died at everywhere: right, it passes; with any of its planted bugs, it is caught.
+//! Crash enumeration on a toy protocol over three files. The correct version passes, and each
+//! planted bug is caught.
 //!
-//! A step moves one coin from file `a` to file `b` through a journal: journal durable, both files written and synced,
-//! journal cleared. Recovery does the step of a journal that is whole again.
+//! A step moves one coin from file `a` to file `b` through a journal: make the journal durable,
+//! write and sync both files, clear the journal. Recovery redoes the step if the journal is intact.
 
 use super::harness::{Failure, Life, Plan, Summary, enumerate, replay};
 use super::*;
@@ -14,10 +15,10 @@ enum Bug {
     ClearedBeforeSync,
     NamesNotSynced,
     AnsweredTooEarly,
-    /// Only a death during recovery shows these two.
+    /// Only a crash during recovery reveals these two.
     RecoveryClearsFirst,
     RecoveryDoesNotSync,
-    /// Only a failed sync shows this one.
+    /// Only a failed sync reveals this one.
     SyncIsRetried,
 }
 
@@ -30,7 +31,7 @@ struct Model {
 
 const RECORD: usize = 1024;
 
-/// The number over and over, so that any torn record is seen to be one.
+/// Repeats the number, so that any torn record is detectable.
 fn record(n: u64) -> Vec<u8> {
     n.to_le_bytes().repeat(RECORD / 8)
 }
@@ -75,7 +76,7 @@ impl Files {
     }
 }
 
-/// Stops at the first failure of the disk: then nothing more is answered.
+/// Stops at the first disk error, after which nothing more is acknowledged.
 async fn steps(life: Life<Model>, bug: Bug) -> std::io::Result<()> {
     let fs = life.host.fs();
     let files = Files::open(&fs, OpenMode::CreateNew)?;
@@ -127,7 +128,7 @@ async fn recover(life: Life<Model>, bug: Bug) -> Result<(), String> {
             life.model.borrow_mut().answered = a;
             Ok(())
         }
-        other => Err(format!("found {other:?}; answered {answered}, tried {tried}")),
+        other => Err(format!("found {other:?}; acknowledged {answered}, attempted {tried}")),
     }
 }
 
@@ -138,7 +139,7 @@ fn run(seed: u64, bug: Bug) -> Result<Summary, Box<Failure>> {
 fn run_with(seed: u64, bug: Bug, sync_fails: bool, deaths: Option<&str>) -> Result<Summary, Box<Failure>> {
     let mut plan = Plan::new("a_planted_bug_is_found", seed);
     if sync_fails {
-        // Not the durable write of the set-up.
+        // Skip the durable write of the setup.
         plan.faults = Faults::new([FaultRule::new("a", Fault::SyncError, When::Nth(1 + seed % 3))]);
     }
     let scenario = move |life: Life<Model>| -> LocalFuture<'static, Result<(), String>> {
@@ -188,10 +189,10 @@ fn a_planted_bug_is_found() {
         let again = run(failure.seed, bug).unwrap_err();
         assert_eq!(again, failure, "{bug:?}: the same seed fails in the same way");
         let replayed = run_with(failure.seed, bug, bug == Bug::SyncIsRetried, Some(&failure.replay())).unwrap_err();
-        assert_eq!(replayed, failure, "{bug:?}: its deaths alone lead to the same failure");
+        assert_eq!(replayed, failure, "{bug:?}: replaying its crashes leads to the same failure");
         assert!(failure.to_string().contains("SIM_REPLAY="), "{failure}");
         if matches!(bug, Bug::RecoveryClearsFirst | Bug::RecoveryDoesNotSync) {
-            assert!(failure.deaths.len() > 1, "{bug:?} needs a death during recovery: {failure}");
+            assert!(failure.deaths.len() > 1, "{bug:?} needs a crash during recovery: {failure}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Claims about the simulation itself: what it promises to those who test with it.
+//! Tests of the simulator's own guarantees.
 
 mod crashes;
 mod disk_faults;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use super::*;
 use crate::runtime::{AlignedBuf, BLOCK, File, Fs, IoBuf, OpenMode};
 
-/// A direct file of whole blocks, its name durable.
+/// Creates a direct I/O file with a durable directory entry.
 fn create(fs: &Arc<dyn Fs>, path: &str) -> Arc<dyn File> {
     let file = fs.open(Path::new(path), OpenMode::CreateNewDirect).unwrap();
     fs.sync_dir(Path::new("")).unwrap();

@@ -1,4 +1,4 @@
-//! The executor: order, time, and runs that no longer make progress.
+//! Tests of the simulator's executor: ordering, virtual time, deadlock and livelock detection.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -8,7 +8,8 @@ use super::*;
 use crate::ids::ShardId;
 use crate::runtime::{IoOp, TaskClass};
 
-/// A bit of everything: three shards that write, sync, sleep and yield, and clients that wait for them.
+/// A mixed workload: three shards that write, sync, sleep and yield, and clients that wait for
+/// them.
 fn busy_run(seed: u64) -> (u64, Counters, Vec<String>) {
     let sim = Sim::with(seed, SimConfig { processors: 3, ..SimConfig::of_seed(seed) }, Disk::new());
     let host = sim.host();
@@ -59,11 +60,11 @@ fn the_same_seed_does_the_same_and_others_do_something_else() {
     assert!(orders.len() > 15, "only {} different orders", orders.len());
 }
 
-/// Written down from a debug build; a release build that computes something else fails here.
+/// The expected hash comes from a debug build. A release build that diverges fails here.
 #[test]
 fn the_trace_hash_of_a_seed_is_the_same_in_every_build() {
     let hash = busy_run(42).0;
-    assert_eq!(hash, 0x12b8_d226_12d3_fb99, "after a change of the simulation itself: write down {hash:#018x}");
+    assert_eq!(hash, 0x12b8_d226_12d3_fb99, "if the simulator itself changed, update the expected hash to {hash:#018x}");
 }
 
 #[test]

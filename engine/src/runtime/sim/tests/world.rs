@@ -1,4 +1,5 @@
-//! Several machines under one seed: what each fault of the network and of clocks does, and that nothing else does it.
+//! Tests of multi-node simulation: the effect of each network and clock fault, and its absence
+//! without the fault.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -14,7 +15,8 @@ fn frame(number: u64) -> Arc<[u8]> {
     number.to_le_bytes().as_slice().into()
 }
 
-/// Two machines, the ends of a link between them, and what the second one hears: numbers, with its own time.
+/// Two linked nodes, and the numbers that the second one receives, each with its local arrival
+/// time.
 struct Pair {
     world: World,
     nodes: [NodeId; 2],
@@ -32,7 +34,7 @@ impl Pair {
         pair
     }
 
-    /// A process of the second machine that notes what it hears.
+    /// Starts a process on the second node that records what it receives.
     fn listen(&self) {
         let machine = self.world.machine(self.nodes[1]);
         let (there, clock, heard) = (self.world.peers(self.nodes[1]), machine.host().clock(), Rc::clone(&self.heard));
@@ -48,7 +50,7 @@ impl Pair {
         numbers.for_each(|number| self.here.send(self.nodes[1], frame(number)).unwrap());
     }
 
-    /// What was heard since this was last asked, once so much time has passed.
+    /// Runs for `time` and returns the numbers received since the last call.
     fn hear(&self, time: Duration) -> Vec<u64> {
         self.world.run_for(time).unwrap();
         self.heard.borrow_mut().drain(..).map(|(number, _)| number).collect()
@@ -107,7 +109,7 @@ fn a_cut_stops_one_direction_and_what_is_under_way_there() {
     pair.world.cut(a, b);
     pair.send(1..2);
     let back = pair.world.peers(a);
-    // This process of the first machine is another one; the second still sends to it.
+    // This is a new process on the first node. The second node can still send to it.
     let there = pair.world.peers(b);
     there.send(a, frame(7)).unwrap();
     let heard = pair.world.block_on(async move { back.receive().await }).unwrap();
@@ -192,7 +194,7 @@ fn the_death_of_one_machine_ends_nothing_elsewhere() {
     assert_eq!(pair.world.machine(b).disk(|disk| disk.read("kept").unwrap()), b"kept");
     pair.listen();
     pair.send(2..3);
-    assert_eq!(pair.hear(MS), [2], "what came while nobody listened is lost");
+    assert_eq!(pair.hear(MS), [2], "frames that arrived while no process listened are lost");
 }
 
 #[test]
