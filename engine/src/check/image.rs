@@ -1,4 +1,4 @@
-//! A backup: its root, and every byte of the tables that it names.
+//! Checks a backup: its root file, and every byte of the tables that it lists.
 
 use std::sync::Arc;
 

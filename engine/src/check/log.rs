@@ -1,4 +1,5 @@
-//! A shard's log, and what stage and journal have beyond it: what an opening would replay, read by the same walker and applied nowhere.
+//! Checks a shard's write-ahead log, and what the log buffer and the journal hold beyond it. Uses
+//! recovery's scanner, but applies nothing.
 
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -19,12 +20,12 @@ use crate::wal::stage::{find_slots, open_stage};
 use crate::wal::walk::{Listed, Walked, Walker};
 use crate::wal::{Known, LogIdentity, SegmentDir};
 
-/// Wrong records named of one log; more are only counted.
+/// Invalid records reported individually per log. Further ones are only counted.
 const NAMED_MAX: usize = 16;
 
 pub async fn check(place: &Place<'_>, found: &mut ShardCheck, out: &mut Findings<'_>) {
     let id = LogIdentity { db_id: place.superblock.db_id, shard: place.shard };
-    // New segments would have this size; none is made.
+    // The size of new segments; none is created.
     let segment_bytes = BLOCK as u64;
     let dir =
         SegmentDir { fs: Arc::clone(place.fs), path: place.paths.wal.clone(), id, segment_bytes, history_bytes: 0 };
@@ -59,7 +60,7 @@ pub async fn check(place: &Place<'_>, found: &mut ShardCheck, out: &mut Findings
             tell_ends(&dir, &walked, out);
             check_unlogged(&dir, &listed, &walked, &mut records, found, out);
         }
-        // What the walker misses then is a consequence.
+        // The scanner's error is only a consequence of the corrupt header.
         Err(_) if !headers_are_whole => {}
         Err(error) => out.damaged(error),
     }
@@ -72,22 +73,23 @@ pub async fn check(place: &Place<'_>, found: &mut ShardCheck, out: &mut Findings
         out.damage(path, offset, what);
     }
     if more > 0 {
-        out.damage(dir.shown(&dir.path), 0, format!("{more} more wrong records"));
+        out.damage(dir.shown(&dir.path), 0, format!("{more} more invalid records"));
     }
 }
 
 fn check_names(place: &Place<'_>, dir: &SegmentDir, listed: &Listed, out: &mut Findings<'_>) {
     for name in super::list(place.fs, &dir.path, out) {
         if parse_segment_name(&name).is_none() && !is_unfinished_segment(&name) {
-            out.note(dir.shown(&dir.path.join(name)), "no segment of a log");
+            out.note(dir.shown(&dir.path.join(name)), "not a log segment");
         }
     }
     for stump in &listed.stumps {
-        out.note(dir.shown(stump), "a segment whose making was interrupted; the next opening removes it");
+        out.note(dir.shown(stump), "a segment whose creation was interrupted; the next open removes it");
     }
 }
 
-/// A segment whose header cannot be read is taken for a spare; says whether none of them was more.
+/// A segment with an unreadable header is listed as preallocated. Returns whether none of those had
+/// been started.
 fn check_headers(place: &Place<'_>, dir: &SegmentDir, listed: &Listed, out: &mut Findings<'_>) -> bool {
     let from = place.manifest.replay_from;
     let reached = from == Lsn::ZERO || listed.live.iter().any(|segment| segment.base <= from);
@@ -111,33 +113,34 @@ fn check_headers(place: &Place<'_>, dir: &SegmentDir, listed: &Listed, out: &mut
             HeaderAt::Valid(batch) if batch.db_id == dir.id.db_id && batch.shard == dir.id.shard => Some(batch.lsn),
             HeaderAt::Valid(_) | HeaderAt::NeverWritten | HeaderAt::Unreadable => None,
         };
-        // It was begun if a later one was, if it holds what is to be replayed, or if replay has nowhere to start.
+        // It was started if a later one was, if it holds data to replay, or if replay has nowhere
+        // else to start.
         if spare.sequence < last || batch.is_some_and(|lsn| !reached || lsn >= from) {
-            let holds = batch.map_or(String::new(), |lsn| format!(", which holds a batch of position {lsn}"));
-            out.damage(shown, 0, format!("the header of a segment that was begun is damaged{holds}"));
+            let holds = batch.map_or(String::new(), |lsn| format!("; the segment holds a batch of position {lsn}"));
+            out.damage(shown, 0, format!("the header of a segment in use is damaged{holds}"));
             whole = false;
         } else {
             out.note(
                 shown,
-                "the header of a segment that was not begun yet cannot be read; the next opening writes it",
+                "the header of a preallocated segment is unreadable; the next open rewrites it",
             );
         }
     }
     whole
 }
 
-/// What stands behind the last whole batch.
+/// Notes a torn tail after the last valid batch, and leftover trimmed segments.
 fn tell_ends(dir: &SegmentDir, walked: &Walked, out: &mut Findings<'_>) {
     if let Some((path, offset, blocks)) = &walked.report.cut {
-        let what = format!("a torn tail at byte {offset} ({blocks} blocks); the next opening clears it");
+        let what = format!("a torn tail at byte {offset} ({blocks} blocks); the next open clears it");
         out.note(path, what);
     }
     for old in &walked.trimmed {
-        out.note(dir.shown(&dir.file_path(old.sequence)), "trimmed history; the next opening removes it");
+        out.note(dir.shown(&dir.file_path(old.sequence)), "trimmed history; the next open removes it");
     }
 }
 
-/// Batches of the last life that an opening would add to the log.
+/// Checks the batches of the last epoch that recovery would append to the log.
 fn check_unlogged(
     dir: &SegmentDir,
     listed: &Listed,
@@ -169,7 +172,7 @@ fn check_unlogged(
         end = end.advance(crate::format::batch::batch_len(staged.payload.len()) as u64);
     }
     if found.unlogged_records > 0 {
-        let what = format!("{} records that the log does not have; the next opening logs them", found.unlogged_records);
+        let what = format!("{} records that the log does not have; the next open appends them", found.unlogged_records);
         out.note(shown, what);
     }
     if let Some(what) = place.journaled.missing(place.shard, end) {
@@ -178,7 +181,7 @@ fn check_unlogged(
     }
 }
 
-/// Looks at each record in the order of the log.
+/// Validates each record, in log order.
 struct Records<'a> {
     place: &'a Place<'a>,
     undecided: Undecided,
@@ -196,7 +199,7 @@ impl Records<'_> {
         }
     }
 
-    /// What is wrong with a record.
+    /// Describes what is wrong with a record, if anything.
     fn judge(&mut self, payload: &[u8]) -> Option<String> {
         let record = match RecordRef::decode(payload) {
             Ok(record) => record,
@@ -207,7 +210,7 @@ impl Records<'_> {
             return None;
         }
         let mut wrong =
-            (record.commit_ts <= before).then(|| format!("commit {} comes behind commit {before}", record.commit_ts));
+            (record.commit_ts <= before).then(|| format!("commit {} is out of order after commit {before}", record.commit_ts));
         let walked = record.for_each(|op| {
             if wrong.is_none() {
                 wrong = self.place.misplaced(op.keyspace, op.key);
@@ -217,7 +220,7 @@ impl Records<'_> {
     }
 }
 
-/// Where a position of the log lies on disk.
+/// The file and offset of an LSN.
 fn locate(dir: &SegmentDir, listed: &Listed, lsn: Lsn) -> (PathBuf, u64) {
     match listed.live.iter().rfind(|segment| segment.base <= lsn) {
         Some(segment) => (dir.shown(&dir.file_path(segment.sequence)), segment.file_offset(lsn)),
@@ -225,7 +228,7 @@ fn locate(dir: &SegmentDir, listed: &Listed, lsn: Lsn) -> (PathBuf, u64) {
     }
 }
 
-/// Up to `len` bytes, fewer at the end of the file.
+/// Reads up to `len` bytes, fewer at the end of the file.
 fn read(file: &Arc<dyn File>, offset: u64, len: usize) -> Result<Vec<u8>> {
     let mut buf = AlignedBuf::zeroed(len);
     let n = file.read_blocking(offset, &mut buf).map_err(|e| Error::io_at("read", file.path(), offset, e))?;

@@ -1,9 +1,11 @@
-//! Verifies a closed database byte by byte, and says what is cheap to know of one.
+//! Offline integrity check: verifies every byte of a closed database, or reads its summary
+//! statistics.
 //!
-//! Guards: nothing is written, cut or repaired; what recovery would refuse is named as damage with the file and the byte,
-//! and what it would put right by itself (a torn tail, an interrupted merge) is a note. It goes on after damage, to say as
-//! much as can be said.
-//! Leaves to the reader of the report: what to restore.
+//! Guards: nothing is written, truncated or repaired. What recovery would refuse is reported as
+//! damage, with file and byte offset. What recovery would repair by itself (a torn tail, an
+//! interrupted compaction) is a note. The check continues after damage, to report as much as
+//! possible.
+//! Leaves to the operator: what to restore.
 
 mod image;
 mod log;
@@ -36,14 +38,15 @@ use crate::runtime::{Fs, Host, LockError, OpenMode};
 use crate::txn::fate;
 use crate::wal::journal_file::Journaled;
 
-/// Verify the closed database, or the backup, in `dir`. `progress` hears of each file and of bytes as they have been read. Fails if the
-/// directory holds no database or is open ([`Error::Locked`]); damage is in the report.
+/// Verifies the closed database or the backup in `dir`. `progress` receives each file and the bytes
+/// read so far. Fails if the directory holds no database or is open ([`Error::Locked`]). Corruption
+/// is listed in the report.
 pub fn check(dir: &Path, progress: &mut dyn FnMut(CheckProgress)) -> Result<CheckReport> {
     let host: Arc<dyn Host> = Arc::new(Machine::new(dir, false)?);
     futures_lite::future::block_on(check_on(host, progress))
 }
 
-/// As [`check`], for the database of a host, be it a machine or a simulated one. All of its reads block.
+/// Like [`check`], for the database of a host, real or simulated. All its reads block.
 pub async fn check_on(host: Arc<dyn Host>, progress: &mut dyn FnMut(CheckProgress)) -> Result<CheckReport> {
     let fs = host.fs();
     let mut out = Findings { report: CheckReport::default(), bytes_read: 0, progress };
@@ -77,20 +80,20 @@ pub async fn check_on(host: Arc<dyn Host>, progress: &mut dyn FnMut(CheckProgres
     Ok(out.report)
 }
 
-/// Keep engines out while the database is read.
+/// Locks engines out while the database is read.
 pub(crate) fn lock(fs: &Arc<dyn Fs>) -> Result<Box<dyn Any + Send + Sync>> {
     let root = fs.root();
     let io = |op, e| Error::io(op, &root, e);
     let names = fs.list(Path::new("")).map_err(|e| io("list", e))?;
     if !names.iter().any(|name| name == SUPERBLOCK_FILE || parse_shard_dir(name).is_some()) {
-        // A backup, or an interrupted restore, is named as that.
+        // Report a backup or an interrupted restore as such.
         crate::backup::check_opening(fs, false)?;
         return Err(Error::invalid(format!("{} holds no database", root.display())));
     }
     lock_to_read(fs)
 }
 
-/// Keep engines and backups out while a directory is read.
+/// Locks engines and backups out while a directory is read.
 pub(crate) fn lock_to_read(fs: &Arc<dyn Fs>) -> Result<Box<dyn Any + Send + Sync>> {
     let root = fs.root();
     fs.lock_to_read(Path::new(LOCK_FILE)).map_err(|e| match e {
@@ -99,7 +102,7 @@ pub(crate) fn lock_to_read(fs: &Arc<dyn Fs>) -> Result<Box<dyn Any + Send + Sync
     })
 }
 
-/// Whether the files are copies that were made while the database was open.
+/// Checks whether the files were copied while the database was open.
 fn check_copy(fs: &Arc<dyn Fs>, superblock: &Superblock, out: &mut Findings<'_>) {
     let judged = MirrorFile::peek_place(fs, Path::new(SUPERBLOCK_FILE)).and_then(|place| {
         let is_copy = superblock.is_copied_to(place);
@@ -110,39 +113,39 @@ fn check_copy(fs: &Arc<dyn Fs>, superblock: &Superblock, out: &mut Findings<'_>)
     }
 }
 
-/// Files beside the shards.
+/// Checks the files in the top-level directory.
 fn check_names(fs: &Arc<dyn Fs>, superblock: &Superblock, out: &mut Findings<'_>) {
     for name in list(fs, Path::new(""), out) {
         let path = fs.root().join(&name);
         match TopEntry::parse(&name) {
             Some(TopEntry::Shard(shard)) if shard.0 >= superblock.shards => {
                 let shards = superblock.shards;
-                out.note(path, format!("left by a change of the shard count to {shards}; the next opening removes it"));
+                out.note(path, format!("left by a change of the shard count to {shards}; the next open removes it"));
             }
             Some(TopEntry::Shard(_) | TopEntry::Lock | TopEntry::Superblock | TopEntry::Journal) => {}
             Some(TopEntry::Pulse | TopEntry::Control | TopEntry::Member | TopEntry::Entries | TopEntry::Node) => {}
             Some(TopEntry::Restoring) => {
                 out.note(
                     path,
-                    "the mark of a restore that was interrupted at its very end; the next opening removes it",
+                    "marker of a restore that was interrupted at its very end; the next open removes it",
                 );
             }
             Some(TopEntry::Creating) => {
                 out.note(
                     path,
-                    "the mark of a creation that was interrupted at its very end; it means nothing any more",
+                    "marker of a database creation that was interrupted at its very end; it has no effect",
                 );
             }
             Some(TopEntry::UnfinishedJournal) => {
-                out.note(path, "a journal whose making was interrupted; the next opening makes it anew");
+                out.note(path, "a journal whose creation was interrupted; the next open recreates it");
             }
             None if is_file_system_name(&name) => {}
-            None => out.note(path, "no file of a database"),
+            None => out.note(path, "not a file of the database"),
         }
     }
 }
 
-/// Names in a directory; none, and damage, if it cannot be listed.
+/// Lists a directory. On failure, reports damage and returns no names.
 fn list(fs: &Arc<dyn Fs>, dir: &Path, out: &mut Findings<'_>) -> Vec<String> {
     fs.list(dir).unwrap_or_else(|e| {
         out.damaged(Error::io("list", fs.root().join(dir), e));
@@ -150,7 +153,7 @@ fn list(fs: &Arc<dyn Fs>, dir: &Path, out: &mut Findings<'_>) -> Vec<String> {
     })
 }
 
-/// What a check has found so far.
+/// The findings of a check so far.
 struct Findings<'a> {
     report: CheckReport,
     bytes_read: u64,
@@ -166,7 +169,7 @@ impl Findings<'_> {
         self.report.notes.push(Note { path: path.into(), what: what.into() });
     }
 
-    /// What a reader of the engine refused.
+    /// Reports an error from one of the engine's readers as damage.
     fn damaged(&mut self, error: Error) {
         match error {
             Error::Corrupt { path, offset, what } => self.damage(path, offset, what),

@@ -1,6 +1,6 @@
-//! Reads for a check: in the caller's own thread, and nothing but reads.
+//! The read-only executor of a check, which runs in the caller's thread.
 //!
-//! Guards: a check cannot change a byte, whatever the code that it shares with recovery asks for.
+//! Guards: a check cannot change a byte, whatever the code that it shares with recovery requests.
 
 use std::io;
 use std::rc::Rc;
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::runtime::{Blocking, DurableWay, Executor, File, IoDone, IoOp, LocalFuture, TaskClass};
 
-/// An executor whose transfers are done when they are asked for, and whose writes are all refused.
+/// An executor that completes I/O synchronously and refuses all writes.
 pub struct ReadOnly;
 
 impl ReadOnly {
@@ -32,11 +32,11 @@ fn perform(file: &Arc<dyn File>, op: IoOp) -> IoDone {
 
 impl Executor for ReadOnly {
     fn spawn(&self, _class: TaskClass, _task: LocalFuture<'static, ()>) {
-        panic!("a check has no tasks beside itself");
+        panic!("a check spawns no tasks");
     }
 
     fn sleep(&self, _time: Duration) -> LocalFuture<'static, ()> {
-        panic!("a check waits for nothing");
+        panic!("a check never sleeps");
     }
 
     fn yield_now(&self) -> LocalFuture<'static, ()> {

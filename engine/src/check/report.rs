@@ -1,4 +1,4 @@
-//! What a check found, and how it is told.
+//! The report of a check, and its text form.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -7,7 +7,7 @@ use crate::ids::{CommitTs, Lsn, ShardId};
 use crate::txn::fate::Unsettled;
 use crate::txn::owed::Owed;
 
-/// How far a check has come.
+/// The progress of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckProgress {
     /// The file that is being read.
@@ -16,45 +16,46 @@ pub struct CheckProgress {
     pub bytes_read: u64,
 }
 
-/// Bytes that are not what was written there.
+/// Corruption: bytes that differ from what was written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
     pub path: PathBuf,
-    /// The byte, or where the smallest checked piece around it begins.
+    /// The byte offset, or the start of the smallest checksummed unit around it.
     pub offset: u64,
     pub what: String,
 }
 
-/// Something that a crash may leave and the next opening puts right.
+/// A harmless leftover of a crash, which the next open repairs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Note {
     pub path: PathBuf,
     pub what: String,
 }
 
-/// What was read of one shard.
+/// Statistics of one shard's check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShardCheck {
     pub shard: ShardId,
     pub tables: u64,
     /// Versions in tables.
     pub entries: u64,
-    /// Batches and records of the log that an opening would replay.
+    /// Log batches and records that recovery would replay.
     pub log_batches: u64,
     pub log_records: u64,
-    /// Records on the stage or in the journal that an opening would add to the log.
+    /// Records in the log buffer or the journal that recovery would append to the log.
     pub unlogged_records: u64,
-    /// Where the log ends; zero if it could not be read.
+    /// The end of the log; zero if it could not be read.
     pub log_end: Lsn,
-    /// The last commit that it has, if its log could be read, and what that says of the other shards.
+    /// The shard's last commit, if its log could be read, and what that implies for the other
+    /// shards.
     pub(super) reached: Option<CommitTs>,
     pub(super) owed: Owed,
-    /// What it does not know by itself, if it could be read.
+    /// Its in-doubt commits, if the log could be read.
     pub(super) unsettled: Option<Unsettled>,
     pub bytes_read: u64,
 }
 
-/// The account of one check.
+/// The result of one check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CheckReport {
     pub damages: Vec<Damage>,

@@ -1,4 +1,4 @@
-//! Root records in their two copies: the superblock, and what is common to it and the manifests.
+//! Checks mirrored records: the superblock, and what it has in common with the manifests.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,17 +10,17 @@ use crate::layout::{CREATING_FILE, SUPERBLOCK_FILE};
 use crate::mirror::MirrorFile;
 use crate::runtime::Fs;
 
-/// The superblock, if it can be read.
+/// Checks the superblock and returns it if it is readable.
 pub fn check(fs: &Arc<dyn Fs>, out: &mut Findings<'_>) -> Option<Superblock> {
     let path = Path::new(SUPERBLOCK_FILE);
     let shown = fs.root().join(path);
     let creating = fs.exists(Path::new(CREATING_FILE)).unwrap_or(false);
-    let interrupted = "the creation of the database was interrupted; the next opening begins it anew";
+    let interrupted = "the creation of the database was interrupted; the next open starts it again";
     if let Ok(false) = fs.exists(path) {
         if creating {
             out.note(shown, interrupted);
         } else {
-            out.damage(shown, 0, "the superblock is missing, but shards are there");
+            out.damage(shown, 0, "the superblock is missing, but shard directories exist");
         }
         return None;
     }
@@ -37,7 +37,8 @@ pub fn check(fs: &Arc<dyn Fs>, out: &mut Findings<'_>) -> Option<Superblock> {
     }
 }
 
-/// A record in two copies: none if it cannot be read (damage), an inner none if it was never written.
+/// Checks a mirrored record. `None` if it is unreadable (reported as damage), `Some(None)` if it
+/// was never written.
 #[allow(clippy::option_option)]
 pub fn record(fs: &Arc<dyn Fs>, path: &Path, out: &mut Findings<'_>) -> Option<Option<Vec<u8>>> {
     let shown = fs.root().join(path);
@@ -63,10 +64,10 @@ pub fn record(fs: &Arc<dyn Fs>, path: &Path, out: &mut Findings<'_>) -> Option<O
     });
     match sequences {
         [Some((a, of_a)), Some((b, of_b))] if a == b && of_a != of_b => {
-            out.damage(&shown, COPY_LEN as u64, format!("copies A and B have the same number {a} and differ"));
+            out.damage(&shown, COPY_LEN as u64, format!("copies A and B have the same sequence number {a} but differ"));
         }
         [Some((a, _)), Some((b, _))] if a != b => {
-            out.note(&shown, format!("copy A is record {a}, copy B record {b}; the next opening repairs the older"));
+            out.note(&shown, format!("copy A has sequence number {a}, copy B has {b}; the next open repairs the older"));
         }
         _ => {}
     }
@@ -74,7 +75,7 @@ pub fn record(fs: &Arc<dyn Fs>, path: &Path, out: &mut Findings<'_>) -> Option<O
     match judge(a, b) {
         MirrorState::NeverWritten => Some(None),
         MirrorState::Valid { payload, .. } => Some(Some(payload)),
-        // Both copies, or the only one that was written, were named above.
+        // Both copies, or the only one written, were reported above.
         MirrorState::Unreadable => None,
     }
 }

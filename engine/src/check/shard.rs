@@ -1,4 +1,4 @@
-//! One shard: its manifest, the names in its directory, its tables, its log.
+//! Checks one shard: its manifest, directory entries, tables and log.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::ring::Ring;
 use crate::runtime::Fs;
 use crate::wal::journal_file::Journaled;
 
-/// What the parts of a shard's check share.
+/// The context shared by the parts of a shard's check.
 pub struct Place<'a> {
     pub fs: &'a Arc<dyn Fs>,
     pub superblock: &'a Superblock,
@@ -25,7 +25,7 @@ pub struct Place<'a> {
 }
 
 impl Place<'_> {
-    /// Why the key should not be here.
+    /// Describes the problem if the key belongs to another shard.
     pub fn misplaced(&self, keyspace: Keyspace, key: &[u8]) -> Option<String> {
         let owner = self.ring.owner_of_key(placed_by(keyspace, key));
         (owner != self.shard).then(|| format!("a key of {} bytes that belongs to shard {owner}", key.len()))
@@ -58,7 +58,7 @@ fn check_names(fs: &Arc<dyn Fs>, paths: &ShardPaths, out: &mut Findings<'_>) {
     for name in list(fs, &paths.dir, out) {
         let path = paths.dir.join(name);
         if !known.contains(&&path) {
-            out.note(fs.root().join(path), "no file of a shard");
+            out.note(fs.root().join(path), "not a file of a shard");
         }
     }
 }
@@ -72,7 +72,7 @@ fn read_manifest(
 ) -> Option<Manifest> {
     let shown = fs.root().join(&paths.manifest);
     let Some(bytes) = root::record(fs, &paths.manifest, out)? else {
-        out.damage(shown, 0, "the manifest was never written, though the superblock names the shard");
+        out.damage(shown, 0, "the manifest was never written, though the superblock lists the shard");
         return None;
     };
     let manifest = match Manifest::decode(&bytes) {
@@ -94,19 +94,19 @@ fn read_manifest(
     Some(manifest)
 }
 
-/// What the numbers of a manifest promise of each other.
+/// Checks that a manifest's file numbers and commit numbers are consistent.
 fn check_numbers(manifest: &Manifest, shown: &Path, out: &mut Findings<'_>) {
     let mut ids: Vec<u64> = manifest.runs.iter().flatten().map(|table| table.id).collect();
     ids.sort_unstable();
     if let Some(pair) = ids.windows(2).find(|pair| pair[0] == pair[1]) {
-        out.damage(shown, 0, format!("table {} is named twice", pair[0]));
+        out.damage(shown, 0, format!("table {} is listed twice", pair[0]));
     }
     if let Some(last) = ids.last().filter(|last| **last >= manifest.next_file) {
-        out.damage(shown, 0, format!("table {last} is named, but the next free number is {}", manifest.next_file));
+        out.damage(shown, 0, format!("table {last} is listed, but the next free file number is {}", manifest.next_file));
     }
     let newest = manifest.runs.iter().flatten().map(|table| table.max_ts).max().unwrap_or_default();
     if newest > manifest.max_ts {
-        let what = format!("its tables go up to commit {newest}, it says {}", manifest.max_ts);
+        let what = format!("the tables go up to commit {newest}, but the manifest says {}", manifest.max_ts);
         out.damage(shown, 0, what);
     }
 }

@@ -1,4 +1,4 @@
-//! What can be told of a closed database without reading its data.
+//! Statistics of a closed database, obtained without reading its data.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -17,19 +17,19 @@ use crate::runtime::{BLOCK, Executor, Fs, Host};
 use crate::wal::walk::Walker;
 use crate::wal::{Known, LogIdentity, SegmentDir};
 
-/// A closed database, as its root records tell it.
+/// A closed database, as described by its superblock and manifests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OfflineStat {
     pub path: PathBuf,
     pub db_id: u64,
-    /// Openings for writing so far.
+    /// The epoch: the number of opens for writing so far.
     pub life: Life,
     pub ring_version: u64,
     pub vnodes: u16,
     pub shards: Vec<OfflineShard>,
 }
 
-/// One shard of it.
+/// One shard of a closed database.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OfflineShard {
     pub shard: ShardId,
@@ -38,29 +38,30 @@ pub struct OfflineShard {
     pub table_bytes: u64,
     /// Versions in tables.
     pub entries: u64,
-    /// Keys, once for each run that has them.
+    /// Keys, counted once per run that has them.
     pub keys: u64,
     /// Tables that still hold keys of an earlier ring.
     pub impure_tables: u64,
     /// The last commit that the tables cover.
     pub max_commit: CommitTs,
-    /// The position from which the log is replayed.
+    /// The LSN from which the log is replayed.
     pub replay_from: Lsn,
-    /// Begun segments, where the first and the last of them begin, and bytes of all segment files.
+    /// The number of started segments, the base LSNs of the first and the last, and the size of all
+    /// segment files.
     pub segments: u64,
     pub first_lsn: Lsn,
     pub last_segment_lsn: Lsn,
     pub log_file_bytes: u64,
 }
 
-/// The cheap facts of the closed database in `dir`. Fails if it holds none, is open ([`Error::Locked`]), or if a root
-/// record cannot be read.
+/// Reads the statistics of the closed database in `dir`. Fails if there is none, if it is open
+/// ([`Error::Locked`]), or if the superblock or a manifest is unreadable.
 pub fn stat(dir: &Path) -> Result<OfflineStat> {
     let host: Arc<dyn Host> = Arc::new(Machine::new(dir, false)?);
     futures_lite::future::block_on(stat_on(host))
 }
 
-/// As [`stat`], for the database of a host.
+/// Like [`stat`], for the database of a host.
 pub async fn stat_on(host: Arc<dyn Host>) -> Result<OfflineStat> {
     let fs = host.fs();
     let _lock = lock(&fs)?;
@@ -113,7 +114,7 @@ async fn stat_shard(fs: &Arc<dyn Fs>, superblock: &Superblock, shard: ShardId) -
 
 impl fmt::Display for OfflineStat {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{}: database {:016x}, life {}", self.path.display(), self.db_id, self.life.0)?;
+        writeln!(f, "{}: database {:016x}, epoch {}", self.path.display(), self.db_id, self.life.0)?;
         write!(f, "{} shards, {} virtual nodes each, ring {}", self.shards.len(), self.vnodes, self.ring_version)?;
         self.shards.iter().try_for_each(|shard| write!(f, "\n{shard}"))
     }

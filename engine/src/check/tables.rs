@@ -1,4 +1,4 @@
-//! A shard's sorted tables: every byte, and every key against the ring.
+//! Checks a shard's SSTables: every byte, and every key's owner on the ring.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -20,10 +20,10 @@ pub fn check(place: &Place<'_>, found: &mut ShardCheck, out: &mut Findings<'_>) 
             let path = place.fs.root().join(place.paths.table(meta.id));
             let in_force = place.superblock.ring_version;
             if meta.ring_version > in_force {
-                // A whole run is dropped with it; its keys are still where they were.
+                // Its whole run is dropped with it. The keys are still on their old shard.
                 let at = meta.ring_version;
-                let what = format!("copied for ring {at}, which did not come into force after {in_force}");
-                out.note(path, format!("{what}; the next opening drops it"));
+                let what = format!("copied for ring version {at}, which never replaced version {in_force}");
+                out.note(path, format!("{what}; the next open drops it"));
                 continue;
             }
             found.tables += 1;
@@ -35,15 +35,15 @@ pub fn check(place: &Place<'_>, found: &mut ShardCheck, out: &mut Findings<'_>) 
     }
 }
 
-/// Files that the manifest does not name.
+/// Notes files that the manifest does not list.
 fn check_names(place: &Place<'_>, out: &mut Findings<'_>) {
     let named: HashSet<u64> = place.manifest.runs.iter().flatten().map(|table| table.id).collect();
     for name in list(place.fs, &place.paths.tables, out) {
         let path = place.fs.root().join(place.paths.tables.join(&name));
         match parse_table_name(&name) {
             Some(id) if named.contains(&id) => {}
-            Some(_) => out.note(path, "no manifest names this table; the next opening removes it"),
-            None => out.note(path, "no table"),
+            Some(_) => out.note(path, "no manifest lists this table; the next open removes it"),
+            None => out.note(path, "not a table file"),
         }
     }
 }
@@ -57,7 +57,7 @@ fn check_table(place: &Place<'_>, meta: &TableMeta, out: &mut Findings<'_>) -> R
     Ok(meta.entries)
 }
 
-/// Each key of a table that is pure at the ring in force belongs to its shard.
+/// Checks that every key of a table written for the current ring belongs to its shard.
 fn check_owner(place: &Place<'_>, table: Arc<Table>) -> Result<()> {
     let path = table.path().to_path_buf();
     let run = Run::new(vec![table]);
@@ -65,7 +65,7 @@ fn check_owner(place: &Place<'_>, table: Arc<Table>) -> Result<()> {
     cursor.seek(Keyspace(0), &[])?;
     while let Some((keyspace, key)) = cursor.key() {
         if let Some(what) = place.misplaced(keyspace, key) {
-            let what = format!("keyspace {}: {what}, though the table holds only its shard's keys", keyspace.0);
+            let what = format!("keyspace {}: {what}, though the table should hold only its shard's keys", keyspace.0);
             return Err(Error::corrupt(path, 0, what));
         }
         cursor.next_key()?;

@@ -1,14 +1,16 @@
-//! A batch: the frames that one write puts into the log, and the only unit that a crash keeps or tears.
+//! A write-ahead log batch: the frames of one write to the log, and the only unit that a crash
+//! keeps or tears.
 //!
 //! ```text
-//!  0       4       8   9   10    12           16      24     32     40        48       52        60     64
-//!  | magic | crc   | v | 0 | shd | payload_len| db_id | life | lsn  | durable | frames | settled | beat | frames ... | zeros
+//!  0       4       8   9   10    12           16      24      32     40        48       52        60     64
+//!  | magic | crc   | v | 0 | shd | payload_len| db_id | epoch | lsn  | durable | frames | settled | tick | frames ... | zeros
 //! ```
 //!
-//! `crc` covers bytes 8..64; each frame checks itself. `lsn` is the batch's own position, `durable` the durable mark
-//! known when it was written (law 1), `settled` a commit up to which all was settled for good then (docs/internals/commits.md). `beat` is that of the
-//! pulse then (`engine/src/pulse.rs`); version 1 has zeros there. The whole is padded with zeros to a multiple of [`BLOCK`]. The first frame
-//! lies at `lsn + 64`.
+//! `crc` covers bytes 8..64; each frame has its own checksum. `lsn` is the batch's own position.
+//! Three fields are as of the time of the write: `durable` is the durable mark, `settled` a commit
+//! up to which all outcomes were final (docs/internals/commits.md), and `tick` the copy detector's
+//! counter (zero in version 1). The batch is padded with zeros to a multiple of [`BLOCK`]. The
+//! first frame is at `lsn + 64`.
 
 use std::ops::Range;
 
@@ -36,25 +38,26 @@ const MAGIC_BYTES: [u8; 4] = *b"CRba";
 const VERSION_NOW: u8 = 2;
 const VERSION_BEFORE: u8 = 1;
 
-/// What a batch says of itself.
+/// The decoded header of a batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BatchHeader {
     pub db_id: u64,
     pub shard: ShardId,
     pub life: Life,
     pub lsn: Lsn,
-    /// Everything before this was durable when the batch was written.
+    /// Everything before this LSN was durable when the batch was written.
     pub durable: Lsn,
-    /// Bytes of frames behind the header.
+    /// Bytes of frames after the header.
     pub payload_len: u32,
     pub frames: u32,
-    /// The fate of every commit of this shard up to this one was known when the batch was written: it happened.
+    /// When the batch was written, every commit of this shard up to this one was known to have
+    /// committed.
     pub settled: CommitTs,
-    /// The beat that all files of the pulse had when the batch was written.
+    /// The tick that all copy detector files had when the batch was written.
     pub beat: u32,
 }
 
-/// Bytes a batch takes in the log for `payload_len` bytes of frames.
+/// Size in the log of a batch with `payload_len` bytes of frames.
 pub fn batch_len(payload_len: usize) -> usize {
     (BATCH_HEADER_LEN + payload_len).next_multiple_of(BLOCK)
 }
@@ -78,7 +81,7 @@ impl BatchHeader {
         out[CRC].copy_from_slice(&crc.to_le_bytes());
     }
 
-    /// The length of the whole batch in the log.
+    /// Size of the batch in the log, including padding.
     pub fn len(&self) -> usize {
         batch_len(self.payload_len as usize)
     }
@@ -87,7 +90,7 @@ impl BatchHeader {
         self.frames == 0
     }
 
-    /// Where its last frame ends.
+    /// The LSN at which its last frame ends.
     pub fn exact_end(&self) -> Lsn {
         self.lsn.advance(BATCH_HEADER_LEN as u64 + u64::from(self.payload_len))
     }
@@ -97,10 +100,10 @@ impl BatchHeader {
     }
 }
 
-/// What the first bytes of a block are.
+/// The result of decoding the start of a block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum HeaderAt {
-    /// Zeros: nothing was ever written here, or it was made unreadable.
+    /// Zeros: never written, or erased by recovery.
     NeverWritten,
     Valid(BatchHeader),
     /// Anything else.
@@ -135,12 +138,13 @@ pub fn decode_header(bytes: &[u8]) -> HeaderAt {
     if header.lsn.max(header.durable) > Lsn::LIMIT { HeaderAt::Unreadable } else { HeaderAt::Valid(header) }
 }
 
-/// The frames of a run of bytes that begins at `lsn`, as long as they are whole and right.
+/// Iterates over the frames in bytes that start at `lsn`. Stops at the first incomplete or corrupt
+/// frame.
 pub struct Frames<'a> {
     bytes: &'a [u8],
     at: usize,
     lsn: Lsn,
-    /// The life that must have written them; `None` when all were found right before.
+    /// The epoch that the checksums must match; `None` if all frames were verified before.
     life: Option<Life>,
     settled: CommitTs,
 }
@@ -150,28 +154,28 @@ impl<'a> Frames<'a> {
         Frames { bytes, at: 0, lsn, life: Some(life), settled: CommitTs::ZERO }
     }
 
-    /// The frames of a batch whose [`body_is_right`].
+    /// The frames of a batch that passed [`verify_body`].
     pub fn of_right_batch(header: &BatchHeader, batch: &'a [u8]) -> Frames<'a> {
         let bytes = &batch[BATCH_HEADER_LEN..BATCH_HEADER_LEN + header.payload_len as usize];
         Frames::of_right_bytes(header.lsn.advance(BATCH_HEADER_LEN as u64), bytes, header.settled)
     }
 
-    /// Frames that were all found whole and right before, the first at `lsn`, and what their batch knew to be settled.
+    /// Frames that were verified before, the first at `lsn`, with their batch's `settled` commit.
     pub fn of_right_bytes(lsn: Lsn, bytes: &'a [u8], settled: CommitTs) -> Frames<'a> {
         Frames { bytes, at: 0, lsn, life: None, settled }
     }
 
-    /// What was settled when their batch was written; zero if that is not known.
+    /// The commit that was settled when their batch was written; zero if unknown.
     pub fn settled(&self) -> CommitTs {
         self.settled
     }
 
-    /// Where the first frame lies, and the bytes of all.
+    /// The LSN of the first frame, and the bytes of all frames.
     pub fn whole(&self) -> (Lsn, &'a [u8]) {
         (self.lsn, self.bytes)
     }
 
-    /// Bytes of right frames seen so far.
+    /// Bytes of valid frames seen so far.
     pub fn consumed(&self) -> usize {
         self.at
     }
@@ -192,7 +196,7 @@ impl<'a> Iterator for Frames<'a> {
     }
 }
 
-/// Whether `bytes`, a whole batch with this header, holds exactly the frames it promises and zeros behind them.
+/// Whether `bytes`, a batch with this header, holds exactly the declared frames followed by zeros.
 pub fn body_is_right(header: &BatchHeader, bytes: &[u8]) -> bool {
     let end = BATCH_HEADER_LEN + header.payload_len as usize;
     if bytes.len() != header.len() || end > bytes.len() {
@@ -247,7 +251,7 @@ mod tests {
         assert_eq!(decode_header(&out), HeaderAt::Valid(BatchHeader { beat: 0, ..header() }));
     }
 
-    /// Positions that no log reaches would overflow the sums that are made with them.
+    /// Out-of-range LSNs would overflow later arithmetic.
     #[test]
     fn what_no_writer_writes_is_unreadable_whatever_its_checksum() {
         let mut bytes = [0; BATCH_HEADER_LEN];

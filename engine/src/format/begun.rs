@@ -1,11 +1,13 @@
-//! The note of the segment that a log began last: by it a lost file is missed.
+//! The segment marker: names the last segment that a write-ahead log started, so that the loss of
+//! that file is detected.
 //!
 //! ```text
 //!  0       8     12  14    16      24         32         40    ... 4096
 //!  | magic | crc | 0 | shd | db_id | sequence | base_lsn | zeros
 //! ```
 //!
-//! `crc` covers bytes 12..4096. The file has two of them, written in turn, so that a torn write leaves the one before.
+//! `crc` covers bytes 12..4096. The file has two markers, written alternately, so that a torn write
+//! leaves the previous one.
 
 use std::ops::Range;
 
@@ -22,11 +24,11 @@ const BASE_LSN: Range<usize> = SEQUENCE.end..SEQUENCE.end + 8;
 const _: () = assert!(BASE_LSN.end == 40);
 const MAGIC_BYTES: [u8; 8] = *b"CRbegun1";
 
-/// Bytes of one note, and of the file.
+/// Size of one marker, and of the file.
 pub const NOTE_LEN: usize = BLOCK;
 pub const BEGUN_LEN: usize = 2 * NOTE_LEN;
 
-/// A segment that was begun: its header was durable before this was written.
+/// Names a started segment, whose header was durable before this was written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Begun {
     pub db_id: u64,
@@ -36,12 +38,12 @@ pub struct Begun {
 }
 
 impl Begun {
-    /// Where in the file it goes.
+    /// The marker's offset in the file.
     pub fn offset(&self) -> u64 {
         self.sequence % 2 * NOTE_LEN as u64
     }
 
-    /// Write the note over the whole block.
+    /// Encodes the marker into a whole block.
     pub fn encode(&self, out: &mut [u8]) {
         let out = &mut out[..NOTE_LEN];
         out.fill(0);
@@ -55,16 +57,16 @@ impl Begun {
     }
 }
 
-/// What the file says.
+/// The decoded contents of the marker file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LastBegun {
-    /// Nothing yet; a first note may be torn.
+    /// No marker yet, or the first one is torn.
     Nothing,
     Segment(Begun),
     Unreadable,
 }
 
-/// The later of the notes in the file's bytes.
+/// Decodes the file and returns the newer marker.
 pub fn decode(bytes: &[u8]) -> LastBegun {
     let mut notes = bytes.chunks(NOTE_LEN).filter(|note| !is_zero(note)).map(decode_note);
     match (notes.next(), notes.next()) {

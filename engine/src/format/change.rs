@@ -1,17 +1,18 @@
-//! One change to a key, as records of the log and blocks of tables have it.
+//! The encoding of one put or delete, shared by log records and table blocks.
 //!
 //! ```text
 //!  | flags | kind (1) | keyspace (2) | expiry (8) | key len (varint) | value len (varint) | key | value
 //! ```
 //!
-//! `flags` lie where whoever has the change puts them. They say what is there: kind, keyspace and expiry only if they are not zero; no kind,
-//! expiry or value of a delete. So most changes have two or three bytes besides their key and value.
+//! The enclosing format decides where `flags` is stored. The flags say which fields are present:
+//! kind, keyspace and expiry only if they are not zero, and no kind, expiry or value for a delete.
+//! Most changes thus need two or three bytes besides key and value.
 
 use super::block::Op;
 use super::le::{VARINT_LEN_MAX, put_varint, split_varint, varint_len};
 use crate::ids::{Expiry, Keyspace, Kind};
 
-/// The change is a delete; else it puts a value.
+/// The change is a delete. Otherwise it is a put.
 const DELETE: u8 = 1;
 const HAS_KIND: u8 = 2;
 const HAS_KEYSPACE: u8 = 4;
@@ -19,13 +20,13 @@ const HAS_EXPIRY: u8 = 8;
 const FIELDS: u8 = HAS_KIND | HAS_KEYSPACE | HAS_EXPIRY;
 const KNOWN: u8 = DELETE | FIELDS;
 
-/// A length below this has one byte.
+/// A length below this takes one byte.
 const SHORT: u32 = 1 << 7;
 
-/// The most bytes between flags and key.
+/// Maximum bytes between the flags and the key.
 pub const HEAD_LEN_MAX: usize = 1 + 2 + 8 + 2 * VARINT_LEN_MAX;
 
-/// What stands before key and value.
+/// The header that precedes key and value.
 #[derive(Clone, Copy)]
 pub struct Head {
     pub flags: u8,
@@ -53,7 +54,7 @@ impl Head {
         self.flags & flag != 0
     }
 
-    /// Bytes between flags and key.
+    /// Bytes between the flags and the key.
     #[inline]
     pub fn encoded_len(&self) -> usize {
         let value_len = if self.has(DELETE) { 0 } else { varint_len(self.value_len) };
@@ -67,11 +68,11 @@ impl Head {
             + lens
     }
 
-    /// Writes them to the front of `out`. Gives what is behind them.
+    /// Encodes the header, without its flags, at the front of `out`. Returns the rest of `out`.
     #[inline]
     pub fn put(self, out: &mut [u8]) -> &mut [u8] {
         if self.flags == 0 && (self.key_len | self.value_len) < SHORT {
-            // Most are so.
+            // The common case.
             return put(out, &[self.key_len as u8, self.value_len as u8]);
         }
         self.put_any(out)
@@ -97,7 +98,7 @@ impl Head {
     }
 }
 
-/// Writes `bytes` to the front of `out`. Gives what is behind them.
+/// Writes `bytes` to the front of `out`. Returns the rest of `out`.
 #[inline]
 pub fn put<'o>(out: &'o mut [u8], bytes: &[u8]) -> &'o mut [u8] {
     let (here, behind) = out.split_at_mut(bytes.len());
@@ -105,17 +106,17 @@ pub fn put<'o>(out: &'o mut [u8], bytes: &[u8]) -> &'o mut [u8] {
     behind
 }
 
-/// A change, and the bytes behind it.
+/// A decoded change and the remaining bytes.
 type Split<'a> = (Keyspace, &'a [u8], Op<'a>, &'a [u8]);
 
-/// Reads the change whose flags stood before these bytes; `None` if something is missing.
+/// Decodes the change with these flags from the front of `bytes`. `None` if it is truncated.
 #[inline]
 pub fn split(flags: u8, bytes: &[u8]) -> Option<Split<'_>> {
     if flags == 0
         && let Some(([key_len, value_len], rest)) = bytes.split_first_chunk()
         && u32::from(key_len | value_len) < SHORT
     {
-        // Most are so.
+        // The common case.
         let (key, rest) = rest.split_at_checked(usize::from(*key_len))?;
         let (value, rest) = rest.split_at_checked(usize::from(*value_len))?;
         return Some((Keyspace(0), key, Op::Put { kind: Kind(0), expiry: Expiry(0), value }, rest));
@@ -155,7 +156,7 @@ fn split_fields(flags: u8, mut bytes: &[u8]) -> Option<(Kind, Keyspace, Expiry, 
     knows(flags).then_some((Kind(kind[0]), Keyspace(keyspace), Expiry(expiry), bytes))
 }
 
-/// Whether these flags are known.
+/// Whether this version knows all of these flags.
 pub fn knows(flags: u8) -> bool {
     flags & !KNOWN == 0
 }

@@ -1,10 +1,10 @@
-//! What a decoder says about bytes that are not what was written.
+//! A decoder's report of corrupt bytes.
 
 use std::path::Path;
 
 use crate::error::Error;
 
-/// The place, counted from the start of the bytes that were decoded, and what is wrong there.
+/// What is corrupt, and its offset from the start of the decoded bytes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Damage {
     pub at: u64,
@@ -16,7 +16,7 @@ impl Damage {
         Damage { at: at as u64, what: what.into() }
     }
 
-    /// The error for a file in which the decoded bytes begin at `base`.
+    /// Converts to a corruption error for a file in which the decoded bytes start at `base`.
     pub fn in_file(self, path: &Path, base: u64) -> Error {
         Error::corrupt(path, base.saturating_add(self.at), self.what)
     }

@@ -1,4 +1,4 @@
-//! Which session an ephemeral key is of, as a key and value of one of the engine's own keyspaces (docs/watch.md).
+//! The owning session of an ephemeral key, stored in an internal keyspace (docs/watch.md).
 //!
 //! ```text
 //!  key of an entry (0xff02):    | the ephemeral key ... | its keyspace: 2, big-endian |
@@ -6,7 +6,8 @@
 //!                               | version | 0  | session |
 //! ```
 //!
-//! Guards: an entry lies on the shard of its key, whatever braces the key has: the ring places it by the key in it ([`placed_by`](super::placement::placed_by)).
+//! Guards: an entry is on the same shard as its key, whatever braces the key has, because the ring
+//! routes it by the embedded key ([`routing_key`](super::placement::routing_key)).
 
 use std::ops::Range;
 
@@ -18,7 +19,7 @@ use crate::options::KEY_LEN_MAX;
 
 pub const EPHEMERALS: Keyspace = Keyspace(0xff02);
 
-/// An entry is a key, too.
+/// The entry's key must fit the key length limit too.
 pub const EPHEMERAL_KEY_LEN_MAX: usize = KEY_LEN_MAX - KEYSPACE_LEN;
 
 const VERSION_NOW: u8 = 1;
@@ -32,11 +33,11 @@ pub fn entry_key(keyspace: Keyspace, key: &[u8]) -> Vec<u8> {
     entry
 }
 
-/// The keyspace and the ephemeral key of an entry's key.
+/// Splits an entry's key into the keyspace and the ephemeral key.
 pub fn parse_entry_key(entry: &[u8]) -> Result<(Keyspace, &[u8]), Damage> {
     match entry.split_last_chunk::<KEYSPACE_LEN>() {
         Some((key, keyspace)) => Ok((Keyspace(u16::from_be_bytes(*keyspace)), key)),
-        None => Err(Damage::new(0, format!("{} bytes are no entry of an ephemeral key", entry.len()))),
+        None => Err(Damage::new(0, format!("invalid key of an ephemeral key's entry ({} bytes)", entry.len()))),
     }
 }
 
@@ -49,7 +50,7 @@ pub fn encode_entry(session: SessionId) -> [u8; ENTRY_LEN] {
 
 pub fn decode_entry(bytes: &[u8]) -> Result<SessionId, Damage> {
     if bytes.len() != ENTRY_LEN || bytes[0] != VERSION_NOW || !is_zero(&bytes[1..SESSION.start]) {
-        return Err(Damage::new(0, format!("{} bytes do not say whose an ephemeral key is", bytes.len())));
+        return Err(Damage::new(0, format!("invalid owner entry of an ephemeral key ({} bytes)", bytes.len())));
     }
     Ok(SessionId(fixed_u64(bytes, SESSION)))
 }

@@ -1,8 +1,9 @@
-//! What is kept of a transaction that committed, so that its client can ask after a lost connection or a restart.
+//! The commit outcome record of a transaction, which lets its client ask whether it committed after
+//! a lost connection or a restart.
 //!
-//! The key, in the keyspace [`FATES`]: `{`, two digits of base 64, `}`, and the transaction's 16 bytes. The digits are chosen so
-//! that the key lies on a shard that the transaction writes to anyhow; whoever asks tries them all. The value is empty: the
-//! version says which commit it was.
+//! The key, in the keyspace [`COMMIT_OUTCOMES`], is `{`, two base-64 digits, `}` and the
+//! transaction's 16-byte id. The digits route the key to a shard that the transaction writes to
+//! anyway, and a lookup tries them all. The value is empty; its version identifies the commit.
 
 use crate::ids::{Keyspace, ShardId};
 use crate::ring::Ring;
@@ -10,7 +11,7 @@ use crate::ring::Ring;
 pub const FATES: Keyspace = Keyspace(0xff10);
 
 const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+-";
-/// Different tags.
+/// Number of distinct hash tags.
 pub const TAGS: u16 = 64 * 64;
 
 /// The key of transaction `id` under a tag.
@@ -24,7 +25,7 @@ pub fn fate_key(tag: u16, id: u128) -> [u8; 20] {
     key
 }
 
-/// The first tag whose keys lie on `shard`. With a thousand shards one in fifty has none.
+/// The first tag whose keys are on `shard`. With a thousand shards, one in fifty has none.
 pub fn tag_of(ring: &Ring, shard: ShardId) -> Option<u16> {
     (0..TAGS).find(|tag| ring.owner_of_key(&fate_key(*tag, 0)) == shard)
 }

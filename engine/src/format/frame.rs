@@ -1,13 +1,14 @@
-//! A frame: the bytes of one record in the log.
+//! A frame: one record in the write-ahead log, with its length and checksum.
 //!
 //! ```text
 //!  0        4        8
 //!  | len    | crc    | payload: len bytes ...
 //! ```
 //!
-//! `crc` is the CRC-32 (IEEE) of the frame's own position in the log, the life that wrote it, `len` and the payload.
-//! Position and life are not stored: a frame read at any other place, or left over from an earlier use of the same
-//! bytes, does not check. That is what lets recovery walk a stage slot whose tail holds older frames.
+//! `crc` is the CRC-32 (IEEE) of the frame's LSN, the epoch that wrote it, `len` and the payload.
+//! LSN and epoch are not stored, so a frame that is read at another position, or is left over from
+//! an earlier use of the same bytes, fails its checksum. This lets recovery scan a log buffer slot
+//! whose tail holds older frames.
 
 use std::ops::Range;
 
@@ -19,7 +20,7 @@ const CRC: Range<usize> = LEN.end..LEN.end + 4;
 pub const FRAME_HEADER_LEN: usize = CRC.end;
 const _: () = assert!(FRAME_HEADER_LEN == 8);
 
-/// Bytes a frame takes for a payload of `payload_len`.
+/// Size of a frame with a payload of `payload_len` bytes.
 pub fn frame_len(payload_len: usize) -> usize {
     FRAME_HEADER_LEN + payload_len
 }
@@ -35,24 +36,25 @@ fn checksum(lsn: Lsn, life: Life, payload: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// Write the header of a frame whose payload already lies at `out[FRAME_HEADER_LEN..]`, `payload_len` bytes long.
+/// Writes the header of a frame whose `payload_len` bytes of payload are already at
+/// `out[FRAME_HEADER_LEN..]`.
 pub fn finish(out: &mut [u8], payload_len: usize, lsn: Lsn, life: Life) {
     let crc = checksum(lsn, life, &out[FRAME_HEADER_LEN..FRAME_HEADER_LEN + payload_len]);
     out[LEN].copy_from_slice(&(payload_len as u32).to_le_bytes());
     out[CRC].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// The payload of the frame at the start of `bytes`, if there is a whole and right one.
+/// The payload of the frame at the start of `bytes`, if it is complete and its checksum matches.
 pub fn decode(bytes: &[u8], lsn: Lsn, life: Life) -> Option<&[u8]> {
     let payload = decode_again(bytes)?;
     (checksum(lsn, life, payload) == fixed_u32(bytes, CRC)).then_some(payload)
 }
 
-/// As [`decode`] for a frame that was found right before: its checksum is not computed again.
+/// Like [`decode`], but skips the checksum. For frames that were verified before.
 pub fn decode_again(bytes: &[u8]) -> Option<&[u8]> {
     let header = bytes.get(..FRAME_HEADER_LEN)?;
     let len = fixed_u32(header, LEN) as usize;
-    // An empty record does not exist; refusing it keeps zeroed bytes from being looked at further.
+    // Records are never empty. Rejecting length zero stops the scan at zeroed bytes.
     bytes.get(FRAME_HEADER_LEN..FRAME_HEADER_LEN.checked_add(len)?).filter(|payload| !payload.is_empty())
 }
 
@@ -89,7 +91,7 @@ mod tests {
             assert_eq!(decode(&flipped, Lsn(128), Life(3)), None, "bit {bit}");
         }
         for len in 0..bytes.len() {
-            assert_eq!(decode(&bytes[..len], Lsn(128), Life(3)), None, "cut to {len}");
+            assert_eq!(decode(&bytes[..len], Lsn(128), Life(3)), None, "truncated to {len}");
         }
     }
 }

@@ -1,7 +1,7 @@
-//! What a session holds of a lock, and the session itself, as keys and values of the engine's own keyspaces.
+//! Lock holds and sessions, stored as keys and values in internal keyspaces.
 //!
 //! ```text
-//!  key of a hold (0xff00):   | place ... | form of the place: 1 | session: 8, big-endian |
+//!  key of a hold (0xff00):   | prefix ... | form of the prefix: 1 | session: 8, big-endian |
 //!  value of a hold:          0         1      2        4       8       16         24           32      40
 //!                            | version | mode | 0      | count | token | lease ms | permits    | since | units (4) | 0 (4)
 //!  key of a session (0xff01): | session: 8, big-endian |
@@ -9,9 +9,16 @@
 //!                            | version | 0  | secret | ttl  | label ...
 //! ```
 //!
-//! The place has a hash tag, so that all holds of a name lie on one shard: a name with a tag is its own place (form 0), another
-//! is put between braces, and so lies where a key of that name does (1); if it has a closing brace itself, 16 digits of its
-//! hash between braces stand before it (2). A token of zero means the commit that wrote the value. Times are in milliseconds; a lease of zero lasts as long as the session; `since` is Unix time.
+//! The prefix has a hash tag, so that all holds of a lock name are on one shard. It has three
+//! forms:
+//!
+//! - 0: a name with a tag is its own prefix.
+//! - 1: any other name is wrapped in braces, and so is on the shard of a key with that name.
+//! - 2: if such a name contains a closing brace, 16 digits of its hash in braces precede it
+//!   instead.
+//!
+//! A token of zero means the commit that wrote the value. Times are in milliseconds, and `since` is
+//! Unix time. A lease of zero lasts as long as the session.
 
 use std::ops::Range;
 
@@ -64,10 +71,10 @@ pub struct StoredSession {
     pub label: Vec<u8>,
 }
 
-/// Bytes before the name in a place of form 2.
+/// Bytes before the name in a prefix of form 2.
 const HASHED_LEN: usize = 18;
 
-/// Where a lock's holds lie: a key that is on the lock's shard.
+/// The key prefix of a lock's holds, which routes to the lock's shard.
 pub fn place_of(name: &[u8]) -> Vec<u8> {
     let mut key = Vec::new();
     put_place(name, &mut key);
@@ -93,21 +100,22 @@ fn put_place(name: &[u8], key: &mut Vec<u8>) {
     key.push(form);
 }
 
-/// The token of [`place_of`], which decides on which shard a lock is.
+/// The ring token of [`hold_prefix`], which determines the lock's shard.
 pub fn token_of_place(name: &[u8]) -> Token {
-    // The tag of a place between braces is the name itself.
+    // The hash tag of a name wrapped in braces is the name itself.
     if hash_tag(name).len() == name.len() && name.contains(&b'}') { token_of(&place_of(name)) } else { token_of(name) }
 }
 
-/// The key of a session's hold, in memory that is used again.
+/// Writes the key of a session's hold into the reusable buffer `key`.
 pub fn hold_key(name: &[u8], session: SessionId, key: &mut Vec<u8>) {
     put_place(name, key);
     key.extend_from_slice(&session.0.to_be_bytes());
 }
 
-/// The name and session of a hold's key. Under another place than its own a hold would be seen and never let go.
+/// Splits a hold's key into name and session. Rejects a non-canonical prefix, because such a hold
+/// would be visible but never released.
 pub fn parse_hold_key(key: &[u8]) -> Result<(&[u8], SessionId), Damage> {
-    let bad = || Damage::new(0, format!("{} bytes are no key of a hold", key.len()));
+    let bad = || Damage::new(0, format!("invalid key of a lock hold ({} bytes)", key.len()));
     let (place, session) = key.split_last_chunk::<SESSION_LEN>().ok_or_else(bad)?;
     let name = match place.split_last() {
         Some((0, name)) => name,
@@ -126,7 +134,7 @@ pub fn session_key(session: SessionId) -> [u8; SESSION_LEN] {
 }
 
 pub fn parse_session_key(key: &[u8]) -> Result<SessionId, Damage> {
-    let bytes = key.try_into().map_err(|_| Damage::new(0, format!("{} bytes are no key of a session", key.len())))?;
+    let bytes = key.try_into().map_err(|_| Damage::new(0, format!("invalid session key ({} bytes)", key.len())))?;
     Ok(SessionId(u64::from_be_bytes(bytes)))
 }
 
@@ -151,19 +159,19 @@ impl StoredHold {
 
     pub fn decode(bytes: &[u8]) -> Result<StoredHold, Damage> {
         if bytes.len() != HOLD_LEN || bytes[0] != VERSION_NOW {
-            return Err(Damage::new(0, format!("{} bytes are no hold of a lock", bytes.len())));
+            return Err(Damage::new(0, format!("invalid lock hold ({} bytes)", bytes.len())));
         }
         let permits = u32::try_from(fixed_u64(bytes, PERMITS))
-            .map_err(|_| Damage::new(PERMITS.start, "more permits than there may be".to_owned()))?;
+            .map_err(|_| Damage::new(PERMITS.start, "the permit count of a lock hold is out of range".to_owned()))?;
         let mode = match (bytes[MODE][0], permits, fixed_u32(bytes, UNITS)) {
             (MODE_EXCLUSIVE, 0, 0) => Mode::Exclusive,
             (MODE_SHARED, 0, 0) => Mode::Shared,
             (MODE_SEMAPHORE, permits, units) if (1..=permits).contains(&units) => Mode::Semaphore { permits, units },
-            (mode, ..) => return Err(Damage::new(MODE.start, format!("the mode {mode} of a hold makes no sense"))),
+            (mode, ..) => return Err(Damage::new(MODE.start, format!("invalid mode {mode} of a lock hold"))),
         };
         let count = fixed_u32(bytes, COUNT);
         if count == 0 || !is_zero(&bytes[MODE.end..COUNT.start]) || !is_zero(&bytes[UNITS.end..]) {
-            return Err(Damage::new(MODE.end, "a hold's fields make no sense".to_owned()));
+            return Err(Damage::new(MODE.end, "invalid count or reserved bytes in a lock hold".to_owned()));
         }
         Ok(StoredHold {
             mode,
@@ -187,7 +195,7 @@ impl StoredSession {
 
     pub fn decode(bytes: &[u8]) -> Result<StoredSession, Damage> {
         let Some(header) = bytes.get(..LABEL_AT).filter(|h| h[0] == VERSION_NOW && is_zero(&h[1..SECRET.start])) else {
-            return Err(Damage::new(0, format!("{} bytes are no session", bytes.len())));
+            return Err(Damage::new(0, format!("invalid session record ({} bytes)", bytes.len())));
         };
         let secret = header[SECRET].try_into().map(u128::from_le_bytes).expect("sixteen bytes");
         Ok(StoredSession { secret, ttl_ms: fixed_u64(header, TTL), label: bytes[LABEL_AT..].to_vec() })
@@ -242,7 +250,8 @@ mod tests {
                 prop_assert_eq!(parse_hold_key(&key).unwrap(), (name.as_slice(), SessionId(session)));
                 prop_assert_eq!(ring.owner_of_key(&key), ring.owner_of_key(&place_of(&name)));
             }
-            // With a tag, or without any brace, a lock lies where a key of its name does.
+            // A lock whose name has a tag, or no closing brace, is on the shard of a key with that
+            // name.
             if hash_tag(&name).len() < name.len() || !name.contains(&b'}') {
                 prop_assert_eq!(ring.owner_of_key(&place_of(&name)), ring.owner_of_key(&name));
             }

@@ -1,14 +1,15 @@
-//! The root of an image: which tables a backup consists of, and of which moment they are (docs/internals/backup.md).
+//! The root file of a backup: its tables and its point in time (docs/internals/backup.md).
 //!
-//! Guards: an image is decoded whole or not at all.
+//! Guards: the file is decoded completely or not at all.
 //!
 //! ```text
 //!  0       8     12        16       18  20               24       32        40
 //!  | magic | crc | version | shards | 0 | superblock len | commit | wall ms | superblock | shards …
 //! ```
 //!
-//! A shard: the length of its manifest (u32), the manifest, and a fingerprint (u64) for each of its tables, in the manifest's order. `crc` covers
-//! all bytes behind it. The superblock and the manifests are laid out as those of a database.
+//! Each shard has the length of its manifest (u32), the manifest, and a fingerprint (u64) per table
+//! in manifest order. `crc` covers all bytes after it. The superblock and the manifests have the
+//! same layout as in a database.
 
 use std::ops::Range;
 
@@ -32,14 +33,14 @@ const _: () = assert!(HEADER_LEN == 40);
 const MAGIC_BYTES: [u8; 8] = *b"CRimage\n";
 pub const IMAGE_VERSION: u32 = 1;
 
-/// What an image holds.
+/// The contents of a backup's root file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Image {
-    /// Every commit up to this one, and no other.
+    /// The backup holds exactly the commits up to this one.
     pub at: CommitTs,
-    /// When that was, in milliseconds since 1970.
+    /// The time of that commit point, in Unix milliseconds.
     pub wall_ms: u64,
-    /// The root record of the database at that moment.
+    /// The database's superblock at that time.
     pub superblock: Superblock,
     pub shards: Vec<ImageShard>,
 }
@@ -47,23 +48,24 @@ pub struct Image {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ImageShard {
     pub manifest: Manifest,
-    /// Of each table, in the manifest's order: see [`ImageTable::print`].
+    /// One per table, in manifest order; see [`BackupTable::fingerprint`].
     pub prints: Vec<u64>,
 }
 
-/// One table of an image.
+/// One table of a backup.
 #[derive(Clone, Copy, Debug)]
 pub struct ImageTable<'a> {
     /// The database that wrote it.
     pub db_id: u64,
     pub shard: ShardId,
     pub meta: &'a TableMeta,
-    /// Tells it from another table that was given the same number: a hash of its footer.
+    /// A hash of the table's footer, which distinguishes it from another table with the same
+    /// number.
     pub print: u64,
 }
 
 impl ImageTable<'_> {
-    /// The name of its file. No two tables share one, whatever database they are of.
+    /// The table's file name, which is unique across databases.
     pub fn file_name(&self) -> String {
         format!("{:016x}-{:04}-{:010}-{:016x}.table", self.db_id, self.shard.0, self.meta.id, self.print)
     }
@@ -109,16 +111,16 @@ impl Image {
 
     pub fn decode(bytes: &[u8]) -> std::result::Result<Image, Damage> {
         let mut reader = Reader::new(bytes);
-        let head = reader.take(HEADER_LEN, "an image")?;
+        let head = reader.take(HEADER_LEN, "the backup header")?;
         if head[MAGIC] != MAGIC_BYTES {
-            return Err(Damage::new(MAGIC.start, "this is no image"));
+            return Err(Damage::new(MAGIC.start, "not the root file of a backup"));
         }
         if crc32fast::hash(&bytes[CRC.end..]) != fixed_u32(head, CRC) {
-            return Err(Damage::new(CRC.start, "the checksum of the image's root is wrong"));
+            return Err(Damage::new(CRC.start, "checksum mismatch in the backup's root file"));
         }
         let version = fixed_u32(head, VERSION);
         if version != IMAGE_VERSION {
-            let what = format!("an image of version {version}; this program reads {IMAGE_VERSION}");
+            let what = format!("a backup of version {version}; this program reads version {IMAGE_VERSION}");
             return Err(Damage::new(VERSION.start, what));
         }
         let at = reader.at();
@@ -131,7 +133,7 @@ impl Image {
             let manifest = Manifest::decode(reader.take(len, "a manifest")?)
                 .map_err(|damage| Damage::new(at + damage.at as usize, damage.what))?;
             if manifest.shard.0 != number || manifest.db_id != superblock.db_id {
-                return Err(Damage::new(at, format!("the manifest of shard {} in place {number}", manifest.shard)));
+                return Err(Damage::new(at, format!("found the manifest of shard {} where that of shard {number} was expected", manifest.shard)));
             }
             let tables: usize = manifest.runs.iter().map(Vec::len).sum();
             let prints = reader.take(tables * 8, "the fingerprints of a shard's tables")?;
@@ -139,7 +141,7 @@ impl Image {
             shards.push(ImageShard { manifest, prints });
         }
         if shards.len() != usize::from(superblock.shards) || reader.left() != 0 {
-            return Err(Damage::new(reader.at(), "the image does not have the shards that its superblock names"));
+            return Err(Damage::new(reader.at(), "the backup does not have the shards that its superblock lists"));
         }
         Ok(Image { at: CommitTs(fixed_u64(head, AT)), wall_ms: fixed_u64(head, WALL_MS), superblock, shards })
     }
@@ -215,7 +217,7 @@ pub(super) mod tests {
         let bytes = image.encode().unwrap();
         assert_eq!(Image::decode(&bytes), Ok(image));
         for cut in 0..bytes.len() {
-            assert!(Image::decode(&bytes[..cut]).is_err(), "cut at {cut}");
+            assert!(Image::decode(&bytes[..cut]).is_err(), "truncated at {cut}");
             let mut flipped = bytes.clone();
             flipped[cut] ^= 1;
             assert!(Image::decode(&flipped).is_err(), "a bit of byte {cut}");

@@ -1,4 +1,4 @@
-//! A record of the journal: what the logs of several shards have to have durable now, in one write.
+//! A journal record: the data that several shards' write-ahead logs need durable now, in one write.
 //!
 //! ```text
 //!  0       8     12    16     24         32            40
@@ -9,11 +9,14 @@
 //!  | len | shard | 0 | lsn | previous | at | frames: len bytes
 //! ```
 //!
-//! `len` are all bytes but the zeros, which fill the last block; `crc` covers bytes 12 to there. A part holds the frames from position `at` on
-//! of the batch that begins at `lsn`; `previous` is what the stage says of that batch (`wal/stage.rs`). Frames check themselves besides.
+//! `len` counts all bytes except the zeros that pad the last block, and `crc` covers bytes
+//! 12..`len`. A part holds the frames from LSN `at` on of the batch that starts at `lsn`.
+//! `previous` is that batch's value in the log buffer (`wal/log_buffer.rs`). Frames also have their
+//! own checksums.
 //!
-//! `salt` is the superblock's: drawn for each opening, and told to nobody, so that no value that lies here can be taken for a record.
-//! Some log may lack what records from number `needed_from` on hold.
+//! `salt` comes from the superblock. It is random for each open and never exposed, so a stored
+//! value cannot be mistaken for a record. Records from sequence number `needed_from` on may hold
+//! data that some log lacks.
 
 use std::ops::Range;
 
@@ -40,25 +43,25 @@ const PART_AT: Range<usize> = PART_PREVIOUS.end..PART_PREVIOUS.end + 8;
 const PART_HEADER_LEN: usize = PART_AT.end;
 const _: () = assert!(PART_HEADER_LEN == 32);
 
-/// Some frames of a batch.
+/// Consecutive frames of one batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Part<'a> {
     pub shard: ShardId,
-    /// The batch.
+    /// The LSN of the batch.
     pub lsn: Lsn,
-    /// Exact end of the batch before, or `lsn`: there was none in this life.
+    /// Exact end of the previous batch, or `lsn` for the first batch of the epoch.
     pub previous: Lsn,
-    /// Where the first of the frames lies.
+    /// The LSN of the first frame.
     pub at: Lsn,
     pub frames: &'a [u8],
 }
 
-/// Bytes a part takes with so many bytes of frames.
+/// Size of a part with `frames` bytes of frames.
 pub fn part_len(frames: usize) -> usize {
     PART_HEADER_LEN + frames
 }
 
-/// Builds a record in memory of its own.
+/// Builds a record in a dedicated buffer.
 pub struct RecordWriter<'a> {
     out: &'a mut [u8],
     used: usize,
@@ -77,7 +80,7 @@ impl<'a> RecordWriter<'a> {
         self.used == HEADER_LEN
     }
 
-    /// The caller has seen that there is room.
+    /// Appends a part. The caller has checked that it fits.
     pub fn push(&mut self, part: Part<'_>) {
         let (header, frames) =
             self.out[self.used..self.used + part_len(part.frames.len())].split_at_mut(PART_HEADER_LEN);
@@ -91,7 +94,7 @@ impl<'a> RecordWriter<'a> {
         self.used += part_len(part.frames.len());
     }
 
-    /// The length of the whole record, zeros included.
+    /// Completes the record and returns its length, including padding.
     pub fn finish(self, salt: u64, sequence: u64, needed_from: u64) -> usize {
         let RecordWriter { out, used } = self;
         let header = &mut out[..HEADER_LEN];
@@ -108,7 +111,7 @@ impl<'a> RecordWriter<'a> {
     }
 }
 
-/// A whole and right record.
+/// A complete record with a valid checksum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct JournalRecord<'a> {
     pub sequence: u64,
@@ -116,7 +119,7 @@ pub struct JournalRecord<'a> {
     parts: &'a [u8],
 }
 
-/// The record with this salt that begins where `bytes` do, if there is one.
+/// Decodes the record with this salt at the start of `bytes`, if there is one.
 pub fn decode(bytes: &[u8], salt: u64) -> Option<JournalRecord<'_>> {
     let header = bytes.get(..HEADER_LEN)?;
     let len = fixed_u32(header, LEN) as usize;
@@ -130,17 +133,17 @@ pub fn decode(bytes: &[u8], salt: u64) -> Option<JournalRecord<'_>> {
 }
 
 impl<'a> JournalRecord<'a> {
-    /// Bytes it takes in the file.
+    /// Its size in the file.
     pub fn len(&self) -> usize {
         (HEADER_LEN + self.parts.len()).next_multiple_of(BLOCK)
     }
 
-    /// It has no parts, and only says which others are needed.
+    /// Whether it has no parts and only updates `needed_from`.
     pub fn is_empty(&self) -> bool {
         self.parts.is_empty()
     }
 
-    /// Its parts; damage is told with the place from the record's start.
+    /// Decodes its parts. Error offsets count from the start of the record.
     pub fn parts(&self) -> Result<Vec<Part<'a>>, Damage> {
         let mut parts = Vec::new();
         let mut reader = Reader::new(self.parts);
@@ -154,7 +157,7 @@ impl<'a> JournalRecord<'a> {
             let is_odd = !is_zero(&header[PART_SHARD.end..PART_LSN.start]);
             if is_odd || lsns.iter().any(|lsn| *lsn > Lsn::LIMIT) || previous > lsn || first <= lsn || frames.is_empty()
             {
-                return Err(Damage::new(at, "a part that no log has"));
+                return Err(Damage::new(at, "invalid part in a journal record"));
             }
             parts.push(Part { shard: ShardId(fixed_u16(header, PART_SHARD)), lsn, previous, at: first, frames });
         }
@@ -210,7 +213,7 @@ mod tests {
         }
     }
 
-    /// Right by its checksum, and yet nothing that a log could have written.
+    /// The checksum is valid, but no log could have written these parts.
     #[test]
     fn parts_that_no_log_has_are_damage() {
         let right = part(1, 4096, b"ab");

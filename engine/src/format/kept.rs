@@ -1,21 +1,22 @@
-//! A log that is kept beside a database, so that an image can be taken further to any second (docs/internals/backup.md).
+//! The log archive, kept beside a database for point-in-time recovery: it rolls a backup forward to
+//! any second (docs/internals/backup.md).
 //!
-//! Guards: what a file says up to a seal is whole; what stands behind its last seal does not count.
+//! Guards: a file is complete up to each seal. Data after its last seal is ignored.
 //!
-//! A file is frames, one behind the other:
+//! A file is a sequence of frames:
 //!
 //! ```text
 //!  0       4     8      12    16
 //!  | magic | crc | kind | len | payload …
 //! ```
 //!
-//! `crc` covers the bytes behind it, payload included.
+//! `crc` covers the bytes after it, including the payload.
 //!
 //! | kind | payload |
 //! |---|---|
-//! | 1, begin | database (u64), the commit behind which the file has every one (u64), and flags (u64; missing in older files). Bit 0: the writer seals every second, also without commits |
-//! | 2, records | of one shard, in its order: the length of each (u32), and the record (`record.rs`) |
-//! | 3, seal | the commit up to which it now has every one (u64); when that was, in ms since 1970 (u64); the ring's version (u64); for each shard, from where its log is to be read next (u64). A heartbeat repeats the commit of the seal before it, and omits the positions |
+//! | 1, begin | database id (u64); the commit after which the file has all commits (u64); flags (u64; absent in older files). Bit 0: the writer seals every second, even without commits |
+//! | 2, records | records of one shard, in order: each as its length (u32) and the record (`record.rs`) |
+//! | 3, seal | the commit up to which the file is complete (u64); its time in Unix ms (u64); the ring version (u64); for each shard, the LSN from which to read its log next (u64). A heartbeat repeats the previous seal's commit and omits the LSNs |
 
 use std::ops::Range;
 
@@ -35,16 +36,16 @@ const BEGIN: u32 = 1;
 const RECORDS: u32 = 2;
 const SEAL: u32 = 3;
 const HAS_HEARTBEATS: u64 = 1;
-/// Three numbers, and one for each shard.
+/// Three numbers, plus one per shard.
 const SEAL_LEN_MAX: usize = 8 * (3 + u16::MAX as usize);
 
-/// What a seal says.
+/// A seal: the archive is complete up to a commit.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Seal {
     pub upto: CommitTs,
     pub wall_ms: u64,
     pub ring_version: u64,
-    /// By shard.
+    /// The next LSN to read, by shard.
     pub next: Vec<Lsn>,
 }
 
@@ -70,19 +71,19 @@ impl<'a> Iterator for Records<'a> {
     }
 }
 
-/// The name of the file that has what came after a commit. Names of one database are in the order of its commits.
+/// The name of the file with the commits after `after`. One database's names sort in commit order.
 pub fn file_name(db_id: u64, after: CommitTs) -> String {
     format!("{db_id:016x}-{:020}.kept", after.0)
 }
 
-/// The database and the commit in a file's name.
+/// Parses a file name into the database id and the commit.
 pub fn parse_file_name(name: &str) -> Option<(u64, CommitTs)> {
     let (db_id, after) = name.strip_suffix(".kept")?.split_once('-')?;
     let (db_id, after) = (u64::from_str_radix(db_id, 16).ok()?, CommitTs(after.parse().ok()?));
     (file_name(db_id, after) == name).then_some((db_id, after))
 }
 
-/// Records on their way into a frame.
+/// A records frame under construction.
 pub struct RecordsFrame(Vec<u8>);
 
 impl Default for RecordsFrame {
@@ -149,22 +150,22 @@ fn finish(mut frame: Vec<u8>, kind: u32) -> Vec<u8> {
     frame
 }
 
-/// Bytes of the payload behind this head; `None` if no frame begins here.
+/// The payload length in this frame header; `None` if no frame starts here.
 pub fn payload_len(head: &[u8]) -> Option<usize> {
     let head = head.get(..FRAME_LEN)?;
     (head[MAGIC] == MAGIC_BYTES).then(|| fixed_u32(head, LEN) as usize)
 }
 
-/// A frame with its payload.
+/// Decodes a frame and its payload.
 pub fn decode(frame: &[u8]) -> Result<KeptFrame<'_>, Damage> {
     let mut reader = Reader::new(frame);
     let head = reader.take(FRAME_LEN, "a frame")?;
     if head[MAGIC] != MAGIC_BYTES || crc32fast::hash(&frame[CRC.end..]) != fixed_u32(head, CRC) {
-        return Err(Damage::new(0, "this is no whole frame of a kept log"));
+        return Err(Damage::new(0, "incomplete or corrupt frame in the log archive"));
     }
     let payload = reader.take(fixed_u32(head, LEN) as usize, "a frame's payload")?;
     let mut numbers = payload.chunks_exact(8).map(|bytes| fixed_u64(bytes, 0..8));
-    let mut number = || numbers.next().ok_or_else(|| Damage::new(FRAME_LEN, "a frame without its numbers"));
+    let mut number = || numbers.next().ok_or_else(|| Damage::new(FRAME_LEN, "the frame's payload is too short"));
     match fixed_u32(head, KIND) {
         BEGIN => Ok(KeptFrame::Begin { db_id: number()?, after: CommitTs(number()?) }),
         RECORDS => Ok(KeptFrame::Records(Records(payload))),
@@ -201,11 +202,11 @@ mod tests {
             frame.push(record);
         }
         let bytes = frame.finish();
-        let Ok(KeptFrame::Records(records)) = decode(&bytes) else { panic!("these are records") };
+        let Ok(KeptFrame::Records(records)) = decode(&bytes) else { panic!("expected a records frame") };
         assert_eq!(records.collect::<Vec<_>>(), [&b"one"[..], b"", b"three"]);
         assert_eq!(payload_len(&bytes), Some(bytes.len() - FRAME_LEN));
         for cut in 0..bytes.len() {
-            assert!(decode(&bytes[..cut]).is_err(), "cut at {cut}");
+            assert!(decode(&bytes[..cut]).is_err(), "truncated at {cut}");
         }
     }
 

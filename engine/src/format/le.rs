@@ -1,24 +1,24 @@
-//! Little-endian numbers in byte strings that may be shorter than they claim.
+//! Little-endian integers and varints, read from byte strings that may be truncated.
 //!
-//! `fixed_*` are for fields of a header that is known to be whole; `*_at` for fields of bytes that may not be; [`Reader`] is for
-//! what follows a header. Lengths, most of which are short, are varints: seven bits in each byte, the lowest first; the highest bit says
-//! that another follows.
+//! `fixed_*` read fields of a header that is known to be complete, `*_at` read fields that may be
+//! missing, and [`Reader`] reads what follows a header. Lengths are mostly short and are stored as
+//! varints: seven bits per byte, lowest first, with the top bit set if another byte follows.
 
 use std::ops::Range;
 
 use super::damage::Damage;
 
-/// A field of a header that the caller has found to be whole.
+/// Reads a field of a header whose length the caller has checked.
 pub fn fixed_u16(header: &[u8], at: Range<usize>) -> u16 {
-    u16_at(header, at).expect("a field of a whole header")
+    u16_at(header, at).expect("the header's length was checked")
 }
 
 pub fn fixed_u32(header: &[u8], at: Range<usize>) -> u32 {
-    u32_at(header, at).expect("a field of a whole header")
+    u32_at(header, at).expect("the header's length was checked")
 }
 
 pub fn fixed_u64(header: &[u8], at: Range<usize>) -> u64 {
-    u64_at(header, at).expect("a field of a whole header")
+    u64_at(header, at).expect("the header's length was checked")
 }
 
 pub fn is_zero(bytes: &[u8]) -> bool {
@@ -39,7 +39,7 @@ pub fn u64_at(bytes: &[u8], at: Range<usize>) -> Option<u64> {
 
 const MORE: u8 = 1 << 7;
 
-/// Bytes that `number` has as a varint.
+/// Size of `number` as a varint.
 #[inline]
 pub fn varint_len(number: u32) -> usize {
     if number < u32::from(MORE) { 1 } else { (u32::BITS - number.leading_zeros()).div_ceil(7) as usize }
@@ -48,7 +48,7 @@ pub fn varint_len(number: u32) -> usize {
 pub const VARINT_LEN_MAX: usize = 5;
 const WIDE_VARINT_LEN_MAX: usize = 10;
 
-/// Writes `number` to the front of `out`. Gives what is behind it.
+/// Writes `number` to the front of `out`. Returns the rest of `out`.
 #[inline]
 pub fn put_varint(out: &mut [u8], number: u32) -> &mut [u8] {
     let mut len = 0;
@@ -56,7 +56,7 @@ pub fn put_varint(out: &mut [u8], number: u32) -> &mut [u8] {
     &mut out[len..]
 }
 
-/// Gives `put` the bytes of a varint, one after the other.
+/// Calls `put` with each byte of a varint.
 #[inline(always)]
 pub fn varint_bytes(mut number: u64, mut put: impl FnMut(u8)) {
     while number >= u64::from(MORE) {
@@ -66,7 +66,8 @@ pub fn varint_bytes(mut number: u64, mut put: impl FnMut(u8)) {
     put(number as u8);
 }
 
-/// Reads a number that [`put_varint`] wrote. Gives what is behind it, too; `None` for anything else.
+/// Decodes a number written by [`put_varint`], and returns it with the remaining bytes. `None` for
+/// any other encoding.
 #[inline]
 pub fn split_varint(bytes: &[u8]) -> Option<(u32, &[u8])> {
     match bytes {
@@ -82,20 +83,20 @@ fn split_long_varint(bytes: &[u8]) -> Option<(u32, &[u8])> {
     split_wide_varint(bytes).and_then(|(number, rest)| Some((number.try_into().ok()?, rest)))
 }
 
-/// As [`split_varint`], for numbers of 64 bits.
+/// Like [`split_varint`], for 64-bit numbers.
 pub fn split_wide_varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let mut number = 0u64;
     for (at, byte) in bytes.iter().enumerate().take(WIDE_VARINT_LEN_MAX) {
         number |= u64::from(byte & !MORE).checked_mul(1 << (7 * at))?;
         if byte & MORE == 0 {
-            // No number is written with a byte too many.
+            // Reject overlong encodings.
             return (at == 0 || *byte != 0).then_some((number, &bytes[at + 1..]));
         }
     }
     None
 }
 
-/// Takes fields off the front of a byte string; each step says what is missing and where.
+/// Reads fields from the front of a byte string. Each error names the missing field and its offset.
 pub struct Reader<'a> {
     bytes: &'a [u8],
     at: usize,
@@ -157,7 +158,7 @@ mod tests {
             assert_eq!(len, varint_len(number), "{number}");
             assert_eq!(split_varint(&out), Some((number, &out[len..])));
             assert_eq!(split_varint(&out[..len - 1]), None, "{number} without its last byte");
-            // The same number with a byte too many.
+            // An overlong encoding of the same number.
             (out[len - 1], out[len]) = (out[len - 1] | MORE, 0);
             assert_eq!(split_varint(&out), None, "{number}");
         }

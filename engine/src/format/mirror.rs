@@ -1,4 +1,5 @@
-//! A small record kept in two copies, so that neither a crash while it is written nor the loss of one copy loses it.
+//! A mirrored record: a small record stored twice, so that it survives a torn write or the
+//! corruption of one copy.
 //!
 //! ```text
 //!  copy A at 0, copy B at COPY_LEN:
@@ -6,9 +7,9 @@
 //!  | magic | crc  | len   | sequence | payload: len bytes ...
 //! ```
 //!
-//! `crc` covers bytes 12..24+len. Copy A is written and synced, then copy B; only then is the change acknowledged. So
-//! whoever acted upon sequence `n` may rely on both copies having been `n` or later, and one damaged copy is replaced
-//! by the other without losing anything that was acknowledged.
+//! `crc` covers bytes 12..24+len. Copy A is written and synced, then copy B, and only then is the
+//! change acknowledged. Once sequence `n` is acknowledged, both copies have reached `n` or later.
+//! One corrupt copy can therefore be replaced by the other without losing an acknowledged change.
 
 use std::ops::Range;
 
@@ -19,12 +20,12 @@ const CRC: Range<usize> = MAGIC.end..MAGIC.end + 4;
 const LEN: Range<usize> = CRC.end..CRC.end + 4;
 const SEQUENCE: Range<usize> = LEN.end..LEN.end + 8;
 pub const MIRROR_HEADER_LEN: usize = SEQUENCE.end;
-/// Room for one copy, header included.
+/// Space for one copy, including its header.
 pub const COPY_LEN: usize = 1 << 20;
 pub const MIRROR_PAYLOAD_MAX: usize = COPY_LEN - MIRROR_HEADER_LEN;
 const MAGIC_BYTES: [u8; 8] = *b"CRmirror";
 
-/// What one copy is.
+/// The result of decoding one copy.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CopyAt {
     NeverWritten,
@@ -59,24 +60,25 @@ pub fn decode(bytes: &[u8]) -> CopyAt {
     CopyAt::Valid { sequence: fixed_u64(header, SEQUENCE), payload: bytes[MIRROR_HEADER_LEN..end].to_vec() }
 }
 
-/// What two copies together say.
+/// The combined state of both copies.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum MirrorState {
-    /// Neither was ever written.
+    /// Neither copy was ever written.
     NeverWritten,
-    /// The record; `repair` says that one copy is older or damaged and wants writing again.
+    /// The record. `repair` is set if one copy is older or corrupt and must be rewritten.
     Valid { sequence: u64, payload: Vec<u8>, repair: bool },
-    /// No copy can be read, and at least one was written.
+    /// No copy is readable, and at least one was written.
     Unreadable,
 }
 
-/// The rule for every pair of states: a total table.
+/// Combines the two copies. The match covers every pair of states.
 pub fn judge(a: CopyAt, b: CopyAt) -> MirrorState {
     use CopyAt::{NeverWritten, Unreadable, Valid};
     match (a, b) {
         (NeverWritten, NeverWritten) => MirrorState::NeverWritten,
         (Valid { sequence: sa, payload: pa }, Valid { sequence: sb, payload: pb }) => {
-            // Copy A is written first, so it is never the older one, except after damage that was repaired from B.
+            // Copy A is written first, so it is never older, except after corruption that was
+            // repaired from B.
             if sa >= sb {
                 MirrorState::Valid { sequence: sa, payload: pa, repair: sa != sb }
             } else {
@@ -87,7 +89,7 @@ pub fn judge(a: CopyAt, b: CopyAt) -> MirrorState {
         | (NeverWritten | Unreadable, Valid { sequence, payload }) => {
             MirrorState::Valid { sequence, payload, repair: true }
         }
-        // The first write ever was torn: nothing was acknowledged yet.
+        // The very first write was torn, so nothing was acknowledged yet.
         (Unreadable, NeverWritten) => MirrorState::NeverWritten,
         (NeverWritten, Unreadable) | (Unreadable, Unreadable) => MirrorState::Unreadable,
     }

@@ -1,8 +1,9 @@
-//! Bytes only: what is on disk and how to read it back without believing it.
+//! On-disk and wire formats: encoders, and decoders that do not trust their input.
 //!
-//! Guards: no decoder here panics, indexes unchecked or allocates by a length it has not checked. Every layout has one
-//! home: ruler, constants, compile-time checks, encode, decode and golden bytes in one file.
-//! Does not: know files, tasks or time.
+//! Guards: no decoder panics, indexes unchecked or allocates by an unchecked length. Each layout
+//! lives in one file, with its ruler, constants, compile-time checks, encoder, decoder and golden
+//! bytes.
+//! Does not: use files, tasks or time.
 
 pub mod batch;
 pub mod begun;

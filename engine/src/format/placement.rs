@@ -1,14 +1,15 @@
-//! Where a stored key lies: what the engine keeps beside a key lies on that key's shard, whatever braces the key has.
+//! Routing of stored keys: an internal key that belongs to a user key is on that key's shard,
+//! whatever braces the key has.
 
 use super::edits::EDITS;
 use super::ephemeral::EPHEMERALS;
 use super::page::{PAGE_KEY_TAIL, PAGES};
 use crate::ids::Keyspace;
 
-/// Bytes that say which keyspace an ephemeral key is of, behind it in its entry's key.
+/// Length of the keyspace number that follows an ephemeral key in its entry's key.
 pub const KEYSPACE_LEN: usize = 2;
 
-/// The part of a stored key that says where it lies.
+/// The part of a stored key that determines its shard.
 #[inline]
 pub fn placed_by(keyspace: Keyspace, key: &[u8]) -> &[u8] {
     if keyspace < Keyspace::FIRST_INTERNAL {

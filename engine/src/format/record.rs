@@ -1,4 +1,5 @@
-//! A record: what one atomic step did to a shard, as it lies in a frame's payload.
+//! A write-ahead log record: the changes of one atomic operation to one shard, stored as a frame's
+//! payload.
 //!
 //! ```text
 //!  0      1      2        4         8          16
@@ -6,15 +7,16 @@
 //!
 //!  an op:
 //!  0       1
-//!  | flags | what a change has behind them (change.rs) ...
+//!  | flags | the rest of the change (change.rs) ...
 //! ```
 //!
-//! `WRITE` concerns one shard and names none. `PART` is one shard's part of a commit over several, all of which it names in
-//! ascending order: it counts only if each of them has its part (docs/internals/commits.md). `VOID` has neither shards nor ops: what stands before
-//! it in the log, from `commit_ts` on, never happened.
+//! - `WRITE` is a single-shard commit and lists no shards.
+//! - `PART` is one shard's part of a cross-shard commit and lists all its shards in ascending
+//!   order. It takes effect only if each of them has its part (docs/internals/commits.md).
+//! - `ABORT` has neither shards nor ops. It aborts the preceding records from `commit_ts` on.
 //!
-//! A reader that meets a type it does not know refuses the log rather than skip it. So it does with a byte that should be zero
-//! and is not, a flag that it does not know, and what could have been written shorter.
+//! A reader rejects the log on an unknown type instead of skipping the record. The same holds for a
+//! non-zero reserved byte, an unknown flag, and an encoding that is not the shortest.
 
 use std::ops::Range;
 
@@ -36,7 +38,7 @@ const TYPE_PART: u8 = 2;
 const TYPE_VOID: u8 = 3;
 const SHARD_LEN: usize = 2;
 
-/// One change to one key, borrowed.
+/// A borrowed change to one key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OpRef<'a> {
     pub keyspace: Keyspace,
@@ -53,7 +55,7 @@ impl OpRef<'_> {
         Head::of(self.keyspace, self.key, &self.change)
     }
 
-    /// Writes it to the front of `out`. Gives what is behind it.
+    /// Encodes the op at the front of `out`. Returns the rest of `out`.
     #[inline]
     fn encode(self, out: &mut [u8]) -> &mut [u8] {
         let head = self.head();
@@ -61,13 +63,13 @@ impl OpRef<'_> {
         change::put(change::put(out, self.key), self.change.value())
     }
 
-    /// Of its key and its value.
+    /// Length of its key plus its value.
     pub fn byte_len(&self) -> usize {
         self.key.len() + self.change.value_len()
     }
 }
 
-/// The shards that a record of this shard alone names.
+/// The shard list of a single-shard record.
 pub const ALONE: &[ShardId] = &[];
 
 /// Bytes that [`encode`] writes for these ops.
@@ -83,7 +85,8 @@ fn encode_header(header: &mut [u8], kind: u8, shards: usize, op_count: u32, comm
     header[COMMIT_TS].copy_from_slice(&commit_ts.0.to_le_bytes());
 }
 
-/// Write a record of ops into `out`, which has exactly the right length. `shards`: all that the commit concerns, ascending, or [`ALONE`].
+/// Encodes a record into `out`, which must have exactly the right length. `shards` lists all shards
+/// of the commit in ascending order, or is [`SINGLE_SHARD`].
 pub fn encode<'a>(out: &mut [u8], commit_ts: CommitTs, shards: &[ShardId], ops: impl Iterator<Item = OpRef<'a>>) {
     let (header, rest) = out.split_at_mut(RECORD_HEADER_LEN);
     let (named, mut rest) = rest.split_at_mut(shards.len() * SHARD_LEN);
@@ -99,22 +102,22 @@ pub fn encode<'a>(out: &mut [u8], commit_ts: CommitTs, shards: &[ShardId], ops: 
     encode_header(header, if shards.is_empty() { TYPE_WRITE } else { TYPE_PART }, shards.len(), count, commit_ts);
 }
 
-/// Bytes of a record that voids others.
+/// Size of an abort record.
 pub const VOID_LEN: usize = RECORD_HEADER_LEN;
 
-/// Write a record that voids everything before it from `first` on.
+/// Encodes a record that aborts all preceding records from commit `first` on.
 pub fn encode_void(out: &mut [u8], first: CommitTs) {
     encode_header(&mut out[..VOID_LEN], TYPE_VOID, 0, 0, first);
 }
 
-/// What a record is.
+/// The type of a record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RecordKind<'a> {
-    /// A commit of this shard alone.
+    /// A single-shard commit.
     Write,
-    /// Part of a commit over several shards.
+    /// One part of a cross-shard commit.
     Part(ShardList<'a>),
-    /// What stands before it, from its commit on, never happened.
+    /// Aborts the preceding records from its commit on.
     Void,
 }
 
@@ -130,7 +133,7 @@ impl<'a> ShardList<'a> {
     }
 }
 
-/// A decoded record; the ops are checked while they are walked.
+/// A decoded record. Its ops are validated during iteration.
 #[derive(Clone, Copy, Debug)]
 pub struct RecordRef<'a> {
     pub commit_ts: CommitTs,
@@ -139,15 +142,15 @@ pub struct RecordRef<'a> {
     pub(super) ops: &'a [u8],
 }
 
-/// Why a payload is not a record. Its frame's checksum was right, so this is not a torn write.
+/// Why a payload is not a valid record. The frame's checksum matched, so this is not a torn write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BadRecord {
     TooShort,
     UnknownType(u8),
     UnknownOp(u8),
-    /// A byte that this version leaves zero is not.
+    /// A reserved byte is not zero.
     Reserved,
-    /// A part of a commit that does not name several shards in order.
+    /// A part of a cross-shard commit does not list several shards in ascending order.
     Shards,
     TrailingBytes,
 }
@@ -155,7 +158,7 @@ pub enum BadRecord {
 impl std::fmt::Display for BadRecord {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            BadRecord::TooShort => f.write_str("a record is shorter than its own lengths say"),
+            BadRecord::TooShort => f.write_str("a record is shorter than its length fields require"),
             BadRecord::UnknownType(t) => write!(f, "a record has the unknown type {t}; a newer version wrote it"),
             BadRecord::UnknownOp(op) => {
                 write!(f, "a record holds the unknown operation {op}; a newer version wrote it")
@@ -163,8 +166,8 @@ impl std::fmt::Display for BadRecord {
             BadRecord::Reserved => {
                 f.write_str("a record sets bytes that this version does not know; a newer version wrote it")
             }
-            BadRecord::Shards => f.write_str("a record does not name the shards of its commit in order"),
-            BadRecord::TrailingBytes => f.write_str("a record has bytes behind its last operation"),
+            BadRecord::Shards => f.write_str("a record does not list the shards of its commit in ascending order"),
+            BadRecord::TrailingBytes => f.write_str("a record has trailing bytes after its last operation"),
         }
     }
 }
@@ -193,7 +196,7 @@ impl<'a> RecordRef<'a> {
         Ok(RecordRef { commit_ts: CommitTs(fixed_u64(header, COMMIT_TS)), kind, op_count, ops })
     }
 
-    /// Call `each` with every op in order; stops at the first that cannot be read.
+    /// Calls `visit` with each op in order. Stops at the first invalid one.
     pub fn for_each(&self, mut each: impl FnMut(OpRef<'a>)) -> Result<(), BadRecord> {
         let mut bytes = self.ops;
         for _ in 0..self.op_count {
@@ -212,7 +215,7 @@ impl<'a> RecordRef<'a> {
         if bytes.is_empty() { Ok(()) } else { Err(BadRecord::TrailingBytes) }
     }
 
-    /// Whether every op can be read.
+    /// Checks that every op can be decoded.
     pub fn check(&self) -> Result<(), BadRecord> {
         self.for_each(|_| ())
     }

@@ -1,12 +1,12 @@
-//! The first block of a log segment.
+//! The header of a write-ahead log segment, which fills its first block.
 //!
 //! ```text
-//!  0       8      12     14    16      24         32         40     48            ... 4096
-//!  | magic | crc  | ver  | shd | db_id | sequence | base_lsn | life | zeros
+//!  0       8      12     14    16      24         32         40      48            ... 4096
+//!  | magic | crc  | ver  | shd | db_id | sequence | base_lsn | epoch | zeros
 //! ```
 //!
-//! `crc` covers bytes 12..4096. A header whose `sequence` is not the one in the file's name belongs to an earlier use
-//! of the file: the segment is a spare that was not begun yet.
+//! `crc` covers bytes 12..4096. A header whose `sequence` differs from the file name's is left from
+//! an earlier use of the file: the segment is preallocated and not yet started.
 
 use std::ops::Range;
 
@@ -25,7 +25,7 @@ const BASE_LSN: Range<usize> = SEQUENCE.end..SEQUENCE.end + 8;
 const LIFE: Range<usize> = BASE_LSN.end..BASE_LSN.end + 8;
 const _: () = assert!(LIFE.end == 48);
 
-/// Batches begin behind the header.
+/// Batches start after the header.
 pub const SEGMENT_HEADER_LEN: usize = BLOCK;
 const MAGIC_BYTES: [u8; 8] = *b"CRsegmnt";
 const VERSION_NOW: u16 = 1;
@@ -35,7 +35,7 @@ pub struct SegmentHeader {
     pub db_id: u64,
     pub shard: ShardId,
     pub sequence: u64,
-    /// The log position of the first batch.
+    /// The LSN of the first batch.
     pub base_lsn: Lsn,
     pub life: Life,
 }
@@ -48,7 +48,7 @@ pub enum SegmentAt {
 }
 
 impl SegmentHeader {
-    /// Write the header over the whole first block.
+    /// Encodes the header into the whole first block.
     pub fn encode(&self, out: &mut [u8]) {
         let out = &mut out[..SEGMENT_HEADER_LEN];
         out.fill(0);

@@ -1,4 +1,5 @@
-//! When a clock was set back, as the superblock and cuts tell it: pairs of a commit and a time in milliseconds ([`SetBack`]), the newest first.
+//! The encoding of wall clock set-backs in the superblock and in Raft proposals: pairs of a commit
+//! and a time in milliseconds ([`SetBack`]), newest first.
 
 use std::ops::Range;
 
@@ -14,7 +15,7 @@ pub fn encode(backs: &SetBacks) -> impl Iterator<Item = u8> + '_ {
     backs.iter().flat_map(|back| [back.up_to.0, back.latest_ms]).flat_map(u64::to_le_bytes)
 }
 
-/// `None`: these are no whole pairs, or too many.
+/// `None` if a pair is incomplete or there are too many.
 pub fn decode(bytes: &[u8]) -> Option<SetBacks> {
     let pair = |pair| SetBack { up_to: CommitTs(fixed_u64(pair, UP_TO)), latest_ms: fixed_u64(pair, LATEST_MS) };
     let is_whole = bytes.len().is_multiple_of(PAIR_LEN) && bytes.len() <= SET_BACKS_MAX * PAIR_LEN;

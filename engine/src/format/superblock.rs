@@ -1,15 +1,18 @@
-//! The root record of a database: who it is, how often it was opened, how its keys lie on the ring. Saving it with another
-//! shard count and the next ring version is the one commit point of resharding (docs/internals/resharding.md).
+//! The superblock: a database's identity, epoch and ring layout. Saving it with a new shard count
+//! and the next ring version is the single commit point of resharding
+//! (docs/internals/resharding.md).
 //!
 //! ```text
-//!  0         2        4   8       16     24            32       34  40                 48               56     64              72              80                   88             96      104         112         144
-//!  | version | vnodes | 0 | db_id | life | ring_version | shards | 0 | reserved_commits | unsynced_lease | boot | history_after | sessions_lost | sessions_lost_boot | journal_salt | place | latest_ms | set_backs |
+//!  0         2        4   8       16      24             32       34  40                 48               56     64              72              80                   88             96              104         112         144
+//!  | version | vnodes | 0 | db_id | epoch | ring_version | shards | 0 | reserved_commits | unsynced_lease | boot | history_after | sessions_lost | sessions_lost_boot | journal_salt | file_identity | latest_ms | set_backs |
 //! ```
 //!
-//! `set_backs` (`set_backs.rs`) are filled up with zeros to two pairs; further ones make the record longer. Version 4 is that of a copy of a group (`copy/`), laid out as 3: builds
-//! that know nothing of groups refuse it. Version 2 ends before `place`. Builds that wrote it made no notes of the segments that logs began (`format/begun.rs`).
+//! `set_backs` (`set_backs.rs`) is zero-padded to two pairs; further pairs extend the record.
+//! Version 4 marks a replica (`replication/`) and has the layout of version 3, so that builds
+//! without replication reject it. Version 2 ends before `file_identity`; builds that wrote it made
+//! no segment markers (`format/segment_marker.rs`).
 //!
-//! Kept by `format/mirror.rs`, which checks it.
+//! It is stored as a mirrored record (`format/mirror.rs`), which provides the checksum.
 
 use std::ops::Range;
 
@@ -37,9 +40,9 @@ const SET_BACKS: Range<usize> = LATEST_MS.end..LATEST_MS.end + 2 * PAIR_LEN;
 const SUPERBLOCK_LEN: usize = 144;
 const _: () = assert!(SHARDS.end == 34 && HISTORY_AFTER.end == 72 && SET_BACKS.end == SUPERBLOCK_LEN);
 const FORMAT_VERSION: u16 = 3;
-/// Of a copy of a group.
+/// The format version of a replica.
 const VERSION_OF_COPY: u16 = 4;
-/// The version before, and its length.
+/// The previous format version, and its length.
 const VERSION_BEFORE: u16 = 2;
 const LEN_BEFORE: usize = JOURNAL_SALT.end;
 
@@ -50,28 +53,34 @@ pub struct Superblock {
     pub ring_version: u64,
     pub vnodes: u16,
     pub shards: u16,
-    /// Commits up to this one may have been given out without being on disk.
+    /// Commit numbers up to this one may have been assigned without being durable.
     pub reserved_commits: CommitTs,
-    /// The longest lease, in milliseconds, of a lock that may be held without being on disk; zero if there can be none.
+    /// The longest lease, in milliseconds, of a lock whose grant may not be durable. Zero if there
+    /// can be none.
     pub unsynced_lease_ms: u64,
-    /// The boot of the machine in which that was so.
+    /// The machine's boot id at that time.
     pub boot: u64,
-    /// The logs tell nothing of commits up to here that a watch could use: they were of another ring.
+    /// Watches cannot replay commits up to this one from the logs, because they were made under
+    /// another ring.
     pub history_after: CommitTs,
-    /// Sessions made up to this commit may have been told of locks that a crash of the machine took; zero if there are none.
+    /// Sessions created up to this commit may have been granted locks that a machine crash lost.
+    /// Zero if there are none.
     pub sessions_lost: CommitTs,
-    /// The boot of the machine that found that.
+    /// The boot id under which that loss was detected.
     pub sessions_lost_boot: u64,
-    /// What records of the journal carry that may hold what the logs lack; zero if there can be none.
+    /// The salt of journal records that may hold data that the logs lack. Zero if there can be
+    /// none.
     pub journal_salt: u64,
-    /// Tells the file of this record from every copy of it, unless the database was closed; zero if it was, or where nothing does.
+    /// Distinguishes the superblock's file from any copy of it. Zero after a clean close, or where
+    /// the file has no such identity.
     pub place: u64,
-    /// The latest time, in milliseconds since 1970, that the wall clock had shown when this was written.
+    /// The latest wall clock time seen when this was written, in Unix milliseconds.
     pub latest_ms: u64,
     pub set_backs: SetBacks,
-    /// Each log has a note of the segment that it began last.
+    /// Each log has a marker for the last segment that it started.
     pub is_noted: bool,
-    /// It is a copy of a group: what is not in its tables is in the group's log of entries, and its own logs stand still. It is noted, too.
+    /// The database is a replica: data not in its tables is in the Raft log, and its own logs are
+    /// not written. Implies `has_segment_markers`.
     pub is_copy_of_group: bool,
 }
 
@@ -95,7 +104,8 @@ impl std::fmt::Display for BadSuperblock {
 }
 
 impl Superblock {
-    /// The database was copied, file by file, to `place`, and had not been closed.
+    /// Whether the database was copied file by file without having been closed. `file_identity` is
+    /// that of the file that was read.
     pub fn is_copied_to(&self, place: u64) -> bool {
         self.place != 0 && place != 0 && self.place != place
     }
@@ -160,11 +170,11 @@ impl Superblock {
             is_copy_of_group: version == VERSION_OF_COPY,
         };
         if found.shards == 0 || found.vnodes == 0 {
-            return Err(BadSuperblock::Fields("a ring without shards or virtual nodes"));
+            return Err(BadSuperblock::Fields("the ring has no shards or no virtual nodes"));
         }
         let unknown = [VNODES.end..DB_ID.start, SHARDS.end..RESERVED_COMMITS.start];
         if unknown.into_iter().any(|range| !is_zero(&bytes[range])) {
-            return Err(BadSuperblock::Fields("bytes that this version does not know are not zero"));
+            return Err(BadSuperblock::Fields("reserved bytes are not zero"));
         }
         Ok(found)
     }

@@ -1,8 +1,10 @@
-//! The root record of a database that is being opened, and the making of a database where there is none.
+//! Loads the superblock of a database that is being opened, or creates the database if there is
+//! none.
 //!
-//! Guards: a directory is a database once its superblock stands, which is written last. A directory that has shards and no superblock
-//! is refused, unless the mark of an interrupted creation is there.
-//! Crash leaves: the mark, some shards, a superblock without a whole copy. The next opening removes them and creates the database anew.
+//! Guards: a directory becomes a database with its superblock, which is written last. A directory
+//! with shards and no superblock is refused, unless it has the marker of an interrupted creation.
+//! Crash leaves: the marker, some shards, a superblock without a valid copy. The next open removes
+//! them and creates the database again.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,7 +21,7 @@ use crate::ring::VNODES;
 use crate::runtime::{Fs, Host, OpenMode};
 use crate::shard::recover::{Home, create_shard, remove_shard, sync_dir};
 
-/// The record, made if there is none.
+/// Loads the superblock, creating the database if there is none.
 pub fn find_or_create(host: &Arc<dyn Host>, options: &Options) -> Result<(MirrorFile, Superblock)> {
     let fs = host.fs();
     let path = Path::new(SUPERBLOCK_FILE);
@@ -35,7 +37,7 @@ pub fn find_or_create(host: &Arc<dyn Host>, options: &Options) -> Result<(Mirror
                 .map_err(|e| Error::Incompatible { path: shown.clone(), what: e.to_string() })?;
             return Ok((mirror, superblock));
         }
-        // Its creation was interrupted before anything was acknowledged.
+        // Creation was interrupted before anything was acknowledged.
         drop(mirror);
         fs.remove_file(path).map_err(|e| Error::io("remove", &shown, e))?;
     } else {
@@ -43,7 +45,7 @@ pub fn find_or_create(host: &Arc<dyn Host>, options: &Options) -> Result<(Mirror
         if let Some(strange) = first_shard_dir(&fs)?
             && !creation_was_interrupted(&fs)?
         {
-            return Err(Error::corrupt(shown, 0, format!("the superblock is missing, but {strange} is there")));
+            return Err(Error::corrupt(shown, 0, format!("the superblock is missing, but {strange} exists")));
         }
     }
     if !options.create_if_missing {
@@ -62,7 +64,8 @@ fn first_shard_dir(fs: &Arc<dyn Fs>) -> Result<Option<String>> {
     Ok(names.into_iter().find(|name| parse_shard_dir(name).is_some()))
 }
 
-/// Create a database: the mark, the shards, and last the superblock, which makes it one.
+/// Creates a database: the marker file, the shards, and last the superblock, which commits the
+/// creation.
 fn create_root(host: &Arc<dyn Host>, options: &Options) -> Result<(MirrorFile, Superblock)> {
     let fs = host.fs();
     let shards = options.shards_of_new(host.processor_count());
@@ -90,7 +93,7 @@ fn create_root(host: &Arc<dyn Host>, options: &Options) -> Result<(MirrorFile, S
     if !creation_was_interrupted(&fs)? {
         fs.open(mark, OpenMode::CreateNew).map_err(|e| io("create", mark, e))?;
     }
-    // Also one that was found: whoever made it may have been killed before its name was durable.
+    // Also for an existing marker: its creator may have been killed before the directory sync.
     sync_dir(&fs, Path::new(""))?;
     remove_strange_shards(&fs, 0)?;
     let home = Home {
@@ -117,7 +120,8 @@ fn create_root(host: &Arc<dyn Host>, options: &Options) -> Result<(MirrorFile, S
     Ok((mirror, superblock))
 }
 
-/// Directories of shards that the ring in force does not have: an interrupted change of the shard count, or its rest.
+/// Removes the directories of shards outside the current ring, left by an interrupted or not fully
+/// cleaned up resharding.
 pub fn remove_strange_shards(fs: &Arc<dyn Fs>, shards: u16) -> Result<()> {
     let names = fs.list(Path::new("")).map_err(|e| Error::io("list", fs.root(), e))?;
     for shard in names.iter().filter_map(|name| parse_shard_dir(name)).filter(|shard| shard.0 >= shards) {

@@ -1,4 +1,4 @@
-//! Settles what a crash left of commits over several shards, before anything else is written.
+//! Resolves the cross-shard commits that a crash left in doubt, before anything else is written.
 
 use super::threads::{Order, Started, ask_all};
 use crate::canary::{Canary, planted};
@@ -8,7 +8,8 @@ use crate::root::Root;
 use crate::shard::recover::Home;
 use crate::txn::fate::{self, Decided, Unsettled};
 
-/// Have all shards agree which of these commits happened. If any did not, a life begins first.
+/// Decides for all shards which in-doubt commits stand. If any is aborted, a new epoch starts
+/// first.
 pub async fn decide(root: &Root, home: &mut Home, started: &[Started]) -> Result<Decided> {
     let known: Vec<_> = started.iter().map(|shard| (Some(shard.opened.max_commit), &shard.opened.owed)).collect();
     let unsettled: Vec<Unsettled> = started.iter().map(|shard| shard.opened.unsettled.clone()).collect();

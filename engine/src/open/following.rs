@@ -1,8 +1,9 @@
-//! Opens a copy of a group that does not lead: the opening goes on, cut by cut, until the copy leads and serves.
+//! Opens a replica as a follower. It stays in recovery, applying committed proposals, until it
+//! becomes leader and serves.
 //!
-//! Guards: shards have whole cuts only, each of which the group agreed on. What a leader elsewhere gave out (numbers, the time by which values expired)
-//! is on disk here before anything rests on it.
-//! Crash leaves: tables. The next opening takes the cuts behind them again.
+//! Guards: shards hold only complete, committed proposals. What a remote leader assigned (commit
+//! numbers, the expiry time) is durable here before anything depends on it.
+//! Crash leaves: tables. The next open reapplies the proposals after them.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -28,23 +29,25 @@ use crate::shard::entries::Entries;
 use crate::shard::keeper::room::DiskRoom;
 use crate::wall::NOTE_MS;
 
-/// Shards are given so many cuts at once, or so many bytes of them. To wake them costs more than a short cut does, and nobody reads here.
+/// Proposals are passed to the shards in batches of this count or size. Waking the shards costs
+/// more than a short proposal, and a follower serves no reads.
 const CUTS_AT_ONCE: usize = 64;
 const BYTES_AT_ONCE: u64 = 256 << 10;
 
-/// See the module.
+/// A database that is open as a follower; see the module documentation.
 pub struct Following {
     host: Arc<dyn Host>,
     of: ReadBack,
     clock: Arc<GroupClock>,
     found: Found,
-    /// Every commit up to here is here.
+    /// This replica has every commit up to this one.
     through: CommitTs,
-    /// Cuts that the shards were not given yet.
+    /// Proposals not yet passed to the shards.
     waiting: Vec<Vec<u8>>,
 }
 
-/// The time by which values expire in a copy that follows: what the newest cut says. Until there is one, nothing expires.
+/// The expiry clock of a follower: the time in the newest proposal. Nothing expires before the
+/// first one.
 struct GroupClock {
     own: Arc<dyn Clock>,
     told: Mutex<Option<Now>>,
@@ -72,7 +75,8 @@ impl Clock for GroupClock {
     }
 }
 
-/// Make the database of a host, which is closed, a copy of a group. Only [`Following::open`] opens it from now on.
+/// Converts a host's closed database into a replica. From then on only [`FollowerDb::open`] opens
+/// it.
 pub fn make_copy(host: &Arc<dyn Host>) -> Result<()> {
     let _lock = lock(host)?;
     let (fs, path) = (host.fs(), Path::new(SUPERBLOCK_FILE));
@@ -82,12 +86,12 @@ pub fn make_copy(host: &Arc<dyn Host>) -> Result<()> {
     let superblock =
         Superblock::decode(&bytes).map_err(|e| Error::Incompatible { path: shown, what: e.to_string() })?;
     if superblock.place != 0 || superblock.journal_salt != 0 {
-        return Err(Error::invalid("a database has to be closed before it becomes a copy of a group"));
+        return Err(Error::invalid("a database has to be closed before it becomes a replica"));
     }
     mirror.save(&Superblock { is_copy_of_group: true, is_noted: true, ..superblock }.encode())
 }
 
-/// A copy of a group is opened as one, and nothing else is.
+/// Checks that a replica is opened as a replica, and a standalone database as standalone.
 pub(super) fn check_kind(fs: &Arc<dyn Fs>, superblock: &Superblock, as_copy: bool) -> Result<()> {
     let path = fs.root();
     match (superblock.is_copy_of_group, as_copy) {
@@ -95,25 +99,27 @@ pub(super) fn check_kind(fs: &Arc<dyn Fs>, superblock: &Superblock, as_copy: boo
             "{} belongs to a node of a cluster, whose latest writes are only in the cluster's log; `corering cluster alone` makes a standalone database of it",
             path.display()
         ))),
-        (false, true) => Err(Error::invalid(format!("{} is no copy of a group", path.display()))),
+        (false, true) => Err(Error::invalid(format!("{} is not a replica of a cluster", path.display()))),
         _ => Ok(()),
     }
 }
 
-/// The files were copied while the copy was open: the group would count them twice.
+/// The error for a replica whose files were copied while it was open. The cluster would count it
+/// twice.
 pub(super) fn refuse_copied(fs: &Arc<dyn Fs>) -> Error {
     let path = fs.root();
     Error::invalid(format!(
-        "the files in {} were copied from another place: a group gets a new copy by filling one",
+        "the files in {} were copied from another place: a cluster gets a new replica only by snapshot transfer",
         path.display()
     ))
 }
 
 impl Following {
-    /// Read back what the tables of this copy have. A copy keeps its number of shards. It goes by `time` once it leads.
+    /// Recovers this replica from its tables. A replica keeps its shard count. It uses `time` once
+    /// it is leader.
     pub async fn open(host: &Arc<dyn Host>, options: Options, time: Arc<dyn Clock>) -> Result<Following> {
         if options.keep_log.is_some() {
-            return Err(Error::invalid("a copy of a group keeps no log beside it: other copies have one"));
+            return Err(Error::invalid("a replica keeps no log archive: the other replicas have the log"));
         }
         let options = Options { create_if_missing: false, ..options };
         let clock = Arc::new(GroupClock { own: host.clock(), told: Mutex::default() });
@@ -143,14 +149,16 @@ impl Following {
         &self.of.home.room
     }
 
-    /// The next cut that the group agreed on, which is durable in this copy's log. Gives its end.
+    /// Queues the next committed proposal, which is durable in this replica's Raft log. Returns its
+    /// last commit.
     pub fn take(&mut self, cut: Vec<u8>) -> Result<CommitTs> {
         let damaged = |damage: crate::format::damage::Damage| damage.in_file(&self.of.home.fs.root(), 0);
         let CutHead { through, reserved, now } = CutRef::decode(&cut).map_err(damaged)?.head;
         if !planted(Canary::ForgetReserved) {
             self.of.root.note_reserved(reserved)?;
         }
-        // After an opening, cuts come again that some tables have. Their time is not that of those tables.
+        // After a restart, proposals that some tables already hold are replayed. Their time is
+        // older than those tables.
         if through >= self.through && !planted(Canary::ForgetGroupClock) {
             self.hear(now)?;
         }
@@ -161,7 +169,7 @@ impl Following {
 
     fn hear(&self, now: Now) -> Result<()> {
         *self.clock.told.lock() = Some(now);
-        // For an opening that finds no cut in the log.
+        // Persist the time, for a restart that finds no proposal in the log.
         let noted = self.noted();
         if noted.set_backs != now.set_backs || now.unix_ms >= noted.unix_ms.saturating_add(NOTE_MS) {
             self.of.root.change(|record| (record.latest_ms, record.set_backs) = (now.unix_ms, now.set_backs))?;
@@ -174,50 +182,54 @@ impl Following {
         Now { unix_ms: latest_ms, set_backs }
     }
 
-    /// Whether it is time to [apply](Following::apply) the cuts.
+    /// Whether enough proposals are queued to [apply](FollowerDb::apply) them.
     pub fn has_enough(&self) -> bool {
         let bytes: usize = self.waiting.iter().map(Vec::len).sum();
         self.waiting.len() >= CUTS_AT_ONCE || bytes as u64 >= BYTES_AT_ONCE.min(self.options().memtable_bytes / 4)
     }
 
-    /// Give the shards all cuts that were taken. Those with a commit up to `overdue` in memory write tables. Gives up to which commit
-    /// everything is in tables.
+    /// Passes all queued proposals to the shards. Shards whose memtables hold a commit up to
+    /// `overdue` flush them. Returns the commit up to which everything is in tables.
     pub async fn apply(&mut self, overdue: Option<CommitTs>) -> Result<CommitTs> {
         let cuts: Arc<[Vec<u8>]> = std::mem::take(&mut self.waiting).into();
         let in_tables = ask_all(&self.of.started, |_, reply| Order::Take(Arc::clone(&cuts), overdue, reply)).await?;
         Ok(in_tables.into_iter().min().unwrap_or_default())
     }
 
-    /// Shards compact their tables if more than one part in `garbage_parts` is garbage. Gives the first damage that is known in any table.
+    /// Has shards compact their tables if more than one part in `garbage_parts` is garbage. Returns
+    /// the first known corruption in any table.
     pub async fn maintain(&mut self, garbage_parts: Option<u64>) -> Result<Option<Error>> {
         let damage = ask_all(&self.of.started, |_, reply| Order::Maintain { garbage_parts, reply }).await?;
         Ok(damage.into_iter().flatten().next())
     }
 
-    /// This copy leads: a life begins. Commits and tokens come behind the number that is given, once the group has agreed on that.
+    /// Starts a new epoch, because this replica has become leader. Commits and fencing tokens
+    /// follow the returned number, once that number is committed in Raft.
     pub fn begin(&mut self) -> Result<CommitTs> {
         let root = &self.of.root;
         let told = *self.clock.told.lock();
         root.clock().heard(told.unwrap_or_else(|| self.noted()));
         let (_, start) = root.begin_life(self.through, 0)?;
-        // The shards' own logs have nothing that a watch could go on from, should this become a database alone.
+        // If this database later becomes standalone, the shards' own logs have nothing that a watch
+        // could resume from.
         root.change(|record| record.history_after = start)?;
         Ok(start)
     }
 
-    /// By the clock that it leads by.
+    /// The time by the clock that it uses as leader.
     pub fn now(&self) -> Now {
         self.of.root.clock().now()
     }
 
-    /// Serve, once all cuts are applied. What is committed from now on leaves in `entries`, and somebody has to take it from there already.
+    /// Starts serving, once all proposals are applied. New commits go into `entries`, which must
+    /// already have a consumer.
     pub async fn serve(self, start: CommitTs, entries: Arc<Entries>) -> Result<Serving> {
         let Following { host, of: ReadBack { lock, root, home, started }, found, .. } = self;
         let beginning = Beginning { start, journal: None, found, entries: Some(entries) };
         serve::serve(&host, &home.options, root, beginning, started, lock).await
     }
 
-    /// End without having led.
+    /// Shuts down without having become leader.
     pub async fn leave(self) {
         leave(self.of.started).await;
     }

@@ -1,7 +1,10 @@
-//! Opens a database: finds or creates it, reads all shards back in parallel, settles what a crash left, and has them serve.
+//! Opens a database: finds or creates it, recovers all shards in parallel, resolves what a crash
+//! left, and starts serving.
 //!
-//! Guards: a directory is open once; nothing is served before every shard was read back whole and the life of this opening is on disk.
-//! Crash leaves: at any point a database that the next opening takes; each file says what may be half done.
+//! Guards: a directory is open at most once. Nothing is served until every shard is fully recovered
+//! and the new epoch is durable.
+//! Crash leaves: at any point, a database that the next open accepts. Each module here says what
+//! may be incomplete.
 
 mod create;
 mod fates;
@@ -32,10 +35,10 @@ use crate::runtime::{Clock, Host, LockError, OpenMode};
 use crate::shard::recover::Home;
 use crate::wal::journal_file::{JournalFile, Journaled};
 
-/// The lock of a database's directory.
+/// The lock on a database's directory.
 type Lock = Box<dyn Any + Send + Sync>;
 
-/// A database whose shards were read back. Nothing was written yet.
+/// A database whose shards are recovered. No new data has been written yet.
 struct ReadBack {
     lock: Lock,
     root: Arc<Root>,
@@ -43,7 +46,7 @@ struct ReadBack {
     started: Vec<Started>,
 }
 
-/// Open the database of a host, be it a machine or a simulated one.
+/// Opens the database of a host, real or simulated.
 pub async fn open(host: &Arc<dyn Host>, options: Options) -> Result<Serving> {
     let ReadBack { lock, root, mut home, mut started } = read_back(host, options, host.clock(), None).await?;
     match begin(host, &mut home, &root, &mut started).await {
@@ -64,7 +67,8 @@ fn lock(host: &Arc<dyn Host>) -> Result<Lock> {
     })
 }
 
-/// Values expire by `time`; in a copy of a group, until it leads, by `group_clock`.
+/// Locks the database and recovers its shards. Values expire by `time`; at a replica, by
+/// `group_clock` until it becomes leader.
 async fn read_back(
     host: &Arc<dyn Host>,
     options: Options,
@@ -104,7 +108,7 @@ async fn read_back(
     Ok(ReadBack { lock, root, home, started })
 }
 
-/// Bring the shards that were read back to one state, and begin a life.
+/// Brings the recovered shards to a consistent state and starts a new epoch.
 async fn begin(host: &Arc<dyn Host>, home: &mut Home, root: &Root, started: &mut Vec<Started>) -> Result<Beginning> {
     let life_before = home.life;
     let mut found = Found { decided: fates::decide(root, home, started).await?, resharded: None };
@@ -113,13 +117,14 @@ async fn begin(host: &Arc<dyn Host>, home: &mut Home, root: &Root, started: &mut
     if wanted != shards {
         found.resharded = Some(reshard::run(host, home, root, started, wanted).await?);
     }
-    // From here on new bytes are written, under a life that no byte on disk has yet.
+    // From here on, new data is written under an epoch that nothing on disk has yet.
     let last = started.iter().map(|shard| shard.opened.max_commit).max().unwrap_or(CommitTs::ZERO);
     let journal = JournalFile::prepare(&home.fs, home.options.segment_bytes).unwrap_or_else(|error| {
-        tracing::warn!(%error, "there is no journal: each log makes its own writes durable");
+        tracing::warn!(%error, "the journal is unavailable; each log will sync its own writes");
         None
     });
-    // Another one than in any life before, also where chance repeats itself; zero stands for none.
+    // Differs from the salts of earlier epochs, even if the random source repeats. Zero means no
+    // journal.
     let salt = journal.as_ref().map_or(0, |_| host.random_u64().wrapping_add(life_before.0).max(1));
     let (_, start) = root.begin_life(last, salt)?;
     Ok(Beginning { start, journal, found, entries: None })

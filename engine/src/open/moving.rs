@@ -1,4 +1,5 @@
-//! A shard's part in a change of the shard count (docs/internals/resharding.md), before anything is served.
+//! One shard's steps in resharding (docs/internals/resharding.md), which run before anything is
+//! served.
 
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use crate::shard::recover::Offline;
 use crate::table::Order;
 
 impl Offline {
-    /// Write everything as tables that hold only this shard's own keys.
+    /// Flushes everything into tables that hold only this shard's own keys.
     pub async fn settle(&mut self) -> Result<Settled> {
         let empty = self.replay.memory.next(Order::Deferred);
         let last = std::mem::replace(&mut self.replay.memory, empty);
@@ -29,7 +30,7 @@ impl Offline {
         Ok(Settled { next_file: self.keeper.next_file(), keys: self.keeper.keys() })
     }
 
-    /// Copy what another ring gives to others into their directories.
+    /// Copies the keys that the new ring assigns to other shards into their directories.
     pub async fn move_out(&mut self, order: &MoveOrder) -> Result<Moved> {
         let mut moved = Moved::default();
         let now = self.clock.now();
@@ -59,7 +60,8 @@ impl Offline {
         Ok(moved)
     }
 
-    /// Name the tables that others copied here. `newest` is the last commit of all shards.
+    /// Adds the tables that other shards copied here to the manifest. `newest` is the last commit
+    /// of all shards.
     pub async fn take_in(&mut self, runs: Vec<Vec<TableMeta>>, newest: CommitTs) -> Result<()> {
         self.keeper.take_in(&self.executor, runs, newest).await?;
         let max_commit = &mut self.replay.undecided.max_commit;
@@ -67,7 +69,7 @@ impl Offline {
         Ok(())
     }
 
-    /// The ring that this shard was read back under.
+    /// The ring under which this shard was recovered.
     pub fn ring(&self) -> &Arc<crate::ring::Ring> {
         &self.ring
     }

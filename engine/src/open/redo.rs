@@ -1,7 +1,8 @@
-//! Has the shards make the pages that a crash took, by the edits that the log has (docs/internals/collections.md).
+//! Rebuilds the collection pages lost in a crash by redoing the edits in the log
+//! (docs/internals/collections.md).
 //!
-//! Guards: this is done before anybody reads. If it fails for one collection, the opening goes on: reads of that one answer an error, and
-//! its next change tries again.
+//! Guards: this completes before any read. If it fails for one collection, the open continues:
+//! reads of that collection return an error, and its next change retries.
 
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use crate::pending::pending;
 use crate::shard::edits::Left;
 use crate::shard::service::SpawnTask;
 
-/// All shards at once, each on its own thread. `left` has what each has found.
+/// Runs on all shards in parallel, each on its own thread. `edits` holds what each shard found.
 pub async fn redo_all(client: &Client, spawns: &[Arc<Mailbox<SpawnTask>>], left: Vec<Vec<Left>>) {
     let mut answers = Vec::new();
     for (spawn, left) in spawns.iter().zip(left).filter(|(_, left)| !left.is_empty()) {
@@ -28,18 +29,18 @@ pub async fn redo_all(client: &Client, spawns: &[Arc<Mailbox<SpawnTask>>], left:
         answers.push(answer);
     }
     for answer in answers {
-        // A shard that has ended tells its clients so.
+        // A shard that has stopped reports that to its clients.
         let _ = answer.await;
     }
 }
 
 async fn redo(client: &Client, left: Left) {
-    // Another crash leaves the same edits, so nothing of this needs to be durable.
+    // Another crash would leave the same edits, so none of this needs to be durable.
     let options = WriteOptions { durability: Some(Durability::None), ..WriteOptions::default() };
     let (key, mut rest) = (left.key.clone(), Some(left));
     while let Some(left) = rest {
         rest = client.run(&key, options, move |tx| tx.redo_left(left)).await.unwrap_or_else(|error| {
-            tracing::error!(key = %key.escape_ascii(), %error, "the last changes of a collection cannot be done again");
+            tracing::error!(key = %key.escape_ascii(), %error, "cannot redo the last changes of a collection");
             None
         });
     }

@@ -1,9 +1,12 @@
-//! Another shard count: moves the keys whose owner changed, and no others (docs/internals/resharding.md).
+//! Resharding: changes the shard count, moving only the keys whose owner changed
+//! (docs/internals/resharding.md).
 //!
-//! Guards: until the superblock names the new ring, the old one is whole and in force; from then on the new one is. What was
-//! copied for a ring that did not come into force is dropped at the next opening, by its ring version.
-//! Crash leaves: copied tables that no manifest names, or that manifests name under a ring version above the superblock's;
-//! directories of shards that the ring does not have. Each is recognised without a note that a move was under way.
+//! Guards: the old ring is intact and in effect until the superblock names the new one. Tables
+//! copied for a ring that never took effect are recognised by their ring version and dropped at the
+//! next open.
+//! Crash leaves: copied tables that no manifest lists, or that are listed under a ring version
+//! above the superblock's; directories of shards outside the ring. Each is recognised without any
+//! record that a move was in progress.
 
 use std::sync::Arc;
 
@@ -17,28 +20,28 @@ use crate::runtime::Host;
 use crate::shard::recover::{Home, create_shard, remove_shard};
 use crate::wal::journal_file::Journaled;
 
-/// File numbers that one source may use in each destination.
+/// File numbers reserved for one source shard in each destination.
 const FILES_PER_SOURCE: u64 = 1 << 20;
 
-/// Copy to other shards what `to` gives them.
+/// Tells a shard to copy the keys that the ring `to` assigns to other shards.
 #[derive(Clone)]
 pub struct MoveOrder {
     pub to: Arc<Ring>,
     pub ring_version: u64,
-    /// For each shard of `to`, the first file number this source may use there.
+    /// For each shard of `to`, the first file number that this source may use there.
     pub first_file: Vec<u64>,
 }
 
-/// What one source copied.
+/// The tables that one source shard copied.
 #[derive(Default)]
 pub struct Moved {
-    /// For each destination that got something: its tables.
+    /// The tables for each destination that received any.
     pub tables: Vec<(ShardId, Vec<TableMeta>)>,
     pub keys: u64,
     pub bytes: u64,
 }
 
-/// What a change of the shard count did.
+/// The result of a resharding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Resharded {
     pub from: u16,
@@ -48,7 +51,7 @@ pub struct Resharded {
     pub bytes_moved: u64,
 }
 
-/// Change the shard count of a database whose shards were read back and do not serve.
+/// Changes the shard count of a database whose shards are recovered and not serving.
 pub(crate) async fn run(
     host: &Arc<dyn Host>,
     home: &Home,
@@ -65,7 +68,7 @@ pub(crate) async fn run(
     for shard in from..to {
         create_shard(home, ShardId(shard))?;
     }
-    // Nobody has written to them yet, whatever the age of the others.
+    // The new shards have never been written to, whatever the epoch of the others.
     let new = Home { life: Life(1), copied: None, ..home.clone() };
     started.extend(start_shards(host, &new, from..to, || Ok(Journaled::default())).await?);
     settled.extend(started[usize::from(from)..].iter().map(|s| Settled { next_file: s.opened.next_file, keys: 0 }));
@@ -86,17 +89,18 @@ pub(crate) async fn run(
             incoming[shard.index()].push(tables);
         }
     }
-    // Shards that go take their commits' numbers with them; those that stay must not give them out again, nor hide what has them.
+    // Removed shards take their commit numbers with them. The remaining shards must neither reuse
+    // those numbers nor hide data that carries them.
     let newest = started.iter().map(|shard| shard.opened.max_commit).max().unwrap_or_default();
     let mut incoming = incoming.into_iter();
     let take_in = |_: &Started, reply| Order::TakeIn(incoming.next().unwrap_or_default(), newest, reply);
     ask_all(&started[..usize::from(to)], take_in).await?;
     started.iter_mut().for_each(|shard| shard.opened.max_commit = newest);
-    // The commit: from here on the new ring is in force.
+    // The commit point: the new ring takes effect here.
     root.change(|record| {
         record.shards = to;
         record.ring_version = ring_version;
-        // What the journal had is in tables, and its shards may be others now.
+        // The journal's contents are in tables, and its shard numbers may no longer apply.
         record.journal_salt = 0;
         record.history_after = newest;
     })?;
@@ -116,7 +120,7 @@ pub(crate) async fn run(
     Ok(done)
 }
 
-/// A shard whose every record is in tables that hold only its own keys.
+/// A shard whose records are all in tables that hold only its own keys.
 pub struct Settled {
     pub next_file: u64,
     pub keys: u64,

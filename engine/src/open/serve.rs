@@ -1,6 +1,7 @@
-//! Has all shards serve, and ends them.
+//! Starts all shards serving, and shuts them down.
 //!
-//! Guards: nobody sees the holds and keys of sessions that ended before; a close returns when everything answered is durable.
+//! Guards: the locks and ephemeral keys of sessions that already ended are never visible. A close
+//! returns only when every acknowledged write is durable.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -32,17 +33,17 @@ use crate::txn::timestamps::Timestamps;
 use crate::wal::journal_file::JournalFile;
 use crate::watch::hub::Hub;
 
-/// What a life begins with.
+/// The inputs of a new epoch.
 pub struct Beginning {
-    /// Its commits come behind this one.
+    /// The epoch's commits follow this one.
     pub start: CommitTs,
     pub journal: Option<JournalFile>,
     pub found: Found,
-    /// Of a copy of a group that leads: where its commits leave, in place of a journal.
+    /// Set at a leader: receives its commits in place of a journal.
     pub entries: Option<Arc<Entries>>,
 }
 
-/// A database that serves.
+/// An open database that is serving.
 pub struct Serving {
     pub shared: Arc<Shared>,
     /// Tasks for each shard's thread.
@@ -52,7 +53,7 @@ pub struct Serving {
     pub running: Running,
 }
 
-/// What a close ends.
+/// The running shard threads, which a close shuts down.
 pub struct Running {
     pub ended: Vec<Pending<()>>,
     pub threads: Vec<Box<dyn ShardThread>>,
@@ -61,7 +62,7 @@ pub struct Running {
     _lock: Box<dyn Any + Send + Sync>,
 }
 
-/// On a failure all threads have ended.
+/// Starts serving. On an error, all threads have exited.
 pub async fn serve(
     host: &Arc<dyn Host>,
     options: &Options,
@@ -83,12 +84,12 @@ pub async fn serve(
             return Err(error);
         }
     };
-    // The logs of a copy of a group stand still: its pulse would tell nothing.
+    // A replica's own logs are not written, so a copy detector would detect nothing.
     let place = if entries.is_some() { 0 } else { superblock.place };
     let pulse = match Pulse::begin(&host.fs(), superblock.life, place, superblock.shards) {
         Ok(pulse) => pulse.map(Arc::new),
         Err(error) => {
-            tracing::warn!(%error, "copies that are made of the open database may not be recognised");
+            tracing::warn!(%error, "file copies made while the database is open may not be detected");
             None
         }
     };
@@ -170,7 +171,8 @@ pub async fn serve(
     Ok(Serving { shared, spawns, pulse, report, running })
 }
 
-/// All sessions that are stored, each with its whole time before it; those made up to `lost` are not used any more.
+/// Loads all stored sessions, each with its full TTL. Those created up to commit `lost` are no
+/// longer usable.
 async fn read_sessions(
     host: &Arc<dyn Host>,
     started: &[Started],
@@ -191,7 +193,8 @@ async fn read_sessions(
     Ok(sessions)
 }
 
-/// Holds and keys of sessions that ended before go before anybody sees them. A shard that has no room for that does it once it has.
+/// Removes the locks and ephemeral keys of sessions that already ended, before they can be seen. A
+/// shard without space does so once it has some.
 async fn end_what_is_left(shards: &[Arc<ShardHandle>]) {
     for handle in shards {
         for session in handle.with_core(|core| core.locks().ending()) {
@@ -200,14 +203,14 @@ async fn end_what_is_left(shards: &[Arc<ShardHandle>]) {
                 request.refuse(Error::Busy { queue: "inbox of the shard", limit: handle.inbox_capacity() });
             }
             if let Err(error) = answer.await {
-                tracing::warn!(%session, %error, "what is left of an ended session will be removed later");
+                tracing::warn!(%session, %error, "cleanup of an ended session failed and will be retried later");
             }
         }
     }
 }
 
 impl Running {
-    /// Wait until every shard has ended; `join`: and its thread, which blocks.
+    /// Waits until every shard has stopped. With `join`, also joins the threads, which blocks.
     pub async fn end(self, join: bool) -> Result<()> {
         let mut first = Ok(());
         for ended in self.ended {
@@ -222,8 +225,8 @@ impl Running {
         if first.is_ok()
             && let Err(error) = self.root.end_life(self.timestamps.last())
         {
-            // All data is where it should be; the next opening is a little more careful than it need be.
-            tracing::warn!(%error, "closed, but the root record still says that commits may have been lost");
+            // All data is durable. The next open is only more cautious than necessary.
+            tracing::warn!(%error, "closed, but the superblock still says that commits may have been lost");
         }
         first
     }

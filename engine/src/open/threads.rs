@@ -1,6 +1,7 @@
-//! The threads of shards while a database opens: each reads its shard back, then takes orders until it serves or leaves.
+//! Shard threads during an open: each recovers its shard, then runs commands until it serves or
+//! exits.
 //!
-//! Guards: if one shard cannot be read back, the threads of all others end before the error is given.
+//! Guards: if one shard fails to recover, all other threads exit before the error is returned.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -23,39 +24,41 @@ use crate::txn::fate::{Unsettled, VoidFrom};
 use crate::txn::owed::Owed;
 use crate::wal::journal_file::Journaled;
 
-/// What a shard is told while the engine opens.
+/// A command to a shard's thread during an open.
 pub enum Order {
-    /// What the end of the log is worth. Comes first of all.
+    /// Applies the outcome of the in-doubt commits at the end of the log. Always the first command.
     Decide { void_from: VoidFrom, life: Life, reply: Completer<()> },
-    /// Write everything as tables that hold only keys of the ring in force.
+    /// Flushes everything into tables that hold only keys of the current ring.
     Settle(Completer<Settled>),
-    /// Copy keys that another ring gives to other shards into files of those shards.
+    /// Copies the keys that the new ring assigns to other shards into files of those shards.
     MoveOut(MoveOrder, Completer<Moved>),
-    /// Name files that others wrote for this shard, and cover every commit up to the one given.
+    /// Adds the tables that other shards wrote for this one, and covers every commit up to the
+    /// given one.
     TakeIn(Vec<Vec<TableMeta>>, CommitTs, Completer<()>),
-    /// Take cuts that the group agreed on, and have the commit that is given in tables. Tells up to which commit everything is there.
+    /// Applies committed proposals and flushes the given commit to tables. Replies with the commit
+    /// up to which everything is in tables.
     Take(Arc<[Vec<u8>]>, Option<CommitTs>, Completer<CommitTs>),
     /// At a follower: free disk space if asked to, and report a damaged table.
     Maintain { garbage_parts: Option<u64>, reply: Completer<Option<Error>> },
-    /// Tell the sessions that are this shard's by the ring given.
+    /// Replies with the sessions that the given ring assigns to this shard.
     Sessions(Arc<Ring>, Completer<Vec<(SessionId, CommitTs, StoredSession)>>),
-    /// Tells the edits of collections that it has found, too.
+    /// Starts serving. Also replies with the collection edits that it found.
     Serve(ServeOrder, Completer<(Arc<ShardHandle>, Vec<Left>)>),
-    /// End without serving.
+    /// Exits without serving.
     Leave,
 }
 
-/// What a shard says when it was read back.
+/// What a shard reports after recovery.
 pub struct Opened {
     pub report: ShardReport,
     pub max_commit: CommitTs,
     pub unsettled: Unsettled,
     pub owed: Owed,
-    /// The first file number that nobody uses.
+    /// The first unused file number.
     pub next_file: u64,
 }
 
-/// A shard's thread that was started.
+/// The handle of a started shard thread.
 pub struct Started {
     pub shard: ShardId,
     pub orders: Arc<Mailbox<Order>>,
@@ -65,7 +68,8 @@ pub struct Started {
     pub opened: Opened,
 }
 
-/// Start threads for shards and wait until all were read back. On a failure the others leave. What their logs may lack is read meanwhile.
+/// Starts the shards' threads and waits until all have recovered. If one fails, the others exit.
+/// The journal is read in the meantime.
 pub async fn start_shards(
     host: &Arc<dyn Host>,
     home: &Home,
@@ -120,7 +124,8 @@ pub async fn start_shards(
     }
 }
 
-/// Give an order to each shard and wait for all answers. An error is given once all have come.
+/// Sends a command to each shard and waits for all replies. An error is returned only after all
+/// have replied.
 pub async fn ask_all<T>(started: &[Started], mut order: impl FnMut(&Started, Completer<T>) -> Order) -> Result<Vec<T>> {
     let mut answers = Vec::new();
     for shard in started {
@@ -139,7 +144,7 @@ pub async fn ask_all<T>(started: &[Started], mut order: impl FnMut(&Started, Com
     first.map(|()| values)
 }
 
-/// End shards that do not serve.
+/// Stops shards that are not serving.
 pub async fn leave(started: Vec<Started>) {
     for shard in started {
         shard.orders.send(Order::Leave);
@@ -147,14 +152,14 @@ pub async fn leave(started: Vec<Started>) {
     }
 }
 
-/// The ends of a shard's thread that others hold.
+/// The mailboxes through which other threads reach a shard's thread.
 struct Ends {
     orders: Arc<Mailbox<Order>>,
     spawns: Arc<Mailbox<SpawnTask>>,
 }
 
-/// The body of a shard's thread. `journaled` is what the journal has that logs may lack; `opened` is answered when it was read back, `ended`
-/// when the thread is about to end.
+/// The body of a shard's thread. `journal` yields the journal's contents. `opened` completes after
+/// recovery, and `ended` just before the thread exits.
 fn main(
     home: Home,
     journaled: Pending<Arc<Journaled>>,

@@ -1,7 +1,8 @@
-//! The log of a damaged shard: every record that is whole, also behind damage.
+//! Salvages a corrupt shard's write-ahead log: every intact record, including those after the
+//! corruption.
 //!
-//! Guards: what recovery would cut as a torn tail is left out here, too. Of a record that is damaged, the keys that it seems to name are taken for
-//! deleted: what they had before is not what they had last.
+//! Guards: a torn tail that recovery would truncate is left out here too. The keys that a corrupt
+//! record appears to name are treated as deleted, because their earlier values are stale.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -24,7 +25,7 @@ use crate::wal::journal_file::Journaled;
 use crate::wal::stage::{find_slots, open_stage};
 
 const MEMTABLE_BYTES: u64 = 64 << 20;
-/// So many openings after the last one that the log knows, the stage is looked through for.
+/// How many epochs to search the log buffer for, starting at the last one seen in the log.
 const LIVES_UNSEEN: u64 = 4;
 
 pub struct LogFound {
@@ -39,7 +40,7 @@ impl LogFound {
     }
 }
 
-/// A batch and where it lies.
+/// A batch and its location.
 struct Batch {
     header: BatchHeader,
     file: Arc<File>,
@@ -55,7 +56,7 @@ struct Reader<'a, 'l> {
     replay: Replay,
     losses: &'a mut Losses<'l>,
     shard: ShardId,
-    /// The last commit that was read.
+    /// The last commit read.
     last: CommitTs,
 }
 
@@ -100,12 +101,12 @@ pub fn read(
         expected = batch.header.end();
         before = Some(batch);
     }
-    // What only the stage and the journal have.
+    // Add the batches that only the log buffer and the journal have.
     let id = LogIdentity { db_id: origin.db_id, shard };
     let stage = open_stage(&origin.fs, &ShardPaths::of(shard).stage);
     let lives = match origin.superblock {
         Some(superblock) => superblock.life.0..superblock.life.0 + 1,
-        // The last one may have written nothing to the log.
+        // The last epoch may have written nothing to the log.
         None => {
             let seen = batches.values().map(|batch| batch.header.life.0).max().unwrap_or(1);
             seen..seen + LIVES_UNSEEN
@@ -126,14 +127,15 @@ pub fn read(
     if expected < mark {
         let shown = origin.fs.root().join(ShardPaths::of(shard).wal);
         let what = format!(
-            "the log of shard {shard} ends at position {expected}, and was durable up to {mark}: its last writes are lost"
+            "the log of shard {shard} ends at position {expected}, but was durable up to {mark}: its last writes are lost"
         );
         reader.losses.add(shown, 0, what);
     }
     LogFound { replay: reader.replay }
 }
 
-/// All batches from a position on that stand where they belong, and up to where the log was durable.
+/// Returns all batches from `from` on that are at their correct offset, and the LSN up to which the
+/// log was durable.
 fn find_batches(origin: &Origin, shard: ShardId, from: Lsn, losses: &mut Losses<'_>) -> (BTreeMap<Lsn, Batch>, Lsn) {
     let dir = ShardPaths::of(shard).wal;
     let (mut found, mut mark) = (BTreeMap::<Lsn, Batch>::new(), from);
@@ -170,7 +172,7 @@ fn find_batches(origin: &Origin, shard: ShardId, from: Lsn, losses: &mut Losses<
             };
             let is_ours = header.db_id == origin.db_id && header.shard == shard && header.life <= origin.life;
             if is_ours && base.is_none() && header.lsn >= from && header.lsn.0 >= offset {
-                // The segment's own header is damaged; its first batch tells where it begins.
+                // The segment header is corrupt, so derive the base LSN from its first batch.
                 base = Some(Lsn(header.lsn.0 - offset));
             }
             let is_here = base.is_some_and(|base| base.advance(offset) == header.lsn);
@@ -183,7 +185,7 @@ fn find_batches(origin: &Origin, shard: ShardId, from: Lsn, losses: &mut Losses<
             if header.lsn >= from && found.get(&header.lsn).is_none_or(|other| other.header.life < header.life) {
                 found.insert(header.lsn, Batch { header, file: Arc::clone(&file), at });
             }
-            // A damaged length must not hide what follows.
+            // A corrupt length must not hide the batches that follow.
             at += if body_is_right(&header, &file.bytes[at..at + len]) { len } else { BLOCK };
         }
     }
@@ -204,7 +206,8 @@ impl Reader<'_, '_> {
         }
     }
 
-    /// No batch can be read at a position. If its header alone is damaged, its records are there.
+    /// Handles a position without a readable batch. If only the header is corrupt, the records are
+    /// still there.
     fn hole(&mut self, before: Option<&Batch>, next: &Batch, expected: Lsn) {
         let missing = next.header.lsn.bytes_since(expected) as usize;
         let near = before.filter(|before| before.at + before.header.len() + missing <= before.file.bytes.len());
@@ -221,7 +224,8 @@ impl Reader<'_, '_> {
         self.apply_some(bytes, file, at + BATCH_HEADER_LEN, expected.advance(BATCH_HEADER_LEN as u64), life);
     }
 
-    /// The records of a damaged batch that are whole. `bytes` lie at `at` in the file, the first of them at `lsn` of the log.
+    /// Applies the intact records of a corrupt batch. `bytes` are at offset `at` in the file and
+    /// start at `lsn`.
     fn apply_some(&mut self, bytes: &[u8], file: &Arc<File>, at: usize, lsn: Lsn, life: Life) {
         let mut done = 0;
         while bytes.len() - done > FRAME_HEADER_LEN && bytes[done..].iter().any(|byte| *byte != 0) {
@@ -250,14 +254,15 @@ impl Reader<'_, '_> {
         }
     }
 
-    /// Takes the keys for deleted that a damaged record seems to name.
+    /// Deletes the keys that a corrupt record appears to name, and returns them.
     fn forget(&mut self, payload: &[u8]) -> Vec<(Keyspace, Vec<u8>)> {
         let mut names = Vec::new();
         let Ok(record) = RecordRef::decode(payload) else { return names };
         if record.for_each(|op| names.push((op.keyspace, op.key.to_vec()))).is_err() || names.is_empty() {
             return Vec::new();
         }
-        // Its own number may be what is damaged. This one is behind all that came before, and not behind what follows.
+        // The record's own commit number may be corrupt. This one is after all earlier commits and
+        // not after any later one.
         let commit = CommitTs(self.last.0 + 1);
         let ops = || names.iter().map(|(keyspace, key)| OpRef { keyspace: *keyspace, key, change: Op::Delete });
         let len = encoded_len(ALONE, ops());

@@ -1,8 +1,11 @@
-//! Copies what is whole of a damaged, closed database into a new one, and lists what is not.
+//! Salvage: copies the intact data of a corrupt, closed database into a new one, and lists what is
+//! lost.
 //!
-//! Guards: the source is only read. Nothing old is told as if it were the present: where a newer version of a key is lost, so is the key, unless
-//! it was written or deleted again later. Commit numbers, and so fencing tokens, go on above the old ones.
-//! Does not: need any single file of the source. What a root record, a manifest or an index said is found again in the data, as far as it is there.
+//! Guards: the source is only read. Stale data is never presented as current: if a newer version of
+//! a key is lost, so is the key, unless it was written or deleted again later. Commit numbers, and
+//! so fencing tokens, continue above the old ones.
+//! Does not: depend on any single file of the source. What a superblock, manifest or index held is
+//! reconstructed from the data as far as possible.
 
 mod log;
 mod tables;
@@ -33,14 +36,14 @@ use crate::{Client, Collection, Durability, PagesOf, ScanRange, View, WriteOptio
 
 type Key = (Keyspace, Vec<u8>);
 
-/// Something that could not be copied.
+/// Data that could not be copied.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Loss {
     pub path: PathBuf,
-    /// The damage begins at this byte of the file.
+    /// The byte offset in the file at which the corruption starts.
     pub offset: u64,
     pub what: String,
-    /// The keys that may be concerned, first and last, if that is known.
+    /// The first and last key that may be affected, if known.
     pub keys: Option<(Key, Key)>,
 }
 
@@ -54,16 +57,16 @@ impl std::fmt::Display for Loss {
     }
 }
 
-/// What was copied and what was not.
+/// The result of a salvage.
 #[derive(Clone, Debug, Default)]
 pub struct SalvageReport {
     pub shards: u16,
-    /// In the new database.
+    /// Keys in the new database.
     pub keys: u64,
     pub losses: Vec<Loss>,
 }
 
-/// What the source says of itself.
+/// The identity and layout of the source database.
 struct Origin {
     fs: Arc<dyn Fs>,
     db_id: u64,
@@ -72,7 +75,7 @@ struct Origin {
     superblock: Option<Superblock>,
 }
 
-/// Where losses are noted, and what is being read is told.
+/// Collects losses, and reports progress.
 struct Losses<'a> {
     list: Vec<Loss>,
     tell: &'a mut dyn FnMut(&Path),
@@ -97,8 +100,10 @@ impl Losses<'_> {
     }
 }
 
-/// Copy what is whole of the closed database, or the backup, in `from` into a new one in `to`, which must be missing or empty. `tell` hears of each file as it is
-/// read. Fails if there is no database, if somebody has it open, or if the new one cannot be written; all damage is in the report.
+/// Copies the intact data of the closed database or the backup in `from` into a new database in
+/// `to`, which must be missing or empty. `progress` receives each file as it is read. Fails if
+/// there is no database, if it is open, or if the new one cannot be written. All corruption is
+/// listed in the report.
 pub fn salvage(from: &Path, to: &Path, tell: &mut dyn FnMut(&Path)) -> Result<SalvageReport> {
     let source: Arc<dyn Host> = Arc::new(Machine::new(from, false)?);
     let fs = source.fs();
@@ -124,7 +129,7 @@ fn copy_database(fs: Arc<dyn Fs>, to: &Path, losses: &mut Losses<'_>) -> Result<
     Ok((target, origin.shards))
 }
 
-/// The same for a backup, whose root must be intact.
+/// Like [`copy_database`], for a backup, whose root file must be intact.
 fn copy_image(source: &dyn Host, to: &Path, losses: &mut Losses<'_>) -> Result<(Target, u16)> {
     let fs = source.fs();
     let _lock = lock_to_read(&fs)?;
@@ -153,7 +158,7 @@ async fn copy(origin: &Origin, target: &Target, losses: &mut Losses<'_>) -> Resu
         let log = log::read(origin, shard, manifest.as_ref(), &journaled, losses);
         shards.push((shard, manifest, log));
     }
-    // Where logs lack something, nobody can say which commits over several shards were whole.
+    // If a log has lost data, it is unknown which cross-shard commits were complete.
     let verdicts = if losses.list.len() == before { verdicts(&shards) } else { None };
     for (at, (shard, manifest, mut log)) in shards.into_iter().enumerate() {
         log.replay.decide(verdicts.as_ref().and_then(|verdicts| verdicts.get(at).copied().flatten()));
@@ -184,7 +189,7 @@ fn find_origin(fs: Arc<dyn Fs>, losses: &mut Losses<'_>) -> Result<Origin> {
     if let Some(superblock) = superblock {
         if superblock.vnodes != VNODES {
             let what =
-                format!("its ring has {} virtual nodes a shard, those of today have {VNODES}", superblock.vnodes);
+                format!("its ring has {} virtual nodes per shard, but this version uses {VNODES}", superblock.vnodes);
             return Err(Error::Incompatible { path: shown, what });
         }
         let Superblock { db_id, life, shards, .. } = superblock;
@@ -203,7 +208,7 @@ fn find_origin(fs: Arc<dyn Fs>, losses: &mut Losses<'_>) -> Result<Origin> {
     losses.add(
         journal,
         0,
-        "without the superblock nobody knows which of its records count; writes of the last moments may be lost",
+        "without the superblock, the journal's valid records cannot be identified; the most recent writes may be lost",
     );
     Ok(Origin { fs, db_id, life: Life(u64::MAX), shards: count, superblock: None })
 }
@@ -223,7 +228,7 @@ fn read_manifest(origin: &Origin, shard: ShardId, losses: &mut Losses<'_>) -> Op
     (manifest.db_id == origin.db_id && manifest.shard == shard).then_some(manifest)
 }
 
-/// Count the keys of the new database, and name the collections that lack pages.
+/// Counts the keys of the new database, and reports the collections that lack pages.
 fn look_through(to: &Path, keyspaces: &[Keyspace], losses: &mut Losses<'_>) -> Result<u64> {
     let options = Options { durability: Durability::None, create_if_missing: false, ..Options::default() };
     let engine = Engine::open(to, options)?;
@@ -248,17 +253,18 @@ fn look_through(to: &Path, keyspaces: &[Keyspace], losses: &mut Losses<'_>) -> R
     Ok(keys)
 }
 
-/// What is wrong with a collection. One that lacks an edit becomes what it was before that.
+/// Describes what a collection has lost. One that lacks an edit is rolled back to its state before
+/// that edit.
 fn loss_of_collection(client: &Client, keyspace: Keyspace, key: &[u8]) -> Result<Option<String>> {
     let owned = key.to_vec();
     let edits = match client.run(key, WriteOptions::default(), move |tx| tx.give_up_edits(keyspace, &owned)).wait() {
-        Err(Error::Corrupt { .. }) => return Ok(Some("its collection is lost; commands answer an error".into())),
+        Err(Error::Corrupt { .. }) => return Ok(Some("its collection is lost; commands on it return an error".into())),
         edits => edits?,
     };
     let entries = client.look(key, |look| lost_entries(look, keyspace, key))??;
     let losses = [
-        (edits, "last changes of its collection are lost; it is as it was before them"),
-        (entries, "entries of its collection are lost; commands that come to them answer an error"),
+        (edits, "last changes of its collection are lost; it was rolled back to before them"),
+        (entries, "entries of its collection are lost; commands that reach them return an error"),
     ];
     let told: Vec<_> =
         losses.iter().filter(|(lost, _)| *lost > 0).map(|(lost, what)| format!("{lost} {what}")).collect();

@@ -1,4 +1,5 @@
-//! The tables of a damaged shard, as runs to merge: those that open as they are, others made anew from the blocks that are whole.
+//! Salvages a corrupt shard's SSTables as runs to merge. Tables that open are used as they are, and
+//! the others are rebuilt from their intact blocks.
 
 use std::path::Path;
 use std::rc::Rc;
@@ -21,7 +22,7 @@ use crate::table::gap::{Gap, Held, write_gap};
 use crate::table::table_set::{Run, open_table};
 use crate::table::writer::TableWriter;
 
-/// Newest first.
+/// The shard's salvaged runs, newest first.
 pub async fn runs(
     origin: &Origin,
     target: &Target,
@@ -51,7 +52,7 @@ pub async fn runs(
     Ok(found)
 }
 
-/// The same of a shard of a backup.
+/// Like [`salvage_runs`], for a shard of a backup.
 pub async fn runs_of_image(
     fs: &Arc<dyn Fs>,
     target: &Target,
@@ -75,7 +76,8 @@ pub async fn runs_of_image(
     Ok(found)
 }
 
-/// Without a manifest: every table that is there, each a run of its own. Of two with versions of one key the one with the later commits is newer.
+/// Without a manifest, makes each table file a run of its own. Of two tables with versions of one
+/// key, the one with later commits is newer.
 async fn unnamed(origin: &Origin, target: &Target, shard: ShardId, losses: &mut Losses<'_>) -> Result<Vec<Run>> {
     let dir = ShardPaths::of(shard).tables;
     let names = origin.fs.list(&dir).unwrap_or_default();
@@ -87,13 +89,14 @@ async fn unnamed(origin: &Origin, target: &Target, shard: ShardId, losses: &mut 
     }
     if !all.is_empty() {
         let shown = origin.fs.root().join(ShardPaths::of(shard).manifest);
-        losses.add(shown, 0, "without it keys may be back whose deletion was merged away shortly before the damage");
+        losses.add(shown, 0, "without the manifest, deleted keys may reappear if their tombstones were compacted away shortly before the damage");
     }
     all.sort_by_key(|(newest, id, _)| std::cmp::Reverse((*newest, *id)));
     Ok(all.into_iter().flat_map(|(_, _, runs)| runs).collect())
 }
 
-/// A table, and what stands for keys that it has lost, if that cannot be told by the table itself.
+/// Returns the salvaged table, and gap tables for the lost keys that the table cannot report
+/// itself.
 async fn table(
     origin: &Origin,
     target: &Target,
@@ -111,7 +114,7 @@ async fn table(
     intact_part(TableFile { fs: &origin.fs, path: &path, identity, meta }, opened, target, losses).await
 }
 
-/// Where a table lies, and what is known of it.
+/// A table's location, and what is known about it.
 struct TableFile<'a> {
     fs: &'a Arc<dyn Fs>,
     path: &'a Path,
@@ -119,7 +122,7 @@ struct TableFile<'a> {
     meta: Option<&'a TableMeta>,
 }
 
-/// As [`table`], after the attempt to open it.
+/// Like [`salvage_table`], given the result of opening the table.
 async fn intact_part(
     TableFile { fs, path, identity, meta }: TableFile<'_>,
     opened: Result<Arc<Table>>,
@@ -152,7 +155,7 @@ async fn intact_part(
     Ok((whole.write(target, shard).await?, gaps))
 }
 
-/// In a database that was restored, a table may be of another one.
+/// In a restored database, a table may have been written by another database.
 fn unnamed_identity(origin: &Origin, shard: ShardId, id: u64) -> TableIdentity {
     let path = ShardPaths::of(shard).table(id);
     let own = TableIdentity { db_id: origin.db_id, shard, id };
@@ -172,7 +175,7 @@ async fn stand_for(target: &Target, shard: ShardId, gap: &Gap) -> Result<Arc<Tab
     open_table(&*target.fs, &dir, target.db_id, shard, &meta)
 }
 
-/// The database that wrote the last table of a shard.
+/// The id of the database that wrote a shard's last table.
 pub fn any_db_id(fs: &Arc<dyn Fs>, shard: ShardId) -> Option<u64> {
     let dir = ShardPaths::of(shard).tables;
     fs.list(&dir).ok()?.iter().rev().find_map(|name| writer_of(fs, &dir.join(name)))
@@ -183,10 +186,10 @@ fn writer_of(fs: &Arc<dyn Fs>, table: &Path) -> Option<u64> {
     BlockRef::owner(&bytes).map(|(db_id, _)| db_id)
 }
 
-/// The blocks of a table that are whole, found without its index.
+/// The intact blocks of a table, found without its index.
 struct Whole {
     bytes: Option<Mapping>,
-    /// Where they begin, with their lengths.
+    /// Offset, length and id of each block.
     blocks: Vec<(usize, u32, BlockId)>,
     gaps: Vec<(u64, Gap)>,
 }
@@ -218,7 +221,7 @@ impl Whole {
         let first_key =
             || meta.map_or((Keyspace(0), Vec::new()), |meta| (meta.lower.keyspace, meta.lower.prefix().to_vec()));
         while at < bytes.len() {
-            // Packed blocks begin at any byte.
+            // Compressed blocks may start at any byte.
             let Some((len, id, opened)) = block_of(&bytes[at..], identity).filter(|(_, id, _)| id.number >= next)
             else {
                 at += 1;
@@ -247,7 +250,7 @@ impl Whole {
         found
     }
 
-    /// As a table of the new database; none if there is nothing.
+    /// Writes the blocks as a table of the new database. `None` if there are none.
     async fn write(&self, target: &Target, shard: ShardId) -> Result<Option<Arc<Table>>> {
         let Some(bytes) = self.bytes.as_ref().filter(|_| !self.blocks.is_empty()) else { return Ok(None) };
         let (identity, dir) = (target.identity(shard), ShardPaths::of(shard).tables);
@@ -271,7 +274,7 @@ impl Whole {
     }
 }
 
-/// The block of this table with which the bytes begin, if it is whole, and its length there.
+/// The block of this table at the start of `bytes`, if it is intact, and its stored length.
 fn block_of(bytes: &[u8], table: TableIdentity) -> Option<(u32, BlockId, Opened<'_>)> {
     BlockRef::owner(bytes).filter(|owner| *owner == (table.db_id, table.id))?;
     let (number, len) = BlockRef::claims(bytes)?;
@@ -279,7 +282,7 @@ fn block_of(bytes: &[u8], table: TableIdentity) -> Option<(u32, BlockId, Opened<
     Some((len, id, Opened::of(bytes, len, id).ok().filter(|opened| opened.block().count() > 0)?))
 }
 
-/// The first key behind one.
+/// The smallest key greater than the given one.
 fn behind((keyspace, mut key): Key) -> Key {
     key.push(0);
     (keyspace, key)

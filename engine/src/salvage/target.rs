@@ -1,4 +1,5 @@
-//! The new database of a salvage: made empty, and given its tables before anybody opens it.
+//! The target database of a salvage. It is created empty and receives its tables before it is
+//! opened for use.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -34,12 +35,12 @@ pub struct Target {
     ring: Ring,
     now: Now,
     next_file: Cell<u64>,
-    /// Those with keys.
+    /// The keyspaces that have keys.
     keyspaces: RefCell<BTreeSet<Keyspace>>,
 }
 
 impl Target {
-    /// An empty database that goes on with what the old one promised.
+    /// Creates an empty database that keeps the old one's commit number and lease guarantees.
     pub fn create(to: &Path, shards: u16, old: Option<&Superblock>) -> Result<Target> {
         if has_entries(to) {
             return Err(Error::invalid(format!("{} is not empty", to.display())));
@@ -50,11 +51,11 @@ impl Target {
         let fs = host.fs();
         let path = Path::new(SUPERBLOCK_FILE);
         let (mut mirror, record) = MirrorFile::load(&fs, path)?;
-        let bytes = record.ok_or_else(|| Error::corrupt(fs.root().join(path), 0, "it was just written"))?;
+        let bytes = record.ok_or_else(|| Error::corrupt(fs.root().join(path), 0, "the superblock is empty, although it was just written"))?;
         let own = Superblock::decode(&bytes)
             .map_err(|error| Error::Incompatible { path: fs.root().join(path), what: error.to_string() })?;
         if let Some(old) = old {
-            // Commits and leases that a crash may have taken are as gone for the new database as for the old.
+            // Commits and leases that a crash may have lost count as lost in the new database too.
             let record = Superblock {
                 reserved_commits: old.reserved_commits.max(own.reserved_commits),
                 unsynced_lease_ms: old.unsynced_lease_ms,
@@ -80,7 +81,7 @@ impl Target {
         self.keyspaces.borrow().iter().copied().collect()
     }
 
-    /// A number that no table of the new database has.
+    /// Allocates an unused table number in the new database.
     pub fn next_file(&self) -> u64 {
         self.next_file.replace(self.next_file.get() + 1)
     }
@@ -89,7 +90,8 @@ impl Target {
         TableIdentity { db_id: self.db_id, shard, id: self.next_file() }
     }
 
-    /// Writes what all sources, newest first, say together, and has the shard's manifest name it. `newest` is the last commit of the old shard.
+    /// Merges all sources, newest first, into one run and lists it in the shard's manifest.
+    /// `newest` is the old shard's last commit.
     pub async fn write_shard(
         &self,
         shard: ShardId,
@@ -108,7 +110,7 @@ impl Target {
         let first = self.next_file.get();
         let (mut mirror, record) = MirrorFile::load(&self.fs, &paths.manifest)?;
         let shown = self.fs.root().join(&paths.manifest);
-        let bytes = record.ok_or_else(|| Error::corrupt(&shown, 0, "it was just written"))?;
+        let bytes = record.ok_or_else(|| Error::corrupt(&shown, 0, "the manifest is empty, although it was just written"))?;
         let manifest = Manifest::decode(&bytes).map_err(|damage| damage.in_file(&shown, 0))?;
         let target = RunTarget {
             executor: Rc::clone(&self.executor),
@@ -125,7 +127,7 @@ impl Target {
         };
         let written = write_run(&sources, target, &retention).await?;
         drop(sources);
-        // Tables that were made anew from damaged ones have served.
+        // The tables rebuilt from corrupt ones are no longer needed.
         for id in 1..first {
             let path = paths.table(id);
             if self.fs.exists(&path).map_err(|e| Error::io("look for", self.fs.root().join(&path), e))? {

@@ -1,8 +1,10 @@
-//! The note beside a log of the segment that it began last (`format/begun.rs`).
+//! The segment marker: a file beside the write-ahead log that names the last segment started
+//! (`format/segment_marker.rs`).
 //!
-//! Guards: the note is durable before anything in that segment is acknowledged, and the segment's header before the note. So an
-//! opening that does not find the segment knows that its file was lost.
-//! Crash leaves: the note of the segment before, which is right as well: nothing of the last one was acknowledged.
+//! Guards: the segment's header is durable before the marker, and the marker before anything in
+//! that segment is acknowledged. If recovery does not find the segment, its file was lost.
+//! Crash leaves: the previous segment's marker, which is also correct: nothing in the last segment
+//! was acknowledged.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,13 +16,13 @@ use crate::format::begun::{BEGUN_LEN, Begun, LastBegun, NOTE_LEN, decode};
 use crate::layout::begun_beside;
 use crate::runtime::{AlignedBuf, File, IoBuf, OpenMode};
 
-/// Where the notes are written.
+/// The file that holds the segment markers.
 #[derive(Clone)]
 pub struct BegunFile {
     file: Arc<dyn File>,
 }
 
-/// A note to be made durable.
+/// A marker write that must be made durable.
 pub struct Note {
     pub file: Arc<dyn File>,
     pub offset: u64,
@@ -28,7 +30,7 @@ pub struct Note {
 }
 
 impl BegunFile {
-    /// Open the file, which is made if it is missing. Its name is durable then.
+    /// Opens the file, creating it if it is missing. Its directory entry is durable on return.
     pub fn open(dir: &SegmentDir) -> Result<BegunFile> {
         let path = begun_beside(&dir.path);
         let shown = dir.shown(&path);
@@ -41,13 +43,13 @@ impl BegunFile {
                 file
             }
         };
-        // Also of one that was found: who made it may have been killed before its name was durable.
-        let above = path.parent().expect("a file lies in a directory");
+        // Also for an existing file: its creator may have been killed before the directory sync.
+        let above = path.parent().expect("a file has a parent directory");
         dir.fs.sync_dir(above).map_err(|e| Error::io("sync directory of", &shown, e))?;
         Ok(BegunFile { file })
     }
 
-    /// What is to be durable before the first batch of `segment` is acknowledged.
+    /// The write that must be durable before the first batch of `segment` is acknowledged.
     pub fn note(&self, dir: &SegmentDir, segment: &Segment) -> Note {
         let begun = begun(dir, segment);
         let mut block = AlignedBuf::zeroed(NOTE_LEN);
@@ -58,7 +60,7 @@ impl BegunFile {
     }
 }
 
-/// The file, if it was made whole.
+/// Opens the file if it was created completely. An incomplete file is removed.
 fn find(dir: &SegmentDir, path: &Path) -> Result<Option<Arc<dyn File>>> {
     let shown = dir.shown(path);
     if !dir.fs.exists(path).map_err(|e| Error::io("look for", &shown, e))? {
@@ -78,7 +80,7 @@ fn begun(dir: &SegmentDir, segment: &Segment) -> Begun {
     Begun { db_id: dir.id.db_id, shard: dir.id.shard, sequence: segment.sequence, base_lsn: segment.base }
 }
 
-/// The segment that was begun last, as far as there is a note of it.
+/// The last segment started, if a marker names one.
 pub fn read(dir: &SegmentDir) -> Result<Option<Begun>> {
     let path = begun_beside(&dir.path);
     let shown = dir.shown(&path);
@@ -92,23 +94,23 @@ pub fn read(dir: &SegmentDir) -> Result<Option<Begun>> {
         LastBegun::Nothing => Ok(None),
         LastBegun::Segment(begun) if begun.db_id == dir.id.db_id && begun.shard == dir.id.shard => Ok(Some(begun)),
         LastBegun::Segment(begun) => {
-            let what = format!("the note is of shard {} of database {:016x}", begun.shard, begun.db_id);
+            let what = format!("the segment marker belongs to shard {} of database {:016x}", begun.shard, begun.db_id);
             Err(Error::corrupt(shown, 0, what))
         }
-        LastBegun::Unreadable => Err(Error::corrupt(shown, 0, "the note of the last log segment cannot be read")),
+        LastBegun::Unreadable => Err(Error::corrupt(shown, 0, "the marker of the last log segment is unreadable")),
     }
 }
 
-/// Refuses a log whose last segment is not among those that were found begun.
+/// Fails if the last segment started is not among the `live` segments.
 pub fn check_last(dir: &SegmentDir, live: &[Segment], spares: &[Spare]) -> Result<()> {
     let Some(Begun { sequence, base_lsn, .. }) = read(dir)? else { return Ok(()) };
     if live.last().is_some_and(|last| last.sequence >= sequence) {
         return Ok(());
     }
     let what = if spares.iter().any(|spare| spare.sequence == sequence) {
-        format!("the segment was begun at log position {base_lsn}, and its header is gone")
+        format!("the segment was started at log position {base_lsn}, but its header is gone")
     } else {
-        format!("the file is missing: the log went on in it from position {base_lsn}")
+        format!("the file is missing: the log continued in it from position {base_lsn}")
     };
     Err(Error::corrupt(dir.shown(&dir.file_path(sequence)), 0, what))
 }

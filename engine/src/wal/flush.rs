@@ -1,7 +1,8 @@
-//! Performs the steps of a [`FlushPlan`], on a shard's core or in the thread of a caller that waits for it.
+//! Flushes the write-ahead log: runs the writes and fsyncs of a [`FlushPlan`], on a shard's core or
+//! in a waiting caller's thread.
 //!
-//! Guards: the steps happen in order, each after the one before has returned; the first failure ends the plan and says at
-//! which stage, and nothing is tried again.
+//! Guards: each step starts after the previous one has returned. The first failure ends the plan
+//! and reports its [`Stage`]. Nothing is retried.
 
 use std::io;
 use std::rc::Rc;
@@ -13,7 +14,7 @@ use crate::canary::{Canary, planted};
 use crate::error::Stage;
 use crate::runtime::{AlignedBuf, Clock, DurableWay, Executor, File, IoBuf, IoOp};
 
-/// What ended a flush.
+/// The I/O error that ended a log flush.
 #[derive(Debug)]
 pub struct FlushError {
     pub stage: Stage,
@@ -32,7 +33,7 @@ fn failed(stage: Stage, file: &Arc<dyn File>, offset: u64) -> impl FnOnce(io::Er
     move |source| FlushError { stage, file: file.path().display().to_string(), offset, source }
 }
 
-/// The answer of a sync stands: it is never tried again (law 3).
+/// The result of an fsync is final: a failed fsync is never retried.
 fn synced(answer: io::Result<()>, file: &Arc<dyn File>) -> io::Result<()> {
     match answer {
         Err(_) if planted(Canary::RetryFailedSync) => file.sync_data_blocking(),
@@ -40,7 +41,8 @@ fn synced(answer: io::Result<()>, file: &Arc<dyn File>) -> io::Result<()> {
     }
 }
 
-/// What was written to a file without a name is lost with the process: somebody has removed the database's directory.
+/// Fails if the file was unlinked, as when the database directory is removed. Data written to such
+/// a file is lost when the process exits.
 fn still_named(file: &Arc<dyn File>) -> Result<(), FlushError> {
     let gone = || io::Error::new(io::ErrorKind::NotFound, "the file was removed while the database was open");
     if file.is_removed() { Err(failed(Stage::Write, file, 0)(gone())) } else { Ok(()) }
@@ -59,7 +61,8 @@ fn write_durable_blocking(file: &Arc<dyn File>, offset: u64, bytes: &[u8]) -> Re
     synced(file.write_durable_blocking(offset, bytes), file).map_err(failed(Stage::Sync, file, offset))
 }
 
-/// Perform the plan, for which so many wait, without blocking the core for long.
+/// Runs the plan without blocking the core for long. `waiters` is the number of writers waiting for
+/// it.
 pub async fn perform(
     executor: &Rc<dyn Executor>,
     clock: &dyn Clock,
@@ -111,7 +114,7 @@ pub async fn perform(
     Ok(plan)
 }
 
-/// Perform the plan in the calling thread.
+/// Runs the plan in the calling thread.
 pub fn perform_blocking(plan: FlushPlan) -> Result<FlushPlan, FlushError> {
     if let Some(roll) = &plan.roll {
         if let Some(old) = &roll.sync_old {

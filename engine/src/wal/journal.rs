@@ -1,10 +1,12 @@
-//! The journal: one file for all shards, in which short writes are durable until the logs have them.
+//! The journal: one file shared by all shards, which keeps short writes durable until the shards'
+//! write-ahead logs have them.
 //!
-//! Guards: a record is written only where none lies that the last durable one calls needed; so whatever a torn write leaves, all that was
-//! promised can be read.
-//! Does not: perform I/O, or know who waits: `shard/journal.rs` does. Reading back is `journal_file.rs`.
+//! Guards: a write never overwrites a record that the last durable record marks as needed. All
+//! acknowledged data therefore survives a torn write.
+//! Does not: perform I/O or track waiters (`shard/journal.rs`), or read the file back
+//! (`journal_file.rs`).
 //!
-//! Records go round and round in the file. What a log has durable itself, the journal need not keep.
+//! The file is a circular buffer. The journal need not keep what is durable in a log.
 
 use std::collections::VecDeque;
 
@@ -12,27 +14,29 @@ use crate::format::journal::RecordWriter;
 use crate::ids::{Lsn, ShardId};
 use crate::runtime::{AlignedBuf, BLOCK};
 
-/// The longest record there is: what 50 connections have under way in pipelines. More is as well written by the logs themselves, side by side.
+/// Maximum record size: what 50 pipelining connections have in flight. The logs write larger
+/// amounts just as well themselves, in parallel.
 pub const RECORD_MAX: usize = 256 << 10;
 
-/// A record in the file.
+/// The position of a record in the file.
 #[derive(Clone, Copy, Debug)]
 struct Placed {
     sequence: u64,
     offset: u64,
 }
 
-/// How long the next record may be.
+/// The space available for the next record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Room {
-    /// As long as any.
+    /// Enough for a record of any size.
     Ample,
-    /// One block, which was kept free for this: the logs have all that the other records have, and once this one says so, there is room again.
+    /// One block, reserved for this case: the logs have the contents of all other records, and a
+    /// record that says so frees their space.
     LastBlock,
     None,
 }
 
-/// What a record has of a shard's log, up to `end`.
+/// A record holds data of a shard's log, up to `end`.
 #[derive(Clone, Copy, Debug)]
 struct Held {
     sequence: u64,
@@ -40,35 +44,35 @@ struct Held {
     end: Lsn,
 }
 
-/// The records of one opening.
+/// The journal's state for one epoch.
 pub struct Journal {
     bytes: u64,
     salt: u64,
-    /// Of the next record.
+    /// Sequence number of the next record.
     sequence: u64,
-    /// Where that would begin.
+    /// File offset at which the next record would start.
     next: u64,
-    /// What the last record calls needed, from this number on.
+    /// The first sequence number that the last record marks as needed.
     needed_from: u64,
-    /// The records that the last durable one calls needed, oldest first, and itself.
+    /// The last durable record and those that it marks as needed, oldest first.
     records: VecDeque<Placed>,
-    /// What they have that some log was not seen to have.
+    /// Data in those records that is not yet known to be durable in its log.
     held: VecDeque<Held>,
-    /// How far each log was seen to be durable by itself.
+    /// The LSN up to which each log is known to be durable in its own files.
     logged: Vec<Lsn>,
-    /// Memory for the next record; `None` while one is written.
+    /// Buffer for the next record; `None` while a write is in flight.
     buf: Option<AlignedBuf>,
-    /// Bytes written since the logs were last asked to take over.
+    /// Bytes written since the logs were last asked to flush.
     since_asked: u64,
 }
 
-/// The longest record in a file of so many bytes.
+/// Maximum record size in a file of `bytes` bytes.
 fn record_max(bytes: u64) -> usize {
     usize::try_from(bytes / 8).unwrap_or(RECORD_MAX).min(RECORD_MAX) / BLOCK * BLOCK
 }
 
 impl Journal {
-    /// A journal without records, for a file of so many bytes. `salt` is one that no record in it has.
+    /// An empty journal for a file of `bytes` bytes. No record in the file may carry `salt`.
     pub fn new(bytes: u64, salt: u64, shards: usize) -> Journal {
         Journal {
             bytes,
@@ -84,30 +88,30 @@ impl Journal {
         }
     }
 
-    /// The file has so many bytes now, durably. No record is under way.
+    /// Notes that the file has durably grown to `bytes`. No write may be in flight.
     pub fn grow(&mut self, bytes: u64) {
-        assert!(bytes > self.bytes && self.buf.is_some(), "a journal grows between two records");
+        assert!(bytes > self.bytes && self.buf.is_some(), "the journal grows only between two records");
         self.bytes = bytes;
         self.buf = Some(AlignedBuf::zeroed(record_max(bytes)));
     }
 
-    /// The most that one shard should put into a record.
+    /// Maximum bytes that one shard should put into a record.
     pub fn part_max(&self) -> usize {
         record_max(self.bytes) / 2
     }
 
-    /// Memory for the next record. It comes back with [`Journal::finish`] or [`Journal::give_back`]; if it did not, nobody knows what became
-    /// of the last record.
+    /// Takes the buffer for the next record. [`Journal::finish`] or [`Journal::return_buf`] returns
+    /// it. `None` if neither did: the outcome of the last write is unknown.
     pub fn take_buf(&mut self) -> Option<AlignedBuf> {
         self.buf.take()
     }
 
-    /// Nothing was written.
+    /// Returns the buffer when nothing was written.
     pub fn give_back(&mut self, buf: AlignedBuf) {
         self.buf = Some(buf);
     }
 
-    /// A shard's log was seen to be durable by itself up to `end`.
+    /// Notes that a shard's log is durable in its own files up to `end`.
     pub fn logged(&mut self, shard: ShardId, end: Lsn) {
         let logged = &mut self.logged[shard.index()];
         *logged = end.max(*logged);
@@ -116,7 +120,8 @@ impl Journal {
         }
     }
 
-    /// Whether it is time to ask the logs for what lies here: each time that a quarter of the file was written.
+    /// Whether to ask the logs to flush what the journal holds. True once per quarter of the file
+    /// written.
     pub fn asks(&mut self) -> bool {
         let asks = self.since_asked >= self.bytes / 4;
         if asks {
@@ -135,7 +140,7 @@ impl Journal {
         }
     }
 
-    /// Where so many bytes may be written now.
+    /// The offset at which `len` bytes may be written now.
     fn place(&self, len: u64) -> Option<u64> {
         let Some(oldest) = self.records.front().map(|oldest| oldest.offset) else { return Some(0) };
         let fits = |from: u64, to: u64| (from + len <= to).then_some(from);
@@ -146,14 +151,14 @@ impl Journal {
         }
     }
 
-    /// The record is complete, and there was [`Journal::room`] for it: says where it goes, and how long it is. `holds` says up to where it has
-    /// which log.
+    /// Completes a record that fits in [`Journal::free_space`], and returns its offset and length.
+    /// `extents` gives the LSN up to which it covers each shard's log.
     pub fn plan(&mut self, record: RecordWriter<'_>, holds: impl Iterator<Item = (ShardId, Lsn)>) -> (u64, usize) {
         let sequence = self.sequence;
         self.needed_from = self.held.front().map_or(sequence, |held| held.sequence);
         let len = record.finish(self.salt, sequence, self.needed_from);
-        // A block behind it stays free, but for the one that makes room.
-        let offset = self.place((len + BLOCK) as u64).or_else(|| self.place(len as u64)).expect("there was room");
+        // Leave one block free after the record, unless this is the record that frees space.
+        let offset = self.place((len + BLOCK) as u64).or_else(|| self.place(len as u64)).expect("free space was checked");
         self.sequence += 1;
         self.next = offset + len as u64;
         self.since_asked += len as u64;
@@ -162,7 +167,7 @@ impl Journal {
         (offset, len)
     }
 
-    /// The record is durable. What lies before the first that it calls needed may be written over from now on.
+    /// Notes that the record is durable. Records before its `needed_from` may now be overwritten.
     pub fn finish(&mut self, buf: AlignedBuf) {
         self.buf = Some(buf);
         while self.records.front().is_some_and(|record| record.sequence < self.needed_from) {
@@ -179,8 +184,8 @@ mod tests {
 
     const BYTES: u64 = 64 << 10;
 
-    /// Records of two shards, whose logs take over now and then: none is written over one that the last durable record calls needed, and there
-    /// is always room again.
+    /// Two shards write records, and their logs catch up now and then. No record that the last
+    /// durable one needs is overwritten, and space always becomes free again.
     #[test]
     fn records_go_round_and_spare_what_is_needed() {
         for seed in 0..200 {

@@ -1,7 +1,8 @@
-//! The journal's file at an opening: what it has that the logs may lack, by the table in docs/internals/recovery.md; and its making.
+//! Creates the journal file, and reads it during recovery to find what the logs may lack (see the
+//! table in docs/internals/recovery.md).
 //!
-//! Guards: what some record promised to be there is, or the opening is refused with the byte.
-//! Crash leaves: the last record torn, which is as if it had never been.
+//! Guards: every record marked as needed is present, or the open fails with the byte offset.
+//! Crash leaves: a torn last record, which is treated as never written.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -18,22 +19,23 @@ use crate::ids::{Life, Lsn, ShardId};
 use crate::layout::{JOURNAL_FILE, UNFINISHED_JOURNAL_FILE};
 use crate::runtime::{AlignedBuf, BLOCK, File, Fs, OpenMode, Space};
 
-/// So much is read at once.
+/// Bytes per read.
 const PART: usize = 512 << 10;
 const _: () = assert!(PART >= RECORD_MAX && RECORD_MAX.is_multiple_of(BLOCK));
 
-/// The shorter it is, the more often the logs take over: at 1 MiB, 64 threads lost a tenth of their writes.
+/// A smaller journal makes the logs flush more often: at 1 MiB, 64 threads lost a tenth of their
+/// writes.
 const BYTES_MIN: u64 = 64 << 10;
 const BYTES_MAX: u64 = 4 << 20;
-/// A new one has no more. It grows with the logs' segments.
+/// Maximum size of a new journal. It grows with the log segments.
 const BYTES_FIRST: u64 = 128 << 10;
 
-/// Bytes of a full-grown journal beside logs with segments of `segment_bytes`.
+/// Full size of the journal for logs with segments of `segment_bytes`.
 pub fn bytes_for(segment_bytes: u64) -> u64 {
     (segment_bytes / 16).clamp(BYTES_MIN, BYTES_MAX) / BLOCK as u64 * BLOCK as u64
 }
 
-/// A file all of which was written before, so that writing there again costs one write.
+/// The journal file. Every block was written before, so an overwrite costs only one disk write.
 #[derive(Clone)]
 pub struct JournalFile {
     pub file: Arc<dyn File>,
@@ -41,8 +43,9 @@ pub struct JournalFile {
 }
 
 impl JournalFile {
-    /// The file for the records of the next life, made if there is none. `None` where the file system can neither reserve space nor wait for the last
-    /// writes of a killed process, which might come down on later ones.
+    /// Opens the file for the next epoch, creating it if needed. `None` if the file system can
+    /// neither reserve space nor wait for a killed process's in-flight writes, which might
+    /// overwrite later ones.
     pub fn prepare(fs: &Arc<dyn Fs>, segment_bytes: u64) -> Result<Option<JournalFile>> {
         let path = Path::new(JOURNAL_FILE);
         let shown = fs.root().join(path);
@@ -57,16 +60,18 @@ impl JournalFile {
             let bytes = file.size().map_err(io("size of"))?;
             if (first..=most).contains(&bytes) && bytes.is_multiple_of(BLOCK as u64) {
                 if bytes > first {
-                    // Whoever had it grow may have been killed before its length was durable.
+                    // The process that grew it may have been killed before the new length was
+                    // durable.
                     file.sync_data_blocking().map_err(io("sync"))?;
                 }
-                // Whoever made it may have been killed before its name was durable.
+                // Its creator may have been killed before the directory sync.
                 fs.sync_dir(Path::new("")).map_err(io("sync directory of"))?;
                 let waits = file.await_late_writes() == Space::Reserved;
                 return Ok(waits.then_some(JournalFile { file, bytes }));
             }
         }
-        // Until another salt is on record an opening looks for the old file or for this in its place, and the logs have all of it.
+        // Until a new salt is saved, recovery expects a file under this name, the old one or this
+        // one. The logs already have all its contents.
         let unfinished = Path::new(UNFINISHED_JOURNAL_FILE);
         if fs.exists(unfinished).map_err(io("look for"))? {
             fs.remove_file(unfinished).map_err(io("remove"))?;
@@ -82,7 +87,7 @@ impl JournalFile {
     }
 }
 
-/// Makes a file of `from` bytes one of `to` bytes, by zeros that are not durable yet.
+/// Extends a file from `from` to `to` bytes with zeros. Does not sync.
 pub fn extend(file: &dyn File, from: u64, to: u64) -> Result<Space> {
     let space = file.allocate(to).map_err(|e| Error::io("allocate", file.path(), e))?;
     let zeros = AlignedBuf::zeroed(usize::try_from(BYTES_MIN).unwrap_or(BLOCK));
@@ -93,17 +98,18 @@ pub fn extend(file: &dyn File, from: u64, to: u64) -> Result<Space> {
     Ok(space)
 }
 
-/// What a journal has, by shard.
+/// The batches found in the journal, by shard.
 #[derive(Clone, Default, Debug)]
 pub struct Journaled {
     batches: BTreeMap<ShardId, Vec<StagedBatch>>,
-    /// How far each log must reach once it has them.
+    /// The LSN that each log must reach once it has these batches.
     reach: BTreeMap<ShardId, Lsn>,
 }
 
 impl Journaled {
-    /// Read the records with this salt, which `life` wrote; without a salt there are none. For an opening, `mode` allows to write: so the last
-    /// writes of a killed process can be waited for.
+    /// Reads the records with this salt, written in `epoch`. A salt of zero means that there are
+    /// none. Recovery passes a writable `mode`, so that a killed process's in-flight writes can be
+    /// waited for.
     pub fn read(fs: &Arc<dyn Fs>, salt: u64, life: Life, mode: OpenMode) -> Result<Journaled> {
         if salt == 0 {
             return Ok(Journaled::default());
@@ -111,7 +117,7 @@ impl Journaled {
         let path = Path::new(JOURNAL_FILE);
         let shown = fs.root().join(path);
         if !fs.exists(path).map_err(|e| Error::io("look for", &shown, e))? {
-            return Err(Error::corrupt(shown, 0, "the journal is missing, and the logs may lack what it has"));
+            return Err(Error::corrupt(shown, 0, "the journal is missing, and it may hold writes that the logs lack"));
         }
         let file = fs.open(path, mode).map_err(|e| Error::io("open", &shown, e))?;
         if mode != OpenMode::Read {
@@ -120,8 +126,8 @@ impl Journaled {
         let len = file.size().map_err(|e| Error::io("size of", &shown, e))?;
         let len = usize::try_from(len.min(BYTES_MAX)).expect("a few MiB").next_multiple_of(BLOCK);
         let mut records = Records::default();
-        // A part at a time: memory that is new costs more than the bytes that the disk brings into it.
-        // In front of each part, what a record that ends in it may have before.
+        // Read in chunks: fresh memory costs more than the disk reads that fill it. Each chunk is
+        // preceded by the bytes in which a record that ends in it may start.
         let mut window = AlignedBuf::zeroed(RECORD_MAX + PART);
         for at in (0..len).step_by(PART) {
             let end = RECORD_MAX + PART.min(len - at);
@@ -134,7 +140,8 @@ impl Journaled {
         records.collect(salt, life).map_err(|damage| damage.in_file(&shown, 0))
     }
 
-    /// What an opening may add to the log of `shard`, which ends at `end`: what the stage has and what the journal has, of each batch the longer.
+    /// The batches that recovery may append to the log of `shard`, which ends at `end`. Merges the
+    /// log buffer's with the journal's, keeping the longer version of each batch.
     pub fn join(&self, shard: ShardId, end: Lsn, stage: Vec<StagedBatch>) -> Vec<StagedBatch> {
         let mut all: BTreeMap<Lsn, StagedBatch> = BTreeMap::new();
         let journaled = self.batches.get(&shard).into_iter().flatten().filter(|batch| batch.lsn >= end);
@@ -152,24 +159,25 @@ impl Journaled {
         all.into_values().collect()
     }
 
-    /// The log of `shard`, with all that can be added to it, ends at `end`. Says what is wrong if the journal has more.
+    /// Describes the loss if the journal shows that the log of `shard` was durable beyond `end`,
+    /// its end after all batches were appended.
     pub fn missing(&self, shard: ShardId, end: Lsn) -> Option<String> {
         let reach = self.reach.get(&shard).filter(|reach| **reach > end)?;
-        Some(format!("the log ends here, at position {end}, and was durable up to {reach}, as the journal knows"))
+        Some(format!("the log ends here, at position {end}, but the journal shows that it was durable up to {reach}"))
     }
 }
 
-/// What was seen so far of the records that count.
+/// The relevant records found so far.
 #[derive(Default)]
 struct Records {
-    /// What the last one calls needed, from this number on.
+    /// The first sequence number that the newest record marks as needed.
     needed_from: u64,
-    /// These and the one before them, by number: place in the file, and bytes.
+    /// The needed records and the one before them: file offset and bytes, by sequence number.
     found: BTreeMap<u64, (usize, Vec<u8>)>,
 }
 
 impl Records {
-    /// Look through a part of the file, which lies at `from`.
+    /// Scans a chunk of the file that starts at offset `from`.
     fn look(&mut self, part: &[u8], from: usize, salt: u64) {
         for at in (0..part.len()).step_by(BLOCK) {
             let Some(record) = decode(&part[at..], salt) else { continue };
@@ -183,18 +191,18 @@ impl Records {
         }
     }
 
-    /// The batches in those that are needed.
+    /// Collects the batches of the needed records.
     fn collect(&self, salt: u64, life: Life) -> std::result::Result<Journaled, Damage> {
         let mut found = Journaled::default();
         let Some((last, _)) = self.found.last_key_value() else { return Ok(found) };
         for sequence in self.needed_from..=*last {
             let Some((at, record)) = self.found.get(&sequence) else {
-                // It came behind the one before it, unless that was the last in the file.
+                // The record followed its predecessor, unless the file wrapped around there.
                 let before = self.found.range(..sequence).next_back();
                 let place = before.map_or(0, |(_, (at, record))| at + record.len());
                 return Err(Damage::new(place, format!("record {sequence} of the journal is damaged or missing")));
             };
-            let record = decode(record, salt).expect("it was read before");
+            let record = decode(record, salt).expect("the record was decoded before");
             let parts = record.parts().map_err(|damage| Damage { at: damage.at + *at as u64, ..damage })?;
             for part in parts {
                 found.add(&part, life).map_err(|what| Damage::new(*at, what))?;
@@ -225,11 +233,12 @@ impl Journaled {
                 let Part { lsn, previous, frames, .. } = *part;
                 batches.push(StagedBatch { life, lsn, previous, frames: count, payload: frames.to_vec() });
             }
-            // The log has the batch: else the records with its first frames would be needed, too.
+            // The log has this batch. Otherwise the records with its first frames would be needed
+            // too.
             None => {}
             Some(batch) => {
                 let ends = batch.exact_end();
-                return Err(format!("shard {}: frames for position {} follow those up to {ends}", part.shard, part.at));
+                return Err(format!("shard {}: frames for position {} do not continue the batch, which ends at {ends}", part.shard, part.at));
             }
         }
         Ok(())

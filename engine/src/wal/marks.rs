@@ -1,4 +1,4 @@
-//! How far each step of a shard's log got.
+//! The watermarks of a shard's write-ahead log: the LSN that each step has reached.
 
 use crate::ids::Lsn;
 
@@ -13,7 +13,8 @@ pub struct Watermarks {
 }
 
 impl Watermarks {
-    /// After recovery: everything up to `end` is durable, tables hold what is before `applied`.
+    /// The state after recovery: the log is durable up to `end`, and tables hold everything before
+    /// `applied`.
     pub fn recovered(end: Lsn, applied: Lsn, trimmed: Lsn) -> Watermarks {
         Watermarks { appended: end, written: end, durable: end, applied, trimmed }.checked()
     }
@@ -29,27 +30,27 @@ impl Watermarks {
         self
     }
 
-    /// Built in memory that outlives the process.
+    /// Appended to the log buffer, which outlives the process.
     pub fn appended(&self) -> Lsn {
         self.appended
     }
 
-    /// Handed to the kernel, which has returned.
+    /// Written: the write call has returned.
     pub fn written(&self) -> Lsn {
         self.written
     }
 
-    /// A sync that covers it has returned.
+    /// Covered by a completed fsync.
     pub fn durable(&self) -> Lsn {
         self.durable
     }
 
-    /// In sorted tables that a manifest names.
+    /// Flushed to tables that a manifest lists.
     pub fn applied(&self) -> Lsn {
         self.applied
     }
 
-    /// No longer in the log.
+    /// Removed from the log.
     pub fn trimmed(&self) -> Lsn {
         self.trimmed
     }

@@ -1,4 +1,5 @@
-//! One write-ahead log per shard: segments, the stage, group commit, recovery, trimming. Knows no transaction and no table.
+//! The write-ahead log (WAL), one per shard: segments, the log buffer, group commit, recovery and
+//! trimming. It knows nothing of transactions or tables.
 
 pub mod begun;
 pub mod flush;

@@ -1,7 +1,7 @@
-//! The bytes of puts that a leader may still accept, shared by its shards.
+//! The write quota: the bytes of puts that a leader may still accept, shared by its shards.
 //!
 //! Guards: the shards together never draw more than the limit.
-//! Leaves to `copy/space.rs`: the limit, which follows from the free space of all replicas.
+//! Leaves to `replication/`: setting the limit from the free space of all replicas.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

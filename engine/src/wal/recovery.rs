@@ -1,8 +1,10 @@
-//! Makes a shard's log fit to go on with, after whatever happened, by the table in docs/internals/recovery.md.
+//! Crash recovery of a shard's write-ahead log: replays it and makes it appendable again (see the
+//! table in docs/internals/recovery.md).
 //!
-//! Guards: what was durable is replayed or the log is refused with the file and the byte; what was not is replayed as a
-//! prefix or cut; bytes behind a cut can never be read again (law 2).
-//! Crash leaves (during recovery itself): the same state, or one that leads to the same end; every step may be repeated.
+//! Guards: durable data is replayed, or recovery fails with the file and byte offset. Of other data
+//! a prefix is replayed and the rest truncated. Truncated bytes can never be read again.
+//! Crash leaves (during recovery itself): the same state, or one with the same outcome. Every step
+//! is idempotent.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -27,8 +29,9 @@ pub struct Recovered {
     pub report: LogReport,
 }
 
-/// Replay the log from `known.from`, calling `apply` with the records of each batch in order; then remove what must
-/// not be read again, and write what it lacks: what `staged` gives for the log's end, by position.
+/// Replays the log from `bounds.from`, calling `apply` with the records of each batch in order.
+/// Then erases what must not be read again, and appends the batches that `buffered` returns for the
+/// log's end, in LSN order.
 pub async fn recover(
     executor: &Rc<dyn Executor>,
     dir: &SegmentDir,
@@ -50,9 +53,10 @@ pub async fn recover(
     let walked = walker.walk(apply).await?;
     let Walked { trimmed, sealed, active, spares, stumps, end, exact_end, unsure, to_clear, report } = walked;
     repair.report = report;
-    // Before anything is changed: it may refuse.
+    // This may fail, so it runs before anything is changed.
     let staged = staged(end).await?;
-    // Names that a killed process made may not be durable yet, nor what it wrote; from here on both count as such.
+    // A killed process's directory entries and writes may not be durable yet. From here on both are
+    // treated as durable, so sync them.
     dir.fs.sync_dir(&dir.path).map_err(|e| Error::io("sync directory", dir.shown(&dir.path), e))?;
     repair.write_again(&walker, active.as_ref(), &unsure).await?;
     for segment in sealed.iter().chain(&active) {
@@ -68,7 +72,7 @@ pub async fn recover(
     let mut spare = repair.choose_spare(spares, active.as_ref().map(|segment| segment.sequence))?;
     let begun = match BegunFile::open(dir) {
         Err(error) if error.is_no_space() && active.is_some() && spare.is_some() => {
-            // A database of a build without notes opens on a full disk, too.
+            // A database from a build without segment markers must open on a full disk too.
             spare.take().map_or(Ok(()), |spare| dir.discard(spare))?;
             BegunFile::open(dir)?
         }
@@ -76,7 +80,7 @@ pub async fn recover(
     };
     let (active, spare) = match (active, spare) {
         (Some(active), spare) => {
-            // A crash may have come before the note; builds that made none wrote such logs, too.
+            // A crash may have preceded the marker, and older builds wrote none.
             repair.note(&begun, &active).await?;
             (active, spare)
         }
@@ -95,7 +99,8 @@ pub async fn recover(
 }
 
 impl Recovered {
-    /// Add one record to a log that was recovered and is not served yet, durably. `life` is later than all in the log.
+    /// Durably appends one record to a recovered log that is not serving yet. `epoch` is later than
+    /// every epoch in the log.
     pub async fn append(
         &mut self,
         executor: &Rc<dyn Executor>,
@@ -138,7 +143,7 @@ struct Repair<'a> {
 }
 
 impl Repair<'_> {
-    /// Make a spare the active segment.
+    /// Makes a preallocated segment the active one.
     async fn begin(&self, begun: &BegunFile, spare: Spare, base: Lsn) -> Result<Segment> {
         let header = self.dir.header(spare.sequence, base, self.known.life);
         let path = spare.file.path().to_path_buf();
@@ -155,7 +160,8 @@ impl Repair<'_> {
         done.written().map(drop).map_err(|e| Error::io_at("write", file.path(), offset, e))
     }
 
-    /// Keep the spare with the highest number that is as large as it should be; remove the others.
+    /// Keeps the highest-numbered preallocated segment if it is large enough, and removes the
+    /// others.
     fn choose_spare(&self, mut spares: Vec<Spare>, active: Option<u64>) -> Result<Option<Spare>> {
         spares.sort_by_key(|s| s.sequence);
         let keep = spares
@@ -175,8 +181,8 @@ impl Repair<'_> {
         Ok(kept)
     }
 
-    /// Write once more what may have been written by somebody whose sync failed: a sync now would not cover it (law 3), and yet
-    /// whatever was replayed counts as durable from here on. The caller syncs.
+    /// Rewrites data whose earlier fsync may have failed. A new fsync alone would not cover it, yet
+    /// everything replayed is treated as durable from here on. The caller syncs.
     async fn write_again(&self, walker: &Walker<'_>, active: Option<&Segment>, unsure: &VecDeque<Piece>) -> Result<()> {
         let header = active.map(|segment| (&segment.file, 0, SEGMENT_HEADER_LEN as u64));
         let pieces = unsure.iter().map(|piece| (&piece.file, piece.offset, piece.len));
@@ -186,12 +192,12 @@ impl Repair<'_> {
             buf.copy_from_slice(&bytes);
             let whole = buf.len();
             let done = self.executor.io(file, IoOp::Write { offset, buf: IoBuf::heap(buf, whole) }).await;
-            done.written().map_err(|e| Error::io_at("write again", file.path(), offset, e))?;
+            done.written().map_err(|e| Error::io_at("rewrite", file.path(), offset, e))?;
         }
         Ok(())
     }
 
-    /// Overwrite blocks with zeros, durably.
+    /// Durably overwrites blocks with zeros.
     async fn clear(&self, places: &[(Arc<dyn File>, u64)]) -> Result<()> {
         for (file, offset) in places {
             let buf = IoBuf::heap(AlignedBuf::zeroed(BLOCK), BLOCK);
@@ -204,7 +210,7 @@ impl Repair<'_> {
         Ok(())
     }
 
-    /// Write to the log what it lacks, as the batches they would have become.
+    /// Appends the buffered batches that the log lacks, as they would have been written.
     async fn extend(
         &mut self,
         segments: &mut SegmentSet,
@@ -228,7 +234,7 @@ impl Repair<'_> {
         Ok(end)
     }
 
-    /// Have the active segment be one that has room for a batch at the log's end.
+    /// Rolls over to a new segment if the batch does not fit into the active one.
     async fn make_room(&self, segments: &mut SegmentSet, header: &BatchHeader) -> Result<()> {
         let (end, len) = (header.lsn, header.len() as u64);
         if header.end() <= segments.active.end() {

@@ -1,8 +1,8 @@
-//! Reads a log again while it goes on being written: whole batches of what was durable when it was looked at.
+//! Reads a live write-ahead log: the complete batches that were durable when its ranges were taken.
 //!
-//! Guards: what it gives is what was written there. A file that was trimmed and used again meanwhile is found out by the positions
-//! and checksums in it.
-//! Does not: judge damage; whoever finds what should be there missing says that it is gone.
+//! Guards: it returns exactly what was written at each LSN. LSNs and checksums reveal a file that
+//! was trimmed and recycled in the meantime.
+//! Does not: diagnose corruption. Data that should be there and is not is reported as gone.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -14,21 +14,21 @@ use crate::format::batch::{BATCH_HEADER_LEN, BatchHeader, Frames, HeaderAt, body
 use crate::ids::Lsn;
 use crate::runtime::{AlignedBuf, BLOCK, Executor, IoBuf, IoOp};
 
-/// Bytes of one read.
+/// Bytes per read.
 const READ_STEP: usize = 256 << 10;
 
-/// A part of the log that holds whole durable batches.
+/// A range of the log that holds complete, durable batches.
 #[derive(Clone)]
 pub struct Stretch {
     pub segment: Segment,
     pub end: Lsn,
 }
 
-/// What comes next.
+/// The result of reading the next batch.
 pub enum Reread<'a> {
     Batch(Frames<'a>),
     End,
-    /// It was trimmed while it was read.
+    /// The batch was trimmed during the read.
     Gone,
 }
 
@@ -37,7 +37,7 @@ pub struct Rereader {
     id: LogIdentity,
     stretches: VecDeque<Stretch>,
     at: Lsn,
-    /// What was read, from `bytes_at` on.
+    /// Buffered log bytes, starting at `bytes_at`.
     bytes: Vec<u8>,
     bytes_at: Lsn,
 }
@@ -48,7 +48,7 @@ impl Rereader {
         Rereader { executor, id, stretches, at, bytes: Vec::new(), bytes_at: at }
     }
 
-    /// From the start of a batch, or a later place of which the log has something.
+    /// Starts at `at`: the start of a batch, or a later position that the log covers.
     pub fn starting_at(
         executor: Rc<dyn Executor>,
         id: LogIdentity,
@@ -61,12 +61,12 @@ impl Rereader {
         Rereader { executor, id, stretches, at, bytes: Vec::new(), bytes_at: at }
     }
 
-    /// Where the next batch begins.
+    /// The LSN of the next batch.
     pub fn at(&self) -> Lsn {
         self.at
     }
 
-    /// The next batch.
+    /// Reads the next batch.
     pub async fn next(&mut self) -> Result<Reread<'_>> {
         while self.stretches.front().is_some_and(|stretch| self.at >= stretch.end) {
             self.stretches.pop_front();
@@ -111,7 +111,7 @@ impl Rereader {
         self.bytes_at = self.at;
     }
 
-    /// Have `len` bytes from here on in memory; false if the file does not have them.
+    /// Buffers `len` bytes from the current position. Returns false if the file does not have them.
     async fn have(&mut self, len: usize) -> Result<bool> {
         if self.here().len() >= len {
             return Ok(true);
@@ -124,7 +124,7 @@ impl Rereader {
         let done = self.executor.io(&file, IoOp::Read { offset, buf }).await;
         let n = done.result.map_err(|e| Error::io_at("read", file.path(), offset, e))?;
         self.forget();
-        self.bytes.extend_from_slice(&done.buf.expect("a read gives its buffer back")[..n]);
+        self.bytes.extend_from_slice(&done.buf.expect("a read returns its buffer")[..n]);
         Ok(n >= len)
     }
 }

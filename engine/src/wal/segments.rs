@@ -1,11 +1,15 @@
-//! The files of one shard's log: the active segment, a spare ready to follow it, and the sealed ones behind it.
+//! The segment files of one shard's write-ahead log: sealed segments, the active one, and a
+//! preallocated one to follow it.
 //!
-//! Guards: a segment's header is durable before the first batch in it is written, and the segment before it is synced
-//! whole by then; so what a header calls its base was durable when the header was.
-//! Crash leaves: a file that was being made, under a name of its own; a spare under the next number without a valid header of that
-//! number (never begun), or begun and empty.
-//! A file is made with space only. A write into space that was never written costs the file system twice, so the log writes zeros ahead
-//! of itself as it goes ([`Segment::written`]), and files are recycled.
+//! Guards: a segment's header is durable before its first batch is written, and the previous
+//! segment is fully synced by then. The log is thus durable up to the base LSN of any durable
+//! header.
+//! Crash leaves: a partly created file under a temporary name; a preallocated segment under the
+//! next number, either without a valid header for that number (never started) or started and empty.
+//!
+//! A new file only has its space reserved. The first write to such space costs the file system
+//! twice as much, so the log writes zeros ahead of itself ([`Segment::written`]) and recycles
+//! files.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -23,12 +27,13 @@ use crate::ids::{Life, Lsn};
 use crate::layout::{segment_name, unfinished_segment_name};
 use crate::runtime::{AlignedBuf, BLOCK, Executor, File, Fs, IoBuf, OpenMode, Space, off_core};
 
-/// The first segment of a shard is small, so that small databases are; each of the next is twice as large.
+/// A shard's first segment is small, to keep small databases small. Each later one doubles in size.
 const FIRST_SEGMENT_BYTES: u64 = 128 << 10;
-/// A log that has come to segments of this size is in earnest use, and does not go back to smaller ones.
+/// A log whose segments have reached this size is in heavy use, and does not return to smaller
+/// ones.
 const GROWN_SEGMENT_BYTES: u64 = 4 << 20;
 
-/// A file of the log with its place in it.
+/// A log file and the LSN range that it covers.
 #[derive(Clone)]
 pub struct Segment {
     pub file: Arc<dyn File>,
@@ -36,8 +41,9 @@ pub struct Segment {
     pub base: Lsn,
     /// Bytes of batches it can hold.
     pub capacity: u64,
-    /// How many of these were written before, by this use of the file or an earlier one, and are cheap to write again. All of them where
-    /// the file system cannot reserve space: its files are filled when they are made, and the next opening could not wait for zeros.
+    /// Bytes of `capacity` that were written before, in this or an earlier use of the file, and are
+    /// cheap to overwrite. Equals `capacity` if the file system cannot reserve space: files are
+    /// then zero-filled at creation, because recovery could not wait for in-flight zeros.
     pub written: u64,
 }
 
@@ -46,13 +52,13 @@ impl Segment {
         self.base.advance(self.capacity)
     }
 
-    /// Where `lsn` lies in the file.
+    /// The offset of `lsn` in the file.
     pub fn file_offset(&self, lsn: Lsn) -> u64 {
         SEGMENT_HEADER_LEN as u64 + lsn.bytes_since(self.base)
     }
 }
 
-/// A file that is ready to become a segment.
+/// A preallocated file that is ready to become the active segment.
 #[derive(Clone)]
 pub struct Spare {
     pub file: Arc<dyn File>,
@@ -69,7 +75,7 @@ impl Spare {
     }
 }
 
-/// [`Segment::written`] of a file with such space, of which nothing else is known.
+/// [`Segment::written`] for a file of which only the kind of its space is known.
 pub fn written_of(space: Space, capacity: u64) -> u64 {
     match space {
         Space::Reserved => 0,
@@ -77,26 +83,26 @@ pub fn written_of(space: Space, capacity: u64) -> u64 {
     }
 }
 
-/// Segments that are in use, oldest first; the last one is active.
+/// The segments in use, oldest first. The last one is active.
 pub struct SegmentSet {
     pub sealed: VecDeque<Segment>,
     pub active: Segment,
     pub spare: Option<Spare>,
-    /// Has a note of the active one.
+    /// Names the active segment.
     pub begun: BegunFile,
 }
 
 impl SegmentSet {
-    /// Sealed segments that hold nothing at or behind `needed_from`, taken out of the set; the newest of them, up to
-    /// `history_bytes`, stay.
+    /// Removes and returns the sealed segments that end at or before `needed_from`. The newest of
+    /// them, up to `history_bytes`, are retained.
     pub fn take_trimmed(&mut self, needed_from: Lsn, history_bytes: u64) -> Vec<Segment> {
         let unneeded = self.sealed.partition_point(|segment| segment.end_of_log() <= needed_from);
         let kept = kept_as_history(self.sealed.range(..unneeded), history_bytes);
         self.sealed.drain(..unneeded - kept).collect()
     }
 
-    /// Segments from before where the log was read from, oldest first, whose `capacity` is what files hold: those that are kept
-    /// as history join the set, the others are given back.
+    /// Takes the segments before the replay start, oldest first, with `capacity` still set from the
+    /// file size. Those retained as history join the set, and the others are returned.
     pub fn keep_history(&mut self, mut older: Vec<Segment>, history_bytes: u64) -> Vec<Segment> {
         let mut end = self.first_lsn();
         for segment in older.iter_mut().rev() {
@@ -119,7 +125,7 @@ impl SegmentSet {
     }
 }
 
-/// How many of the last ones fit into `history_bytes`.
+/// The number of newest segments that fit into `history_bytes`.
 fn kept_as_history<'a>(segments: impl DoubleEndedIterator<Item = &'a Segment>, history_bytes: u64) -> usize {
     let mut bytes = 0;
     let fits = |segment: &&Segment| {
@@ -130,16 +136,17 @@ fn kept_as_history<'a>(segments: impl DoubleEndedIterator<Item = &'a Segment>, h
 }
 
 impl Segment {
-    /// For a sealed segment, `capacity` was set to what is used: its end is the next one's base.
+    /// A sealed segment's `capacity` is its used size, so it ends at the next segment's base.
     fn end_of_log(&self) -> Lsn {
         self.end()
     }
 }
 
-/// A file that is to become a spare. If it does not, after an error or when its making is given up at a close, it is removed.
+/// A segment file under construction. It is removed on drop, after an error or when a close cancels
+/// its creation.
 struct Unfinished {
     fs: Arc<dyn Fs>,
-    /// Its name so far.
+    /// Its current path.
     path: PathBuf,
     is_finished: bool,
 }
@@ -147,20 +154,20 @@ struct Unfinished {
 impl Drop for Unfinished {
     fn drop(&mut self) {
         if !self.is_finished {
-            // What stays the next opening finds or removes.
+            // If this fails, the next open adopts or removes the file.
             let _ = self.fs.remove_file(&self.path);
         }
     }
 }
 
-/// Where one shard keeps its segments, and how large they become.
+/// A shard's segment directory and its size limits.
 #[derive(Clone)]
 pub struct SegmentDir {
     pub fs: Arc<dyn Fs>,
     pub path: PathBuf,
     pub id: LogIdentity,
     pub segment_bytes: u64,
-    /// What is kept of the log beyond what recovery needs.
+    /// Bytes of log retained beyond what recovery needs.
     pub history_bytes: u64,
 }
 
@@ -169,7 +176,7 @@ impl SegmentDir {
         self.path.join(segment_name(sequence))
     }
 
-    /// Have the names in it durable.
+    /// Syncs the directory, making its entries durable.
     pub fn sync(&self) -> Result<()> {
         self.fs.sync_dir(&self.path).map_err(|e| Error::io("sync directory", self.shown(&self.path), e))
     }
@@ -178,27 +185,27 @@ impl SegmentDir {
         self.fs.root().join(path)
     }
 
-    /// Bytes of the segment with this number, whole blocks, header included.
+    /// Size of the segment with this number in bytes: whole blocks, including the header.
     pub fn bytes_of(&self, sequence: u64) -> u64 {
         let grown = FIRST_SEGMENT_BYTES.checked_shl(u32::try_from(sequence.saturating_sub(1)).unwrap_or(u32::MAX));
         let grown = grown.filter(|bytes| *bytes >= FIRST_SEGMENT_BYTES).unwrap_or(u64::MAX);
         grown.min(self.segment_bytes) / BLOCK as u64 * BLOCK as u64
     }
 
-    /// [`SegmentDir::bytes_of`] a segment that is to have no more than `most`, but must have room for at least `batch_bytes`.
+    /// [`SegmentDir::bytes_of`], capped at `max_bytes` but large enough for `batch_bytes`.
     pub fn bytes_wanted(&self, sequence: u64, batch_bytes: u64, most: u64) -> u64 {
-        // What is wanted may end inside a batch that is still being built; files hold whole blocks.
+        // `batch_bytes` may end inside an open batch, but files hold whole blocks.
         let batch_bytes = batch_bytes.next_multiple_of(BLOCK as u64);
         let most = most / BLOCK as u64 * BLOCK as u64;
         self.bytes_of(sequence).min(most).max(batch_bytes + SEGMENT_HEADER_LEN as u64)
     }
 
-    /// Bytes of the smallest segments of a log that has grown, unless a batch needs more.
+    /// Minimum segment size of a log that has grown, unless a batch needs more.
     pub fn bytes_min(&self) -> u64 {
         GROWN_SEGMENT_BYTES.min(self.segment_bytes) / BLOCK as u64 * BLOCK as u64
     }
 
-    /// Whether a log that writes this segment has left its first, small ones behind.
+    /// Whether a log with this active segment has outgrown its small initial segments.
     pub fn has_grown(&self, active: &Segment) -> bool {
         self.bytes_of(active.sequence).max(active.capacity + SEGMENT_HEADER_LEN as u64) >= self.bytes_min()
     }
@@ -209,15 +216,16 @@ impl SegmentDir {
         IoBuf::heap(block, SEGMENT_HEADER_LEN)
     }
 
-    /// Make a new file under this number, with room for at least `batch_bytes`, its space and its name durable. On an error nothing is
-    /// left behind.
+    /// Preallocates a segment under this number with space for at least `batch_bytes`. Its space
+    /// and directory entry are durable on return. An error leaves nothing behind.
     ///
-    /// It gets its name when it is whole; what is left of one that was not, after a kill, the next opening removes.
+    /// The file gets its final name once it is complete. The next open removes an incomplete file
+    /// left by a kill.
     pub async fn make_spare(&self, executor: &Rc<dyn Executor>, sequence: u64, batch_bytes: u64) -> Result<Spare> {
         self.make_spare_of(executor, sequence, self.bytes_wanted(sequence, batch_bytes, u64::MAX)).await
     }
 
-    /// The same of a file with so many bytes.
+    /// Like [`SegmentDir::preallocate`], for a file of exactly `bytes` bytes.
     pub async fn make_spare_of(&self, executor: &Rc<dyn Executor>, sequence: u64, bytes: u64) -> Result<Spare> {
         let dir = self.clone();
         off_core(&**executor, move || dir.make_spare_blocking(sequence, bytes)).await
@@ -233,7 +241,8 @@ impl SegmentDir {
         Ok(Spare { file, sequence, capacity, written: written_of(space, capacity) })
     }
 
-    /// A file that did not exist, for the first free number from `sequence` on; only one that this made may be removed again.
+    /// Creates a new file under the first free number from `sequence` on. Only a file created here
+    /// may be removed again.
     fn create_file(&self, mut sequence: u64) -> Result<(u64, Unfinished, Arc<dyn File>)> {
         loop {
             let (named, path) = (self.file_path(sequence), self.path.join(unfinished_segment_name(sequence)));
@@ -248,12 +257,12 @@ impl SegmentDir {
                     Err(e) => return Err(Error::io("create", self.shown(&path), e)),
                 }
             }
-            // Left by an attempt that failed and could not be cleaned up; the next opening removes it.
+            // Left by a failed attempt whose cleanup failed too. The next open removes it.
             sequence += 1;
         }
     }
 
-    /// Give a file that is whole its name, and open it under that.
+    /// Renames a complete file to its final name and reopens it.
     fn name_spare(&self, mut unfinished: Unfinished, sequence: u64) -> Result<Arc<dyn File>> {
         let to = self.file_path(sequence);
         let shown = self.shown(&to);
@@ -262,23 +271,24 @@ impl SegmentDir {
         if !planted(Canary::SkipDirectorySync) {
             self.sync()?;
         }
-        // The handle still shows the old name in messages.
+        // The old handle would show the temporary name in messages.
         let file = self.fs.open(&to, OpenMode::Direct).map_err(|e| Error::io("open", &shown, e))?;
         unfinished.is_finished = true;
         Ok(file)
     }
 
-    /// Remove a spare that will not be used.
+    /// Removes a preallocated segment that will not be used.
     pub fn discard(&self, spare: Spare) -> Result<()> {
         let path = self.file_path(spare.sequence);
         self.fs.remove_file(&path).map_err(|e| Error::io("remove", self.shown(&path), e))
     }
 
-    /// Make the file of a trimmed segment one for `next`, a number and how many bytes the file is to have. It is removed if
-    /// there is no next, or if it is larger than a new one would be.
+    /// Recycles a trimmed segment's file as `next`, given as sequence number and file size. The
+    /// file is removed if `next` is `None` or the file is larger than that size.
     ///
-    /// A shorter one grows: to remove it would hold up whoever waits for the disk (benches/results/CHOICES.md), and what was written of it is cheap to write
-    /// again. Where it cannot it is removed, too, which makes room for the next attempt.
+    /// A smaller file is grown: removing it would stall other disk I/O
+    /// (benches/results/CHOICES.md), and its written blocks are cheap to overwrite. If it cannot
+    /// grow it is removed, which frees space for the next attempt.
     pub fn recycle(&self, segment: Segment, next: Option<(u64, u64)>) -> Result<Option<Spare>> {
         let from = self.file_path(segment.sequence);
         let shown = self.shown(&from);
@@ -290,16 +300,16 @@ impl SegmentDir {
         let to = self.file_path(sequence);
         self.fs.rename(&from, &to).map_err(|e| Error::io("rename", &shown, e))?;
         self.sync()?;
-        // The handle still shows the old name in messages; open it under the new one.
+        // The old handle would show the old name in messages, so reopen the file.
         let file = self.fs.open(&to, OpenMode::Direct).map_err(|e| Error::io("open", self.shown(&to), e))?;
         let capacity = bytes - SEGMENT_HEADER_LEN as u64;
-        // One that is sealed holds as much as was used of it.
+        // A sealed segment's `capacity` is its used size.
         let written = segment.written.max(segment.capacity).max(written_of(space, capacity));
         Ok(Some(Spare { file, sequence, capacity, written }))
     }
 }
 
-/// Give a file so many bytes of space, durably. None if it has more.
+/// Durably grows a file to `bytes`. `None` if it is already larger.
 fn grow(file: &dyn File, bytes: u64) -> io::Result<Option<Space>> {
     match file.size()?.cmp(&bytes) {
         Ordering::Less => {

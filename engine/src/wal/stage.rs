@@ -1,18 +1,21 @@
-//! The stage: a few slots of memory that outlives the process, where batches are built.
+//! The log buffer (the file `stage`): a few slots of memory that outlives the process, in which
+//! write-ahead log batches are built.
 //!
-//! Guards: a record that was appended is found again after a SIGKILL, at every level of durability.
-//! Crash leaves: after the end of the process, each slot as it was at that instant; after the end of the machine, any
-//! old or new version of each page. A slot's header is written before its first frame and not touched while frames
-//! are in it; frames check themselves with their position and life, so whatever checks is what was appended there.
+//! Guards: an appended record survives a SIGKILL, at every durability level.
+//! Crash leaves: after a process crash, each slot as it was at that instant; after a machine crash,
+//! any old or new version of each page. A slot's header is written before its first frame and is
+//! unchanged while the slot holds frames. Frame checksums cover LSN and epoch, so a valid frame is
+//! the one appended there.
 //!
-//! `previous` is where the last frame of the batch before ended, exactly; or the slot's own `lsn`, if its batch is the first of
-//! its life. A batch rebuilt from a slot that lost its last frames may take as many blocks as the whole one did; without this,
-//! the next slot would seem to follow it, and records in between would be gone unnoticed.
+//! `previous` is the exact end of the previous batch's last frame, or the slot's own `lsn` for the
+//! first batch of an epoch. A batch rebuilt from a slot that lost its last frames may take as many
+//! blocks as the complete one. Without `previous`, the next slot would seem to follow it, and the
+//! loss of the records in between would go unnoticed.
 //!
 //! ```text
-//!  a slot's first block (the batch, see format/batch.rs, begins at the next):
-//!  0       8     12     14    16      24     32    40         48
-//!  | magic | crc | 0    | shd | db_id | life | lsn | previous | zeros
+//!  a slot's first block (the batch, see format/batch.rs, starts at the next):
+//!  0       8     12     14    16      24      32    40         48
+//!  | magic | crc | 0    | shd | db_id | epoch | lsn | previous | zeros
 //! ```
 
 use std::ops::Range;
@@ -36,13 +39,13 @@ const HEADER_LEN: usize = PREVIOUS.end;
 const _: () = assert!(HEADER_LEN == 48);
 const MAGIC_BYTES: [u8; 8] = *b"CRstage1";
 
-/// The batch's place in a slot.
+/// Offset of the batch in a slot.
 pub const SLOT_BATCH_AT: usize = BLOCK;
-/// Slots of a stage: one in flight, one being filled, and those that take what comes while the disk is slow for once.
+/// Slots in a log buffer: one in flight, one being filled, and the rest to absorb a disk stall.
 pub const SLOTS: usize = 8;
-/// The largest batch built on the stage; at this size a write costs little more than its bytes.
+/// The largest batch built in the log buffer. At this size the fixed cost of a write is small.
 const BATCH_BYTES_MAX: usize = 512 << 10;
-/// Two of its slots fit into half of the first segment.
+/// Size of the initial log buffer. Two of its slots fit into half of the first segment.
 const FIRST_STAGE_BYTES: usize = 256 << 10;
 
 /// Bytes of the batch in each slot, for segments of `segment_bytes`.
@@ -51,24 +54,24 @@ pub fn slot_batch_bytes(segment_bytes: u64) -> usize {
     share.clamp(BLOCK, BATCH_BYTES_MAX) / BLOCK * BLOCK
 }
 
-/// Bytes of the whole stage.
+/// Size of the full log buffer.
 pub fn stage_bytes(segment_bytes: u64) -> usize {
     SLOTS * (SLOT_BATCH_AT + slot_batch_bytes(segment_bytes))
 }
 
-/// Bytes of the stage with which a new log begins. The whole one is added behind it later.
+/// Size of a new log's initial buffer. The full-size buffer is appended after it later.
 pub fn first_stage_bytes(segment_bytes: u64) -> usize {
     stage_bytes(segment_bytes).min(FIRST_STAGE_BYTES)
 }
 
-/// Whose log this is.
+/// The database and shard that a log belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LogIdentity {
     pub db_id: u64,
     pub shard: ShardId,
 }
 
-/// Begin a slot: nothing that lay in it counts any more.
+/// Starts a new batch in a slot, invalidating its previous contents.
 pub fn begin_slot(slot: &mut [u8], id: LogIdentity, life: Life, lsn: Lsn, previous: Lsn) {
     let header = &mut slot[..HEADER_LEN];
     header.fill(0);
@@ -83,30 +86,31 @@ pub fn begin_slot(slot: &mut [u8], id: LogIdentity, life: Life, lsn: Lsn, previo
 }
 
 impl StagedBatch {
-    /// Where its last frame ends.
+    /// The LSN at which its last frame ends.
     pub fn exact_end(&self) -> Lsn {
         self.lsn.advance((BATCH_HEADER_LEN + self.payload.len()) as u64)
     }
 
-    /// Whether it comes right behind a log that ends at `end`, whose last batch ends exactly at `exact` (`None`: that batch is not in
-    /// the log any more, so it was durable as a whole).
+    /// Whether the batch directly follows a log that ends at `end` and whose last frame ends at
+    /// `exact`. `None` means that the last batch is no longer in the log, so all of it was durable.
     pub fn follows(&self, end: Lsn, exact: Option<Lsn>) -> bool {
         self.lsn == end && (self.previous == self.lsn || exact.is_none_or(|exact| exact == self.previous))
     }
 }
 
-/// A slot found after a crash: frames of one batch, whole and right.
+/// A slot found after a crash: the valid frames of one batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StagedBatch {
     pub life: Life,
     pub lsn: Lsn,
-    /// Exact end of the batch before, or `lsn`: there was none in this life.
+    /// Exact end of the previous batch, or `lsn` for the first batch of the epoch.
     pub previous: Lsn,
     pub frames: u32,
     pub payload: Vec<u8>,
 }
 
-/// The bytes of the stage at `path`, in memory. It is made when its shard serves for the first time; before, it has none.
+/// Maps the log buffer at `path`. The file is created when its shard first serves; until then the
+/// result is empty.
 pub fn open_stage(fs: &Arc<dyn Fs>, path: &Path) -> Result<Mapping> {
     let shown = fs.root().join(path);
     if !fs.exists(path).map_err(|e| Error::io("look for", &shown, e))? {
@@ -118,8 +122,8 @@ pub fn open_stage(fs: &Arc<dyn Fs>, path: &Path) -> Result<Mapping> {
     Ok(stage)
 }
 
-/// The slots of `life` that a log which ends at `end` lacks, in a stage's bytes, by position. Slot boundaries are found by looking, since
-/// another opening may have used other sizes.
+/// Finds the slots of `epoch` that a log ending at `end` lacks, in LSN order. Every block is
+/// probed, because an earlier open may have used another slot size.
 pub fn find_slots(stage: &[u8], id: LogIdentity, life: Life, end: Lsn) -> Vec<StagedBatch> {
     let mut found: Vec<StagedBatch> = Vec::new();
     for at in (0..stage.len()).step_by(BLOCK) {

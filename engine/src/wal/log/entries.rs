@@ -1,15 +1,17 @@
-//! The log of a copy of a group: what is appended leaves in entries of the group's log, and this log's own files stand still.
+//! The write-ahead log at a replica: appended records go into Raft log entries, and this log's own
+//! files are not written.
 //!
-//! Guards: an answer at `sync` waits until its entry is agreed; tables hold only what is agreed *and* durable in this copy's log of entries.
-//! Crash leaves: nothing of what was appended here. The next opening takes it from the entries.
+//! Guards: a write at `sync` is acknowledged only once its entry is committed. Tables hold only
+//! what is committed *and* durable in this replica's Raft log.
+//! Crash leaves: nothing of what was appended here. The next open replays it from the Raft log.
 //!
-//! The log's marks mean something else here, one step for each:
+//! The log's watermarks have a different meaning here:
 //!
-//! | mark | a machine alone | a copy |
+//! | mark | standalone | replica |
 //! |---|---|---|
-//! | `journaling` | in a record of the journal | copied into an entry |
-//! | `journaled`, so [`Log::secured`] | durable there | agreed |
-//! | [`Watermarks::durable`](crate::wal::Watermarks::durable) | durable in the log | agreed, and durable here |
+//! | `journaling` | in a journal record | copied into an entry |
+//! | `journaled`, so [`Log::secured`] | durable there | committed |
+//! | [`Watermarks::durable`](crate::wal::Watermarks::durable) | durable in the log | committed and locally durable |
 
 use std::sync::Arc;
 
@@ -22,23 +24,26 @@ use crate::ids::{CommitTs, Lsn};
 use crate::runtime::buffer::Backing;
 use crate::wal::quota::Quota;
 
-/// What the log of a copy knows besides.
+/// Additional log state at a replica.
 pub(super) struct Entries {
-    /// Where the log's files end.
+    /// The LSN at which the log's own files end.
     files_end: Lsn,
-    /// Everything before this is durable in this copy's log of entries.
+    /// Everything before this LSN is durable in this replica's Raft log.
     kept: Lsn,
     quota: Option<Arc<Quota>>,
-    /// Quota was drawn for the log up to here. A write is checked more than once, and draws once.
+    /// Quota was drawn for the log up to this LSN. A write is checked more than once but draws only
+    /// once.
     paid_to: Lsn,
 }
 
 impl Log {
-    /// From now on what is appended leaves in entries. To be called before the first append.
+    /// Routes appended records into Raft entries from now on. Must be called before the first
+    /// append.
     pub fn leave_in_entries(&mut self) {
         let end = self.marks.appended();
         self.entries = Some(Entries { files_end: end, kept: end, quota: None, paid_to: end });
-        // The files are never free to be written, and whatever waits may go into the next entry.
+        // A flush that never ends blocks writes to the files, and any amount may go into the next
+        // entry.
         self.in_flight = true;
         self.journal_part_max = usize::MAX;
     }
@@ -78,12 +83,14 @@ impl Log {
         self.entries.is_some()
     }
 
-    /// From where the next opening reads the log's files, once tables have everything before `applied`.
+    /// The LSN from which the next open reads the log's files, once tables hold everything before
+    /// `applied`.
     pub fn replay_from(&self, applied: Lsn) -> Lsn {
         self.entries.as_ref().map_or(applied, |entries| entries.files_end)
     }
 
-    /// Copy what came since the last entry into the next one, up to a commit. Says up to where.
+    /// Copies the records appended since the last entry into the next one, up to commit `up_to`.
+    /// Returns the LSN reached.
     pub fn copy_to_entry(&mut self, up_to: CommitTs, cut: &mut CutWriter) -> Lsn {
         let from = self.journaling;
         let sealed = self.sealed.iter().map(|Sealed { buf, header, .. }| {
@@ -97,8 +104,8 @@ impl Log {
         'batches: for (lsn, end, batch) in sealed.chain(building).filter(|(_, end, _)| *end > from) {
             let mut at = from.max(lsn.advance(BATCH_HEADER_LEN as u64));
             while let Some(frames) = batch.get(at.bytes_since(lsn) as usize..).filter(|frames| !frames.is_empty()) {
-                let payload = decode_again(frames).expect("the batch has whole frames");
-                let record = RecordRef::decode(payload).expect("the record was written here");
+                let payload = decode_again(frames).expect("the batch holds complete frames");
+                let record = RecordRef::decode(payload).expect("this log encoded the record");
                 if record.commit_ts > up_to {
                     break 'batches;
                 }
@@ -110,19 +117,20 @@ impl Log {
         }
         self.journaling = copied;
         if let Some(entries) = &mut self.entries {
-            // The leader takes all quota drawn before a cut as spent, so a write that still waits draws again.
+            // The leader counts all quota drawn before a proposal as spent, so a write that still
+            // waits draws again.
             entries.paid_to = Lsn::ZERO;
         }
         copied
     }
 
-    /// A majority has everything before this.
+    /// Notes that a quorum has everything before `end`.
     pub fn agreed(&mut self, end: Lsn) {
         self.journaled = self.journaled.max(self.end_of_batch(end));
         self.retire();
     }
 
-    /// This copy's log of entries has everything before this.
+    /// Notes that this replica's Raft log has everything before `end`.
     pub fn kept(&mut self, end: Lsn) {
         if let Some(entries) = &mut self.entries {
             entries.kept = entries.kept.max(end);
@@ -130,26 +138,28 @@ impl Log {
         self.retire();
     }
 
-    /// Somebody waits until everything before `end` may be in tables. Only whole batches are let go, so the one that takes appends ends here.
+    /// Requests that everything before `end` become eligible for tables. Only whole batches are
+    /// released, so the open batch is sealed.
     pub(super) fn want_kept(&mut self, end: Lsn) {
         self.seal_building();
         self.want_durable(end);
         self.retire();
     }
 
-    /// What is written at weaker levels leaves at once, too: memory alone has it.
+    /// Replicates writes of weaker durability levels at once too, because they exist only in
+    /// memory.
     pub(super) fn want_all_agreed(&mut self) {
         (self.sync_due_ns, self.write_due_ns) = (None, None);
         self.want_durable(self.marks.appended());
     }
 
-    /// Whoever has all frames of a batch has all of it: where the next one begins.
+    /// If `end` is the end of a batch's last frame, rounds it up to the start of the next batch.
     fn end_of_batch(&self, end: Lsn) -> Lsn {
         let batch = self.sealed.iter().find(|batch| batch.header.exact_end() == end);
         batch.map_or(end, |batch| batch.header.end())
     }
 
-    /// Let go of the batches that may be in tables.
+    /// Releases the batches that are eligible for tables.
     fn retire(&mut self) {
         let Some(entries) = &self.entries else { return };
         let upto = self.end_of_batch(entries.kept).min(self.journaled);

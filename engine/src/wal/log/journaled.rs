@@ -1,7 +1,8 @@
-//! What of the log is in the journal, which makes short writes of all shards durable together (`wal/journal.rs`).
+//! The log's side of the journal, which makes short writes of all shards durable together
+//! (`wal/journal.rs`).
 //!
-//! Guards: the journal has a stretch of the log without a hole, up to where somebody waits; what has left for the log's own files is not
-//! asked for again.
+//! Guards: the journal holds a contiguous range of the log, up to the LSN that writers wait for. A
+//! batch already handed to the log's own files is never requested for the journal.
 
 use super::{Building, Log, SLOT_BATCH_AT, Sealed};
 use crate::format::batch::BATCH_HEADER_LEN;
@@ -9,17 +10,18 @@ use crate::format::journal::{Part, RecordWriter, part_len};
 use crate::ids::Lsn;
 
 impl Log {
-    /// From now on the journal takes up to `part_max` bytes at a time; zero: it takes nothing any more.
+    /// Sets the maximum bytes that the journal takes at a time. Zero disables it.
     pub fn use_journal(&mut self, part_max: usize) {
         self.journal_part_max = part_max;
     }
 
-    /// Everything before this is durable, here or in the journal.
+    /// Everything before this LSN is durable, in this log or in the journal.
     pub fn secured(&self) -> Lsn {
         self.journaled.max(self.marks.durable())
     }
 
-    /// Whether the journal can make durable what is not: it is little, and all of it still in memory.
+    /// Whether the journal can take the data that is not yet durable: it is small and all still in
+    /// memory.
     pub(super) fn fits_journal(&self, secured: Lsn) -> bool {
         self.journal_part_max > 0
             && self.want_durable > self.want_logged
@@ -28,7 +30,7 @@ impl Log {
             && self.marks.appended().bytes_since(secured) <= self.journal_part_max as u64
     }
 
-    /// Where the oldest batch begins that was not given to the kernel.
+    /// The LSN of the oldest batch not yet handed to the kernel.
     fn in_memory_from(&self) -> Lsn {
         match (self.sealed.front(), &self.building) {
             (Some(sealed), _) => sealed.header.lsn,
@@ -37,10 +39,11 @@ impl Log {
         }
     }
 
-    /// Put what is not durable into a record of the journal, which the log [wants](Log::wants). Says up to where; `None` if it has no room for all.
+    /// Copies the data that is not yet durable into a journal record, when [`Log::pending_work`]
+    /// calls for it. Returns the LSN reached, or `None` if not all of it fits.
     pub fn copy_to(&mut self, record: &mut RecordWriter<'_>) -> Option<Lsn> {
         let from = self.secured();
-        assert!(from >= self.in_memory_from(), "the journal would lack what went to the log");
+        assert!(from >= self.in_memory_from(), "the journal would miss data already handed to the log");
         let shard = self.dir.id.shard;
         let sealed = self.sealed.iter().map(|sealed| {
             let Sealed { buf, header, previous } = sealed;
@@ -62,7 +65,8 @@ impl Log {
         parts.for_each(|part| record.push(part));
         self.journaling = self.marks.appended();
         let is_asked = std::mem::take(&mut self.leaves_journal);
-        // What is written and not synced holds up whoever makes the next record durable: two short waits instead of a long one.
+        // Unsynced data delays the next journal write, so flush at half full: two short waits
+        // instead of one long one.
         let is_half_full = self.building.as_ref().is_some_and(|building| building.used > building.slot.len() / 2);
         if is_asked || is_half_full {
             self.journaling = self.seal_building();
@@ -73,24 +77,25 @@ impl Log {
         Some(self.journaling)
     }
 
-    /// What waits for the journal is made durable here.
+    /// Makes the writes that wait for the journal durable in this log instead.
     pub fn log_instead(&mut self) {
         self.want_logged(self.want_durable);
     }
 
-    /// What was copied is durable.
+    /// Notes that the data copied to the journal is durable.
     pub fn journaled(&mut self) {
         self.journaled = self.journaled.max(self.journaling);
         self.want_logged(self.leaves_at);
     }
 
-    /// The journal asks this log to have what it holds of it, soon.
+    /// Requests that this log soon flush the data that the journal holds for it.
     pub fn leave_journal(&mut self) {
         if self.journaled <= self.marks.durable() {
             return;
         }
         if self.wants().journal {
-            // Cut off at the next copy, so that whoever waits for that can go on with a batch of which the journal has all.
+            // Seal at the next copy, so that the batch is entirely in the journal and its waiters
+            // need not wait for the flush.
             self.leaves_journal = true;
         } else {
             let end = self.seal_building();

@@ -1,11 +1,15 @@
-//! One shard's log in memory: appends frames to the batch that is being built, and says what to write next.
+//! The in-memory state of one shard's write-ahead log: appends frames to the open batch and plans
+//! the next write.
 //!
-//! Guards: positions are given out in order and without holes; nothing counts as durable before [`Log::finish`] hears that
-//! its sync returned; after the first failure nothing is ever written again (law 3).
-//! Does not: perform I/O (`flush.rs` does, on a shard's core or in a calling thread), nor know what a record means.
+//! Guards: LSNs are assigned in order and without gaps. Nothing counts as durable until
+//! [`Log::finish_flush`] learns that its fsync returned. After the first failure nothing is ever
+//! written again.
+//! Does not: perform I/O (`flush.rs` does, on a shard's core or in a calling thread), or interpret
+//! records.
 //!
-//! A batch leaves when the one before it is durable, with whatever has come (greedy group commit): a lone writer waits
-//! for nobody, and many writers share the write that follows the one in flight.
+//! Group commit is greedy: a batch is written as soon as the previous one is durable, with whatever
+//! has arrived. A single writer never waits for others, and many writers share the write after the
+//! one in flight.
 
 mod entries;
 mod journaled;
@@ -29,51 +33,52 @@ use crate::ids::{CommitTs, Life, Lsn};
 use crate::prefetch::prefetch_ahead;
 use crate::runtime::{AlignedBuf, IoBuf, SlotBuf};
 
-/// Large batches built outside the stage that may wait to be written.
+/// Maximum number of large batches, built outside the log buffer, that may wait to be written.
 const HEAP_BATCHES_MAX: usize = 2;
 
-/// The batch that takes appends.
+/// The batch that accepts appends.
 struct Building {
     slot: SlotBuf,
     lsn: Lsn,
-    /// Exact end of the batch before, or `lsn`: there was none in this life.
+    /// Exact end of the previous batch, or `lsn` for the first batch of the epoch.
     previous: Lsn,
     /// Bytes used, batch header included.
     used: usize,
     frames: u32,
 }
 
-/// A batch that takes no more appends and waits to be written.
+/// A batch that accepts no more appends and waits to be written.
 struct Sealed {
     buf: IoBuf,
     header: BatchHeader,
-    /// As [`Building::previous`].
+    /// See [`OpenBatch::previous`].
     previous: Lsn,
 }
 
-/// Why [`Log::append`] did not.
+/// Why [`Log::append`] refused a record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Refused {
-    /// Batches wait to be written; try after the next flush.
+    /// Batches are waiting to be written. Retry after the next flush.
     Full,
-    /// No segment has room, and another cannot be made: [`Log::no_spare`] says why.
+    /// No segment has space and none can be created. [`Log::space_error`] gives the cause.
     NoSegment,
 }
 
-/// What an append asks of the space that is left.
+/// Which part of the remaining log space an append may use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Room {
-    /// Leave what is kept back for deletes.
+    /// Must leave the space reserved for deletes.
     Ordinary,
-    /// May use it: a write that makes room in the end.
+    /// May use the reserve, because the write eventually frees space.
     Reserve,
 }
 
-/// Where an appended record lies.
+/// The position of an appended record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Appended {
     pub end: Lsn,
-    /// It is on the stage, which outlives the process; else only a completed write makes it do so.
+    /// The record is in a log buffer that outlives the process. Otherwise it survives a kill only
+    /// once it is written.
     pub staged: bool,
 }
 
@@ -84,57 +89,59 @@ pub struct Log {
     segments: SegmentSet,
     building: Option<Building>,
     free: Vec<SlotBuf>,
-    /// Of the slots in use. Shorter ones are of the first stage, and go when their batches are written.
+    /// Length of the current slots. Shorter ones belong to the initial log buffer and are dropped
+    /// once their batches are written.
     slot_len: usize,
     sealed: VecDeque<Sealed>,
     heap_batches: usize,
-    /// For batches with zeros behind them; zeros from [`plan::SHORT_BATCH`] on. `None` before the first, and while it is written.
+    /// Buffer for batches followed by zeros; all zeros from [`plan::SHORT_BATCH`] on. `None` before
+    /// its first use and while it is being written.
     ahead: Option<AlignedBuf>,
-    /// The batch of which such a copy is being written.
+    /// The original batch, while its copy in `zero_fill_buf` is being written.
     copied: Option<IoBuf>,
     in_flight: bool,
-    /// Nothing is written any more.
+    /// No further write may start.
     ended: bool,
-    /// Where the last frame of the last batch ended; `None` before the first of this life.
+    /// Exact end of the last batch's last frame; `None` before the first batch of this epoch.
     exact_end: Option<Lsn>,
-    /// The segment that the flush under way begins.
+    /// The segment that the flush in flight starts.
     rolling: Option<Segment>,
-    /// Everything before this is durable in the journal, or in this log.
+    /// Everything before this LSN is durable in the journal or in this log.
     journaled: Lsn,
-    /// Everything before this is in the journal once the record that is being written there is durable.
+    /// The value of `journaled` once the journal record in flight is durable.
     journaling: Lsn,
-    /// The most that goes into one record of the journal; zero while there is none.
+    /// Maximum bytes per journal record; zero while there is no journal.
     journal_part_max: usize,
-    /// The journal wants this log to have what it holds of it.
+    /// The journal asked this log to flush the data that the journal holds for it.
     leaves_journal: bool,
-    /// Up to where it was asked for that, once all of it was copied.
+    /// The LSN up to which to flush for that request, once all of it is copied to the journal.
     leaves_at: Lsn,
-    /// Somebody waits until this is durable, here or in the journal.
+    /// The highest LSN that a waiter needs durable, in this log or in the journal.
     want_durable: Lsn,
-    /// Somebody waits until this is durable here.
+    /// The highest LSN that a waiter needs durable in this log itself.
     want_logged: Lsn,
-    /// Of a copy of a group; see [`entries`].
+    /// Set at a replica; see [`replicated`].
     entries: Option<entries::Entries>,
-    /// Everything appended must be durable at this time.
+    /// Deadline for syncing everything appended.
     sync_due_ns: Option<u64>,
-    /// Everything appended must be written at this time.
+    /// Deadline for writing everything appended.
     write_due_ns: Option<u64>,
-    /// Why there is no further spare, after the last attempts to make one failed.
+    /// Why no further segment exists, after the last attempts to preallocate one failed.
     no_spare: Option<Error>,
-    /// Why puts are refused, though there is room for what makes room.
+    /// Why puts are refused, although space remains for writes that free space.
     disk_full: Option<Error>,
-    /// See [`Log::set_kept_bytes`].
+    /// See [`Log::set_recycled_bytes`].
     kept_bytes: u64,
-    /// A spare must hold at least this many bytes of batches.
+    /// Minimum capacity of the next preallocated segment.
     spare_bytes_wanted: u64,
-    /// What the owner said last to be settled for good.
+    /// The commit up to which the owner last reported all commits as settled.
     settled: CommitTs,
-    /// The pulse's beat, which batches carry.
+    /// The copy detector's tick, which each batch carries.
     beat: Arc<AtomicU32>,
 }
 
 impl Log {
-    /// A log that continues at the end of what recovery found. `slots` come from the stage.
+    /// A log that continues at the end that recovery found. `slots` come from the log buffer.
     pub fn new(dir: SegmentDir, life: Life, slots: Vec<SlotBuf>, segments: SegmentSet, end: Lsn, applied: Lsn) -> Log {
         let trimmed = segments.first_lsn().min(applied);
         Log {
@@ -172,28 +179,29 @@ impl Log {
         }
     }
 
-    /// Batches that begin from now on are built in these slots, which are longer than those so far.
+    /// Builds new batches in these slots, which are larger than the previous ones.
     pub fn use_slots(&mut self, slots: Vec<SlotBuf>) {
         self.slot_len = slots.first().map_or(0, |slot| slot.len());
         self.free = slots;
     }
 
-    /// Bytes of all slots in use.
+    /// Total size of the slots in use.
     pub fn stage_bytes(&self) -> usize {
         SLOTS * self.slot_len
     }
 
-    /// The segment that is written.
+    /// The segment being written.
     pub fn active(&self) -> &Segment {
         &self.segments.active
     }
 
-    /// Batches that leave from now on carry the number that is there then.
+    /// Stamps each batch with this counter's value at the time of its write.
     pub fn use_beat(&mut self, beat: Arc<AtomicU32>) {
         self.beat = beat;
     }
 
-    /// The fate of all commits of this log up to `commit` is known: they happened. Batches that leave from now on say so.
+    /// Notes that all commits of this log up to `commit` are known to have committed. Batches
+    /// written from now on record this.
     pub fn settle(&mut self, commit: CommitTs) {
         self.settled = commit;
     }
@@ -206,7 +214,7 @@ impl Log {
         &self.marks
     }
 
-    /// Append a record of `payload_len` bytes, which `fill` writes.
+    /// Appends a record of `payload_len` bytes, which `fill` writes.
     pub fn append(
         &mut self,
         payload_len: usize,
@@ -228,7 +236,7 @@ impl Log {
                 None => return Err(Refused::Full),
             }
         }
-        let building = self.building.as_mut().expect("begun above");
+        let building = self.building.as_mut().expect("a batch was opened above");
         let at = SLOT_BATCH_AT + building.used;
         let frame = &mut building.slot[at..at + len];
         prefetch_ahead(frame.as_ptr(), len);
@@ -241,7 +249,7 @@ impl Log {
         Ok(Appended { end, staged: building.slot.region().outlives_process() })
     }
 
-    /// Whether a record of `payload_len` bytes would be taken now.
+    /// Whether a record of `payload_len` bytes would be accepted now.
     pub fn can_append(&mut self, payload_len: usize, room: Room) -> Result<(), Refused> {
         let len = frame_len(payload_len);
         self.check_room(len, room)?;
@@ -255,7 +263,7 @@ impl Log {
     }
 
     fn begin_building(&mut self) {
-        let mut slot = self.free.pop().expect("a free slot was seen");
+        let mut slot = self.free.pop().expect("the caller checked for a free slot");
         let lsn = self.next_batch_lsn();
         let previous = self.exact_end.unwrap_or(lsn);
         begin_slot(&mut slot, self.dir.id, self.life, lsn, previous);
@@ -296,24 +304,24 @@ impl Log {
         }
     }
 
-    /// Where the next batch begins; only asked while none is being built.
+    /// The LSN of the next batch. Only called while no batch is open.
     fn next_batch_lsn(&self) -> Lsn {
         self.marks.appended()
     }
 
-    /// End the batch being built, so that the log continues at a batch's start. Returns that position.
+    /// Seals the open batch, so that the log ends at a batch boundary. Returns that LSN.
     pub fn seal_building(&mut self) -> Lsn {
         if let Some(Building { mut slot, lsn, previous, used, frames }) = self.building.take() {
             let payload_len = used - BATCH_HEADER_LEN;
             let exact_end = lsn.advance(used as u64);
             self.exact_end = Some(exact_end);
             let whole = batch_len(payload_len);
-            // The header is written when the batch leaves; only the padding is cleared here.
+            // The header is encoded when the batch is written. Only the padding is cleared here.
             slot[SLOT_BATCH_AT + used..SLOT_BATCH_AT + whole].fill(0);
             let header = self.batch_header(lsn, payload_len, frames);
             self.marks.set_appended(header.end());
             for mark in [&mut self.journaled, &mut self.journaling] {
-                // Whoever has all of its frames has all of it.
+                // A mark that covers all frames of a batch covers the whole batch.
                 if *mark == exact_end {
                     *mark = header.end();
                 }
@@ -332,7 +340,7 @@ impl Log {
         &self.dir
     }
 
-    /// What can be read of the log now, oldest first: whole batches that are durable.
+    /// The readable ranges of the log, oldest first: complete, durable batches.
     pub fn stretches(&self) -> Vec<Stretch> {
         let sealed =
             self.segments.sealed.iter().map(|segment| Stretch { segment: segment.clone(), end: segment.end() });

@@ -1,6 +1,7 @@
-//! What is to be written next, and what a write that is done has changed.
+//! Group commit: plans the next flush of the write-ahead log, and applies the result of a completed
+//! one.
 //!
-//! Guards: one flush at a time; after the first failure none (law 3).
+//! Guards: one flush at a time, and none after the first failure.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,33 +13,34 @@ use crate::runtime::{AlignedBuf, File, IoBuf, UNSYNCED_MAX};
 use crate::wal::begun::Note;
 use crate::wal::segments::Segment;
 
-/// A short batch that is the first to reach space which was never written is written with zeros behind it, so many bytes together: the
-/// next ones find space that was. More at once takes longer each time, and no less in all.
+/// A short batch that is the first to reach unwritten space is padded with zeros to this size, so
+/// that the next batches overwrite written space. A larger size makes each such write slower
+/// without saving time overall.
 const AHEAD_BYTES: usize = 128 << 10;
-/// What a short batch has at most. Longer ones gain less by space that was written than the zeros for it cost.
+/// Maximum size of a short batch. For larger batches the zeros cost more than they save.
 const SHORT_BATCH: usize = 16 << 10;
 
-/// See [`Log::wants`].
+/// See [`Log::pending_work`].
 #[derive(Clone, Copy, Debug)]
 pub struct Wants {
-    /// Somebody waits for what the journal can make durable.
+    /// A writer waits for data that the journal can make durable.
     pub journal: bool,
-    /// A flush of the log has something to do, and nobody does it.
+    /// A log flush is needed and none is in flight.
     pub log: bool,
-    /// What has to be durable in the log itself.
+    /// The LSN that must become durable in the log itself.
     must_log: Lsn,
-    /// The oldest full batch may leave.
+    /// The oldest sealed batch may be written.
     leaves: bool,
 }
 
-/// The next step of the log.
+/// The log's next step.
 #[expect(
     clippy::large_enum_variant,
-    reason = "it goes from one call to the next; a box would cost each flush an allocation"
+    reason = "it only passes from one call to the next; a box would cost an allocation per flush"
 )]
 pub enum Next {
     Flush(FlushPlan),
-    /// Nothing to do before this time (monotonic ns), or before the log is touched again.
+    /// Nothing to do until this time (monotonic ns) or until the log changes.
     Idle {
         until_ns: Option<u64>,
     },
@@ -46,7 +48,7 @@ pub enum Next {
     NeedsSpare,
 }
 
-/// One flush: perform the steps in the order of the fields, then give the plan back to [`Log::finish`].
+/// One flush. Run the steps in field order, then pass the plan to [`Log::finish_flush`].
 pub struct FlushPlan {
     pub roll: Option<Roll>,
     pub write: Option<BatchWrite>,
@@ -54,7 +56,8 @@ pub struct FlushPlan {
     pub sync: Option<Arc<dyn File>>,
 }
 
-/// Begin the next segment: sync the old one, then make the new header durable, then the note of it.
+/// A rollover to the next segment: sync the old one, durably write the new header, then the segment
+/// marker.
 pub struct Roll {
     pub sync_old: Option<Arc<dyn File>>,
     pub next: Segment,
@@ -65,17 +68,17 @@ pub struct Roll {
 pub struct BatchWrite {
     pub file: Arc<dyn File>,
     pub offset: u64,
-    /// The batch, or a copy of it with zeros behind it.
+    /// The batch, or a copy of it padded with zeros.
     pub buf: IoBuf,
     /// Bytes of the batch.
     pub batch_len: usize,
     pub end: Lsn,
-    /// This write alone must be durable when it returns (everything before it is already).
+    /// This write must be durable when it returns. Everything before it already is.
     pub durable: bool,
 }
 
 impl FlushPlan {
-    /// One write of all of `buf`, durable by itself.
+    /// A plan for one durable write of all of `buf`.
     pub fn durable_write(file: Arc<dyn File>, offset: u64, buf: IoBuf) -> FlushPlan {
         let batch_len = buf.len();
         let write = BatchWrite { file, offset, buf, batch_len, end: Lsn::ZERO, durable: true };
@@ -84,12 +87,12 @@ impl FlushPlan {
 }
 
 impl Log {
-    /// Somebody waits until `end` is durable.
+    /// Requests that the log become durable up to `end`, in its files or in the journal.
     pub fn want_durable(&mut self, end: Lsn) {
         self.want_durable = self.want_durable.max(end);
     }
 
-    /// Somebody waits until `end` is durable in this log itself.
+    /// Requests that the log become durable up to `end` in its own files.
     pub fn want_logged(&mut self, end: Lsn) {
         if self.entries.is_some() {
             return self.want_kept(end);
@@ -97,19 +100,21 @@ impl Log {
         self.want_logged = self.want_logged.max(end);
     }
 
-    /// What there is to do for whoever has time.
+    /// The journal and log writes that are due.
     #[inline]
     pub fn wants(&self) -> Wants {
         let (durable, secured) = (self.marks.durable(), self.secured());
         let waits = self.want_durable > secured;
         let journal = waits && self.fits_journal(secured);
         let must_log = if waits && !journal { self.want_logged.max(self.want_durable) } else { self.want_logged };
-        // A batch of which the journal is about to take the end waits for that: what has left cannot be copied.
+        // A batch whose end the journal is about to take must wait, because it cannot be copied
+        // once it is handed to the kernel.
         let leaves = self.sealed.front().is_some_and(|front| !journal || front.header.end() <= secured);
         Wants { journal, log: (leaves || must_log > durable) && !self.in_flight && !self.ended, must_log, leaves }
     }
 
-    /// What was appended must be durable at `at_ns`. Says whether that is earlier than what was set before.
+    /// Sets a deadline for syncing the appended data. Returns whether it is earlier than the
+    /// previous one.
     pub fn sync_by(&mut self, at_ns: u64) -> bool {
         let earlier = self.sync_due_ns.is_none_or(|due| at_ns < due);
         if earlier {
@@ -118,7 +123,7 @@ impl Log {
         earlier
     }
 
-    /// What was appended must be handed to the kernel at `at_ns`.
+    /// Sets a deadline for handing the appended data to the kernel.
     pub fn write_by(&mut self, at_ns: u64) {
         self.write_due_ns = Some(self.write_due_ns.map_or(at_ns, |due| due.min(at_ns)));
     }
@@ -131,18 +136,18 @@ impl Log {
         self.sync_due_ns.is_some() || self.write_due_ns.is_some()
     }
 
-    /// Whether a full batch waits and nobody writes.
+    /// Whether a sealed batch waits and no flush is in flight.
     pub fn has_full_batch(&self) -> bool {
         !self.sealed.is_empty() && !self.in_flight && !self.ended
     }
 
-    /// No flush begins from now on. Says whether none is under way.
+    /// Prevents further flushes. Returns whether none is in flight.
     pub fn end(&mut self) -> bool {
         self.ended = true;
         !self.in_flight || self.entries.is_some()
     }
 
-    /// The next step. While a flush is out there is none.
+    /// Plans the next step. Idle while a flush is in flight.
     pub fn begin(&mut self, now_ns: u64) -> Next {
         if self.in_flight || self.ended {
             if self.entries.is_some() {
@@ -177,7 +182,7 @@ impl Log {
     }
 
     fn plan_write(&mut self) -> Next {
-        let front = self.sealed.front().expect("the caller saw one");
+        let front = self.sealed.front().expect("the caller checked for a sealed batch");
         let len = front.header.len() as u64;
         let fits = front.header.end() <= self.segments.active.end();
         let roll = if fits {
@@ -200,7 +205,7 @@ impl Log {
                 }
             }
         };
-        let Sealed { mut buf, mut header, .. } = self.sealed.pop_front().expect("the caller saw one");
+        let Sealed { mut buf, mut header, .. } = self.sealed.pop_front().expect("the caller checked for a sealed batch");
         header.durable = self.marks.durable();
         header.settled = self.settled;
         header.beat = self.beat.load(Ordering::Acquire);
@@ -226,7 +231,7 @@ impl Log {
         Next::Flush(FlushPlan { roll, write: Some(write), sync })
     }
 
-    /// A copy of a short batch, with zeros behind it as far as there is room.
+    /// Copies a short batch and pads it with zeros, within `space_left`.
     fn with_zeros(&mut self, batch: &[u8], room: u64) -> IoBuf {
         let mut ahead = self.ahead.take().unwrap_or_else(|| AlignedBuf::zeroed(AHEAD_BYTES));
         let (copy, rest) = ahead[..SHORT_BATCH].split_at_mut(batch.len());
@@ -235,13 +240,13 @@ impl Log {
         IoBuf::heap(ahead, usize::try_from(room).map_or(AHEAD_BYTES, |room| room.min(AHEAD_BYTES)))
     }
 
-    /// All steps of `plan` succeeded.
+    /// Notes that all steps of `plan` succeeded.
     pub fn finish(&mut self, plan: FlushPlan) {
-        assert!(self.in_flight, "a flush that was begun ends once");
+        assert!(self.in_flight, "a flush finishes exactly once");
         self.in_flight = false;
         self.rolling = None;
         if let Some(roll) = plan.roll {
-            // Its sync covered all that was written before.
+            // The rollover's fsync covered all earlier writes.
             self.marks.set_durable(self.marks.written());
             let mut old = std::mem::replace(&mut self.segments.active, roll.next);
             old.capacity = self.segments.active.base.bytes_since(old.base);
@@ -274,7 +279,7 @@ impl Log {
         }
     }
 
-    /// The flush under way failed: nothing is written any more.
+    /// Notes that the flush in flight failed. Nothing is written after that.
     pub fn failed(&mut self) {
         (self.in_flight, self.ended) = (false, true);
     }

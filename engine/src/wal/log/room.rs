@@ -1,6 +1,8 @@
-//! Whether the log's files have room for what is appended, and the next file, which is made before it is needed.
+//! Space management of the write-ahead log: checks that an append fits into the segments, and has
+//! the next segment preallocated.
 //!
-//! Guards: what was taken has a place on the disk, and writes that make room still find some when others are refused.
+//! Guards: every accepted record has space on disk. Writes that free space are still accepted when
+//! others are refused.
 
 use super::{Log, Refused, Room};
 use crate::error::Error;
@@ -9,23 +11,25 @@ use crate::format::segment::SEGMENT_HEADER_LEN;
 use crate::ids::Lsn;
 use crate::wal::segments::{Segment, Spare};
 
-/// Half of the last segment is kept for writes that make room, at most so much: a thousand deletes, each synced alone.
+/// Half of the last segment is reserved for writes that free space, up to this limit: a thousand
+/// deletes, each synced alone.
 const KEPT_BYTES_MAX: u64 = 4 << 20;
 
-/// What of the last segment, if it has room for so many bytes, is kept for writes that make room.
+/// Bytes reserved for writes that free space, in a last segment of this capacity.
 fn kept_of(capacity: u64) -> u64 {
     (capacity / 2).min(KEPT_BYTES_MAX)
 }
 
 impl Log {
-    /// Whether segments have room for everything that waits and `len` more bytes, at their worst padding. The end of the last
-    /// segment there is is left to those that make room: others wait until it is known whether there will be one.
+    /// Checks that the segments can hold all unwritten data plus `len` bytes, with worst-case
+    /// padding. The end of the last segment is reserved for writes that free space. Other writes
+    /// wait until it is known whether another segment can be created.
     pub(super) fn check_room(&mut self, len: usize, room: Room) -> Result<(), Refused> {
         if self.disk_full.is_some() && room == Room::Ordinary && !self.draw_quota(len) {
             return Err(Refused::NoSegment);
         }
         let slot_bytes = self.slot_bytes();
-        // The batch being built may grow to a whole slot; a large record is a batch of its own.
+        // The open batch may grow to a full slot, and a large record is a batch of its own.
         let reach = batch_len(len).max(slot_bytes) as u64 + slot_bytes as u64;
         let worst_end = self.marks.appended().advance(reach);
         let kept = |capacity: u64| match room {
@@ -41,7 +45,7 @@ impl Log {
         if self.entries.is_some() {
             return Ok(());
         }
-        // All that waits may have to go into the spare.
+        // All unwritten data may have to go into the preallocated segment.
         let waiting = worst_end.bytes_since(self.marks.written());
         if self.segments.spare.as_ref().is_some_and(|spare| waiting + kept(spare.capacity) <= spare.capacity) {
             return Ok(());
@@ -55,7 +59,8 @@ impl Log {
         }
     }
 
-    /// The number and size that the next spare should have, if one is missing or too small.
+    /// The sequence number and capacity of the segment to preallocate, if there is none or it is
+    /// too small.
     pub fn spare_wanted(&self) -> Option<(u64, u64)> {
         if self.entries.is_some() {
             return None;
@@ -73,22 +78,23 @@ impl Log {
         spare.unwrap_or(self.last_segment().sequence)
     }
 
-    /// Where what is appended goes, as long as it has room.
+    /// The segment that receives appends until it is full.
     fn last_segment(&self) -> &Segment {
         self.rolling.as_ref().unwrap_or(&self.segments.active)
     }
 
-    /// The last attempts to make a spare failed; until one succeeds, writes are refused where they would need it.
+    /// Notes that the last attempts to preallocate a segment failed. Until one succeeds, writes
+    /// that need it are refused.
     pub fn cannot_make_spare(&mut self, why: Error) {
         self.no_spare = Some(why);
     }
 
-    /// Why writes are refused with [`Refused::NoSegment`].
+    /// Why writes are refused with [`AppendError::NoSegment`].
     pub fn no_spare(&self) -> Option<&Error> {
         self.disk_full.as_ref().or(self.no_spare.as_ref())
     }
 
-    /// From now on only writes that make room are taken; with `None`, all are again.
+    /// With an error, accepts only writes that free space. With `None`, accepts all writes again.
     pub fn refuse_puts(&mut self, why: Option<Error>) {
         self.disk_full = why;
     }
@@ -98,7 +104,7 @@ impl Log {
         self.disk_full.is_some() && self.entries.is_none()
     }
 
-    /// So much of the log may be in memory alone before another segment is needed.
+    /// Bytes of log that may be unflushed to tables before another segment is needed.
     pub fn bytes_to_apply(&self) -> u64 {
         if self.entries.is_some() {
             return self.marks.appended().bytes_since(self.marks.applied());
@@ -107,35 +113,37 @@ impl Log {
         self.last_segment().end().bytes_since(self.marks.applied()) + spare
     }
 
-    /// Bytes of trimmed files that are kept for later use.
+    /// Sets the size of the trimmed files that are kept for recycling.
     pub fn set_kept_bytes(&mut self, bytes: u64) {
         self.kept_bytes = bytes;
     }
 
-    /// Bytes of all files: those in use, the spare, and those kept for later use.
+    /// Size of all log files: in use, preallocated, and kept for recycling.
     pub fn file_bytes(&self) -> u64 {
         let spare = self.segments.spare.as_ref().map_or(0, |spare| spare.capacity + SEGMENT_HEADER_LEN as u64);
         self.segments.bytes() + spare + self.kept_bytes
     }
 
-    /// Of the segments that hold something.
+    /// Size of the segments in use.
     pub fn used_file_bytes(&self) -> u64 {
         self.segments.bytes()
     }
 
-    /// Whether the active segment or the spare has more bytes than that.
+    /// Whether the active or the preallocated segment is larger than `bytes`.
     pub fn has_larger_than(&self, bytes: u64) -> bool {
         let spare = self.segments.spare.as_ref().map_or(0, |spare| spare.capacity);
         self.segments.active.capacity.max(spare) + SEGMENT_HEADER_LEN as u64 > bytes
     }
 
-    /// A spare of more bytes than that, which is taken out: a smaller one is wanted then.
+    /// Takes the preallocated segment if it is larger than `bytes`, so that a smaller one replaces
+    /// it.
     pub fn take_large_spare(&mut self, bytes: u64) -> Option<Spare> {
         self.segments.spare.take_if(|spare| spare.capacity + SEGMENT_HEADER_LEN as u64 > bytes)
     }
 
-    /// Goes on in the spare if the active segment has more bytes than that. Its file can be trimmed then, once tables have what it holds.
-    /// Only of a log that nobody writes to; says whether there is something to flush.
+    /// Rolls over to the preallocated segment if the active one is larger than `bytes`. The large
+    /// file can be trimmed once tables hold its data. Applies only to an idle log. Returns whether
+    /// a flush is needed.
     pub fn leave_large_segment(&mut self, bytes: u64) -> bool {
         let active = &self.segments.active;
         let is_still = !self.in_flight && !self.ended && self.building.is_none() && self.sealed.is_empty();
@@ -146,7 +154,7 @@ impl Log {
         {
             return false;
         }
-        // Two segments never begin at one place: one that is empty gets a batch first.
+        // Two segments never share a base LSN, so an empty one gets a batch first.
         let used = self.marks.appended().bytes_since(active.base);
         if used > 0 {
             self.segments.active.capacity = used;
@@ -157,7 +165,8 @@ impl Log {
         true
     }
 
-    /// Put a spare in place; gives back the one that was too small, to be removed.
+    /// Installs a preallocated segment. Returns the previous one, which was too small and must be
+    /// removed.
     pub fn set_spare(&mut self, spare: Spare) -> Option<Spare> {
         self.no_spare = None;
         if spare.capacity >= self.spare_bytes_wanted {
@@ -166,7 +175,8 @@ impl Log {
         self.segments.spare.replace(spare)
     }
 
-    /// Tables hold everything before `applied`, durably: segments that are no longer needed are handed out.
+    /// Notes that tables durably hold everything before `applied`, and returns the segments no
+    /// longer needed.
     pub fn trim(&mut self, applied: Lsn) -> Vec<Segment> {
         self.marks.set_applied(applied);
         let trimmed = self.segments.take_trimmed(applied, self.dir.history_bytes);

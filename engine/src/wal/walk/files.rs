@@ -1,4 +1,4 @@
-//! The files of a log: which were begun, which wait, and which never got their length.
+//! Lists and classifies a log's segment files: started, preallocated or incomplete.
 
 use std::path::PathBuf;
 
@@ -12,22 +12,23 @@ use crate::wal::segments::{Segment, Spare, written_of};
 
 /// The files of a log.
 pub struct Listed {
-    /// Begun segments, by sequence.
+    /// Started segments, by sequence number.
     pub live: Vec<Segment>,
     pub spares: Vec<Spare>,
-    /// Files that were being made, or never got their length.
+    /// Files whose creation was interrupted, or that never reached their length.
     pub stumps: Vec<PathBuf>,
 }
 
 impl Walker<'_> {
-    /// No begun segment reaches back to where replay starts: right only if nothing was ever written.
+    /// Called when no started segment covers the replay start. That is valid only if nothing was
+    /// ever written.
     pub(super) async fn check_nothing_is_missing(&self, live: &[Segment], spares: &[Spare]) -> Result<()> {
         let needed = self.known.from.max(self.known.durable_floor);
-        // The first life ends, durably, when every log has a segment that was begun.
+        // The first epoch ends durably only once every log has a started segment.
         if needed > Lsn::ZERO || !live.is_empty() || self.known.life > Life(1) {
             let found = live
                 .first()
-                .map_or("no segment was ever begun".to_owned(), |s| format!("the oldest segment begins at {}", s.base));
+                .map_or("no segment was ever started".to_owned(), |s| format!("the oldest segment begins at {}", s.base));
             return Err(Error::corrupt(
                 self.dir.shown(&self.dir.path),
                 0,
@@ -46,7 +47,7 @@ impl Walker<'_> {
         Ok(())
     }
 
-    /// Open every segment file and tell those that were begun from those that were not.
+    /// Opens every segment file and separates the started ones from the rest.
     pub async fn list(&self) -> Result<Listed> {
         let names =
             self.dir.fs.list(&self.dir.path).map_err(|e| Error::io("list", self.dir.shown(&self.dir.path), e))?;
@@ -60,13 +61,13 @@ impl Walker<'_> {
             let Some(sequence) = layout::parse_segment_name(&name) else { continue };
             let path = self.dir.file_path(sequence);
             let shown = self.dir.shown(&path);
-            // Who only looks may not be allowed more.
+            // A read-only scan may lack write permission.
             let mode = if self.is_opening { OpenMode::Direct } else { OpenMode::Read };
             let file = self.dir.fs.open(&path, mode).map_err(|e| Error::io("open", &shown, e))?;
             let space = if self.is_opening { file.await_late_writes() } else { Space::Written };
             let bytes = file.size().map_err(|e| Error::io("size of", &shown, e))?;
             if bytes < 2 * BLOCK as u64 {
-                // Its preparation was interrupted before it had its length.
+                // Preallocation was interrupted before the file had its length.
                 stumps.push(path);
                 continue;
             }

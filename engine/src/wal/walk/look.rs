@@ -1,4 +1,4 @@
-//! What stands at a place of the log, and what stands behind it.
+//! Probes a log position: classifies the bytes at it, and looks ahead past it.
 
 use std::sync::Arc;
 
@@ -45,8 +45,8 @@ impl Walker<'_> {
         header.db_id == self.dir.id.db_id && header.shard == self.dir.id.shard
     }
 
-    /// Search everything behind `position` for a sign that it was durable; collect the places of batches that a cut there
-    /// must make unreadable.
+    /// Searches everything after `position` for evidence that it was durable. Collects the batches
+    /// that a truncation there must erase.
     pub(super) async fn look_behind(
         &self,
         reading: &mut Reading,
@@ -79,19 +79,20 @@ impl Walker<'_> {
                 if let HeaderAt::Valid(header) = decode_header(block)
                     && self.is_ours(&header)
                 {
-                    // It was true when it was written, wherever it lies.
+                    // The durable mark was true when it was written, wherever the batch landed.
                     mark = mark.max(header.durable);
                     if header.lsn == at {
                         to_clear.push((Arc::clone(&reading.segment.file), reading.segment.file_offset(at)));
                     } else if header.lsn >= base {
-                        // What an earlier use of the file left is of before its base.
+                        // Batches left from an earlier use of the file have LSNs below its base.
                         stray = stray.or(Some(header.lsn));
                     }
                 }
                 at = at.advance(BLOCK as u64);
             }
         }
-        // A segment whose header is damaged counts as a spare; what it holds betrays it.
+        // A segment with a corrupt header is listed as preallocated. Its contents reveal that it
+        // was started.
         for spare in spares {
             if spare.sequence > reading.segment.sequence
                 && let Some(lsn) = self.any_batch(&spare.file, spare.capacity, position).await?
@@ -106,7 +107,7 @@ impl Walker<'_> {
         })
     }
 
-    /// How many bytes from `position` on were never written, in whole blocks.
+    /// The number of never-written bytes from `position` on, in whole blocks.
     fn zeros_behind(&self, segment: &Segment, position: Lsn) -> Result<u64> {
         let (file, offset) = (&segment.file, segment.file_offset(position));
         let end = file.zeros_end(offset).map_err(|e| Error::io_at("look for data", file.path(), offset, e))?;
@@ -114,7 +115,7 @@ impl Walker<'_> {
         Ok((end - offset).min(left) / BLOCK as u64 * BLOCK as u64)
     }
 
-    /// What lies in a segment behind this was never written, as far as the file system knows.
+    /// The LSN after which the segment was never written, as far as the file system knows.
     pub(super) fn limit(&self, segment: &Segment) -> Result<Lsn> {
         let block = |number: u64| segment.base.advance(number * BLOCK as u64);
         let blocks = segment.capacity / BLOCK as u64;
@@ -130,9 +131,9 @@ impl Walker<'_> {
         Ok(block(end))
     }
 
-    /// The position of some batch in the file that lies at or behind `from`.
+    /// The LSN of some batch in the file at or after `from`.
     pub(super) async fn any_batch(&self, file: &Arc<dyn File>, capacity: u64, from: Lsn) -> Result<Option<Lsn>> {
-        // A segment is written from its start, so its first block tells.
+        // A segment is written from its start, so checking the first block is enough.
         let first = self.read(file, SEGMENT_HEADER_LEN as u64, BLOCK.min(capacity as usize)).await?;
         Ok(match decode_header(&first) {
             HeaderAt::Valid(header) if self.is_ours(&header) && header.lsn >= from => {

@@ -1,5 +1,6 @@
-//! Reads a shard's log without changing it, by the table in docs/internals/recovery.md: what is to be replayed, where the log ends, and
-//! whether what stands there is an end, a torn tail, or damage.
+//! Scans a shard's write-ahead log without changing it (see the table in
+//! docs/internals/recovery.md). Finds what to replay, where the log ends, and whether that is a
+//! clean end, a torn tail or corruption.
 
 mod files;
 mod look;
@@ -28,54 +29,57 @@ pub struct LogReport {
     pub batches_replayed: u64,
     pub records_replayed: u64,
     pub bytes_replayed: u64,
-    /// Records that the log itself did not have: they were on the stage of a killed process, or in the journal.
+    /// Records that the log itself lacked, recovered from a killed process's log buffer or from the
+    /// journal.
     pub records_added: u64,
-    /// Where a torn tail was cut: file, byte in it, and blocks made unreadable behind it.
+    /// Where a torn tail was truncated: file, byte offset, and number of blocks erased after it.
     pub cut: Option<(PathBuf, u64, u64)>,
-    /// The last life that wrote a batch of it, and the last beat that one of those carries.
+    /// The last epoch that wrote a batch, and the highest copy detector tick in that epoch's
+    /// batches.
     pub beat: (Life, u32),
 }
 
-/// What is known of the log from elsewhere.
+/// What the manifest and the superblock say about the log.
 #[derive(Clone, Copy, Debug)]
 pub struct Known {
-    /// Replay starts here; it is the start of a batch.
+    /// Replay starts at this LSN, which is the start of a batch.
     pub from: Lsn,
-    /// The log was durable at least up to here.
+    /// The log was durable at least up to this LSN.
     pub durable_floor: Lsn,
-    /// The last life that may have written.
+    /// The last epoch that may have written.
     pub life: Life,
 }
 
-/// What stands at the position where the next batch would be.
+/// What is found at the position of the next batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum At {
-    /// A whole batch that belongs here.
+    /// A valid batch for this position.
     Batch(BatchHeader),
-    /// The segment has no room for another block.
+    /// The segment has no space for another block.
     SegmentFull,
     /// Zeros.
     NeverWritten,
-    /// Something else: a torn batch, a damaged one, or one of an earlier life of the file.
+    /// Anything else: a torn batch, a corrupt one, or one from an earlier use of the file.
     NotABatch,
-    /// A batch of this place, by a life of which the superblock knows nothing: it is raised before anything is written.
+    /// A batch for this position from an epoch after the superblock's. The superblock's epoch is
+    /// raised before any write.
     OfALaterLife(Life),
 }
 
-/// What stands behind such a place, in this segment and those after it.
+/// What is found after a position without a valid batch, in this segment and later ones.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Behind {
-    /// The next segment begins exactly here.
+    /// The next segment starts exactly here.
     NextSegment,
-    /// A segment begins further on, or a later batch knew this place to be durable.
+    /// A segment starts further on, or a later batch records this position as durable.
     DurableMark(Lsn),
-    /// A batch of this segment's stretch of the log lies at another place than its own: a write went astray.
+    /// A batch from this segment's LSN range is at the wrong offset: a misdirected write.
     Stray(Lsn),
-    /// Nothing that says so.
+    /// None of the above.
     Nothing,
 }
 
-/// What to do: the table.
+/// The action that the recovery table prescribes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Verdict {
     Replay(BatchHeader),
@@ -104,48 +108,48 @@ fn judge(at: At, behind: Behind) -> Verdict {
     }
 }
 
-/// A log that was read to its end.
+/// The result of scanning a log to its end.
 pub struct Walked {
-    /// Trimmed history whose removal a crash interrupted.
+    /// Trimmed segments whose removal a crash interrupted.
     pub trimmed: Vec<Segment>,
     pub sealed: VecDeque<Segment>,
-    /// `None`: no segment was ever begun.
+    /// `None` if no segment was ever started.
     pub active: Option<Segment>,
     pub spares: Vec<Spare>,
     pub stumps: Vec<PathBuf>,
     pub end: Lsn,
-    /// Where the last frame of the last replayed batch ends.
+    /// The exact end of the last replayed frame.
     pub exact_end: Option<Lsn>,
-    /// Replayed batches of which nothing says that they were durable.
+    /// Replayed batches that no durable mark covers.
     pub unsure: VecDeque<Piece>,
-    /// Blocks behind the end that could be read as batches of their place.
+    /// Blocks after the end that could be read as batches for their position.
     pub to_clear: Vec<(Arc<dyn File>, u64)>,
     pub report: LogReport,
 }
 
-/// A stretch of a segment file.
+/// A byte range of a segment file.
 pub struct Piece {
     pub file: Arc<dyn File>,
     pub offset: u64,
     pub len: u64,
-    /// Where it ends in the log.
+    /// The LSN at which it ends.
     end: Lsn,
 }
 
-/// Takes the records of one whole batch, in order, and how many bytes of log may follow, at most. The first that is no record stops the replay,
-/// with its position.
+/// Receives the records of one valid batch, in order, and an upper bound on the bytes of log that
+/// follow. The first invalid record stops the replay and is returned with its LSN.
 pub type Apply<'a> = dyn FnMut(Frames<'_>, u64) -> std::result::Result<(), (Lsn, BadRecord)> + 'a;
 
 pub struct Walker<'a> {
     pub executor: &'a Rc<dyn Executor>,
     pub dir: &'a SegmentDir,
     pub known: Known,
-    /// The log is to be gone on with: the last writes of a killed process must have come down, since they may end in zeros that would
-    /// fall on what follows.
+    /// The log will be appended to. A killed process's in-flight writes must then complete first,
+    /// because their trailing zeros could overwrite new batches.
     pub is_opening: bool,
 }
 
-/// Hand the records of a batch, whose body is right, to `apply`. `limit`: the log reaches no further.
+/// Passes the records of a verified batch to `apply`. `limit` is an upper bound on the log's end.
 pub fn replay(
     dir: &SegmentDir,
     segment: &Segment,
@@ -168,7 +172,7 @@ pub fn replay(
 }
 
 impl Walker<'_> {
-    /// Read the log from `known.from`, calling `apply` with the records of each batch in order.
+    /// Reads the log from `bounds.from`, calling `apply` with the records of each batch in order.
     pub async fn walk(&self, apply: &mut Apply<'_>) -> Result<Walked> {
         let Listed { mut live, spares, stumps } = self.list().await?;
         begun::check_last(self.dir, &live, &spares)?;
@@ -191,8 +195,8 @@ impl Walker<'_> {
             });
         };
         let mut rest: VecDeque<Segment> = live.split_off(start).into();
-        let limit = self.limit(rest.back().expect("one was found"))?;
-        let mut current = Reading::new(rest.pop_front().expect("found above"), position);
+        let limit = self.limit(rest.back().expect("a segment was found above"))?;
+        let mut current = Reading::new(rest.pop_front().expect("a segment was found above"), position);
         let mut life = Life(0);
         let mut exact_end = None;
         let mut unsure: VecDeque<Piece> = VecDeque::new();
@@ -221,11 +225,11 @@ impl Walker<'_> {
                     }
                 }
                 Verdict::Roll => {
-                    let next = rest.pop_front().expect("the next segment was seen");
+                    let next = rest.pop_front().expect("the lookahead found the next segment");
                     let mut old = std::mem::replace(&mut current, Reading::new(next, position)).segment;
                     old.capacity = position.bytes_since(old.base);
                     sealed.push_back(old);
-                    // The next segment was begun behind a sync of all before it.
+                    // The next segment was started after an fsync of everything before it.
                     unsure.clear();
                 }
                 Verdict::End => break,
@@ -236,13 +240,13 @@ impl Walker<'_> {
                 }
                 Verdict::Refuse(mark) => return Err(self.refuse(&current.segment, position, mark)),
                 Verdict::RefuseStray(lsn) => {
-                    let what = format!("a batch of log position {lsn} lies at another place behind this one");
+                    let what = format!("misdirected write: the batch for log position {lsn} is at a wrong offset after this one");
                     return Err(self.refuse_with(&current.segment, position, what));
                 }
                 Verdict::RefuseLife(life) => {
                     let known = self.known.life;
                     let what =
-                        format!("a batch of life {}, and the superblock knows of none after {}", life.0, known.0);
+                        format!("a batch of epoch {}, but the superblock's last epoch is {}", life.0, known.0);
                     return Err(self.refuse_with(&current.segment, position, what));
                 }
             }
@@ -252,7 +256,7 @@ impl Walker<'_> {
         }
         assert!(
             rest.is_empty() || planted(Canary::StopAtDamage),
-            "a log that ends before a begun segment was refused above"
+            "a log that ends before a started segment was refused above"
         );
         Ok(Walked {
             trimmed: live,
@@ -269,7 +273,7 @@ impl Walker<'_> {
     }
 
     fn refuse(&self, segment: &Segment, position: Lsn, mark: Lsn) -> Error {
-        let what = format!("no whole batch at log position {position}, though the log was durable up to {mark}");
+        let what = format!("no valid batch at log position {position}, though the log was durable up to {mark}");
         self.refuse_with(segment, position, what)
     }
 

@@ -1,4 +1,4 @@
-//! Reads a segment ahead of what is replayed.
+//! Read-ahead of a segment during log replay.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,23 +10,24 @@ use crate::ids::Lsn;
 use crate::runtime::{AlignedBuf, File, IoBuf, IoDone, IoOp, LocalFuture, read_only};
 use crate::wal::segments::Segment;
 
-/// Bytes of one read while a log is replayed.
+/// Bytes per read during replay.
 pub(super) const READ_STEP: usize = 256 << 10;
-/// Reads under way at once, also while what came before them is replayed. Together they fit into a core's own cache.
+/// Reads in flight at once, also while earlier data is replayed. Together they fit into a core's
+/// private cache.
 const READ_DEPTH: usize = 4;
 
-/// One segment file while it is read: reading goes on ahead of what is replayed.
+/// Reads one segment file ahead of the replay position.
 pub(super) struct Reading {
     pub(super) segment: Segment,
-    /// What was read and is still needed.
+    /// Data that was read and is still needed.
     bytes: Vec<u8>,
-    /// Where `bytes` begins, from the start of the file's batches.
+    /// Offset of `bytes` from the file's first batch.
     skipped: usize,
-    /// Reads under way behind `bytes`, in order, with their places in the file.
+    /// Reads in flight after `bytes`, in order, with their file offsets.
     under_way: VecDeque<(u64, LocalFuture<'static, IoDone>)>,
-    /// Up to where reads were asked for.
+    /// The offset up to which reads were submitted.
     asked: usize,
-    /// Buffers of reads that are done, for the next ones.
+    /// Buffers of completed reads, for reuse.
     free: Vec<IoBuf>,
 }
 
@@ -36,7 +37,7 @@ impl Reading {
         Reading { segment, bytes: Vec::new(), skipped, under_way: VecDeque::new(), asked: skipped, free: Vec::new() }
     }
 
-    /// The part of what was read that begins at `position`.
+    /// The buffered data from `position` on.
     pub(super) fn from(&self, position: Lsn) -> &[u8] {
         let at = position.bytes_since(self.segment.base) as usize - self.skipped;
         self.bytes.get(at..).unwrap_or(&[])
@@ -46,7 +47,7 @@ impl Reading {
         &self.from(position)[..len]
     }
 
-    /// Go on there; nothing before it is needed any more.
+    /// Continues at `position` and drops everything before it.
     pub(super) fn skip_to(&mut self, position: Lsn) {
         *self = Reading { free: std::mem::take(&mut self.free), ..Reading::new(self.segment.clone(), position) };
     }
@@ -57,7 +58,8 @@ impl Reading {
 }
 
 impl Walker<'_> {
-    /// Read `len` bytes (whole blocks) at `offset`, several reads at a time. Short at the end of the file.
+    /// Reads `len` bytes (whole blocks) at `offset`, with several reads in flight. Returns fewer at
+    /// the end of the file.
     pub async fn read(&self, file: &Arc<dyn File>, offset: u64, len: usize) -> Result<Vec<u8>> {
         let mut out = Vec::with_capacity(len);
         let mut under_way = std::collections::VecDeque::new();
@@ -74,7 +76,7 @@ impl Walker<'_> {
             let done = reading.await;
             let problem = |e| Error::io_at("read", file.path(), at, e);
             let n = done.result.map_err(problem)?;
-            let buf = done.buf.expect("a read gives its buffer back");
+            let buf = done.buf.expect("a read returns its buffer");
             if n < buf.len() && at + (n as u64) < file.size().map_err(problem)? {
                 return Err(problem(read_only(n, buf.len())));
             }
@@ -82,13 +84,14 @@ impl Walker<'_> {
         }
     }
 
-    /// Have at least `len` bytes behind `position` in memory, if the segment has them.
+    /// Buffers at least `len` bytes from `position` on, if the segment has them.
     pub(super) async fn ensure(&self, reading: &mut Reading, position: Lsn, len: usize) -> Result<()> {
         let want = len.min(usize::try_from(reading.left(position)).unwrap_or(usize::MAX));
         if reading.from(position).len() >= want {
             return Ok(());
         }
-        // What lies before `position` was replayed; let go of it so that memory holds a stretch, not a segment.
+        // Data before `position` was replayed. Drop it, so that memory holds a window and not the
+        // whole segment.
         let done = position.bytes_since(reading.segment.base) as usize - reading.skipped;
         reading.bytes.drain(..done.min(reading.bytes.len()));
         reading.skipped += done;
@@ -107,7 +110,7 @@ impl Walker<'_> {
             let Some((offset, read)) = reading.under_way.pop_front() else { break };
             let done = read.await;
             let n = done.result.map_err(|e| Error::io_at("read", file.path(), offset, e))?;
-            let buf = done.buf.expect("a read gives its buffer back");
+            let buf = done.buf.expect("a read returns its buffer");
             reading.bytes.extend_from_slice(&buf[..n]);
             if n < buf.len() {
                 return Err(Error::io_at("read", file.path(), offset + n as u64, read_only(n, buf.len())));
