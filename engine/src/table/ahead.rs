@@ -1,6 +1,7 @@
-//! Reads of several keys, of any shards, together: what memory and the disk have to bring for them comes at the same time.
+//! Multi-get: prefetches for several keys of any shards, so that cache misses and disk reads
+//! overlap.
 //!
-//! Guards: nothing; each read finds what it would have found alone.
+//! Guards: nothing; each lookup returns what it would have returned alone.
 
 use super::Lookup;
 use super::file::{Table, prefetch_front};
@@ -10,13 +11,13 @@ use crate::error::Result;
 use crate::ids::{CommitTs, Keyspace};
 use crate::prefetch::prefetch;
 
-/// Keys whose misses overlap when they are looked up together: about as many as a processor keeps under way.
+/// Keys per multi-get batch: about the number of cache misses that a CPU keeps in flight.
 pub const TOGETHER: usize = 16;
 
-/// Memtables that are looked into ahead, the newest ones.
+/// Number of memtables to prefetch from, newest first.
 const MEMTABLES: u8 = 2;
 
-/// A key that is read soon, at some moment.
+/// A lookup of a key at a snapshot that is about to run.
 pub struct Expected<'a> {
     pub state: &'a ReadState,
     keyspace: Keyspace,
@@ -26,15 +27,15 @@ pub struct Expected<'a> {
     place: Likely<'a>,
 }
 
-/// Where a key most likely is.
+/// The most likely location of a key.
 #[derive(Clone, Copy)]
 enum Likely<'a> {
     Unknown,
-    /// Its own node, and which memtable has it.
+    /// The index of the memtable, and the key's node in it.
     InMemory(u8, Node<'a>),
-    /// If it is in tables at all, its newest version is in this block.
+    /// If any table has the key, its newest version is in this block.
     InTable(&'a Table, u32),
-    /// In none of the tables: the bounds or filters of all deny it.
+    /// The key bounds or bloom filters of all tables exclude the key.
     InNoTable,
 }
 
@@ -44,7 +45,7 @@ impl<'a> Expected<'a> {
         Expected { state, keyspace, key, at, hash, place: Likely::Unknown }
     }
 
-    /// As [`ReadState::get`].
+    /// Same as [`ReadState::get`].
     pub fn get(&self) -> Result<Lookup<'a>> {
         if let Likely::InMemory(0, node) = self.place
             && node.is(self.keyspace, self.key)
@@ -68,15 +69,15 @@ impl<'a> Expected<'a> {
             Likely::InMemory(..) | Likely::Unknown => Lookup::Missing,
         };
         match found {
-            // It is elsewhere in the tables, or an older version, or nowhere.
+            // The key is in another block, has only an older version here, or does not exist.
             Lookup::Missing => state.tables.get(keyspace, key, at),
             found => Ok(found),
         }
     }
 }
 
-/// Asks memory, and the disk, for what reads of these keys touch: for all of them one step after the other, so that their misses overlap. At
-/// most [`TOGETHER`] keys.
+/// Prefetches the memory and disk blocks that lookups of these keys will touch. Each stage runs for
+/// all keys before the next, so that their misses overlap. Takes at most [`TOGETHER`] keys.
 pub fn look_ahead(keys: &mut [Expected<'_>]) {
     let is_unknown = |key: &Expected<'_>| matches!(key.place, Likely::Unknown);
     for age in 0..MEMTABLES {
@@ -95,7 +96,7 @@ pub fn look_ahead(keys: &mut [Expected<'_>]) {
     let mut others = false;
     for key in &*keys {
         match key.place {
-            // The version of one that was written again.
+            // The newest version of an overwritten key is stored apart from its node.
             Likely::InMemory(_, node) => _ = node.newest().inspect(|newest| newest.prefetch()),
             _ => others |= !key.state.tables.is_empty(),
         }
@@ -105,19 +106,19 @@ pub fn look_ahead(keys: &mut [Expected<'_>]) {
     }
 }
 
-/// A key that is sought in tables, and how far that has come.
+/// The state of one key's search in the SSTables.
 struct Sought<'k, 'a> {
     expected: &'k mut Expected<'a>,
     hash: u64,
-    /// The newest whose bounds and filter do not deny the key.
+    /// The newest table whose bounds and bloom filter do not exclude the key.
     table: Option<&'a Table>,
-    /// In a run more tables than one might have the key.
+    /// More than one table of a run may have the key.
     is_unclear: bool,
-    /// Of that table.
+    /// The block number within `table`.
     block: Option<usize>,
-    /// The bytes that begin with that block, if they are in memory.
+    /// The bytes from the start of that block, if they are in memory.
     front: Option<&'a [u8]>,
-    /// The first there that may be the key's.
+    /// The first entry of the block that may belong to the key.
     entry: Option<usize>,
 }
 
@@ -145,7 +146,7 @@ impl<'k, 'a> Sought<'k, 'a> {
     }
 }
 
-/// The same for those that are in no memtable.
+/// The SSTable stage of `prefetch_keys`, for keys that are in no memtable.
 #[inline(never)]
 fn look_ahead_in_tables(keys: &mut [Expected<'_>]) {
     let mut keys: Vec<_> =
@@ -162,7 +163,7 @@ fn look_ahead_in_tables(keys: &mut [Expected<'_>]) {
         key.front = key.table.and_then(|table| table.expect_block(key.block?));
         key.expected.place = key.place();
     }
-    // With nothing between them, so that the processor finds out where several pages are at the same time.
+    // A tight loop, so that the CPU translates the addresses of several pages in parallel.
     keys.iter().filter_map(|key| key.front).for_each(prefetch_front);
     for key in &mut keys {
         key.entry = key.table.and_then(|table| table.prefetch_offset(key.front.and(key.block)?, key.hash));

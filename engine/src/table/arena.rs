@@ -1,11 +1,12 @@
-//! The memory of one memtable: handed out from its chunks' fronts, given up all at once with it.
+//! The arena of one memtable: a bump allocator over chunks that are all freed with the memtable.
 //!
-//! Guards: memory once handed out stays where it is for as long as the arena lives. So readers on any thread that keep the arena
-//! alive need no other protection of what they point at.
-//! Does not: know what lies in it (`node.rs`, `hash_index.rs`).
+//! Guards: an allocation never moves while the arena lives. A reader on any thread that keeps the
+//! arena alive needs no other protection for its pointers.
+//! Does not: know what is stored in it (`node.rs`, `hash_index.rs`).
 //!
-//! Large chunks of memtables that are gone are kept for the next ones of the same shard ([`ChunkPool`]): the kernel zeroes memory that it
-//! gives out anew, which took a third of a writer's time, and on a virtual machine may have to ask its host for it first.
+//! Large chunks of dropped memtables are reused by the shard's next memtables ([`ChunkPool`]). The
+//! kernel zeroes fresh memory, which took a third of a writer's time, and in a virtual machine it
+//! may first have to get the memory from the host.
 
 #![allow(unsafe_code)]
 
@@ -17,16 +18,18 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use crate::event::Event;
 use crate::prefetch::prefetch_ahead;
 
-/// Everything handed out begins at a multiple of this.
+/// Alignment of every allocation.
 pub const ALIGN: usize = 8;
-/// Chunks double from the first to the second, and then have the length of the third; small memtables (tests, many shards) stay small.
+/// Chunk sizes double from `CHUNK_LEN_MIN` to `CHUNK_LEN_SMALL`, then jump to `CHUNK_LEN_MAX`.
+/// Small memtables (tests, many shards) therefore stay small.
 const CHUNK_LEN_MIN: usize = 16 << 10;
 const CHUNK_LEN_SMALL: usize = 1 << 20;
 const CHUNK_LEN_MAX: usize = 4 << 20;
-/// A dependent miss costs half as much on huge pages, so that larger chunks ask for them.
+/// Larger chunks request huge pages, on which a dependent cache miss costs half as much.
 const HUGE_PAGE: usize = 2 << 20;
 const PAGE: usize = 4096;
-/// So many chunks of the largest length are had ready while memtables fill, and one of each other that is not small.
+/// Number of largest-size chunks preallocated while memtables fill. Every other size that is not
+/// small gets one.
 const READY: usize = 2;
 /// Pointers carry a tag above these bits (`hash_index.rs`).
 pub const ADDRESS_BITS: u32 = 48;
@@ -38,7 +41,7 @@ struct Chunk {
     ptr: NonNull<u8>,
     layout: Layout,
     mapped: bool,
-    /// Nobody has written to it.
+    /// The memory has not been written yet.
     zeroed: bool,
 }
 
@@ -61,16 +64,17 @@ impl Chunk {
         Chunk { ptr, layout, mapped: huge, zeroed: true }
     }
 
-    /// Have the kernel give all of the memory now. It is new.
+    /// Faults in every page of a fresh chunk.
     fn touch(&self) {
         for at in (0..self.layout.size()).step_by(PAGE) {
-            // SAFETY: inside the chunk, which nobody else knows of; what is there is a zero.
+            // SAFETY: the address is inside the chunk, which is not shared yet; the byte is already
+            // zero.
             unsafe { self.ptr.as_ptr().add(at).write_volatile(0) };
         }
     }
 }
 
-/// Fresh zeroed pages aligned for huge ones; null when there is no memory.
+/// Maps zeroed memory aligned for huge pages. Returns null when out of memory.
 fn map_huge(layout: Layout) -> *mut u8 {
     let whole = layout.size() + layout.align();
     // SAFETY: a new private mapping, which aliases nothing.
@@ -90,8 +94,9 @@ fn map_huge(layout: Layout) -> *mut u8 {
     let front = base.addr().next_multiple_of(layout.align()) - base.addr();
     let ptr = base.wrapping_byte_add(front);
     let back = whole - front - layout.size();
-    // SAFETY: both ends lie inside the mapping made above, outside of what is handed out; they and `ptr` are multiples
-    // of a page. Advice changes no content. Should the kernel refuse any of it, memory is wasted but not unsound.
+    // SAFETY: both ends are inside the mapping made above and outside the returned range; they and
+    // `ptr` are page-aligned. `madvise` changes no content. If a call fails, memory is wasted but
+    // stays valid.
     unsafe {
         if front > 0 {
             libc::munmap(base, front);
@@ -116,21 +121,22 @@ impl Drop for Chunk {
     }
 }
 
-/// Chunks that are not small and wait to be used again, so many bytes at most.
+/// A pool of large chunks for reuse, limited to `bytes_max` bytes.
 #[derive(Default)]
 pub struct ChunkPool {
     kept: Mutex<Kept>,
     bytes_max: usize,
-    /// One that should be ready is not.
+    /// Set when a chunk should be preallocated.
     few: Event,
 }
 
 #[derive(Default)]
 struct Kept {
     chunks: Vec<Chunk>,
-    /// Chunks that are not small were asked for or announced since the pool was last told to rest. At rest nothing is kept.
+    /// A large chunk was requested or announced since the last `release_one`. An idle pool keeps no
+    /// chunks.
     busy: bool,
-    /// Their lengths, but for those of large values.
+    /// The lengths of those chunks, except dedicated chunks of large values.
     lens: Vec<usize>,
 }
 
@@ -146,7 +152,7 @@ impl ChunkPool {
         ChunkPool { kept: Mutex::default(), bytes_max, few: Event::default() }
     }
 
-    /// A chunk of this length, for which the kernel need not be asked.
+    /// Takes a pooled chunk of this length, if there is one.
     fn take(&self, len: usize) -> Option<Chunk> {
         let mut kept = lock(&self.kept);
         let at = kept.chunks.iter().rposition(|chunk| chunk.layout.size() == len);
@@ -155,8 +161,9 @@ impl ChunkPool {
         chunk
     }
 
-    /// The length of a memtable's chunks once they have stopped doubling. A memtable leaves part of its last chunk unused, so
-    /// where memtables are small, a chunk is at most a quarter of one. The pool keeps two memtables' worth.
+    /// The length of a memtable's chunks once they stop doubling. A memtable leaves part of its
+    /// last chunk unused, so a chunk is at most a quarter of a small memtable. The pool holds two
+    /// memtables' worth.
     fn chunk_len_max(&self) -> usize {
         match self.bytes_max / 8 {
             0 => CHUNK_LEN_MAX,
@@ -164,13 +171,13 @@ impl ChunkPool {
         }
     }
 
-    /// A chunk of this length will be asked for soon.
+    /// Announces that a chunk of this length will be requested soon.
     pub fn expect(&self, len: usize) {
         self.note(&mut lock(&self.kept), len);
     }
 
-    /// Such a chunk is or will be used, and others of its length after it. Large values have chunks of their own, of any length: none is had ready
-    /// for them.
+    /// Records demand for chunks of this length. Large values get dedicated chunks of arbitrary
+    /// length, which are not preallocated.
     fn note(&self, kept: &mut Kept, len: usize) {
         if len < CHUNK_LEN_SMALL {
             return;
@@ -184,27 +191,28 @@ impl ChunkPool {
         }
     }
 
-    /// Until memtables fill that will soon need new memory: see [`ChunkPool::make_ready`].
+    /// Waits until filling memtables will soon need new memory; see [`ChunkPool::preallocate`].
     pub async fn is_wanted(&self) {
         self.few.wait().await;
     }
 
-    /// Has memory ready for the next chunk, so that no write waits until the kernel, or the host of a virtual machine, has found it. Takes
-    /// milliseconds. False if that was not needed.
+    /// Allocates and prefaults the next chunk, so that no write waits for the kernel or the
+    /// hypervisor to supply memory. Takes milliseconds. Returns false if no chunk was needed.
     pub fn make_ready(&self) -> bool {
         let missing = self.missing(&lock(&self.kept));
         let Some(len) = missing else { return false };
         let chunk = Chunk::zeroed(len);
         chunk.touch();
         let mut kept = lock(&self.kept);
-        // It may have been told to rest meanwhile.
+        // The pool may have become idle in the meantime.
         if kept.busy {
             kept.chunks.push(chunk);
         }
         true
     }
 
-    /// The length of a chunk that memtables will soon need and that is not there. Those for which it would be much do without.
+    /// The length of a chunk that memtables will soon need and the pool lacks. Lengths that would
+    /// exceed the pool's limit are skipped.
     fn missing(&self, kept: &Kept) -> Option<usize> {
         let room = self.bytes_max.saturating_sub(kept.bytes());
         kept.lens.iter().copied().find(|&len| {
@@ -214,12 +222,13 @@ impl ChunkPool {
         })
     }
 
-    /// Whether it may have something, or be given it.
+    /// Whether the pool may hold or accept chunks.
     pub fn is_busy(&self) -> bool {
         lock(&self.kept).busy
     }
 
-    /// Keep nothing until chunks are asked for again. Gives one chunk back to the kernel, which takes a while; says whether there was one.
+    /// Makes the pool idle until the next request, and frees one chunk, which is slow. Returns
+    /// whether there was a chunk to free.
     pub fn rest(&self) -> bool {
         let mut kept = lock(&self.kept);
         kept.busy = false;
@@ -260,12 +269,12 @@ impl Arena {
         &self.pool
     }
 
-    /// Bytes handed out.
+    /// Bytes allocated.
     pub fn used(&self) -> u64 {
         self.used.load(Ordering::Relaxed)
     }
 
-    /// The memory of a new chunk, and whether it is zeroed.
+    /// Adds a chunk. Returns its address and whether it is zeroed.
     fn add_chunk(&self, len: usize) -> (NonNull<u8>, bool) {
         let chunk = self.pool.take(len).unwrap_or_else(|| Chunk::zeroed(len));
         let (ptr, zeroed) = (chunk.ptr, chunk.zeroed);
@@ -274,7 +283,7 @@ impl Arena {
     }
 
     fn count(&self, len: usize) {
-        // One writer, so that load and store need not be one step.
+        // There is one writer, so the update need not be atomic.
         self.used.store(self.used.load(Ordering::Relaxed) + len as u64, Ordering::Relaxed);
     }
 }
@@ -287,14 +296,15 @@ impl Drop for Arena {
     }
 }
 
-/// The writer's place in the arena's newest chunk.
+/// The writer's bump pointer into the arena's newest chunk.
 pub struct Bump {
     next: *mut u8,
     left: usize,
     chunk_len: usize,
 }
 
-// SAFETY: `next` points into a chunk that only this writer hands out from; nothing about it is bound to a thread.
+// SAFETY: `next` points into a chunk that only this writer allocates from; it is not bound to a
+// thread.
 unsafe impl Send for Bump {}
 
 impl Default for Bump {
@@ -304,7 +314,8 @@ impl Default for Bump {
 }
 
 impl Bump {
-    /// `len` bytes at a multiple of [`ALIGN`], valid as long as `arena` lives, with anything in them. Always the same arena.
+    /// Allocates `len` uninitialised bytes, aligned to [`ALIGN`] and valid while `arena` lives.
+    /// Every call must pass the same arena.
     pub fn alloc(&mut self, arena: &Arena, len: usize) -> NonNull<u8> {
         let len = len.max(1).next_multiple_of(ALIGN);
         if len > self.left {
@@ -322,21 +333,21 @@ impl Bump {
             }
         }
         arena.count(len);
-        let ptr = NonNull::new(self.next).expect("a chunk with room left");
-        // SAFETY: `len <= left`, so the new front is inside the chunk or at its end.
+        let ptr = NonNull::new(self.next).expect("the current chunk has free space");
+        // SAFETY: `len <= left`, so the new pointer is inside the chunk or at its end.
         self.next = unsafe { self.next.add(len) };
         self.left -= len;
         prefetch_ahead(ptr.as_ptr(), len);
         ptr
     }
 
-    /// Zeroed bytes in a chunk of their own at a multiple of 64.
+    /// Allocates zeroed bytes in a dedicated chunk, aligned to 64.
     pub fn alloc_zeroed_chunk(&mut self, arena: &Arena, len: usize) -> NonNull<u8> {
         assert!(len > 0);
         arena.count(len);
         let (ptr, zeroed) = arena.add_chunk(len);
         if !zeroed {
-            // SAFETY: a chunk has at least the `len` bytes asked for, and nobody else knows of them yet.
+            // SAFETY: the chunk has at least `len` bytes and is not shared yet.
             unsafe { ptr.as_ptr().write_bytes(0, len) };
         }
         ptr
@@ -348,7 +359,8 @@ mod tests {
     use super::*;
 
     fn bytes_at<'a>(ptr: NonNull<u8>, len: usize) -> &'a mut [u8] {
-        // SAFETY: `len` bytes that were just handed out, whose arena outlives the test's use of them.
+        // SAFETY: the `len` bytes were just allocated, and their arena outlives their use in the
+        // test.
         unsafe { std::slice::from_raw_parts_mut(ptr.as_ptr(), len) }
     }
 
@@ -404,12 +416,12 @@ mod tests {
         assert!(pool.is_busy() && pool.rest());
         assert_eq!((pool.is_busy(), kept(&pool).len()), (false, 1));
         assert!(pool.rest() && !pool.rest());
-        // While it rests, nothing is had ready nor kept.
+        // An idle pool neither preallocates nor keeps chunks.
         assert!(!pool.make_ready());
         assert_eq!(kept(&pool).len(), 0);
         let arena = Arena::new(Arc::clone(&pool));
         Bump::default().alloc_zeroed_chunk(&arena, LEN);
-        // There is no room for it.
+        // This chunk would exceed the pool's limit.
         pool.expect(CHUNK_LEN_SMALL);
         assert!(pool.is_busy());
         while pool.make_ready() {}
@@ -418,7 +430,7 @@ mod tests {
         while pool.rest() {}
         drop(arena);
         assert_eq!(kept(&pool).len(), 0);
-        // A large value's is kept, though none is had ready for others.
+        // A large value's chunk is pooled, but no others of its length are preallocated.
         Bump::default().alloc(&Arena::new(Arc::clone(&pool)), LEN - PAGE);
         assert_eq!((kept(&pool).len(), pool.make_ready()), (1, false));
     }

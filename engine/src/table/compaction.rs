@@ -1,9 +1,11 @@
-//! Turns memtables and tables into one new run of tables: for a checkpoint, a merge, or keys that change their shard.
+//! Flush and compaction: writes memtables and SSTables as one new sorted run. Resharding also uses
+//! it to move keys.
 //!
-//! Guards: every reader at one of the given snapshots, or at present, finds in the new run what it found in its sources.
-//! What no one can see any more is left out: versions between snapshots, and, when nothing older lies below, deletes
-//! and expired values.
-//! On an error it removes what it wrote; after a crash, files that no manifest names are the shard's to remove.
+//! Guards: a reader at any of the given snapshots, or at the latest commit, finds the same data in
+//! the new run as in its sources. Invisible data is dropped: versions between snapshots and, in the
+//! bottommost run, tombstones and expired values.
+//! An error removes the files written so far. After a crash, the shard removes files that no
+//! manifest lists.
 
 use std::cell::Cell;
 use std::ops::Range;
@@ -28,14 +30,14 @@ use crate::now::Now;
 use crate::options::Compression;
 use crate::runtime::{Executor, Fs};
 
-/// A table ends with the first key at which it has this length.
+/// Target SSTable size. A table ends with the first key at which it reaches this size.
 pub const TABLE_BYTES: u64 = 64 << 20;
-/// Versions looked at between two yields.
+/// Versions processed between two yields.
 const YIELD_VERSIONS: u32 = 128;
 /// Bytes of values written between two yields.
 const YIELD_BYTES: usize = 64 << 10;
 
-/// Where a run is written, and as whose.
+/// The directory, identity and settings of the run to write.
 pub struct RunTarget<'a> {
     pub executor: Rc<dyn Executor>,
     pub fs: &'a dyn Fs,
@@ -44,12 +46,12 @@ pub struct RunTarget<'a> {
     pub db_id: u64,
     pub shard: ShardId,
     pub ring_version: u64,
-    /// Gives a file number never given before.
+    /// Allocates an unused file number.
     pub next_file: &'a mut dyn FnMut() -> u64,
     /// See [`TABLE_BYTES`].
     pub table_bytes: u64,
     pub compression: Compression,
-    /// Is told how far the run has come, if somebody wants to know.
+    /// Receives progress reports, if set.
     pub progress: Option<&'a Progress<'a>>,
     pub extent: Extent,
 }
@@ -58,40 +60,42 @@ pub struct RunTarget<'a> {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Extent {
     Whole,
-    /// One table, of what comes behind a key, or from the first key on. What has expired becomes a delete: it has to hide what the sources keep.
+    /// One table, starting after the given key or at the first key. Expired values become
+    /// tombstones, because they must shadow the versions that remain in the sources.
     Part(Option<(Keyspace, Vec<u8>)>),
 }
 
-/// What was written.
+/// The output of [`write_run`].
 #[derive(Default, Debug)]
 pub struct Written {
     pub tables: Vec<TableMeta>,
-    /// Keys whose versions could not be read. What newer sources have of them was written, what older ones have was not.
+    /// Key ranges that could not be read. Their versions from newer sources were written; those
+    /// from older sources were not.
     pub gaps: Vec<Gap>,
-    /// The last key that was come to, if there are others behind it.
+    /// The last key processed, if the output stopped before the end of the sources.
     pub up_to: Option<(Keyspace, Vec<u8>)>,
 }
 
-/// How far a run has come, by what each step of it takes.
+/// The progress of a flush or compaction, weighted by the cost of each phase.
 pub struct Progress<'a> {
     whole: u64,
     done: Cell<u64>,
     tell: &'a Tell<'a>,
 }
 
-/// Is told between two steps how far a run has come; says how long it may rest now.
+/// Receives the progress between two steps, and returns how long the job should sleep.
 pub type Tell<'a> = dyn Fn(u32) -> Duration + 'a;
 
 impl<'a> Progress<'a> {
-    /// What `tell` is told at the end; then nothing is left to do but to name the run.
+    /// The value that the callback receives at the end, when only the manifest update remains.
     pub const WHOLE: u32 = 256;
-    /// Sorting a key, which is done in two rounds, and writing it.
+    /// Cost per key of each of the two sort passes, and of writing.
     const SORT: u64 = 1;
     const WRITE: u64 = 2;
-    /// One part in so many is reading back.
+    /// Reading back counts as `1 / READ_BACK` of the total.
     const READ_BACK: u64 = 8;
 
-    /// Of a run made of memtables.
+    /// Progress of a flush.
     pub fn of_memtables(memtables: &[Arc<Memtable>], tell: &'a Tell<'a>) -> Progress<'a> {
         let work = |table: &Arc<Memtable>| {
             let to_sort = if table.is_unsorted() { 2 * Self::SORT * table.keys() } else { 0 };
@@ -100,19 +104,19 @@ impl<'a> Progress<'a> {
         Progress::of_work(memtables.iter().map(work).sum(), tell)
     }
 
-    /// Of one made of runs.
+    /// Progress of a compaction.
     pub fn of_runs(runs: &[Run], tell: &'a Tell<'a>) -> Progress<'a> {
         let keys: u64 = runs.iter().flat_map(Run::tables).map(|table| table.meta().keys).sum();
         Progress::of_work(Self::WRITE * keys, tell)
     }
 
-    /// `work` is all but reading back.
+    /// `work` excludes reading back.
     fn of_work(work: u64, tell: &'a Tell<'a>) -> Progress<'a> {
         let whole = (work + work / (Self::READ_BACK - 1)).max(1);
         Progress { whole, done: Cell::new(0), tell }
     }
 
-    /// So many keys more went through a round of sorting.
+    /// Records that `keys` more keys passed through one sort pass.
     fn sorted(&self, keys: u64) {
         self.advance(keys * Self::SORT);
     }
@@ -121,7 +125,7 @@ impl<'a> Progress<'a> {
         self.advance(keys * Self::WRITE);
     }
 
-    /// So many more of all bytes were read back.
+    /// Records that `bytes` more of `total_bytes` were read back.
     pub fn read_back(&self, bytes: u64, of: u64) {
         self.advance(self.whole / Self::READ_BACK * bytes.min(of) / of.max(1));
     }
@@ -136,33 +140,34 @@ impl<'a> Progress<'a> {
     }
 }
 
-/// Between two steps: others run, for as long as whoever follows the progress says.
+/// Yields between two steps, or sleeps for as long as the progress callback requests.
 pub async fn let_others_run(executor: &dyn Executor, progress: Option<&Progress<'_>>) {
     let rest = progress.map_or(Duration::ZERO, Progress::rest);
     if rest.is_zero() { executor.yield_now().await } else { executor.sleep(rest).await }
 }
 
-/// Says which keys take part.
+/// A compaction filter: returns whether to keep a key.
 pub type Keep<'a> = dyn Fn(Keyspace, &[u8]) -> bool + 'a;
 
-/// Which versions are kept.
+/// Rules for which versions to keep.
 pub struct Retention<'a> {
-    /// Moments that somebody still reads, ascending.
+    /// Live snapshots, ascending.
     pub snapshots: &'a [CommitTs],
-    /// No run older than the sources has any of their keys: deletes and expired values need not be kept.
+    /// No run older than the sources has any of their keys, so tombstones and expired values can be
+    /// dropped.
     pub bottom: bool,
     pub now: Now,
-    /// Leaves out the keys for which it says false.
+    /// Keys for which this returns false are dropped.
     pub keep: Option<&'a Keep<'a>>,
 }
 
 impl Retention<'_> {
-    /// Nobody sees what this commit replaced.
+    /// Whether every snapshot sees this commit, so that the versions it replaced are invisible.
     fn all_see(&self, commit: CommitTs) -> bool {
         self.snapshots.first().is_none_or(|oldest| commit <= *oldest)
     }
 
-    /// It is not there, for a reader who finds nothing older either.
+    /// Whether the entry is a tombstone or an expired value.
     fn is_nothing(&self, entry: &EntryRef<'_>) -> bool {
         match entry.op {
             Op::Delete => true,
@@ -171,13 +176,13 @@ impl Retention<'_> {
     }
 }
 
-/// Writes everything the sources (newest first) have, as far as it is kept. Empty if nothing is.
+/// Merges the sources (newest first) into a sorted run. The output is empty if no version is kept.
 pub async fn write_run(sources: &[Source], mut target: RunTarget<'_>, retention: &Retention<'_>) -> Result<Written> {
     let mut ids = Vec::new();
     let written = write_tables(sources, &mut target, retention, &mut ids).await;
     if written.is_err() {
         for id in ids {
-            // Best effort: the first error is what counts, and what stays is removed at the next opening.
+            // Best effort: the first error is returned, and the next open removes any leftovers.
             let _ = target.fs.remove_file(&target.dir.join(file_name(id)));
         }
     }
@@ -217,7 +222,7 @@ async fn write_tables(
         let is_wanted = retention.keep.is_none_or(|keep| keep(place.keyspace, place.key()));
         let mut written = 0;
         if is_wanted && !has_gaps && retention.all_see(place.ts) && picker.tied().all(is_newest) {
-            // Nobody sees another version.
+            // No other version is visible.
             let mut entry = place.entry();
             let is_nothing = retention.is_nothing(&entry);
             if !(retention.bottom && is_nothing) {
@@ -232,7 +237,7 @@ async fn write_tables(
             let among = if has_gaps { heard(&cursors, place.keyspace, place.key()) } else { None };
             let tied = || picker.tied().filter(|i| among.is_none_or(|among| *i < among));
             versions.survey(&mut cursors, tied(), retention, &mut pause).await?;
-            // Whoever finds nothing here would come to the gap.
+            // A reader that finds nothing here would reach the gap.
             let hides = among.is_some() || versions.is_cut;
             versions.choose(retention, retention.bottom && !hides);
             versions.rewind(&mut cursors, tied())?;
@@ -287,7 +292,7 @@ async fn write_tables(
     Ok(done)
 }
 
-/// To the first key behind this one.
+/// Seeks to the first key after `after`, or to the first key of all.
 fn start_behind(cursor: &mut Cursor, behind: Option<&(Keyspace, Vec<u8>)>) -> Result<()> {
     let Some((keyspace, key)) = behind else { return cursor.seek(Keyspace(0), &[]) };
     cursor.seek(*keyspace, key)?;
@@ -297,7 +302,7 @@ fn start_behind(cursor: &mut Cursor, behind: Option<&(Keyspace, Vec<u8>)>) -> Re
     Ok(())
 }
 
-/// The table being written; a new one if there is none.
+/// Returns the current table writer, creating one if needed.
 fn opened<'w>(
     writer: &'w mut Option<TableWriter>,
     target: &mut RunTarget<'_>,
@@ -319,10 +324,11 @@ fn create(target: &mut RunTarget<'_>, ids: &mut Vec<u64>) -> Result<TableWriter>
     Ok(writer)
 }
 
-/// How often is looked whether a reader has sorted what it took over.
+/// Poll interval while a reader finishes sorting a memtable.
 const LOOK: Duration = Duration::from_millis(1);
 
-/// Brings a sealed memtable's keys into order in small steps, where the first ordered read would do it in one.
+/// Sorts a sealed memtable incrementally. The first ordered read would otherwise sort it in one
+/// step.
 async fn sort_in_steps(table: &Memtable, executor: &dyn Executor, progress: Option<&Progress<'_>>) {
     let sorted = |keys| progress.into_iter().for_each(|progress| progress.sorted(keys));
     let mut left = if table.is_unsorted() { 2 * table.keys() } else { 0 };
@@ -337,22 +343,22 @@ async fn sort_in_steps(table: &Memtable, executor: &dyn Executor, progress: Opti
             SortStep::Done => break,
         }
     }
-    // What a reader did.
+    // Account for the keys that a reader sorted.
     sorted(left);
 }
 
-/// Lets others run after a certain amount of work.
+/// Yields to other tasks after a fixed amount of work.
 struct Pause<'a> {
     executor: Rc<dyn Executor>,
     progress: Option<&'a Progress<'a>>,
-    /// Of the sources, that were come to since the last pause.
+    /// Source keys processed since the last yield.
     keys: u64,
     versions: u32,
     bytes: usize,
 }
 
 impl Pause<'_> {
-    /// A version was looked at, and so many bytes of it written. Whether others are to run now.
+    /// Counts one processed version and its `written` bytes. Returns whether it is time to yield.
     #[inline]
     fn is_due(&mut self, written: usize) -> bool {
         self.versions += 1;
@@ -370,11 +376,11 @@ impl Pause<'_> {
     }
 }
 
-/// A version of the key at hand.
+/// A version of the current key.
 struct FoundVersion {
     ts: CommitTs,
     cursor: usize,
-    /// See [`Retention::is_nothing`].
+    /// See [`Retention::is_dead`].
     is_nothing: bool,
 }
 
@@ -387,7 +393,7 @@ struct Versions {
     found: Vec<FoundVersion>,
     /// The cursors are no longer at the key's newest versions.
     moved: bool,
-    /// Older ones were in a damaged block.
+    /// Older versions were in a damaged block.
     is_cut: bool,
 }
 
@@ -401,7 +407,8 @@ impl Versions {
         self.is_cut = false;
     }
 
-    /// Finds all versions of the key that somebody may see. The `tied` cursors are at its newest ones.
+    /// Collects all versions of the key that may be visible. The `tied` cursors are at its newest
+    /// versions.
     async fn survey(
         &mut self,
         cursors: &mut [Cursor],
@@ -412,7 +419,8 @@ impl Versions {
         for i in tied {
             while let Some(entry) = cursors[i].entry() {
                 self.found.push(FoundVersion { ts: entry.ts, cursor: i, is_nothing: retention.is_nothing(&entry) });
-                // Older ones lie elsewhere in memory, and going back from there to the key costs as much as to find it.
+                // Stop early: older versions are elsewhere in memory, and returning from them to
+                // the key costs a full seek.
                 if retention.all_see(entry.ts) || !cursors[i].older()? {
                     break;
                 }
@@ -423,21 +431,22 @@ impl Versions {
             }
             self.is_cut = cursors[i].gaps().iter().any(|gap| !gap.has_newest && gap.covers(self.keyspace, &self.key));
             if self.is_cut {
-                // What older sources have may not be told instead.
+                // Versions from older sources must not stand in for the lost ones.
                 break;
             }
         }
-        // Stable: of two with one commit, the one from the newer source, or found first in its source, counts.
+        // The sort is stable: for equal commits, the version from the newer source, or the first
+        // within a source, wins.
         self.found.sort_by_key(|version| std::cmp::Reverse(version.ts));
         self.found.dedup_by_key(|version| version.ts);
         Ok(())
     }
 
-    /// Leaves those that are kept.
+    /// Drops the versions that need not be kept.
     fn choose(&mut self, retention: &Retention<'_>, bottom: bool) {
         let mut newer: Option<CommitTs> = None;
         self.found.retain(|version| {
-            // A snapshot sees this one if it is not before it, and before the next newer one.
+            // A snapshot sees this version if it is at or after it, and before the next newer one.
             let first = retention.snapshots.partition_point(|at| *at < version.ts);
             let seen = retention.snapshots.get(first).is_some_and(|at| newer.is_some_and(|newer| *at < newer));
             let keep = newer.is_none() || seen;
@@ -459,12 +468,13 @@ impl Versions {
     }
 }
 
-/// When runs are merged.
+/// Compaction triggers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limits {
-    /// No more runs than that: each one costs every read of an absent key a look at a filter.
+    /// Maximum number of sorted runs. Each run costs every lookup of an absent key one bloom filter
+    /// probe.
     pub runs_max: usize,
-    /// Nor one that is not so many times as large as all newer ones together.
+    /// Minimum size of a run, as a multiple of all newer runs together.
     pub ratio_min: u64,
 }
 
@@ -475,21 +485,21 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// For tables that are scanned: a scan looks for its place in each run, and passes there what newer ones have replaced. Over 2000
-    /// checkpoints bytes are written 9 times instead of 7; over 50 in a database of four memtables 3 times instead of 1.6, and there are half
-    /// as many runs.
+    /// For scan workloads: a scan seeks in every run and skips the versions there that newer runs
+    /// replaced. Write amplification is 9 instead of 7 over 2000 flushes. Over 50 flushes in a
+    /// database of four memtables it is 3 instead of 1.6, with half as many runs.
     pub const SCANNED: Limits = Limits { runs_max: 6, ratio_min: 2 };
 
-    /// All are merged, and one alone is written anew.
+    /// Full compaction: all runs are compacted, and a single run is rewritten.
     pub const WHOLE: Limits = Limits { runs_max: 0, ratio_min: 0 };
 }
 
-/// Neighbouring runs to be merged into one.
+/// Adjacent runs to compact into one.
 #[derive(Clone)]
 pub struct Job {
-    /// Newest first; see [`TableSet::with_merged`].
+    /// Newest first; see [`TableSet::with_compacted`].
     pub runs: Vec<Run>,
-    /// The oldest run of all is among them; see [`Retention::bottom`].
+    /// The job includes the oldest run; see [`Retention::bottommost`].
     pub bottom: bool,
     pub bytes: u64,
 }
@@ -500,7 +510,8 @@ impl Job {
     }
 }
 
-/// What to merge, if runs are beyond the limits: the newest ones. So small, new runs are merged often and large, old ones seldom.
+/// Picks the newest runs for compaction if the limits are exceeded (size-tiered). Small, new runs
+/// are compacted often, and large, old ones rarely.
 pub fn pick(tables: &TableSet, limits: Limits) -> Option<Job> {
     let runs = tables.runs();
     let places = with_their_gaps(runs);
@@ -510,13 +521,13 @@ pub fn pick(tables: &TableSet, limits: Limits) -> Option<Job> {
     Some(Job { runs: runs[place.clone()].to_vec(), bottom: place.end == runs.len(), bytes: sizes[chosen].iter().sum() })
 }
 
-/// How many runs count for [`Limits`].
+/// The number of runs that count towards [`CompactionLimits`].
 pub fn count_runs(tables: &TableSet) -> usize {
     with_their_gaps(tables.runs()).len()
 }
 
-/// Where each run stands, with those behind it that stand for gaps. A merge leaves as many of these as it found: were they counted, it might
-/// have to be done again at once, without end.
+/// Groups each run with the gap runs that follow it. A compaction outputs as many gap runs as it
+/// reads, so counting them could trigger compactions endlessly.
 fn with_their_gaps(runs: &[Run]) -> Vec<Range<usize>> {
     let mut places: Vec<Range<usize>> = Vec::new();
     for (at, run) in runs.iter().enumerate() {
@@ -528,10 +539,11 @@ fn with_their_gaps(runs: &[Run]) -> Vec<Range<usize>> {
     places
 }
 
-/// Found by trying: with six runs and ratios of 1, 2 and 4, each byte is written 13, 7 and 9 times in 2000 checkpoints.
+/// Chosen by experiment: with six runs and ratios of 1, 2 and 4, write amplification over 2000
+/// flushes is 13, 7 and 9.
 const OLDER_RATIO: u128 = 2;
 
-/// The rule of `pick`, on the bytes of runs.
+/// The rule of `pick_compaction`, applied to run sizes in bytes.
 fn pick_sizes(sizes: &[u64], limits: Limits) -> Option<Range<usize>> {
     match limits.runs_max {
         0 => (!sizes.is_empty()).then_some(0..sizes.len()),
@@ -540,7 +552,7 @@ fn pick_sizes(sizes: &[u64], limits: Limits) -> Option<Range<usize>> {
     }
 }
 
-/// Up to the last run that is too small beside all newer ones.
+/// Picks up to the last run that is too small relative to all newer runs.
 fn pick_alike(sizes: &[u64], ratio_min: u64) -> Option<Range<usize>> {
     let (mut newer, mut end) = (0, 0);
     for (i, run) in sizes.iter().enumerate() {
@@ -552,7 +564,7 @@ fn pick_alike(sizes: &[u64], ratio_min: u64) -> Option<Range<usize>> {
     (end > 0).then_some(0..end)
 }
 
-/// Up to the first run that is at least twice as large as all of them together.
+/// Picks the runs before the first that is at least twice as large as all newer runs together.
 fn pick_of_many(sizes: &[u64]) -> Option<Range<usize>> {
     let mut bytes = u128::from(sizes[0]);
     for (i, run) in sizes.iter().enumerate().skip(1) {

@@ -9,7 +9,7 @@ use crate::table::memtable::{MemWriter, Order};
 use crate::table::node::NewVersion;
 use crate::table::testing::{Bench, keep_all};
 
-/// A key, a commit, and a value with its expiry, or none for a delete.
+/// A key, a commit, and a value with its expiry, or `None` for a tombstone.
 type Write<'a> = (&'a [u8], u64, Option<(&'a [u8], u64)>);
 
 fn memtable(writes: &[Write<'_>]) -> Source {
@@ -100,14 +100,14 @@ fn deletes_and_expired_values_go_only_when_nothing_older_lies_below() {
     assert_eq!(kept(&[], true, &expired), Vec::<u64>::new());
     let later = [(&b"k"[..], 10, Some((&b"v"[..], 101)))];
     assert_eq!(kept(&[], true, &later), [10]);
-    // A snapshot that saw nothing but deletes finds nothing, too.
+    // A snapshot that saw only tombstones still finds no value.
     let deletes = [(&b"k"[..], 10, None), (b"k", 20, None), (b"k", 30, value)];
     assert_eq!(kept(&[10, 20], true, &deletes), [30]);
 }
 
 #[test]
 fn one_commit_in_two_sources_is_kept_once_and_the_newer_source_counts() {
-    // As after a crash between a checkpoint and the trimming of the log.
+    // This happens after a crash between a flush and the trimming of the log.
     let newer = memtable(&[(b"k", 10, Some((b"newer", 0)))]);
     let older = memtable(&[(b"k", 10, Some((b"older", 0))), (b"l", 10, None)]);
     let run = Bench::new(TABLE_BYTES).write(&[newer, older], &keep_all(&[])).unwrap();
@@ -147,13 +147,13 @@ fn a_run_is_split_and_others_get_their_turn() {
     assert_eq!(versions(&run).len(), 10_000);
     let yields = bench.executor.yields.get();
     assert!(yields > 150, "{yields} yields");
-    // Large values: the largest step is a piece of one.
+    // A large value is written in pieces, with yields between them.
     let value = vec![1; 20 << 20];
     let (_, before) = bench.fs.writes_and_syncs();
     bench.executor.yields.set(0);
     bench.write(&[memtable(&[(b"k", 1, Some((&value, 0)))])], &keep_all(&[])).unwrap();
     assert!(bench.executor.yields.get() >= 20);
-    // No sync has more to write than is bearable for those who wait beside it.
+    // Each sync covers a bounded amount of data, so that concurrent syncs are not delayed for long.
     let (_, syncs) = bench.fs.writes_and_syncs();
     assert!(syncs - before >= (20 << 20) / UNSYNCED_MAX, "{} syncs of 20 MiB", syncs - before);
 }
@@ -182,7 +182,7 @@ fn nothing_is_left_behind_by_a_failed_run() {
         bench.fs.fail_sync(failing);
         assert!(bench.write(&[many(4_000)], &keep_all(&[])).is_err());
         assert!(bench.fs.names().is_empty());
-        assert_eq!(bench.fs.writes_and_syncs().1, failing, "a failed sync is not tried again");
+        assert_eq!(bench.fs.writes_and_syncs().1, failing, "a failed sync is not retried");
     }
 }
 
@@ -193,7 +193,7 @@ fn merges_keep_the_runs_few_at_a_sane_cost() {
         let mut sizes: Vec<u64> = Vec::new();
         let mut written = 0;
         for i in 0..flushes {
-            // Not all alike.
+            // Vary the sizes.
             let bytes = 40_000_000 + i * 7919 % 30_000_000;
             sizes.insert(0, bytes);
             written += bytes;
@@ -207,8 +207,8 @@ fn merges_keep_the_runs_few_at_a_sane_cost() {
             assert!((1..sizes.len()).all(|i| sizes[i] >= newer(i) * limits.ratio_min), "{limits:?}: {sizes:?}");
         }
         let amplification = written as f64 / sizes.iter().sum::<u64>() as f64;
-        eprintln!("{flushes} checkpoints, {limits:?}: each byte is written {amplification:.1} times");
-        assert!(amplification < 12.0, "{flushes} checkpoints: {amplification}");
+        eprintln!("{flushes} flushes, {limits:?}: write amplification {amplification:.1}");
+        assert!(amplification < 12.0, "{flushes} flushes: {amplification}");
     }
 }
 
@@ -229,7 +229,7 @@ fn few_runs_are_left_alone_and_a_merge_finds_its_place_again() {
     assert_eq!((all.runs.len(), all.bottom), (3, true));
     let job = pick(&set, limits).unwrap();
     let merged = bench.write(&job.sources(), &keep_all(&[])).unwrap();
-    // A checkpoint came while the merge ran.
+    // A flush finished during the compaction.
     let set = Arc::new(set.with_newest(run(&mut bench, 4)));
     let after = set.with_merged(&job.runs, [merged]);
     assert_eq!(after.runs().len(), 4 - job.runs.len() + 1);

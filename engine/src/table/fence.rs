@@ -1,7 +1,7 @@
-//! Where a table's blocks lie and how their last keys begin, close together in memory.
+//! Fence pointers: a compact in-memory array of each block's location and last-key prefix.
 //!
-//! Guards: nothing; it narrows a search of the index to the few entries that begin alike, so that most searches need
-//! not touch the index itself. 33 bytes for each block.
+//! Guards: nothing. It narrows an index search to the few entries with an equal prefix, so most
+//! searches never touch the index. Takes 33 bytes per block.
 
 use std::ops::Range;
 
@@ -9,17 +9,19 @@ use crate::format::table_index::BlockPlace;
 use crate::ids::Keyspace;
 use crate::prefetch::{CACHE_LINE, prefetch};
 
-/// Bytes of a key in a fence, behind those that all keys of the table have in common.
+/// Key bytes stored in a fence, after the prefix that all keys of the table share.
 pub(super) const KEPT: usize = 14;
 
-/// Numbers that are compared at once: they lie in four cache lines side by side, which come together, and no comparison waits for another.
+/// Numbers per tree node. They fill four adjacent cache lines, which load together, and their
+/// comparisons are independent.
 const GROUP: usize = 16;
 
-/// Rising numbers, found without a branch that the processor would have to guess.
+/// A static search tree over ascending numbers, searched without unpredictable branches.
 #[derive(Default)]
 pub(super) struct Ladder {
     numbers: Box<[u128]>,
-    /// Each has the last number of each group of the one behind it, and the last of these has those of `numbers`.
+    /// Inner levels, root first. Each holds the last number of every group of the next level; the
+    /// last one indexes `numbers`.
     levels: Box<[Box<[u128]>]>,
 }
 
@@ -36,19 +38,20 @@ impl Ladder {
         Ladder { numbers, levels: levels.into() }
     }
 
-    /// Where those equal to this one lie, or would lie. Most often there are none, or one.
+    /// The range of numbers equal to `number`; if it is empty, the insertion point. Usually it has
+    /// at most one element.
     #[inline]
     pub fn alike(&self, number: u128) -> Range<usize> {
         self.alike_in(self.group_of(number), number)
     }
 
-    /// The group of the numbers that are searched last.
+    /// The leaf group in which a search for `number` ends.
     #[inline]
     fn group_of(&self, number: u128) -> usize {
         self.levels.iter().fold(0, |group, level| not_lower(level, group, number))
     }
 
-    /// As [`Ladder::alike`], with the number's group.
+    /// Same as [`SearchTree::equal_range`], given the number's group.
     #[inline]
     fn alike_in(&self, group: usize, number: u128) -> Range<usize> {
         let start = not_lower(&self.numbers, group, number);
@@ -60,7 +63,7 @@ impl Ladder {
     }
 }
 
-/// The first number of a group that is not lower than this one, or the end of the group.
+/// The index of the group's first number that is at least `number`, or the end of the group.
 #[inline]
 fn not_lower(numbers: &[u128], group: usize, number: u128) -> usize {
     let begin = (group * GROUP).min(numbers.len());
@@ -68,17 +71,18 @@ fn not_lower(numbers: &[u128], group: usize, number: u128) -> usize {
     begin + group.iter().map(|at| usize::from(*at < number)).sum::<usize>()
 }
 
-/// See the module.
+/// The fence pointers of one SSTable.
 #[derive(Default)]
 pub struct Fences {
-    /// Bytes at the beginning that all keys of the table share.
+    /// Length of the prefix that all keys of the table share.
     skip: usize,
     fences: Ladder,
     places: Box<[BlockPlace]>,
 }
 
 impl Fences {
-    /// The fences of blocks at these places that end with these keys, of which the first is not before `first`.
+    /// Builds the fences from each block's handle and last key. No key of the table is before
+    /// `first`.
     pub fn new(first: (Keyspace, &[u8]), blocks: &[(BlockPlace, (Keyspace, &[u8]))]) -> Fences {
         let last = blocks.last().map_or(first, |(_, last)| *last);
         let shared = first.1.iter().zip(last.1).take_while(|(a, b)| a == b).count();
@@ -91,12 +95,12 @@ impl Fences {
         self.places.get(block).copied()
     }
 
-    /// Among which blocks (the end may be their number) the first lies that does not end before the key. The key is
-    /// not before the table's first, nor behind its last.
+    /// Returns the candidates for the first block that does not end before the key. The range's end
+    /// may equal the block count. The key must be within the table's bounds.
     pub fn narrow(&self, keyspace: Keyspace, key: &[u8]) -> Range<usize> {
         let fence = fence(keyspace, key, self.skip);
         let group = self.fences.group_of(fence);
-        // Where one of these blocks lies is asked next: memory brings it together with the fences.
+        // The handle of one of these blocks is needed next, so load it in parallel with the fences.
         let places = self.places.iter().skip(group * GROUP).take(GROUP);
         places
             .step_by(CACHE_LINE / size_of::<BlockPlace>())
@@ -105,17 +109,17 @@ impl Fences {
     }
 }
 
-/// The keyspace and the beginning of what stands behind the key's first `skip` bytes, as a number, zeros behind its end: of two that
-/// differ, both with the same bytes skipped, the lower one's key comes first.
+/// Encodes the keyspace and the key bytes after the first `skip` as a zero-padded number. If two
+/// fences with the same skipped prefix differ, the lower fence has the lower key.
 #[inline]
 pub(super) fn fence(keyspace: Keyspace, key: &[u8], skip: usize) -> u128 {
     let rest = key.get(skip..).unwrap_or_default();
-    // Most keys are that long, and read at once.
+    // Most keys are long enough for a single load.
     let first = rest.first_chunk().copied().unwrap_or_else(|| behind(rest, 0));
     u128::from(keyspace.0) << (8 * KEPT) | u128::from_be_bytes(first) >> (8 * (size_of::<u128>() - KEPT))
 }
 
-/// What stands behind the key's first `skip` bytes, zeros behind its end.
+/// The `LEN` key bytes after the first `skip`, zero-padded.
 pub(super) fn behind<const LEN: usize>(key: &[u8], skip: usize) -> [u8; LEN] {
     let mut bytes = [0; LEN];
     let rest = key.get(skip..).unwrap_or_default();

@@ -1,8 +1,8 @@
-//! A sorted table on disk, read through a mapping.
+//! An SSTable on disk, read through a memory mapping.
 //!
-//! Guards: no byte is used before its checksum was checked: footer, index and filter when the table is opened, each
-//! data block at its first use. What is wrong is said with the file and the byte.
-//! Does not: notice what rots under the mapping after that first use; `verify` reads everything again.
+//! Guards: no byte is used before its checksum is verified: footer, index and bloom filter on open,
+//! and each data block on first use. Corruption errors name the file and the byte offset.
+//! Does not: detect bit rot under the mapping after that first use; `verify` rereads everything.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -29,24 +29,27 @@ pub use crate::layout::table_name as file_name;
 use crate::prefetch::{CACHE_LINE, prefetch, prefetch_lines};
 use crate::runtime::{BLOCK, File, Mapping};
 
-/// So much of an entry is asked for before its block is searched: its fixed part and a short key.
+/// Cache lines prefetched per entry before a block search: the fixed part and a short key.
 const TOUCHED_LINES: usize = 2;
-/// Who reads in order has the disk begin with so much at a time.
+/// Sequential reads start readahead once per this many bytes.
 const STEP: u64 = 256 << 10;
-/// And so far ahead, so that several such requests are under way.
+/// Readahead distance, large enough to keep several requests in flight.
 const AHEAD: u64 = 8 * STEP;
-/// So much of an entry is asked for before it is read; the processor sees by itself that a longer one is read in order.
+/// Maximum cache lines prefetched before an entry is read. The hardware prefetcher covers longer
+/// entries.
 const ENTRY_LINES_MAX: usize = 8;
-/// So much of a block is asked for before it is read: its header, and behind that the tags and places of its entries, if they are short.
+/// Cache lines prefetched before a block is read: the header, then the tags and offsets if they are
+/// short.
 const BLOCK_LINES: usize = 3;
-/// One of so many gets looks whether the block is still in memory, while there seems to be enough.
+/// While memory seems plentiful, one get in this many checks that its block is still resident.
 const LOOKS: u64 = 256;
-/// One of so many guesses notes whether it was right, so that threads seldom write where others read.
+/// One filter prediction in this many records its outcome, so that threads rarely write a shared
+/// cache line.
 const NOTES: u64 = 16;
-/// After so many that were, the next one likely is.
+/// After this many consecutive sampled filter hits, the next lookup is predicted to hit.
 const SURE: u8 = 4;
 
-/// What whoever opens a table knows of it already.
+/// The identity that a table is expected to have when it is opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TableIdentity {
     pub db_id: u64,
@@ -54,7 +57,7 @@ pub struct TableIdentity {
     pub id: u64,
 }
 
-/// An open table. Shared by all readers; its file may be removed while they read.
+/// An open SSTable, shared by all readers. Its file may be removed while they read.
 pub struct Table {
     file: Arc<TableFile>,
     shelf: Shelf,
@@ -69,22 +72,23 @@ impl std::ops::Deref for Table {
     }
 }
 
-/// What stays the same when a table gets another shelf.
+/// The part of a table that is shared when its block cache is replaced.
 pub struct TableFile {
     path: PathBuf,
     map: Mapping,
     footer: Footer,
     fences: Fences,
-    /// One bit for each block whose checksum was found right.
+    /// One bit per block, set once its checksum is verified.
     checked: Box<[AtomicU64]>,
     /// Blocks that were found damaged.
     damaged: Mutex<BTreeSet<usize>>,
-    /// The filter had so many of the last keys for which that was noted, and all of them; at most [`SURE`].
+    /// Consecutive sampled lookups that passed the bloom filter; at most [`HIT_STREAK_MAX`].
     found: AtomicU8,
 }
 
 impl Table {
-    /// Maps the table and checks everything but its data blocks. Reads index and filter, so some 2 % of the file.
+    /// Maps the table and verifies everything except its data blocks. Reads the index and bloom
+    /// filter, about 2% of the file.
     pub fn open(file: &dyn File, expected: TableIdentity) -> Result<Table> {
         let path = file.path().to_path_buf();
         let map = file.map().map_err(|error| Error::io("map", &path, error))?;
@@ -116,13 +120,13 @@ impl Table {
             let (place, (keyspace, key, _)) = table.index_entry(&index, i)?;
             fenced.push((place, (keyspace, key)));
             if place.at.checked_add(u64::from(place.len)).is_none_or(|end| end > at.data_len) {
-                let what = format!("block {i} ends behind the data: {place:?}");
+                let what = format!("block {i} extends past the data section: {place:?}");
                 return Err(Error::corrupt(&table.path, at.index.start, what));
             }
         }
         let lower = (at.meta.lower.keyspace, at.meta.lower.prefix());
         let fences = Fences::new(lower, &fenced);
-        Arc::get_mut(&mut table.file).expect("it is new").fences = fences;
+        Arc::get_mut(&mut table.file).expect("the table is not shared yet").fences = fences;
         table.shelf = Shelf::new(blocks);
         Ok(table)
     }
@@ -131,17 +135,17 @@ impl Table {
         &self.shelf
     }
 
-    /// The same table with other unpacked blocks.
+    /// The same table with another block cache.
     pub fn with_shelf(&self, shelf: Shelf) -> Arc<Table> {
         Arc::new(Table { file: Arc::clone(&self.file), shelf })
     }
 
-    /// Whether both are one table, whatever their shelves.
+    /// Whether both refer to the same file, regardless of their block caches.
     pub(super) fn is(&self, other: &Table) -> bool {
         Arc::ptr_eq(&self.file, &other.file)
     }
 
-    /// Whether nobody has it with another shelf.
+    /// Whether no other `Table` shares the file.
     pub(super) fn is_unshared(&mut self) -> bool {
         Arc::get_mut(&mut self.file).is_some()
     }
@@ -158,7 +162,8 @@ impl Table {
         TableIdentity { db_id: self.footer.db_id, shard: self.footer.shard, id: self.footer.meta.id }
     }
 
-    /// Tells the table from every other, also from one of the same identity that was made in its place.
+    /// A fingerprint that distinguishes this table from all others, including a replacement with
+    /// the same identity.
     pub fn print(&self) -> u64 {
         print_of(&self.map[self.map.len() - FOOTER_LEN..])
     }
@@ -175,7 +180,7 @@ impl Table {
         &self.map
     }
 
-    /// A part that the footer names; empty if the mapping is shorter than it was.
+    /// A section that the footer locates; empty if the mapping has become shorter.
     fn part(&self, range: &Range<u64>) -> &[u8] {
         self.map.get(range.start as usize..range.end as usize).unwrap_or_default()
     }
@@ -186,14 +191,14 @@ impl Table {
 
     pub(super) fn index(&self) -> Result<IndexRef<'_>> {
         let part = self.part(&self.footer.index);
-        IndexRef::reopen(part).ok_or_else(|| self.damaged(self.footer.index.start, Damage::new(0, "no index")))
+        IndexRef::reopen(part).ok_or_else(|| self.damaged(self.footer.index.start, Damage::new(0, "the index is missing")))
     }
 
     pub(super) fn index_entry<'a>(&self, index: &IndexRef<'a>, i: usize) -> Result<IndexEntry<'a>> {
         index.entry(i).ok_or_else(|| self.damaged(self.footer.index.start, index.broken_entry(i)))
     }
 
-    /// Where block `number` lies.
+    /// The offset and length of block `number`.
     pub(super) fn place(&self, number: usize) -> Result<BlockPlace> {
         let outside = || Damage::new(0, format!("block {number} of {}", self.footer.blocks));
         self.fences.place(number).ok_or_else(|| self.damaged(self.footer.index.start, outside()))
@@ -203,7 +208,7 @@ impl Table {
         BlockId { db_id: self.footer.db_id, table_id: self.footer.meta.id, number: number as u32 }
     }
 
-    /// A block for a read of one key. It was checked, and stays where it is as long as the table lives.
+    /// Returns a verified block for a point lookup. Its bytes stay valid while the table lives.
     #[inline(always)]
     pub(super) fn block_at(&self, place: BlockPlace, number: usize) -> Result<BlockRef<'_>> {
         match self.shelf.get(number) {
@@ -213,7 +218,7 @@ impl Table {
         }
     }
 
-    /// A block for a reader that soon goes on to the next. Unpacked, it may be that reader's alone.
+    /// Returns a block for a sequential reader. A decompressed block may bypass the block cache.
     #[inline]
     pub(super) fn block_in_passing(&self, place: BlockPlace, number: usize, by: Passer) -> Result<Opened<'_>> {
         let shelved = if by == Passer::Scan { self.shelf.get(number) } else { self.shelf.peek(number) };
@@ -230,14 +235,14 @@ impl Table {
         Ok(Opened::Own(unpacked))
     }
 
-    /// A block as the file has it now, whatever was found of it before.
+    /// Rereads and verifies a block from the file, ignoring earlier results.
     pub(super) fn block_anew(&self, place: BlockPlace, number: usize) -> Result<Opened<'_>> {
         self.fetch(place, number);
         let opened = Opened::of(self.stored(place), place.len, self.block_id(number));
         opened.map_err(|damage| self.note_damage(number, self.damaged(place.at, damage)))
     }
 
-    /// The bytes of the file from a block on.
+    /// The file's bytes from the start of a block.
     #[inline(always)]
     pub(super) fn stored(&self, place: BlockPlace) -> &[u8] {
         self.map.get(place.at as usize..).unwrap_or_default()
@@ -250,17 +255,18 @@ impl Table {
             return self.gap_error();
         }
         if self.damaged.lock().insert(number) {
-            tracing::error!(%error, "a block of a table is damaged; its keys answer errors until they are written anew or deleted");
+            tracing::error!(%error, "an SSTable block is damaged; reads of its keys fail until they are rewritten or deleted");
         }
         error
     }
 
-    /// How many blocks were found damaged, here or in the table that this one stands for.
+    /// The number of blocks found damaged in this table, or in the table that this gap table
+    /// replaces.
     pub fn damaged_blocks(&self) -> u64 {
         if self.is_gap() { 1 } else { self.damaged.lock().len() as u64 }
     }
 
-    /// Has a block's bytes in memory. Says whether it is packed.
+    /// Loads a block's bytes into memory. Returns whether the block is compressed.
     #[inline(always)]
     fn fetch(&self, place: BlockPlace, number: usize) -> bool {
         if !self.is_checked(number) || self.map.is_short_of_memory() {
@@ -306,10 +312,10 @@ impl Table {
         self.checked.get(number / 64).is_some_and(|word| word.load(Ordering::Relaxed) & (1 << (number % 64)) != 0)
     }
 
-    /// For whoever reads in order and comes to this block: has the disk begin with what lies `ahead`.
+    /// Starts readahead in the given direction when a sequential reader reaches this block.
     pub(super) fn fetch_ahead(&self, number: usize, ahead: Direction) {
         let Some(BlockPlace { at, .. }) = self.fences.place(number) else { return };
-        // With what is left empty behind it: few blocks end just with their page.
+        // Include the padding after the block: few blocks end exactly at a page boundary.
         let end = self.fences.place(number + 1).map_or(self.footer.data_len, |next| next.at);
         if at / STEP == end / STEP && at > 0 && end < self.footer.data_len {
             return;
@@ -321,7 +327,7 @@ impl Table {
         self.map.fetch_ahead(range.start as usize..range.end as usize);
     }
 
-    /// Asks memory for the front of a block, if there is one of this number: it will likely be read soon.
+    /// Prefetches the start of a block, if it exists.
     pub(super) fn prefetch_block(&self, number: usize) {
         let shelved = self.shelf.peek(number).map(Unpacked::bytes);
         if let Some(bytes) = shelved.or_else(|| Some(self.stored(self.fences.place(number)?))) {
@@ -329,7 +335,8 @@ impl Table {
         }
     }
 
-    /// How far the next block that way likely lies from this one in memory. It wraps where that is before.
+    /// The likely address offset from this block to the next in the given direction. A negative
+    /// offset wraps.
     pub(super) fn distance(&self, number: usize, place: BlockPlace, moving: Direction) -> usize {
         let len = (place.len as usize).next_multiple_of(BLOCK);
         let (next, in_file) = match moving {
@@ -340,7 +347,7 @@ impl Table {
         address(number).and_then(|here| Some(address(next)?.wrapping_sub(here))).unwrap_or(in_file)
     }
 
-    /// The second step: asks for the entries themselves.
+    /// The second prefetch stage: the entries of the block.
     pub(super) fn prefetch_entries(&self, number: usize) {
         if self.is_checked(number)
             && !self.map.is_short_of_memory()
@@ -350,14 +357,14 @@ impl Table {
         }
     }
 
-    /// Have these bytes from the disk, and return once they are in memory.
+    /// Reads these bytes from disk and blocks until they are in memory.
     pub fn load_blocking(&self, bytes: Range<u64>) -> Result<()> {
         let loaded = self.map.load_blocking(bytes.start as usize..(bytes.end as usize).min(self.map.len()));
         loaded.map_err(|error| Error::io_at("read back", &self.path, bytes.start, error))
     }
 
-    /// Check the checksums of the blocks from `first` on that end before the byte `upto`, all of which is in memory. Gives the first that does
-    /// not.
+    /// Verifies the checksums of the blocks from `first` that end at or before byte `upto`. These
+    /// bytes must be in memory. Returns the first block that ends later.
     pub fn check_blocks(&self, first: usize, upto: u64) -> Result<usize> {
         let mut number = first;
         while let Some(place) = self.fences.place(number).filter(|place| place.at + u64::from(place.len) <= upto) {
@@ -368,8 +375,8 @@ impl Table {
         Ok(number)
     }
 
-    /// The number of the block that holds the first version not before this one, which lies within the table's bounds; that behind the last if
-    /// all are before it.
+    /// Returns the block with the first version at or after the given one, or the block count if
+    /// there is none. The key must be within the table's bounds.
     fn search(&self, keyspace: Keyspace, key: &[u8], ts: CommitTs) -> Result<usize> {
         let among = self.fences.narrow(keyspace, key);
         if among.is_empty() {
@@ -379,7 +386,7 @@ impl Table {
         found.map_err(|e| self.damaged(self.footer.index.start, e))
     }
 
-    /// The number of the block that has the first version not before this one; none behind the last.
+    /// The block with the first version at or after the given one; `None` past the last block.
     pub(super) fn block_for(&self, keyspace: Keyspace, key: &[u8], ts: CommitTs) -> Result<Option<usize>> {
         if self.footer.meta.upper.cmp_key(keyspace, key).is_lt() {
             return Ok(None);
@@ -390,7 +397,8 @@ impl Table {
         Ok(Some(self.search(keyspace, key, ts)?).filter(|number| *number < self.block_count()))
     }
 
-    /// The newest version not after `at` of a key within the table's bounds. `hash` is [`bloom::hash`] of the key.
+    /// The newest version at or before `at`. The key must be within the table's bounds; `hash` is
+    /// its [`bloom::hash`].
     pub fn get(&self, keyspace: Keyspace, key: &[u8], hash: u64, at: CommitTs) -> Result<Lookup<'_>> {
         if at < self.footer.meta.min_ts || !self.may_hold(hash) {
             return Ok(Lookup::Missing);
@@ -400,7 +408,8 @@ impl Table {
         self.get_in(number, keyspace, key, hash, at)
     }
 
-    /// The newest version of a key within the table's bounds. None: its block may not be in memory, or is damaged.
+    /// The newest version of a key within the table's bounds. Returns `None` if its block may not
+    /// be in memory or is damaged.
     pub(super) fn peek(&self, keyspace: Keyspace, key: &[u8], hash: u64) -> Option<Lookup<'_>> {
         if !self.may_hold(hash) {
             return Some(Lookup::Missing);
@@ -410,7 +419,8 @@ impl Table {
         if is_in_memory { self.get_in(number, keyspace, key, hash, CommitTs::MAX).ok() } else { None }
     }
 
-    /// As [`Table::get`], of a key that likely is here: memory brings its block while the filter is on its way.
+    /// Same as [`Table::get`], for a key that is probably present: the block and the bloom filter
+    /// are prefetched in parallel.
     pub(super) fn get_likely(&self, keyspace: Keyspace, key: &[u8], hash: u64, at: CommitTs) -> Result<Lookup<'_>> {
         self.prefetch_filter(hash);
         let number = self.search(keyspace, key, at)?;
@@ -421,7 +431,7 @@ impl Table {
         self.get_in(number, keyspace, key, hash, at)
     }
 
-    /// A guess at what the filter will say, by the keys that were asked for before.
+    /// Predicts the bloom filter's result from recent lookups.
     pub(super) fn likely_has(&self, hash: u64) -> bool {
         let before = self.found.load(Ordering::Relaxed);
         if hash.is_multiple_of(NOTES) {
@@ -433,7 +443,7 @@ impl Table {
         before == SURE
     }
 
-    /// As [`Table::get`], of a key that lies in this block if it is there.
+    /// Same as [`Table::get`], for a key that can only be in this block.
     #[inline(always)]
     pub(super) fn get_in(
         &self,
@@ -452,7 +462,7 @@ impl Table {
         Ok(found.map_or(Lookup::Missing, |entry| Lookup::of(entry.ts, entry.op)))
     }
 
-    /// Asks memory for what decides whether the table may have a key; for [`Table::may_hold`].
+    /// Prefetches the bloom filter bits that [`Table::may_hold`] will read.
     pub(super) fn prefetch_filter(&self, hash: u64) {
         if let Some(group) = self.filter().group(hash) {
             prefetch(group.as_ptr());
@@ -467,13 +477,14 @@ impl Table {
         self.filter().may_hold(hash)
     }
 
-    /// The number of the block that would have a key within the table's bounds.
+    /// The block that would contain a key within the table's bounds.
     pub(super) fn block_of(&self, keyspace: Keyspace, key: &[u8]) -> Option<usize> {
-        // What is wrong will be told by `get`.
+        // `get` reports any error.
         self.search(keyspace, key, CommitTs::MAX).ok()
     }
 
-    /// A block that is read soon: what of it memory is to be asked for first, with [`prefetch_front`]. None if the disk was asked for all of it.
+    /// Prepares to read a block. Returns the bytes to pass to [`prefetch_block_header`], or `None`
+    /// if a disk read was started instead.
     pub(super) fn expect_block(&self, number: usize) -> Option<&[u8]> {
         if let Some(unpacked) = self.shelf.peek(number) {
             return Some(unpacked.bytes());
@@ -486,14 +497,15 @@ impl Table {
         None
     }
 
-    /// Asks memory for where the entry of a key lies in its block, for [`Table::prefetch_entry`].
+    /// Prefetches the offset of a key's entry, and returns the entry's index for
+    /// [`Table::prefetch_entry`].
     pub(super) fn prefetch_offset(&self, number: usize, hash: u64) -> Option<usize> {
         let (entry, offset) = self.used_block(number)?.offset_of(hash)?;
         prefetch(offset.as_ptr());
         Some(entry)
     }
 
-    /// Asks memory for an entry, as long as they are there on average.
+    /// Prefetches an entry, assuming the block's average entry length.
     pub(super) fn prefetch_entry(&self, number: usize, entry: usize) {
         let entry = self
             .used_block(number)
@@ -503,7 +515,7 @@ impl Table {
         }
     }
 
-    /// A block that was checked before, unless it would have to be unpacked.
+    /// Returns an already verified block, unless it would have to be decompressed.
     fn used_block(&self, number: usize) -> Option<BlockRef<'_>> {
         if let Some(unpacked) = self.shelf.peek(number) {
             return Some(unpacked.block());
@@ -517,7 +529,7 @@ impl Table {
     }
 }
 
-/// [`Table::print`] of the table with this footer.
+/// The [`Table::fingerprint`] of the table with this footer.
 pub fn print_of(footer: &[u8]) -> u64 {
     xxhash_rust::xxh3::xxh3_64(footer)
 }
@@ -526,13 +538,14 @@ fn bytes_of(place: BlockPlace) -> Range<usize> {
     place.at as usize..place.at as usize + place.len as usize
 }
 
-/// Asks memory for the front of the block with which these bytes begin.
+/// Prefetches the header of the block that starts at these bytes.
 #[inline]
 pub(super) fn prefetch_front(block: &[u8]) {
     prefetch_lines(block.as_ptr(), BLOCK_LINES);
 }
 
-/// Asks memory for what a search among a block's entries may touch, so that it does not wait at each step.
+/// Prefetches the entries that a binary search in a block may touch, so that it does not stall at
+/// each step.
 pub(super) fn prefetch_entries(entries: Entries<'_>) {
     let (count, lines) = (entries.offsets.len(), entries.bytes.len().div_ceil(CACHE_LINE));
     if count <= lines {
@@ -543,31 +556,31 @@ pub(super) fn prefetch_entries(entries: Entries<'_>) {
     }
 }
 
-/// Who passes through blocks.
+/// Why blocks are read sequentially. Decides whether they enter the block cache.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Passer {
-    /// Others like it may follow.
+    /// A user's scan; similar scans may follow.
     Scan,
-    /// A merge or a sample, which says nothing of what readers want.
+    /// Compaction or sampling, which does not indicate what readers need.
     Background,
 }
 
 fn read_footer(map: &[u8], path: &Path, expected: TableIdentity) -> Result<Footer> {
     let Some(at) = map.len().checked_sub(FOOTER_LEN) else {
-        return Err(Error::corrupt(path, 0, format!("a table of {} bytes", map.len())));
+        return Err(Error::corrupt(path, 0, format!("the table is too short: {} bytes", map.len())));
     };
     let footer = match Footer::decode(&map[at..], map.len() as u64) {
         Ok(footer) => footer,
         Err(FooterFault::Damaged(damage)) => return Err(damage.in_file(path, at as u64)),
         Err(FooterFault::Version(version)) => {
-            let what = format!("a table of version {version}; this program reads {TABLE_VERSION}");
+            let what = format!("the table has format version {version}; this program reads {TABLE_VERSION}");
             return Err(Error::Incompatible { path: path.to_path_buf(), what });
         }
     };
     let found = TableIdentity { db_id: footer.db_id, shard: footer.shard, id: footer.meta.id };
     if found != expected {
         let what = format!(
-            "table {} of shard {} of database {:016x} where table {} of shard {} of {:016x} belongs",
+            "found table {} of shard {} of database {:016x}, expected table {} of shard {} of {:016x}",
             found.id, found.shard, found.db_id, expected.id, expected.shard, expected.db_id
         );
         return Err(Error::corrupt(path, at as u64, what));

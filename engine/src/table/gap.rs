@@ -1,9 +1,11 @@
-//! Keys whose versions were in a damaged block: where they lie, and the small tables that stand for them once the rest of their table was merged.
+//! Gaps: key ranges lost with a damaged block, and the small gap tables that represent them after
+//! the rest of the SSTable is compacted.
 //!
-//! Guards: a key in a gap answers an error until a newer table or memtable has it, never an older value; what is beside it is merged as ever, and so
-//! are keys between its ends that the damaged table never had, by its filter. That filter goes with the gap.
-//! A table that stands for a gap has no entries and one block that nobody can read, so that whoever reads tables comes to the same error there as
-//! at the damaged block itself.
+//! Guards: reading a key in a gap fails until a newer table or memtable has the key; it never
+//! returns an older value. Keys outside the gap are compacted as usual, and so are keys inside it
+//! that the damaged table's bloom filter excludes. The gap keeps that filter.
+//! A gap table has no entries and one unreadable block, so readers fail there just as they did at
+//! the damaged block.
 
 use std::fmt;
 use std::path::Path;
@@ -22,10 +24,11 @@ use crate::format::table_index::{BlockPlace, IndexBuilder};
 use crate::ids::{CommitTs, Keyspace};
 use crate::runtime::{Executor, Fs};
 
-/// So many keys set every bit of a filter with one group.
+/// Enough keys to set every bit of a bloom filter with one group.
 const FILTER_KEYS: u64 = 4096;
 
-/// The table that the keys were in, whose filter knows which it may have had. Without one they may be any.
+/// The table that held the lost keys. Its bloom filter shows which keys it may have had; without a
+/// table, any key may be lost.
 #[derive(Clone, Default)]
 pub struct Held(Option<Arc<Table>>);
 
@@ -38,7 +41,7 @@ impl Held {
         self.0.as_ref().zip(other.0.as_ref()).is_some_and(|(one, other)| one.is(other))
     }
 
-    /// The block of a gap table for this table's lost keys.
+    /// Encodes this table's lost keys as the block of a gap table.
     async fn block(&self, executor: &dyn Executor) -> Result<Vec<u8>> {
         let lost = match &self.0 {
             Some(table) => lost_keys_of(executor, table).await?,
@@ -61,24 +64,26 @@ impl Eq for Held {}
 
 impl fmt::Debug for Held {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Held").field(&self.0.as_ref().map(|table| table.path())).finish()
+        f.debug_tuple("SourceTable").field(&self.0.as_ref().map(|table| table.path())).finish()
     }
 }
 
-/// The keys from `lower` to `upper`, both included, that were in one table.
+/// The lost keys of one table, from `lower` to `upper` inclusive.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Gap {
     pub lower: (Keyspace, Vec<u8>),
     pub upper: (Keyspace, Vec<u8>),
-    /// No version in it is later.
+    /// An upper bound on the versions in the gap.
     pub newest: CommitTs,
-    /// The last key's newest versions were in it: what its source has of that key elsewhere is old.
+    /// The newest versions of the last key were lost, so its remaining versions in the same source
+    /// are stale.
     pub has_newest: bool,
     pub held: Held,
 }
 
 impl Gap {
-    /// Of a block that cannot be read, by the table's index. `None` if the block has only older versions of a key that begins before it.
+    /// The gap of an unreadable block, taken from the table's index. `None` if the block has only
+    /// older versions of a key that starts in an earlier block.
     pub fn of_block(table: &Arc<Table>, number: usize) -> Result<Option<Gap>> {
         let index = table.index()?;
         let last = |number| table.index_entry(&index, number).map(|(_, (keyspace, key, _))| (keyspace, key.to_vec()));
@@ -92,25 +97,25 @@ impl Gap {
         Ok((lower <= upper).then_some(Gap { lower, upper, newest: meta.max_ts, has_newest: true, held }))
     }
 
-    /// Of a key whose older versions cannot be read.
+    /// The gap of a key whose older versions are unreadable.
     pub(super) fn of_older(table: &Arc<Table>, key: (Keyspace, Vec<u8>)) -> Gap {
         let held = Held(Some(Arc::clone(table)));
         Gap { lower: key.clone(), upper: key, newest: table.meta().max_ts, has_newest: false, held }
     }
 
-    /// Whether a source older than the gap's must not speak of the key.
+    /// Whether the key may be lost, so that older sources must not be used for it.
     pub fn covers(&self, keyspace: Keyspace, key: &[u8]) -> bool {
         (self.lower.0, &self.lower.1[..]) <= (keyspace, key)
             && (keyspace, key) <= (self.upper.0, &self.upper.1[..])
             && self.held.filter().is_none_or(|filter| filter.may_hold(bloom::hash(keyspace, key)))
     }
 
-    /// Whether what the gap's own source still has of the key is old.
+    /// Whether the versions of the key that remain in the gap's own source are stale.
     pub(super) fn begins(&self, keyspace: Keyspace, key: &[u8]) -> bool {
         self.has_newest && (self.upper.0, &self.upper.1[..]) == (keyspace, key)
     }
 
-    /// The part up to a key; none if it begins behind that.
+    /// The part up to and including the key; `None` if the gap starts after it.
     pub fn up_to(mut self, keyspace: Keyspace, key: &[u8]) -> Option<Gap> {
         if (self.lower.0, &self.lower.1[..]) > (keyspace, key) {
             return None;
@@ -121,7 +126,7 @@ impl Gap {
         Some(self)
     }
 
-    /// The part behind a key; none if it ends there.
+    /// The part after the key; `None` if the gap ends at or before it.
     pub fn behind(mut self, keyspace: Keyspace, key: &[u8]) -> Option<Gap> {
         if (self.lower.0, &self.lower.1[..]) <= (keyspace, key) {
             self.lower = first_behind((keyspace, key.to_vec()));
@@ -129,7 +134,7 @@ impl Gap {
         (self.lower <= self.upper).then_some(self)
     }
 
-    /// Nothing is between the two, the other of which does not begin before this one.
+    /// Whether the gaps overlap or are adjacent. `other` must not start before `self`.
     fn touches(&self, other: &Gap) -> bool {
         let (keyspace, key) = &other.lower;
         other.lower <= self.upper || (*keyspace == self.upper.0 && key.strip_suffix(&[0]) == Some(&self.upper.1[..]))
@@ -141,7 +146,7 @@ fn first_behind((keyspace, mut key): (Keyspace, Vec<u8>)) -> (Keyspace, Vec<u8>)
     (keyspace, key)
 }
 
-/// The same keys in as few gaps as can be. Those of different tables stay apart: each has its own filter.
+/// Coalesces gaps. Gaps of different tables stay separate, because each has its own bloom filter.
 pub fn united(mut gaps: Vec<Gap>) -> Vec<Gap> {
     gaps.sort_by(|one, other| one.lower.cmp(&other.lower));
     let mut united: Vec<Gap> = Vec::new();
@@ -159,7 +164,7 @@ pub fn united(mut gaps: Vec<Gap>) -> Vec<Gap> {
     united
 }
 
-/// Tables that stand for gaps, as runs: those in one do not overlap.
+/// Groups gap tables into sorted runs without overlap.
 pub fn gap_runs(mut tables: Vec<Arc<Table>>) -> Vec<Run> {
     fn begins(table: &Table) -> (Keyspace, &[u8]) {
         (table.meta().lower.keyspace, table.meta().lower.prefix())
@@ -170,7 +175,7 @@ pub fn gap_runs(mut tables: Vec<Arc<Table>>) -> Vec<Run> {
     tables.sort_by(|one, other| begins(one).cmp(&begins(other)));
     let mut runs: Vec<Vec<Arc<Table>>> = Vec::new();
     for table in tables {
-        // Where one ends with the key that the next begins with, or may by their bounds, readers ask both.
+        // If adjacent tables share a boundary key, or their bounds allow that, readers check both.
         match runs.iter_mut().find(|run| run.last().is_some_and(|last| ends(last) <= begins(&table))) {
             Some(run) => run.push(table),
             None => runs.push(vec![table]),
@@ -179,7 +184,7 @@ pub fn gap_runs(mut tables: Vec<Arc<Table>>) -> Vec<Run> {
     runs.into_iter().map(Run::new).collect()
 }
 
-/// Writes the table that stands for a gap.
+/// Writes the gap table of a gap.
 pub async fn write_gap(
     executor: Rc<dyn Executor>,
     fs: &dyn Fs,
@@ -255,12 +260,13 @@ async fn write_with_block(
 }
 
 impl Table {
-    /// It stands for keys that were damaged.
+    /// Whether this is a gap table, which represents lost keys.
     pub fn is_gap(&self) -> bool {
         self.meta().entries == 0
     }
 
-    /// Reads a block, whatever was found of it before. Says where it lies and what is wrong with it, if something is.
+    /// Rereads and verifies a block, ignoring earlier results. An error has the block's offset and
+    /// the cause.
     pub fn check_block(&self, number: usize) -> std::result::Result<(), (u64, String)> {
         let place = self.place(number).map_err(|error| (0, error.to_string()))?;
         match self.block_anew(place, number) {
@@ -279,9 +285,9 @@ impl Table {
         Error::corrupt(self.path(), 0, what)
     }
 
-    /// What is told of a key in it.
+    /// The error for a read of a key in this gap table.
     pub(super) fn gap_error(&self) -> Error {
-        Error::corrupt(self.path(), 0, "the key's block was damaged earlier; write the key anew, or delete it")
+        Error::corrupt(self.path(), 0, "the key's block was damaged earlier; rewrite or delete the key")
     }
 }
 

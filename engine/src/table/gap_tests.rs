@@ -1,5 +1,5 @@
-//! Blocks damaged in turn: reads, scans and merges tell of every key the newest value or an error, and nothing old; and of keys that were not in the
-//! block, what they told before.
+//! Damages each block in turn. Gets, scans and compactions must yield each key's newest value or an
+//! error, never a stale value. Keys outside the block are unaffected.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ fn name(key: u64) -> Vec<u8> {
     format!("key:{key:04}").into_bytes()
 }
 
-/// What run `age`, the oldest being 0, says of a key: nothing, a delete, or a value.
+/// A key's entry in run `age` (0 is the oldest): none, a tombstone, or a value.
 fn said(age: u64, key: u64) -> Option<Option<Vec<u8>>> {
     let says = [true, key.is_multiple_of(2), key.is_multiple_of(5)][age as usize];
     let deletes = age > 0 && key.is_multiple_of(3);
@@ -79,7 +79,8 @@ fn merged(bench: &mut Bench, runs: &[Run], retention: &Retention<'_>) -> Vec<Run
     merged.iter().map(|run| reopened(bench, run)).collect()
 }
 
-/// The newest word on a key; none if it may have been in a gap, which stand with the ages of their runs.
+/// The key's newest entry; `None` if it may be lost in a gap. Each gap comes with the age of its
+/// run.
 fn expected(key: u64, gaps: &[(u64, Gap)]) -> Option<Option<Vec<u8>>> {
     for age in (0..3).rev() {
         if gaps.iter().any(|(damaged, gap)| *damaged == age && gap.covers(KS, &name(key))) {
@@ -120,20 +121,20 @@ fn look(state: &ReadState, gaps: &[(u64, Gap)], when: &str) {
     }
 }
 
-/// Before a merge, after merges of all and of some, and after another.
+/// Checks reads before compaction, after partial and full compactions, and after a second full one.
 fn look_through_merges(bench: &mut Bench, runs: &[Run], gaps: &[(u64, Gap)]) {
     look(&state(runs.to_vec()), gaps, "before");
     let some = Retention { bottom: false, ..ALL };
     let newest = merged(bench, &runs[..2], &some);
     let upper: Vec<Run> = newest.into_iter().chain([runs[2].clone()]).collect();
-    look(&state(upper.clone()), gaps, "the newest merged");
+    look(&state(upper.clone()), gaps, "newest runs compacted");
     look(&state(merged(bench, &upper, &ALL)), gaps, "and then all");
     let once = merged(bench, runs, &ALL);
-    look(&state(once.clone()), gaps, "all merged");
+    look(&state(once.clone()), gaps, "fully compacted");
     let twice = merged(bench, &once, &ALL);
-    look(&state(twice.clone()), gaps, "all merged twice");
+    look(&state(twice.clone()), gaps, "fully compacted twice");
     assert_eq!(twice.len(), once.len());
-    assert!(pick(&TableSet::new(twice), Limits::SCANNED).is_none(), "a merge that changes nothing");
+    assert!(pick(&TableSet::new(twice), Limits::SCANNED).is_none(), "picked a compaction that would change nothing");
 }
 
 #[test]
@@ -148,7 +149,7 @@ fn a_damaged_block_costs_its_keys_and_brings_back_nothing_old() {
             runs[age as usize] = run;
             runs.reverse();
             let is_lost = |key: &u64| gap.covers(KS, &name(*key)) && said(age, *key).is_none();
-            assert!((0..KEYS).filter(is_lost).count() <= 8, "the filter knows most keys that were not there");
+            assert!((0..KEYS).filter(is_lost).count() <= 8, "the bloom filter excludes most absent keys");
             look_through_merges(&mut bench, &runs, &[(age, gap)]);
         }
     }
@@ -186,7 +187,7 @@ fn a_small_table_that_spans_many_keys_costs_few() {
         }
         runs = merged(&mut bench, &runs, &ALL);
     }
-    // Written anew, and deleted.
+    // Rewrite one key and delete the other.
     let again = write(&mut bench, 2, |key| ends.contains(&key).then(|| (key == 0).then(|| vec![8; 9])));
     runs.insert(0, again);
     for _ in 0..2 {

@@ -1,12 +1,15 @@
-//! Finds a key's node without an order, a lock or a hop: open addressing over slots of one word each.
+//! The memtable's hash index: open addressing with one-word slots. Lookups need no key order, lock
+//! or cross-thread request.
 //!
-//! Guards: a reader finds every node whose insertion happened before its search began, also while the index grows.
-//! One writer; nothing is ever removed. A slot is empty or holds a node's pointer; in the bits that an address leaves free stand sixteen
-//! bits of the hash (above) and at which try a free slot was found (below), so that a growing index seldom looks at its nodes.
+//! Guards: a reader finds every node inserted before its search began, even while the index grows.
+//! There is one writer, and nothing is removed. A slot is null or a node pointer. The pointer's
+//! spare high bits hold 16 bits of the hash and its spare low bits the probe count, so a resize
+//! rarely touches the nodes.
 //!
-//! Growing is spread over the insertions that follow, so that no single one waits for it: a table of double length (or as long as the nodes
-//! that are expected need) is published that still refers to its predecessor; each insertion moves a few slots; a reader that misses in the new
-//! one looks in the old one. Old tables stay in the arena until it is dropped, together no larger than the last.
+//! Resizing is incremental, so that no single insert waits for it. A table of twice the size (or
+//! large enough for the expected nodes) is published with a link to its predecessor. Each insert
+//! migrates a few slots, and a reader that misses in the new table searches the old one. Old tables
+//! stay in the arena until it is dropped; together they are no larger than the last.
 
 #![allow(unsafe_code)]
 
@@ -18,40 +21,42 @@ use super::arena::{ADDRESS_BITS, ALIGN, Arena, Bump};
 use super::node::Node;
 use crate::prefetch::prefetch;
 
-/// Slots of the first table, at least.
+/// Minimum number of slots in the first table.
 const SLOTS_MIN: usize = 64;
-/// A new table is begun when more than 5/8 of the slots are taken.
+/// The table grows when its load factor exceeds 5/8.
 const FULL_NUM: usize = 5;
 const FULL_DEN: usize = 8;
-/// So much before that its memory is asked for, in parts of the slots that may be taken.
+/// The next table's memory is announced when `1 / AHEAD_DEN` of the usable slots remain.
 const AHEAD_DEN: usize = 8;
-/// Slots moved by one insertion. The old table has half the length, and is moved long before the new one is full.
+/// Slots migrated per insert. The old table is half the size, so migration ends long before the new
+/// one is full.
 const MOVE_STEP: usize = 8;
 
 type Slot = AtomicPtr<u8>;
 
-/// Slots that memory brings together.
+/// Slots per cache line.
 const LINE: usize = 64 / size_of::<Slot>();
-/// When slots are moved, memory is asked for those that come so many later.
+/// Prefetch distance during migration, in slots.
 const MOVE_AHEAD: usize = 4 * LINE;
 
 #[repr(C)]
 struct Slots {
     mask: usize,
-    /// The predecessor while not all of its nodes are here, else null.
+    /// The predecessor while migration is in progress, else null.
     older: AtomicPtr<Slots>,
-    /// How many of the predecessor's slots have been moved. Changed by the writer, read again when it is gone.
+    /// Number of the predecessor's slots migrated. Updated by the writer, and read again once the
+    /// writer is gone.
     moved: AtomicUsize,
     first: *const Slot,
 }
 
-/// Above a node's address: the bits of its hash from this one on.
+/// The bits above a node's address hold the hash bits from `TAG_FROM` upwards.
 const TAG_MASK: usize = !((1 << ADDRESS_BITS) - 1);
 const TAG_FROM: u32 = 16;
-/// Below it: at which try a free slot was found, if before this one.
+/// The bits below the address hold the probe count, saturated at this value.
 const TRY_MAX: usize = ALIGN - 1;
 const _: () = assert!(TRY_MAX < LINE);
-/// Of so many bits the place and the tag tell all.
+/// Number of low hash bits that can be recovered from a slot's index and tag.
 const KNOWN_BITS: u32 = TAG_FROM + usize::BITS - ADDRESS_BITS;
 
 fn tag_of(hash: usize) -> usize {
@@ -62,7 +67,8 @@ fn address_of(slot: *mut u8) -> *mut u8 {
     slot.map_addr(|addr| addr & !(TAG_MASK | TRY_MAX))
 }
 
-/// The slot where a search for `hash` looks at a try: once around its cache line, then around the next. So most searches wait for one line.
+/// The slot for a given probe of `hash`. Probing wraps within one cache line before it moves to the
+/// next, so most searches load one line.
 fn place_at(hash: usize, at_try: usize) -> usize {
     let line = (hash & !(LINE - 1)).wrapping_add(at_try & !(LINE - 1));
     line | hash.wrapping_add(at_try) & (LINE - 1)
@@ -75,7 +81,8 @@ impl Slots {
         let ptr = bump.alloc(arena, size_of::<Slots>()).cast::<Slots>();
         let slots =
             Slots { mask: len - 1, older: AtomicPtr::new(older), moved: AtomicUsize::new(0), first: first.as_ptr() };
-        // SAFETY: room for one, aligned, just handed out; it lives as long as the arena. Zeroed slots are null pointers.
+        // SAFETY: the allocation is fresh, aligned and large enough, and lives as long as the
+        // arena. Zeroed slots are null pointers.
         unsafe {
             ptr.write(slots);
             ptr.as_ref()
@@ -83,7 +90,7 @@ impl Slots {
     }
 
     fn slot(&self, at: usize) -> &Slot {
-        // SAFETY: `mask + 1` slots lie there, zeroed at birth and only used as atomics.
+        // SAFETY: the table has `mask + 1` slots, zeroed on creation and only accessed atomically.
         unsafe { &*self.first.add(at & self.mask) }
     }
 
@@ -96,12 +103,13 @@ impl Slots {
         self.slot(place_at(hash, at_try)).store(slot, Ordering::Release);
     }
 
-    /// Whether what stands in a slot tells where its node belongs in a table of `len` slots, but for those far from their place.
+    /// Whether the slots alone determine their nodes' positions in a table of `len` slots, except
+    /// where the probe count is saturated.
     fn know_places_in(&self, len: usize) -> bool {
         self.mask.count_ones() >= TAG_FROM && len.trailing_zeros() <= KNOWN_BITS
     }
 
-    /// The lower [`KNOWN_BITS`] of the hash of what was found at `at`.
+    /// Recovers the low [`KNOWN_BITS`] of the hash from the slot value `found` at index `at`.
     fn hash_at(&self, at: usize, found: *mut u8) -> Option<usize> {
         let at_try = found.addr() & TRY_MAX;
         let tag = (found.addr() & TAG_MASK) >> (ADDRESS_BITS - TAG_FROM);
@@ -140,28 +148,28 @@ pub struct HashIndex {
     current: AtomicPtr<Slots>,
 }
 
-/// What only the writer knows of the index.
+/// Index state that only the writer uses.
 #[derive(Default)]
 pub struct IndexWriter {
     len: usize,
-    /// How many nodes the next table is made for, at least.
+    /// Minimum number of nodes that the next table is sized for.
     expected: usize,
-    /// With so many nodes something is due: a larger table, or its memory.
+    /// The node count at which to grow the table or announce its memory.
     due: usize,
 }
 
 impl IndexWriter {
-    /// So many nodes are likely to come. They find room without growth; if others come instead, the index grows as ever.
+    /// Sizes the first table for `nodes` nodes. If more arrive, the index grows as usual.
     pub fn expecting(nodes: usize) -> IndexWriter {
         IndexWriter { expected: nodes, ..IndexWriter::default() }
     }
 
-    /// So many are likely to be there in the end: when the index grows, it does so at once.
+    /// Hints at the final node count, so that the next resize reaches that size directly.
     pub fn expect(&mut self, nodes: usize) {
         self.expected = nodes;
     }
 
-    /// Bytes that the first table takes, for nodes to come.
+    /// The size of the first table in bytes.
     pub fn first_bytes(&self) -> usize {
         self.slots_expected() * size_of::<Slot>()
     }
@@ -184,16 +192,16 @@ impl HashIndex {
         unsafe { ptr.as_ref() }
     }
 
-    /// The node with this hash that `is` the one looked for.
+    /// Finds the node with this hash that satisfies `matches`.
     #[inline(always)]
     pub fn find<'a>(&self, arena: &'a Arena, hash: u64, is: impl Fn(Node<'a>) -> bool) -> Option<Node<'a>> {
         let current = self.current(arena)?;
-        // Before the search: when it is null here, then all of its nodes are in `current` already.
+        // Load this before the search: if it is null now, all old nodes are already in `current`.
         let older = HashIndex::older(current, arena);
         current.find(hash, &is).or_else(|| older.and_then(|older| older.find(hash, &is)))
     }
 
-    /// Asks for the slot where a search for `hash` begins, and while the index grows for that in the old table, too.
+    /// Prefetches the first slot for `hash`, in the old table too during a resize.
     pub fn prefetch_slot(&self, arena: &Arena, hash: u64) {
         let Some(current) = self.current(arena) else { return };
         let begin = |slots: &Slots| prefetch(std::ptr::from_ref(slots.slot(hash as usize)).cast());
@@ -203,19 +211,20 @@ impl HashIndex {
         }
     }
 
-    /// Asks for the first node that a search for `hash` will look at.
+    /// Prefetches the first candidate node for `hash`.
     pub fn prefetch_node(&self, arena: &Arena, hash: u64) {
         if let Some(node) = self.first(arena, hash) {
             prefetch(node.as_ptr().as_ptr());
         }
     }
 
-    /// That node. It may be of another key.
+    /// The first candidate node for `hash`. It may belong to another key.
     pub fn first<'a>(&self, arena: &'a Arena, hash: u64) -> Option<Node<'a>> {
         self.current(arena)?.find(hash, |_| true)
     }
 
-    /// Adds a node that is not there yet, and moves a step of an unfinished growth. `hash_of` gives other nodes' hashes.
+    /// Inserts a new node and advances any migration in progress. `hash_of` computes the hashes of
+    /// other nodes.
     pub fn insert<'a>(
         &self,
         writer: &mut IndexWriter,
@@ -236,7 +245,7 @@ impl HashIndex {
         writer.len += 1;
     }
 
-    /// Do what is due before the next node: the table that takes it.
+    /// Grows the table, or announces the memory for that. Returns the table for the next node.
     #[cold]
     fn grow<'a>(
         &self,
@@ -253,7 +262,7 @@ impl HashIndex {
                 return current;
             }
             Some(current) => {
-                assert!(current.older.load(Ordering::Relaxed).is_null(), "moved long before");
+                assert!(current.older.load(Ordering::Relaxed).is_null(), "the previous migration has finished");
                 (((current.mask + 1) * 2).max(writer.slots_expected()), std::ptr::from_ref(current).cast_mut())
             }
             None => (writer.slots_expected(), std::ptr::null_mut()),
@@ -267,35 +276,37 @@ impl HashIndex {
         slots
     }
 
-    /// Every node whose insertion happened before this, in no order; one that is moved while the index grows may come twice. For
-    /// any thread, beside the writer.
+    /// Iterates over all nodes inserted so far, unordered. A node being migrated may appear twice.
+    /// Safe on any thread while the writer runs.
     pub fn nodes_so_far<'a>(&self, arena: &'a Arena) -> Nodes<'a> {
         let current = self.current(arena);
-        // As in `find`: taken before `current` is looked through. What is moved stays in the old table, too.
+        // As in `find`, load this before iterating over `current`. Migrated nodes also stay in the
+        // old table.
         let older = current.and_then(|current| HashIndex::older(current, arena));
         Nodes { tables: [current, older].map(|table| table.map(|slots| (slots, 0))), arena: PhantomData }
     }
 
-    /// How many places there are for [`HashIndex::node_at`].
+    /// The number of slot indices for [`HashIndex::node_at`].
     pub fn place_count(&self, arena: &Arena) -> usize {
         let Some(current) = self.current(arena) else { return 0 };
         let older = HashIndex::older(current, arena).map_or(0, |older| older.mask + 1);
         current.mask + 1 + older
     }
 
-    /// The node at a place, beside the writer. Each node has one place, unless it is moved just now.
+    /// The node in a slot; safe while the writer runs. Each node has one slot index, unless it is
+    /// being migrated.
     pub fn node_at<'a>(&self, arena: &'a Arena, place: usize) -> Option<Node<'a>> {
         let current = self.current(arena)?;
         let Some(place) = place.checked_sub(current.mask + 1) else {
             return node_of(current.slot(place).load(Ordering::Acquire));
         };
-        // What was moved from here has its place there.
+        // Migrated nodes are counted in the new table.
         let older = HashIndex::older(current, arena)?;
         let is_here = (current.moved.load(Ordering::Relaxed)..=older.mask).contains(&place);
         if is_here { node_of(older.slot(place).load(Ordering::Acquire)) } else { None }
     }
 
-    /// Every node once, in no order. Only when there is no writer any more.
+    /// Iterates over every node once, unordered. The writer must be gone.
     pub fn nodes<'a>(&self, arena: &'a Arena) -> Nodes<'a> {
         let current = self.current(arena);
         let older = current.and_then(|current| HashIndex::older(current, arena));

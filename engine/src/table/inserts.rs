@@ -1,14 +1,17 @@
-//! Inserts many versions into a memtable: the memory that each will touch is asked for while those before it go in.
+//! Batched memtable inserts: a pipeline that prefetches for each version while earlier ones are
+//! inserted.
 //!
-//! Guards: versions go in in the order in which they were given, all of them by [`Inserts::finish`].
+//! Guards: versions are inserted in the order pushed, and all are inserted once [`Inserts::finish`]
+//! returns.
 
 use super::memtable::MemWriter;
 use super::node::NewVersion;
 use crate::ids::Keyspace;
 
-/// How many versions wait. A miss takes as long as about ten insertions that hit.
+/// Pipeline depth. A cache miss takes about as long as ten inserts that hit.
 const WAITING: usize = 16;
-/// The slot of the index was asked for at the start; the node it points at is asked for half-way.
+/// The index slot is prefetched on entry to the pipeline, and the node that it points to half-way
+/// through.
 const HALF_WAY: usize = WAITING / 2;
 
 #[derive(Clone, Copy)]
@@ -19,11 +22,11 @@ struct Waiting<'a> {
     version: NewVersion<'a>,
 }
 
-/// Versions on their way into a memtable.
+/// A pipeline of versions to insert into a memtable.
 pub struct Inserts<'w, 'a> {
     writer: &'w mut MemWriter,
     waiting: [Option<Waiting<'a>>; WAITING],
-    /// Given so far; the next one takes this place, modulo the length.
+    /// Versions pushed so far. Modulo the depth, this is the next version's slot.
     given: usize,
 }
 
@@ -32,8 +35,9 @@ impl<'w, 'a> Inserts<'w, 'a> {
         Inserts { writer, waiting: [None; WAITING], given: 0 }
     }
 
-    // Inlined, so that each field goes straight to its place: a copy of the whole would wait until what was just stored in parts has left
-    // the processor's store buffer, behind the misses of earlier insertions.
+    // Inlined, so that each field is stored directly in its slot. Copying the whole struct would
+    // stall until its fields had left the CPU's store buffer, behind the cache misses of earlier
+    // inserts.
     #[inline(always)]
     pub fn push(&mut self, keyspace: Keyspace, key: &'a [u8], version: NewVersion<'a>) {
         self.make_room();
@@ -42,7 +46,7 @@ impl<'w, 'a> Inserts<'w, 'a> {
         self.given += 1;
     }
 
-    /// Insert the one that waited longest, if the next takes its place.
+    /// Inserts the oldest pending version, if its slot is needed next.
     fn make_room(&mut self) {
         self.insert(self.given);
         self.expect_node(self.given + HALF_WAY);
@@ -60,7 +64,7 @@ impl<'w, 'a> Inserts<'w, 'a> {
         }
     }
 
-    /// Insert what still waits.
+    /// Inserts the remaining versions.
     pub fn finish(mut self) {
         for place in self.given + HALF_WAY..self.given + WAITING {
             self.expect_node(place);
@@ -69,7 +73,7 @@ impl<'w, 'a> Inserts<'w, 'a> {
     }
 }
 
-/// Insert them all, in order. A single one goes straight in.
+/// Inserts all versions in order. A single version bypasses the pipeline.
 pub fn insert_all<'a>(writer: &mut MemWriter, mut all: impl Iterator<Item = (Keyspace, &'a [u8], NewVersion<'a>)>) {
     let Some((keyspace, key, version)) = all.next() else { return };
     let Some(second) = all.next() else { return writer.insert(keyspace, key, version) };
@@ -90,7 +94,7 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        /// Few keys, so that several versions of one key wait at once.
+        /// Uses few keys, so that several versions of one key are pending at once.
         #[test]
         fn many_together_leave_what_one_by_one_leaves(
             keys in prop::collection::vec(0u8..20, 0..100),

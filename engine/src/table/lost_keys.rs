@@ -17,7 +17,8 @@ use crate::runtime::Executor;
 /// Keys read between two yields.
 const YIELD_KEYS: u64 = 256;
 
-/// What a gap table records, or what a damaged table lacks. The latter is read completely.
+/// The lost keys that a gap table records, or that a damaged table lacks. A damaged table is read
+/// completely.
 pub(super) async fn lost_keys_of(executor: &dyn Executor, table: &Arc<Table>) -> Result<Option<LostKeys>> {
     if table.is_gap() {
         return Ok(LostKeys::decode(table.map()));
@@ -47,8 +48,8 @@ pub struct Gaps {
     pub closed: Vec<Run>,
 }
 
-/// Sorts the gaps of a compaction that included the oldest run and wrote `run`. Versions after `oldest_snapshot` do not count: that snapshot
-/// would still reach the gap.
+/// Splits the gaps of a bottommost compaction that wrote `run` into open and closed. Versions after
+/// `oldest_snapshot` do not count, because that snapshot would still reach the gap.
 pub async fn close_gaps(executor: &dyn Executor, run: &Run, gaps: Vec<Run>, oldest_snapshot: CommitTs) -> Result<Gaps> {
     if gaps.is_empty() || run.tables().is_empty() {
         return Ok(Gaps { open: gaps, closed: Vec::new() });

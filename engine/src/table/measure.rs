@@ -1,4 +1,4 @@
-//! What this room's work costs, a million keys of 16 bytes, values of 100.
+//! Microbenchmarks of memtables and SSTables, with a million 16-byte keys and 100-byte values.
 //!
 //! Run: `cargo test --release -p corering-engine table::measure -- --ignored --nocapture --test-threads=1`
 
@@ -23,7 +23,7 @@ const KEYS: u64 = 1_000_000;
 const KS: Keyspace = Keyspace(0);
 
 fn key(n: u64) -> [u8; 16] {
-    // A bijection, so that keys differ and come in no order.
+    // A bijection, so that keys are distinct and unordered.
     let mixed = (n + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let mut key = [b'k'; 16];
     key[..8].copy_from_slice(&mixed.rotate_left(29).wrapping_mul(0xbf58_476d_1ce4_e5b9).to_be_bytes());
@@ -151,6 +151,6 @@ fn memtable_and_tables() {
     scan(&state, "scan of tables, reverse", Direction::Reverse);
     let begin = Instant::now();
     let merged = bench.write(&[Source::Run(run)], &keep_all(&[])).unwrap();
-    report("merge tables, open and verify", KEYS, begin);
+    report("compact tables, open and verify", KEYS, begin);
     assert_eq!(merged.metas().iter().map(|meta| meta.entries).sum::<u64>(), KEYS);
 }

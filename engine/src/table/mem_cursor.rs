@@ -1,6 +1,6 @@
-//! A place in a memtable's key order, at one version of one key.
+//! A memtable cursor, positioned at one version of one key.
 //!
-//! Guards: a cursor owns its memtable, so that it is `Send` and outlives the call that made it.
+//! Guards: a cursor owns its memtable, so it is `Send` and can outlive the call that created it.
 
 #![allow(unsafe_code)]
 
@@ -17,37 +17,38 @@ use crate::format::block::EntryRef;
 use crate::ids::Keyspace;
 use crate::prefetch::prefetch;
 
-/// How many keys ahead a sorted order is prefetched.
+/// Prefetch distance in the sorted key array.
 const AHEAD: usize = 12;
 
-/// See the module.
+/// A cursor over a memtable in key order.
 pub struct MemCursor {
     table: Arc<Memtable>,
-    /// The sorted keys, for `Order::Deferred`, once they were asked for, and the cursor's place among them.
+    /// For `KeyOrder::Deferred`: the sorted keys, once needed, and the cursor's index in them.
     sorted: Option<KeptKeys>,
     index: usize,
     at: Option<At>,
-    /// A node from which the next search begins, if it is known.
+    /// The node at which the next seek starts, if known.
     expected: Option<NonNull<u8>>,
 }
 
-/// A version, and what it says. The pointers are its node and itself.
+/// The current node and version, and the decoded entry.
 struct At {
     node: NonNull<u8>,
     version: NonNull<u8>,
     place: Place,
 }
 
-// SAFETY: the pointers are a node and a version of `table`, which the cursor keeps alive; both are shared freely.
+// SAFETY: the pointers are a node and a version of `table`, which the cursor keeps alive; both are
+// safe to share.
 unsafe impl Send for MemCursor {}
 // SAFETY: as above.
 unsafe impl Sync for MemCursor {}
 
 impl MemCursor {
-    /// A cursor at no key. Refused for a memtable that keeps no order and is still written.
+    /// Creates an unpositioned cursor. Fails for an unordered memtable that is not sealed.
     pub fn new(table: Arc<Memtable>) -> Result<MemCursor> {
         if !table.is_ordered() {
-            return Err(Error::invalid("an ordered read of a memtable that keeps no order: it must be sealed first"));
+            return Err(Error::invalid("cannot scan an unordered memtable: it must be sealed first"));
         }
         Ok(MemCursor { table, sorted: None, index: 0, at: None, expected: None })
     }
@@ -57,7 +58,7 @@ impl MemCursor {
         self.at.as_ref().map(|at| &at.place)
     }
 
-    /// The version the cursor is at.
+    /// The current version.
     pub fn entry(&self) -> Option<EntryRef<'_>> {
         self.place().map(Place::entry)
     }
@@ -66,7 +67,7 @@ impl MemCursor {
         self.place().map(|place| (place.keyspace, place.key()))
     }
 
-    /// The next search will be for this key: memory is asked for where it begins.
+    /// Prepares a seek to this key by prefetching the node at which it will start.
     pub fn expect(&mut self, keyspace: Keyspace, key: &[u8]) {
         self.expected = self.table.near(keyspace, key).map(|node| {
             prefetch(node.as_ptr().as_ptr());
@@ -74,13 +75,13 @@ impl MemCursor {
         });
     }
 
-    /// The second step: memory is asked for what comes next.
+    /// The second prefetch stage: the successors of that node.
     pub fn expect_next(&self) {
         // SAFETY: a node of `table`, kept by the cursor.
         self.expected.map(|node| unsafe { Node::from_ptr(node) }).inspect(|node| prefetch_next(*node));
     }
 
-    /// The keys on both sides of this one, if the memtable keeps its order.
+    /// The nodes on both sides of the key, if the memtable has a skip list.
     fn around(&self, expected: Option<NonNull<u8>>, keyspace: Keyspace, key: &[u8]) -> Option<Sides<'_>> {
         let list = self.table.skiplist()?;
         let from = match expected {
@@ -91,7 +92,7 @@ impl MemCursor {
         Some(list.around(from, keyspace, key))
     }
 
-    /// To the newest version of the first key not before this one.
+    /// Seeks to the newest version of the first key at or after `key`.
     pub fn seek(&mut self, keyspace: Keyspace, key: &[u8]) {
         let expected = self.expected.take();
         if let Some((_, not_before)) = self.around(expected, keyspace, key) {
@@ -104,7 +105,7 @@ impl MemCursor {
         self.set_index(index);
     }
 
-    /// To the newest version of the last key before this one.
+    /// Seeks to the newest version of the last key before `key`.
     pub fn seek_before(&mut self, keyspace: Keyspace, key: &[u8]) {
         let expected = self.expected.take();
         if let Some((before, _)) = self.around(expected, keyspace, key) {
@@ -114,11 +115,11 @@ impl MemCursor {
         let sorted = self.table.sorted_keys();
         let behind = sorted.seek(keyspace, key);
         (behind.saturating_sub(AHEAD)..behind).filter_map(|ahead| sorted.get(ahead)).for_each(Node::prefetch);
-        // Below the first index is none.
+        // Index 0 wraps to an out-of-range index, which leaves the cursor unpositioned.
         self.set_index(behind.wrapping_sub(1));
     }
 
-    /// To the newest version of the next key.
+    /// Moves to the newest version of the next key.
     #[inline]
     pub fn next_key(&mut self) {
         let Some(at) = &self.at else { return };
@@ -136,7 +137,8 @@ impl MemCursor {
                 let node: Node<'_> = unsafe { Node::from_ptr(at.node) };
                 let next = node.next(0);
                 if let Some(next) = next {
-                    // The links are all that is known of what comes: the next one, and on a higher level one further away.
+                    // Only the links reveal upcoming nodes: the next one, and a more distant one on
+                    // the level above.
                     (0..next.height().min(2)).filter_map(|level| next.next(level)).for_each(Node::prefetch);
                 }
                 self.at = next.and_then(newest);
@@ -144,7 +146,7 @@ impl MemCursor {
         }
     }
 
-    /// To the newest version of the previous key.
+    /// Moves to the newest version of the previous key.
     pub fn prev_key(&mut self) {
         let Some(at) = &self.at else { return };
         match &self.sorted {
@@ -165,7 +167,8 @@ impl MemCursor {
         }
     }
 
-    /// To the next older version of the same key; false, and nowhere else, if there is none.
+    /// Moves to the next older version of the same key. Returns false without moving if there is
+    /// none.
     pub fn older(&mut self) -> bool {
         let Some(at) = &mut self.at else { return false };
         // SAFETY: a node of `table` and a version of it, kept by the cursor.
@@ -193,7 +196,8 @@ fn newest(node: Node<'_>) -> Option<At> {
 #[inline]
 fn found(node: Node<'_>, version: Version<'_>) -> At {
     let entry = EntryRef { keyspace: node.keyspace(), key: node.key(), ts: version.ts(), op: version.op() };
-    // SAFETY: both lie in the arena of the cursor's memtable, which it keeps, and never change.
+    // SAFETY: key and value are in the arena of the memtable that the cursor keeps alive, and never
+    // change.
     let place = unsafe { Place::new(&entry) };
     At { node: node.as_ptr(), version: version.as_ptr(), place }
 }

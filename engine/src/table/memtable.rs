@@ -1,8 +1,9 @@
-//! The newest versions of a shard's keys, in memory: one writer, and readers on any thread that never wait.
+//! The memtable: the newest versions of a shard's keys, with one writer and non-blocking readers on
+//! any thread.
 //!
-//! Guards: what `insert` has returned from is found by every read that begins afterwards; a version, once found, stays
-//! valid and unchanged as long as the memtable lives.
-//! Does not: judge expiry, or which versions a reader may see; that is the reader's `at`.
+//! Guards: every read that starts after `insert` returns finds that version. A version stays valid
+//! and unchanged while the memtable lives.
+//! Does not: check expiry or decide which versions are visible; the reader passes `at`.
 
 #![allow(unsafe_code)]
 
@@ -23,9 +24,10 @@ use crate::ids::{CommitTs, Keyspace};
 /// Whether a memtable can be read in key order while it is written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Order {
-    /// Each insertion of a new key keeps the order.
+    /// Each new key is linked into a skip list.
     Kept,
-    /// Insertions are cheaper; the first ordered reader after sealing sorts the keys.
+    /// Inserts are cheaper; the keys are sorted after sealing, at the latest by the first ordered
+    /// read.
     Deferred,
 }
 
@@ -35,18 +37,18 @@ pub struct Memtable {
     index: HashIndex,
     hash_seed: u64,
     order: Order,
-    /// The ordered list's head, for `Order::Kept`.
+    /// The head of the skip list, for `KeyOrder::Maintained`.
     list: Option<NonNull<u8>>,
-    /// Of that list.
+    /// A search index over that skip list.
     marks: Waymarks,
     pub(super) sorted: SortedKeys,
     keys: AtomicU64,
     versions: AtomicU64,
     min_ts: AtomicU64,
     max_ts: AtomicU64,
-    /// A version in it has an expiry.
+    /// At least one version has an expiry.
     has_expiring: AtomicBool,
-    /// There is no writer any more.
+    /// The writer is gone.
     sealed: AtomicBool,
 }
 
@@ -68,19 +70,19 @@ impl Memtable {
     #[inline(always)]
     fn find(&self, keyspace: Keyspace, key: &[u8], hash: u64) -> Option<Node<'_>> {
         self.index.find(&self.arena, hash, |node| {
-            // It is most likely the one, whose value is asked for together with its key.
+            // This is probably the right node, so load its value together with its key.
             node.prefetch();
             node.is(keyspace, key)
         })
     }
 
-    /// The newest version not after `at`.
+    /// The newest version at or before `at`.
     #[inline]
     pub fn get(&self, keyspace: Keyspace, key: &[u8], at: CommitTs) -> Lookup<'_> {
         self.get_hashed(keyspace, key, self.hash(keyspace, key), at)
     }
 
-    /// As `get`, with what [`Memtable::hash`] gives for the key.
+    /// Same as `get`, given the key's [`Memtable::hash`].
     #[inline(always)]
     pub(super) fn get_hashed(&self, keyspace: Keyspace, key: &[u8], hash: u64, at: CommitTs) -> Lookup<'_> {
         match self.find(keyspace, key, hash).and_then(|node| node.version_at(at)) {
@@ -89,12 +91,13 @@ impl Memtable {
         }
     }
 
-    /// Asks for the place of the index where a search for a hash begins.
+    /// Prefetches the first index slot for a hash.
     pub(super) fn prefetch_slot(&self, hash: u64) {
         self.index.prefetch_slot(&self.arena, hash);
     }
 
-    /// The first node that a search for a hash comes to, unless it was not moved yet while the index grows. It may be of another key.
+    /// The first candidate node for a hash, unless a resize has yet to migrate it. It may belong to
+    /// another key.
     pub(super) fn first(&self, hash: u64) -> Option<Node<'_>> {
         self.index.first(&self.arena, hash)
     }
@@ -107,7 +110,7 @@ impl Memtable {
         self.sealed.load(Ordering::Acquire)
     }
 
-    /// The last commit it stands for; zero when empty.
+    /// The last commit that the memtable covers; zero when empty.
     pub fn max_ts(&self) -> CommitTs {
         CommitTs(self.max_ts.load(Ordering::Acquire))
     }
@@ -117,7 +120,7 @@ impl Memtable {
         CommitTs(self.min_ts.load(Ordering::Acquire))
     }
 
-    /// Versions in it.
+    /// The number of versions.
     pub fn len(&self) -> u64 {
         self.versions.load(Ordering::Acquire)
     }
@@ -126,12 +129,12 @@ impl Memtable {
         self.len() == 0
     }
 
-    /// Different keys in it.
+    /// The number of distinct keys.
     pub fn keys(&self) -> u64 {
         self.keys.load(Ordering::Acquire)
     }
 
-    /// Whether a version in it has an expiry.
+    /// Whether any version has an expiry.
     pub fn has_expiring(&self) -> bool {
         self.has_expiring.load(Ordering::Acquire)
     }
@@ -141,7 +144,7 @@ impl Memtable {
         self.arena.used()
     }
 
-    /// It can be read in key order: it keeps the order, or is sealed.
+    /// Whether the memtable can be read in key order: it has a skip list, or is sealed.
     pub fn is_ordered(&self) -> bool {
         self.order == Order::Kept || self.is_sealed()
     }
@@ -151,31 +154,32 @@ impl Memtable {
         self.list.map(|head| Skiplist::new(unsafe { Node::from_ptr(head) }))
     }
 
-    /// For a memtable that keeps its order: a node before this key from which it is not far, if one is known.
+    /// For a memtable with a skip list: a node shortly before the key, if one is known.
     pub(super) fn near(&self, keyspace: Keyspace, key: &[u8]) -> Option<Node<'_>> {
         // SAFETY: a memtable has one list.
         unsafe { self.marks.before(self.skiplist()?, self.keys(), keyspace, key) }
     }
 
-    /// Every key, in no order. Only of a sealed memtable.
+    /// Iterates over all keys, unordered. The memtable must be sealed.
     pub(super) fn nodes(&self) -> impl Iterator<Item = Node<'_>> {
         assert!(self.is_sealed(), "a memtable is sealed before its keys are sorted");
         self.index.nodes(&self.arena)
     }
 
-    /// Places where a key may be found by [`Memtable::newest_at`]; each key has one.
+    /// The number of slot indices for [`Memtable::newest_at`]. Each key has one.
     pub(super) fn place_count(&self) -> usize {
         self.index.place_count(&self.arena)
     }
 
-    /// The newest version of the key at a place; none if there is no key.
+    /// The newest version of the key in a slot; `None` if the slot is empty.
     pub(super) fn newest_at(&self, place: usize) -> Option<EntryRef<'_>> {
         let node = self.index.node_at(&self.arena, place)?;
         let newest = node.newest()?;
         Some(EntryRef { keyspace: node.keyspace(), key: node.key(), ts: newest.ts(), op: newest.op() })
     }
 
-    /// The newest version of every key that is there when this is called, in no order, beside the writer. A key may come twice.
+    /// Iterates over the newest version of every key present at the call, unordered. Safe while the
+    /// writer runs; a key may appear twice.
     pub fn entries_so_far(&self) -> impl Iterator<Item = EntryRef<'_>> {
         self.index.nodes_so_far(&self.arena).filter_map(|node| {
             let newest = node.newest()?;
@@ -184,32 +188,34 @@ impl Memtable {
     }
 }
 
-/// The one way to change a memtable. Dropping it seals the memtable.
+/// The only writer of a memtable. Dropping it seals the memtable.
 pub struct MemWriter {
     table: Arc<Memtable>,
     bump: Bump,
     index: IndexWriter,
-    /// Nodes of `table`, which lives as long as the writer; see `nodes_of`.
+    /// Points to nodes of `table`, which lives as long as the writer; see `erase_lifetime`.
     finger: Option<Finger<'static>>,
 }
 
 impl MemWriter {
-    /// An empty memtable. The seed keeps others from choosing keys that collide.
+    /// Creates an empty memtable. The seed prevents clients from choosing colliding keys.
     pub fn new(order: Order, hash_seed: u64) -> MemWriter {
         MemWriter::on(Arena::default(), order, hash_seed)
     }
 
-    /// The first of several, of whose memory so much is kept for those that follow.
+    /// Creates the first memtable of a series. Up to `pool_bytes_max` of their memory is pooled for
+    /// their successors.
     pub fn first(order: Order, hash_seed: u64, kept_bytes_max: u64) -> MemWriter {
         MemWriter::on(Arena::new(Arc::new(ChunkPool::new(kept_bytes_max))), order, hash_seed)
     }
 
-    /// Memory of those that are gone, for the next ones.
+    /// The pool through which dropped memtables pass their memory to new ones.
     pub fn pool(&self) -> &Arc<ChunkPool> {
         self.table.arena.pool()
     }
 
-    /// An empty memtable that comes after this one, in memory of those that are gone. It will likely have as many keys.
+    /// Creates the successor of this memtable. It shares the chunk pool and is sized for the same
+    /// number of keys.
     pub fn next(&self, order: Order) -> MemWriter {
         let mut next = MemWriter::on(Arena::new(Arc::clone(self.pool())), order, self.table.hash_seed);
         next.index = IndexWriter::expecting(self.table.keys() as usize);
@@ -250,50 +256,53 @@ impl MemWriter {
         self.table.bytes()
     }
 
-    /// Those of them that the first key takes, for others to come.
+    /// The bytes that the first insert allocates for the hash index.
     pub fn first_bytes(&self) -> u64 {
         self.index.first_bytes() as u64
     }
 
-    /// So many keys are likely to be there in the end.
+    /// Hints at the final number of keys.
     pub fn expect_keys(&mut self, keys: usize) {
         self.index.expect(keys);
     }
 
-    /// Adds a version, not older than the newest of its key. Of two with one commit, the later one counts.
+    /// Adds a version, which must not be older than the key's newest. Within one commit, the later
+    /// insert wins.
     #[inline]
     pub fn insert(&mut self, keyspace: Keyspace, key: &[u8], version: NewVersion<'_>) {
         self.insert_hashed(self.table.hash(keyspace, key), keyspace, key, &version);
     }
 
-    /// It stands for every commit up to this one, be it that some left no version.
+    /// Records that the memtable covers all commits up to this one, even those that left no
+    /// version.
     pub fn note(&mut self, commit: CommitTs) {
         if commit > self.table.max_ts() {
             self.table.max_ts.store(commit.0, Ordering::Release);
         }
     }
 
-    /// This key is about to be inserted: asks for the place of the index where that will begin.
+    /// Prefetches the index slot of a key that is about to be inserted.
     pub fn expect(&self, keyspace: Keyspace, key: &[u8]) {
         self.prefetch_slot(keyspace, key);
     }
 
-    /// As [`MemWriter::expect`]; gives the key's hash.
+    /// Same as [`MemWriter::prefetch_key`], and returns the key's hash.
     pub(super) fn prefetch_slot(&self, keyspace: Keyspace, key: &[u8]) -> u64 {
         let hash = self.table.hash(keyspace, key);
         self.table.prefetch_slot(hash);
         hash
     }
 
-    /// The second step: ask for the key itself, if it is there.
+    /// The second prefetch stage: the key's node, if it exists.
     pub(super) fn prefetch_node(&self, hash: u64) {
         self.table.index.prefetch_node(&self.table.arena, hash);
     }
 
-    /// As `insert`, with the hash that [`MemWriter::prefetch_slot`] gave for this key.
+    /// Same as `insert`, given the hash that [`MemWriter::prefetch_slot`] returned for this key.
     pub(super) fn insert_hashed(&mut self, hash: u64, keyspace: Keyspace, key: &[u8], version: &NewVersion<'_>) {
         let table = &*self.table;
-        // Before the version can be seen, so that a reader who sees it also knows that the memtable has it.
+        // Update the range before publishing the version, so that a reader that sees the version
+        // also sees the range.
         if version.ts < table.min_ts() {
             table.min_ts.store(version.ts.0, Ordering::Release);
         }
@@ -307,7 +316,8 @@ impl MemWriter {
         add(&table.versions);
         let found = table.index.find(&table.arena, hash, |node| node.is(keyspace, key));
         if let Some(node) = found {
-            // The last commit of all is later than the key's, which lies where memory would have to be waited for.
+            // The latest commit cannot be older than the key's newest version, so skip the cache
+            // miss of checking it.
             let newest = if is_latest { None } else { node.newest() };
             let newest = newest.map_or(CommitTs::ZERO, |newest| newest.ts());
             assert!(newest <= version.ts, "versions of a key ascend: {} after {newest}", version.ts);
@@ -324,7 +334,7 @@ impl MemWriter {
         }
     }
 
-    /// Ends writing; the memtable is what it is from now on.
+    /// Makes the memtable immutable.
     pub fn seal(self) -> Arc<Memtable> {
         Arc::clone(&self.table)
     }
@@ -336,12 +346,12 @@ impl Drop for MemWriter {
     }
 }
 
-/// One writer, so that load and store need not be one step.
+/// There is one writer, so the update need not be atomic.
 fn add(count: &AtomicU64) {
     count.store(count.load(Ordering::Relaxed) + 1, Ordering::Release);
 }
 
-/// A node as the writer's own finger keeps it, with no lifetime to speak of.
+/// A node with its lifetime erased, for the writer's own finger.
 fn outlived(node: NonNull<u8>) -> Node<'static> {
     // SAFETY: only called with nodes of the writer's own memtable; the finger that keeps them is a private field of the
     // writer, beside the `Arc` that keeps the arena, and is used only in its methods.

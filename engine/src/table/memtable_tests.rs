@@ -76,7 +76,7 @@ fn growth_loses_no_key_at_any_size() {
     check_growth(|_| None);
 }
 
-/// Those who expect many, too few of them or too many, have the index grow to that length at once.
+/// A capacity hint, whether too low or too high, makes the index grow to that size in one resize.
 #[test]
 fn growth_for_keys_that_are_expected_loses_none() {
     check_growth(|count| Some(count * 3 / 5));
@@ -85,7 +85,7 @@ fn growth_for_keys_that_are_expected_loses_none() {
 
 fn check_growth(expected: impl Fn(u32) -> Option<u32>) {
     let mut writer = MemWriter::new(Order::Deferred, 99);
-    // From 2^16 slots on, an index that grows knows from the slots where its nodes belong.
+    // From 2^16 slots, a resize computes new positions from the slots alone.
     let count = if cfg!(miri) { 2_000 } else { 100_000_u32 };
     for i in 0..count {
         if let Some(expected) = expected(count).filter(|_| i == count / 50) {
@@ -121,7 +121,7 @@ fn a_seal_in_the_middle_of_growth_loses_no_key() {
     }
 }
 
-/// More keys than one sample stands for, many of them alike in all that a sample keeps.
+/// Uses more keys than one sample covers, many with the same sampled prefix.
 #[test]
 fn a_search_of_sorted_keys_ends_at_the_first_not_before() {
     for len in [1, 15, 16, 17, 32, 33, 500] {
@@ -142,10 +142,10 @@ fn a_search_of_sorted_keys_ends_at_the_first_not_before() {
     }
 }
 
-/// In steps, of which several divide keys that were divided before, and each is as short as promised.
+/// Some steps partition a bucket again, and every step stays within its size limit.
 #[test]
 fn a_sorter_brings_many_keys_into_order() {
-    // All alike in what is kept beside them, which ends in zeros that some keys have and others lack.
+    // All cached prefixes are equal. They are followed by zeros that only some keys have.
     let alike = |i: u32| [&[7; 30][..], &[0; 3][..i as usize % 4], &i.to_be_bytes()].concat();
     let short = |i: u32| i.wrapping_mul(0x9e37_79b1).to_be_bytes()[..1 + i as usize % 4].to_vec();
     let keys_of: [&dyn Fn(u32) -> Vec<u8>; 3] = [&alike, &short, &|i| i.to_le_bytes().to_vec()];
@@ -160,7 +160,7 @@ fn a_sorter_brings_many_keys_into_order() {
             expected.insert(((i % 3) as u16, key));
         }
         let table = writer.seal();
-        assert!(table.is_unsorted(), "nobody has sorted it");
+        assert!(table.is_unsorted(), "the memtable is not sorted yet");
         let mut rounds = 0;
         while let SortStep::Did(keys) = table.sort_step() {
             assert!(keys <= 4096, "{keys} keys in one step");
@@ -178,7 +178,8 @@ fn a_sorter_brings_many_keys_into_order() {
     }
 }
 
-/// Whoever comes goes on where the last one stopped, and readers wait for none of the others for longer than a step.
+/// Each thread resumes where the last one stopped, and readers wait at most one step for the
+/// incremental sorter.
 #[test]
 fn readers_finish_what_was_begun_in_steps() {
     let count = if cfg!(miri) { 300 } else { 50_000_u32 };
@@ -206,14 +207,14 @@ fn readers_finish_what_was_begun_in_steps() {
     }
 }
 
-/// It finds room for as many keys as the one before had, at its first key; fewer and more come just as well.
+/// The first insert sizes the index for the predecessor's key count. Fewer or more keys also work.
 #[test]
 fn a_memtable_expects_what_the_one_before_it_had() {
     for (before, now) in [(0_u32, 10_u32), (1000, 1000), (1000, 5), (1000, 4000)] {
         let mut first = MemWriter::new(Order::Deferred, 5);
         (0..before).for_each(|i| first.insert(KS, &i.to_le_bytes(), put(1, b"")));
         let mut writer = first.next(Order::Deferred);
-        assert_eq!(writer.bytes(), 0, "an empty one takes nothing");
+        assert_eq!(writer.bytes(), 0, "an empty memtable uses no memory");
         let expected = writer.first_bytes();
         assert!(expected >= u64::from(before) * 8 * 8 / 5);
         for i in 0..now {
@@ -281,7 +282,7 @@ trait Long {
 }
 
 impl<S: Strategy<Value = Vec<u8>> + 'static> Long for S {
-    /// Some keys with a beginning in common that is longer than what the sorter keeps beside them.
+    /// Gives some keys a common prefix longer than the one that the sorter caches.
     fn prop_union_long(self) -> BoxedStrategy<Vec<u8>> {
         (self, any::<bool>()).prop_map(|(key, long)| if long { [&[1; 15], &key[..]].concat() } else { key }).boxed()
     }
@@ -312,12 +313,13 @@ proptest! {
     }
 }
 
-/// One writer, readers of both kinds: whoever knows that a write has returned finds it, versions never go back, and
-/// ordered readers see ascending keys and everything that was complete before they began. What ThreadSanitizer says of
-/// it is in docs/internals/testing.md.
+/// One writer, with point and ordered readers. A reader that knows a write has returned finds it,
+/// and versions never go back. Ordered readers see ascending keys and every write completed before
+/// they started. See docs/internals/testing.md for the ThreadSanitizer results.
 #[test]
 fn readers_never_miss_what_was_written_before_they_began() {
-    // Miri takes a thousand times as long, and needs no luck: it sees a race where none happened to do harm.
+    // Miri is a thousand times slower but needs fewer rounds: it also detects races that did no
+    // harm.
     const KEYS: u64 = if cfg!(miri) { 150 } else { 5_000 };
     let rounds = match () {
         () if cfg!(miri) => 1,
@@ -367,7 +369,8 @@ fn readers_never_miss_what_was_written_before_they_began() {
             }
             let (unaware, done_soon) = (&table, &done);
             scope.spawn(move || {
-                // Nothing but the memtable itself tells this one of writes, so that a missing release would show.
+                // This reader synchronises only through the memtable, so a missing release store
+                // would show.
                 let mut n = 1_u64;
                 while !done_soon.load(Ordering::Relaxed) {
                     n = n.wrapping_mul(31).wrapping_add(17) % KEYS;
@@ -405,8 +408,8 @@ fn readers_never_miss_what_was_written_before_they_began() {
     }
 }
 
-/// Memtables of two keys and a version more, whose reader waits for each at its birth, knowing of it by nothing but the
-/// memtable: the place where Miri and ThreadSanitizer see a missing release.
+/// Each memtable gets two keys and one more version. The reader polls for each and synchronises
+/// only through the memtable, so Miri and ThreadSanitizer detect a missing release store here.
 #[test]
 fn whoever_finds_a_new_version_finds_all_of_it() {
     let rounds = if cfg!(miri) { 40 } else { 500 };

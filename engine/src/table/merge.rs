@@ -1,14 +1,14 @@
-//! Which of several cursors in key order come next.
+//! The k-way merge of cursors: selects the cursors that are at the next key.
 //!
-//! Guards: cursors at equal keys are named together, those of newer sources first. A cursor that was moved is compared by a number with the
-//! few that it falls behind, and finds its place by halving where they are many.
+//! Guards: cursors at equal keys are selected together, newer sources first. An advanced cursor is
+//! reinserted by comparing fences: linearly past a few cursors, and by binary search past many.
 
 use std::cmp::Ordering;
 use std::hint::select_unpredictable;
 
 use super::place::Place;
 
-/// The way through the keys.
+/// The direction of iteration over keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Direction {
     Forward,
@@ -16,7 +16,7 @@ pub enum Direction {
 }
 
 impl Direction {
-    /// Numbers that rise on the way, from fences.
+    /// Maps a fence to a number that ascends in this direction.
     #[inline]
     pub fn rising(self, fence: u128) -> u128 {
         match self {
@@ -33,21 +33,21 @@ impl Direction {
     }
 }
 
-/// Has a place in key order, or none behind its last key.
+/// A cursor with a position in key order, or none once it is exhausted.
 pub trait Placed {
     fn place(&self) -> Option<&Place>;
 }
 
-/// A cursor that is not at its end.
+/// A cursor that is not exhausted.
 #[derive(Clone, Copy)]
 struct Head {
-    /// Its key's fence, as it rises on the way.
+    /// The fence of its key, mapped so that it ascends in the merge's direction.
     rising: u128,
     cursor: usize,
 }
 
 impl Head {
-    /// This one, or the other if `is_other`, without a guess at which.
+    /// Selects `other` if `is_other`, else `self`, without a branch.
     #[inline]
     fn or_if(self, is_other: bool, other: Head) -> Head {
         Head {
@@ -57,20 +57,21 @@ impl Head {
     }
 }
 
-/// So many others are looked at one by one before a cursor finds its place by halving.
+/// Number of heads compared linearly before reinsertion switches to binary search.
 const NEAR: usize = 8;
 
-/// Chooses among cursors, which their owner moves.
+/// Selects the next cursors of a k-way merge. The caller owns and advances the cursors.
 pub struct Picker {
     direction: Direction,
-    /// By their keys and then as their sources come. Those chosen last, which their owner moves, stand at the front.
+    /// Ordered by key, then by source. The selected cursors, which the caller advances, are at the
+    /// front.
     heads: Vec<Head>,
-    /// How many were chosen last: at the next key, together.
+    /// The number of selected cursors, all at the same key.
     tied: usize,
 }
 
 impl Picker {
-    /// For cursors that are at the first keys of theirs.
+    /// The cursors must be positioned at their first keys.
     pub fn new<C: Placed>(direction: Direction, cursors: &[C]) -> Picker {
         let heads = (0..cursors.len()).map(|cursor| Head { rising: 0, cursor }).collect();
         let mut picker = Picker { direction, heads, tied: cursors.len() };
@@ -78,44 +79,46 @@ impl Picker {
         picker
     }
 
-    /// None will be chosen any more.
+    /// Ends the merge: no more cursors are selected.
     pub fn end(&mut self) {
         self.heads.clear();
         self.tied = 0;
     }
 
-    /// What was chosen last.
+    /// The selected cursors.
     #[inline]
     pub fn tied(&self) -> impl ExactSizeIterator<Item = usize> {
         self.heads[..self.tied].iter().map(|head| head.cursor)
     }
 
-    /// The cursor that was chosen last, if it was one alone.
+    /// The selected cursor, if there is exactly one.
     #[inline]
     pub fn alone(&self) -> Option<usize> {
         if self.tied == 1 { self.heads.first().map(|head| head.cursor) } else { None }
     }
 
-    /// The cursor that was chosen last, alone, was moved to a key with this fence, on a way forward. Chooses the one that comes next, if no other has a key with
-    /// the same fence; else none is chosen.
+    /// Fast path for forward merges, after the single selected cursor has advanced to `fence`.
+    /// Selects the next cursor if no other has the same fence, and otherwise selects none.
     #[inline(always)]
     pub fn choose_alone<C: Placed>(&mut self, fence: u128, cursors: &[C]) -> Option<usize> {
         debug_assert_eq!((self.tied, self.direction), (1, Direction::Forward));
         self.put(0, Head { rising: fence, cursor: self.heads[0].cursor }, cursors);
         let first = self.heads[0];
-        // Asked for equality, the processor would read 16 bytes at once of what was just written in two parts, and wait.
+        // An equality test would load 16 bytes that were just stored in two halves, which stalls
+        // store forwarding.
         let is_alone = self.heads.get(1).is_none_or(|second| second.rising > first.rising);
         self.tied = usize::from(is_alone);
         is_alone.then_some(first.cursor)
     }
 
-    /// The cursor that was chosen last, alone, stays where it is, and is chosen again.
+    /// Deselects the single selected cursor without advancing it, so that it is selected again.
     #[inline]
     pub fn choose_again(&mut self) {
         self.tied = 0;
     }
 
-    /// Chooses the cursors that come next, after those chosen last were moved on. None: all are at their end.
+    /// Selects the next cursors after the previous selection has been advanced. Returns `None` when
+    /// all are exhausted.
     #[inline]
     pub fn choose<'c, C: Placed>(&mut self, cursors: &'c [C]) -> Option<&'c Place> {
         self.put_back(cursors);
@@ -128,10 +131,10 @@ impl Picker {
         Some(place)
     }
 
-    /// Those chosen last are among the others again.
+    /// Reinserts the selected cursors into the order.
     #[inline]
     pub fn put_back<C: Placed>(&mut self, cursors: &[C]) {
-        // From the last one on, so that what is behind each is in order.
+        // Start with the last, so that the heads after each one are already sorted.
         while self.tied > 0 {
             self.tied -= 1;
             let cursor = self.heads[self.tied].cursor;
@@ -144,13 +147,13 @@ impl Picker {
         }
     }
 
-    /// Puts a head where it belongs: at this place, the content of which goes, or behind some of those that follow.
+    /// Overwrites the head at index `at`, and moves the new head back to its sorted position.
     #[inline]
     fn put<C: Placed>(&mut self, at: usize, head: Head, cursors: &[C]) {
         let heads = &mut self.heads[at..];
         match heads {
             [place, next, more @ ..] if next.rising != head.rising => {
-                // Which of two shards has the next key cannot be guessed.
+                // Which of two shards has the next key is unpredictable, so avoid a branch.
                 let is_behind = next.rising < head.rising;
                 (*place, *next) = (head.or_if(is_behind, *next), next.or_if(is_behind, head));
                 if more.first().is_some_and(|third| third.rising <= next.rising) {
@@ -162,7 +165,7 @@ impl Picker {
         }
     }
 
-    /// As `put`, behind as many as there are.
+    /// The general case of `sift`, past any number of heads.
     fn put_behind<C: Placed>(&mut self, at: usize, head: Head, cursors: &[C]) {
         let direction = self.direction;
         let is_before = |other: &Head| {
@@ -191,7 +194,7 @@ impl Picker {
     }
 }
 
-/// Whether a cursor comes before another, at a key with the same fence.
+/// Whether cursor `one` comes before `other`, given equal fences.
 #[inline(never)]
 fn is_before_alike<C: Placed>(direction: Direction, one: usize, other: usize, cursors: &[C]) -> bool {
     match (cursors[one].place(), cursors[other].place()) {

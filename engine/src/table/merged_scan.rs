@@ -1,7 +1,7 @@
-//! One scan over all shards, in key order, at one moment.
+//! A merging iterator over all shards, in key order, at one snapshot.
 //!
-//! Guards: every key that has a value at that moment and belongs to the shard it was found in comes exactly once;
-//! deletes and expired values are passed over.
+//! Guards: every key that has a value at the snapshot, in the shard that owns it, is returned
+//! exactly once. Tombstones and expired values are skipped.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -18,25 +18,25 @@ use crate::ids::{CommitTs, Keyspace};
 use crate::now::Now;
 use crate::value::ValueRef;
 
-/// Says which keys of a shard are that shard's own.
+/// Returns whether a shard owns a key.
 pub type Owns<'a> = Arc<dyn Fn(&[u8]) -> bool + Send + Sync + 'a>;
 
 /// One shard's share of a scan. `owns` is for a shard that may still hold keys which have moved away.
 pub struct ScanPart<'a, S> {
     pub state: S,
-    /// The moment, which is an earlier one for a shard that stopped.
+    /// The snapshot. It is an earlier one for a shard that has stopped.
     pub at: CommitTs,
     pub owns: Option<Owns<'a>>,
 }
 
-/// A cursor over one of the places a shard's versions come from.
+/// A cursor over one memtable or sorted run of a shard.
 struct ShardCursor<'a> {
     cursor: Cursor,
-    /// Which of the parts it reads.
+    /// The index of its `ScanPart`.
     part: usize,
     at: CommitTs,
     owns: Option<Owns<'a>>,
-    /// Blocks that it unpacked, of which rows are still looked at.
+    /// Decompressed blocks that returned rows still borrow from.
     kept: Vec<Unpacked>,
 }
 
@@ -60,64 +60,67 @@ impl Placed for ShardCursor<'_> {
 }
 
 impl ShardCursor<'_> {
-    /// The key at this place is the shard's own.
+    /// Whether the shard owns the key at this position.
     #[inline]
     fn owns(&self, place: &Place) -> bool {
         self.owns.as_ref().is_none_or(|owns| owns(place.key()))
     }
 }
 
-/// What became of a key of which there are several versions.
+/// The result of resolving a key with several versions.
 enum Settled {
-    /// This cursor has the one that counts.
+    /// This cursor has the visible version.
     Found(usize),
     Deleted,
-    /// It has expired, is another shard's, or came later.
+    /// The key has expired, belongs to another shard, or was written after the snapshot.
     Nothing,
 }
 
-/// See the module. `Send`, and owns what it reads.
+/// A scan over all shards. It is `Send` and owns its sources.
 pub struct MergedScan<'a> {
     range: Range,
-    /// Those of all shards, of each the newest first.
+    /// The cursors of all shards, newest source first within each shard.
     cursors: Vec<ShardCursor<'a>>,
     picker: Picker,
-    /// What rises up to here is before the range's end.
+    /// Every key whose direction-mapped fence is below this is before the end of the range.
     sure: u128,
     now: Now,
-    /// Some keys were damaged, and are left out.
+    /// Some keys are lost to damage and are skipped.
     has_gaps: bool,
-    /// Knows where nothing has a value.
+    /// Known ranges without live values.
     barren: Option<Arc<dyn Barren>>,
 }
 
-/// After so many deleted keys in a row the scan asks whether more are known to follow.
+/// After this many consecutive tombstones, the scan looks for a known deleted range.
 const FEW: u32 = if cfg!(test) { 1 } else { 4 };
-/// And after so many, others are to know of them.
+/// After this many, it records a deleted range for later scans.
 const MANY: u32 = if cfg!(test) { 3 } else { 32 };
-/// Behind a void, fewer are worth it: each scan that leaps comes to them.
+/// The threshold is lower right after a deleted range, because every scan that skips the range
+/// reaches these tombstones.
 const BEHIND_VOID: u32 = if cfg!(test) { 2 } else { 12 };
 
-/// So many bytes of ones are behind nearly every key.
+/// A key of this many 0xff bytes sorts after nearly every key.
 const LAST_LEN: usize = 64;
 
-/// Deleted keys in a row.
+/// A streak of consecutive tombstones.
 #[derive(Default)]
 struct Deleted {
     keys: u32,
-    /// The [`FEW`]th of them. Voids begin here, so that they take in those that the scan leapt over.
+    /// The key of tombstone number [`TOMBSTONES_TO_SKIP`]. New deleted ranges start here, so that
+    /// they absorb the ranges that the scan skipped.
     from: Option<(Keyspace, Vec<u8>)>,
-    /// The stretches that were begun, by the part.
+    /// The deleted ranges being recorded, as part index and range ID.
     begun: Vec<(usize, u64)>,
 }
 
 impl<'a> MergedScan<'a> {
-    /// One of a single state, with what has expired.
+    /// A scan of a single `ReadState` that includes expired values.
     pub fn of(state: &ReadState, range: Range, at: CommitTs) -> Result<MergedScan<'a>> {
         MergedScan::new(vec![ScanPart { state, at, owns: None }], range, Now::default())
     }
 
-    /// What is read is kept by the cursors; the parts go. Keys in damaged blocks are left out, unless a newer version is elsewhere.
+    /// The cursors keep their sources alive, and the parts are dropped. Keys in damaged blocks are
+    /// skipped, unless a newer version exists elsewhere.
     pub fn new<S: Deref<Target = ReadState>>(
         parts: Vec<ScanPart<'a, S>>,
         range: Range,
@@ -137,14 +140,14 @@ impl<'a> MergedScan<'a> {
         Ok(MergedScan { range, cursors, picker, sure, now, has_gaps, barren: None })
     }
 
-    /// From now on the scan passes over what is known to have no values.
+    /// Makes a forward scan skip known deleted ranges.
     #[must_use]
     pub fn leaping(mut self, barren: Arc<dyn Barren>) -> MergedScan<'a> {
         self.barren = Some(barren).filter(|_| self.range.direction == Direction::Forward);
         self
     }
 
-    /// The next key was deleted.
+    /// Counts a tombstone.
     #[inline]
     fn pass_deleted(&mut self, deleted: &mut Deleted) -> Result<()> {
         deleted.keys += 1;
@@ -165,7 +168,8 @@ impl<'a> MergedScan<'a> {
         Ok(())
     }
 
-    /// Each part goes on where the void ends that it has here. False: none has one.
+    /// Seeks each part to the end of its deleted range at the current key. Returns false if no part
+    /// has one.
     fn leap(&mut self, barren: &dyn Barren) -> Result<bool> {
         let Some((keyspace, key)) = self.here() else { return Ok(false) };
         let mut ends: Vec<(usize, Option<Vec<u8>>)> = Vec::new();
@@ -184,7 +188,8 @@ impl<'a> MergedScan<'a> {
         Ok(true)
     }
 
-    /// Have the writers note what is put among the deleted keys, and look at these again: they may have changed before the writers did.
+    /// Makes the writers track puts among the deleted keys, then rescans those keys: they may have
+    /// changed before tracking started.
     fn begin_voids(&mut self, barren: &dyn Barren, deleted: &mut Deleted) -> Result<()> {
         let Some((keyspace, key)) = deleted.from.take() else { return Ok(()) };
         let mut parts: Vec<(usize, CommitTs)> = self.cursors.iter().map(|source| (source.part, source.at)).collect();
@@ -198,7 +203,7 @@ impl<'a> MergedScan<'a> {
         self.seek_all(keyspace, |_| &key)
     }
 
-    /// The key that was chosen last.
+    /// The selected key.
     fn here(&self) -> Option<(Keyspace, Vec<u8>)> {
         let place = self.cursors[self.picker.tied().next()?].place()?;
         Some((place.keyspace, place.key().to_vec()))
@@ -213,7 +218,7 @@ impl<'a> MergedScan<'a> {
         Ok(())
     }
 
-    /// The row of deleted keys ends with the key that was chosen last, or with the keyspace.
+    /// Ends the streak of tombstones at the selected key, or at the end of the keyspace.
     #[cold]
     fn end_voids(&mut self, deleted: &mut Deleted) {
         let begun = std::mem::take(&mut deleted.begun);
@@ -224,7 +229,8 @@ impl<'a> MergedScan<'a> {
         begun.into_iter().for_each(|(part, void)| barren.end_void(part, void, &end));
     }
 
-    /// Whether a cursor may not speak of the key that it is at: a newer source of its shard has lost what it had of it.
+    /// Whether the cursor's version must be ignored, because a newer source of its shard has lost
+    /// its versions of the key.
     #[cold]
     fn is_lost(&self, i: usize) -> bool {
         let Some(place) = self.cursors[i].place() else { return false };
@@ -234,11 +240,12 @@ impl<'a> MergedScan<'a> {
         heard(&self.cursors[first..end], place.keyspace, place.key()).is_some_and(|heard| i >= first + heard)
     }
 
-    /// The next key and its value; none at the end. After an error the scan is of no more use.
-    #[allow(clippy::should_implement_trait)] // what it gives is borrowed from it
+    /// Returns the next key and value, or `None` at the end. After an error the scan is unusable.
+    #[allow(clippy::should_implement_trait)] // the item borrows from the scan
     #[inline(always)]
     pub fn next(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
-        // Each way ends by itself: the plain one has the place at hand, and would have to find it again where they meet.
+        // Each path returns separately: the fast path has the position at hand and would have to
+        // reload it after a join.
         if let Some(next) = self.advance_plainly() {
             return Ok(self.row_of(next));
         }
@@ -250,7 +257,7 @@ impl<'a> MergedScan<'a> {
         self.cursors.get(cursor)?.place().map(Place::row)
     }
 
-    /// As [`MergedScan::next`]; the bytes stay where they are until [`MergedScan::release`].
+    /// Same as [`MergedScan::next`], but the bytes stay valid until [`MergedScan::release`].
     #[inline(always)]
     pub fn next_kept(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
         let next = match self.advance_plainly() {
@@ -267,13 +274,13 @@ impl<'a> MergedScan<'a> {
         Ok(source.cursor.place().map(Place::row))
     }
 
-    /// No row that it gave is looked at any more.
+    /// Unpins the blocks of all rows returned so far.
     pub fn release(&mut self) {
         self.cursors.iter_mut().for_each(|source| source.kept.clear());
     }
 
-    /// As [`MergedScan::advance`], for what most rows are on the way forward: at hand already, and with a fence of their own. None: it is not so,
-    /// and `advance` goes on from here.
+    /// The fast path of [`MergedScan::advance`], for most rows of a forward scan: already decoded,
+    /// and with a unique fence. On `None`, `advance` continues from here.
     #[inline(always)]
     fn advance_plainly(&mut self) -> Option<usize> {
         if self.range.direction == Direction::Reverse || self.has_gaps {
@@ -301,7 +308,8 @@ impl<'a> MergedScan<'a> {
         None
     }
 
-    /// To the next key that counts. Gives the cursor that has its version. Not inlined, so that the plain way fits into its caller's loop.
+    /// Moves to the next visible key, and returns the cursor with its version. Not inlined, so that
+    /// the fast path fits into the caller's loop.
     #[inline(never)]
     fn advance(&mut self) -> Result<Option<usize>> {
         let mut deleted = Deleted::default();
@@ -348,7 +356,7 @@ impl<'a> MergedScan<'a> {
                     continue;
                 }
             } else {
-                // Whoever reads later sees another version.
+                // If not, a later snapshot sees another version.
                 let is_latest = self.picker.tied().all(|i| {
                     let source = &self.cursors[i];
                     source.place().is_none_or(|place| place.ts <= source.at)
@@ -369,8 +377,8 @@ impl<'a> MergedScan<'a> {
         }
     }
 
-    /// The cursor with the version that counts of the key at hand, none if it has no value at that moment. While a key moves from one shard to
-    /// another, both may have it.
+    /// Finds the cursor with the visible version of the current key, if the key has a value at the
+    /// snapshot. While a key moves between shards, both may have it.
     fn settle(&mut self) -> Result<Settled> {
         let mut newest: Option<(CommitTs, bool, usize)> = None;
         for i in self.picker.tied() {

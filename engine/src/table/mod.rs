@@ -1,7 +1,7 @@
-//! What a shard's data is read from: a memtable that is written, sealed ones, and sorted tables on disk.
+//! The LSM tree of a shard: an active memtable, sealed memtables, and SSTables on disk.
 //!
 //! Guards: a reader holds one immutable `ReadState` and never waits for a writer.
-//! Does not: know the log, or when to seal, write or merge; `shard/` decides that.
+//! Does not: know the write-ahead log, or decide when to seal, flush or compact; `shard/` does.
 
 pub mod ahead;
 mod arena;
@@ -52,10 +52,10 @@ pub use memtable::{MemWriter, Memtable, Order};
 pub use node::NewVersion;
 pub use tally::{KeyCount, Tally};
 
-/// What is known of a key at some version. Whether the value has expired is the reader's to judge.
+/// The result of looking up a key at some version. The reader must check the value's expiry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Lookup<'a> {
-    /// No version is known here.
+    /// This source has no version of the key.
     Missing,
     Deleted {
         version: CommitTs,
@@ -73,7 +73,7 @@ impl<'a> Lookup<'a> {
         }
     }
 
-    /// The commit that it comes from.
+    /// The commit that wrote the value or tombstone.
     pub fn version(&self) -> Option<CommitTs> {
         match self {
             Lookup::Missing => None,

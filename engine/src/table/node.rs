@@ -1,7 +1,8 @@
-//! Keys and their versions as they lie in a memtable's arena.
+//! The layout of keys and versions in a memtable's arena.
 //!
-//! Guards: whatever a reader can reach is completely written: a node or version is written first and published after,
-//! by one release store of the pointer that leads to it; from then on only `newest` and the links change.
+//! Guards: everything that a reader can reach is fully written. A node or version is written first
+//! and then published by one release store of a pointer to it. After that, only `newest` and the
+//! links change.
 //!
 //! ```text
 //!  links (8 × height, the lowest last) | newest | key len | keyspace | height | key … pad to 8 | first version
@@ -9,7 +10,8 @@
 //!  version: older | ts | expiry | value len | kind | deleted | pad | value …
 //! ```
 //!
-//! The first version lies right behind its key, so that a point read of a key written once touches one place.
+//! The first version directly follows its key, so a point lookup of a key written once touches one
+//! memory region.
 
 #![allow(unsafe_code)]
 
@@ -46,16 +48,18 @@ const LINK: usize = size_of::<AtomicPtr<u8>>();
 const _: () = assert!(NODE_HEAD == 16 && align_of::<NodeHead>() == ALIGN);
 const _: () = assert!(VERSION_HEAD == 32 && align_of::<VersionHead>() == ALIGN);
 
-/// The head, a key of 16 bytes, its version and a value of 100, wherever in the first line they begin.
+/// Covers the head, a 16-byte key, its version and a 100-byte value, at any offset in the first
+/// cache line.
 const PREFETCHED_LINES: usize = 4;
 
-/// What an order looks at first.
+/// The key bytes that a comparison reads first.
 const FENCED: usize = 2 * LINK;
 
-/// Values from here on lie apart from their key, so that keys stay close together.
+/// Values of this size or more are stored apart from their key, so that keys stay close together.
 const INLINE_VALUE_MAX: usize = 1024;
 
-/// A key in an arena. Its lifetime is the arena's, which whoever made it from a pointer has promised.
+/// A key in an arena. The code that creates a `Node` from a pointer guarantees that the arena
+/// outlives `'a`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Node<'a> {
     ptr: NonNull<u8>,
@@ -69,7 +73,7 @@ pub struct Version<'a> {
     arena: std::marker::PhantomData<&'a Arena>,
 }
 
-/// What is to be written.
+/// A version to insert.
 #[derive(Clone, Copy)]
 pub struct NewVersion<'a> {
     pub ts: CommitTs,
@@ -91,7 +95,7 @@ unsafe impl Send for Node<'_> {}
 unsafe impl Sync for Node<'_> {}
 
 impl<'a> Node<'a> {
-    /// Writes a key and its first version; nobody sees it until its pointer is published.
+    /// Writes a key and its first version. The node is invisible until its pointer is published.
     pub fn create(
         bump: &mut Bump,
         arena: &'a Arena,
@@ -105,8 +109,9 @@ impl<'a> Node<'a> {
         let inline = version.filter(|version| version.value().len() < INLINE_VALUE_MAX);
         let whole = own_len + inline.map_or(0, |version| VERSION_HEAD + version.value().len());
         let base = bump.alloc(arena, whole);
-        // SAFETY: all offsets lie inside the `whole` bytes just handed out, aligned as their sizes are multiples of 8;
-        // nobody else knows of them yet. Zeroed links are null pointers.
+        // SAFETY: all offsets are inside the `total_len` bytes just allocated, which are not shared
+        // yet. They are aligned because all sizes are multiples of 8. Zeroed links are null
+        // pointers.
         unsafe {
             base.as_ptr().write_bytes(0, height * LINK);
             let ptr = base.add(height * LINK);
@@ -152,7 +157,8 @@ impl<'a> Node<'a> {
 
     pub fn key(self) -> &'a [u8] {
         let len = self.head().key_len as usize;
-        // SAFETY: the key's bytes lie behind the head, written before the node was published, and never change.
+        // SAFETY: the key's bytes follow the head, were written before the node was published, and
+        // never change.
         unsafe { std::slice::from_raw_parts(self.ptr.as_ptr().add(NODE_HEAD), len) }
     }
 
@@ -174,7 +180,7 @@ impl<'a> Node<'a> {
         Some(Version { ptr, arena: std::marker::PhantomData })
     }
 
-    /// The newest version not after `at`.
+    /// The newest version at or before `at`.
     pub fn version_at(self, at: CommitTs) -> Option<Version<'a>> {
         let mut version = self.newest()?;
         while version.ts() > at {
@@ -183,7 +189,7 @@ impl<'a> Node<'a> {
         Some(version)
     }
 
-    /// Puts a version before the others. For the arena's one writer.
+    /// Prepends a version. Only the arena's single writer may call this.
     pub fn push(self, bump: &mut Bump, arena: &'a Arena, version: &NewVersion<'_>) {
         let older = self.head().newest.load(Ordering::Relaxed);
         let ptr = create_version(bump, arena, version, older);
@@ -192,31 +198,32 @@ impl<'a> Node<'a> {
 
     fn link(self, level: usize) -> &'a AtomicPtr<u8> {
         assert!(level < self.height());
-        // SAFETY: `height` links lie before the head, the lowest last; they are only used as atomics.
+        // SAFETY: `height` links precede the head, the lowest last; they are only accessed
+        // atomically.
         unsafe { &*self.ptr.as_ptr().sub((level + 1) * LINK).cast::<AtomicPtr<u8>>() }
     }
 
-    /// The next node on a level of the ordered list.
+    /// The next node on a level of the skip list.
     pub fn next(self, level: usize) -> Option<Node<'a>> {
         let ptr = NonNull::new(self.link(level).load(Ordering::Acquire))?;
         Some(Node { ptr, arena: std::marker::PhantomData })
     }
 
-    /// For the arena's one writer.
+    /// Only the arena's single writer may call this.
     pub fn set_next(self, level: usize, next: Option<Node<'a>>) {
         self.link(level).store(next.map_or(std::ptr::null_mut(), |next| next.ptr.as_ptr()), Ordering::Release);
     }
 
-    /// Asks for the beginning of the key alone.
+    /// Prefetches only the start of the key.
     #[inline]
     pub fn prefetch_key(self) {
-        // It may lie on two lines.
+        // It may span two cache lines.
         for at in [0, NODE_HEAD + FENCED] {
             prefetch(self.ptr.as_ptr().wrapping_add(at));
         }
     }
 
-    /// Asks for the first bytes of the node, with a short key's first version and a short value, which are needed soon.
+    /// Prefetches the start of the node, including the first version if key and value are short.
     #[inline]
     pub fn prefetch(self) {
         prefetch_lines(self.ptr.as_ptr(), PREFETCHED_LINES);
@@ -224,7 +231,7 @@ impl<'a> Node<'a> {
 }
 
 impl<'a> Version<'a> {
-    /// Asks for the version with a short value.
+    /// Prefetches the version, including a short value.
     #[inline]
     pub fn prefetch(self) {
         prefetch_lines(self.ptr.as_ptr(), PREFETCHED_LINES - 1);
@@ -254,7 +261,8 @@ impl<'a> Version<'a> {
         if head.deleted != 0 {
             return Op::Delete;
         }
-        // SAFETY: the value's bytes lie behind the head, written before it was published, and never change.
+        // SAFETY: the value's bytes follow the head, were written before it was published, and
+        // never change.
         let value = unsafe { std::slice::from_raw_parts(self.ptr.as_ptr().add(VERSION_HEAD), head.len as usize) };
         Op::Put { kind: Kind(head.kind), expiry: Expiry(head.expiry), value }
     }
@@ -267,13 +275,14 @@ impl<'a> Version<'a> {
 
 fn create_version(bump: &mut Bump, arena: &Arena, version: &NewVersion<'_>, older: *mut u8) -> NonNull<u8> {
     let ptr = bump.alloc(arena, VERSION_HEAD + version.value().len());
-    // SAFETY: as many bytes as needed, just handed out.
+    // SAFETY: the allocation is fresh and large enough.
     unsafe { write_version(ptr, version, older) };
     ptr
 }
 
 /// # Safety
-/// `at` is aligned to 8 and valid for writing the version's head and value; nobody reads there yet.
+/// `at` is aligned to 8, valid for writing the version's head and value, and not yet visible to
+/// readers.
 unsafe fn write_version(at: NonNull<u8>, version: &NewVersion<'_>, older: *mut u8) {
     let value = version.value();
     let (kind, expiry, deleted) = match version.op {

@@ -1,7 +1,7 @@
-//! A version as a cursor has found it: decoded once, when the cursor moves there, and read many times.
+//! A cursor's position: one version, decoded once when the cursor moves there and read many times.
 //!
-//! Guards: keys are compared by their fences before anything else of them is touched. The bytes belong to
-//! memory that the cursor keeps; they are lent for no longer than the place is borrowed.
+//! Guards: keys are compared by their fences before their bytes are touched. The bytes belong to
+//! memory that the cursor keeps alive, and are only borrowed through the position.
 
 #![allow(unsafe_code)]
 
@@ -14,18 +14,18 @@ use crate::ids::{CommitTs, Expiry, Keyspace, Kind};
 use crate::now::Now;
 use crate::value::ValueRef;
 
-/// Bytes, or groups of them, that stay where they are, unchanged, as long as their keeper does.
+/// A slice without a lifetime. Its owner keeps the memory in place and unchanged.
 #[derive(Clone, Copy)]
 pub struct Kept<T = u8>(NonNull<[T]>);
 
-// SAFETY: the bytes are only read, and whoever made it keeps them.
+// SAFETY: the bytes are only read, and the creator keeps them alive.
 unsafe impl<T: Sync> Send for Kept<T> {}
 // SAFETY: as above.
 unsafe impl<T: Sync> Sync for Kept<T> {}
 
 impl<T> Kept<T> {
     /// # Safety
-    /// Whoever has it, or a copy, keeps the bytes in their place and unchanged for as long as it is used.
+    /// The bytes must stay in place and unchanged while this value or any copy of it is used.
     pub unsafe fn new(bytes: &[T]) -> Kept<T> {
         Kept(NonNull::from(bytes))
     }
@@ -37,9 +37,9 @@ impl<T> Kept<T> {
     }
 }
 
-/// See the module. It cannot be copied, so that it stays with the cursor that made it.
+/// A decoded version. It is not `Clone`, so that it cannot outlive the cursor that created it.
 pub struct Place {
-    /// Of two that differ the lower one's key comes first.
+    /// If two fences differ, the lower fence has the lower key.
     pub fence: u128,
     key: Kept,
     value: Kept,
@@ -52,7 +52,7 @@ pub struct Place {
 
 impl Place {
     /// # Safety
-    /// As for [`Kept::new`], with the entry's key and value.
+    /// As for [`RawSlice::new`], with the entry's key and value.
     #[inline]
     pub unsafe fn new(entry: &EntryRef<'_>) -> Place {
         let (kind, expiry, value, deleted) = match entry.op {
@@ -70,13 +70,13 @@ impl Place {
         self.key.get()
     }
 
-    /// Empty for a delete.
+    /// Empty for a tombstone.
     #[inline]
     pub fn value(&self) -> &[u8] {
         self.value.get()
     }
 
-    /// It is no delete, and has not expired.
+    /// Whether this is neither a tombstone nor expired.
     #[inline]
     pub fn has_value(&self, now: &Now) -> bool {
         !self.deleted && !now.is_past(self.expiry, self.ts)
@@ -90,14 +90,14 @@ impl Place {
         EntryRef { keyspace: self.keyspace, key: self.key(), ts: self.ts, op }
     }
 
-    /// Key and value of what is no delete.
+    /// The key and value. Must not be called on a tombstone.
     #[inline]
     pub fn row(&self) -> (&[u8], ValueRef<'_>) {
         debug_assert!(!self.deleted);
         (self.key(), ValueRef { bytes: self.value(), kind: self.kind, expiry: self.expiry, version: self.ts })
     }
 
-    /// The order of their keys.
+    /// Compares the keys.
     #[inline]
     pub fn cmp_key(&self, other: &Place) -> Ordering {
         self.fence.cmp(&other.fence).then_with(|| self.key().cmp(other.key()))
@@ -126,7 +126,7 @@ mod tests {
         fn places_are_in_the_order_of_their_keys(a in key(), b in key(), keyspaces in (0..2_u16, 0..2_u16)) {
             let entry = |keyspace, key| EntryRef { keyspace: Keyspace(keyspace), key, ts: CommitTs(1), op: Op::Delete };
             let (left, right) = (entry(keyspaces.0, &a), entry(keyspaces.1, &b));
-            // SAFETY: both keys outlive their places.
+            // SAFETY: both keys outlive their positions.
             let (x, y) = unsafe { (Place::new(&left), Place::new(&right)) };
             prop_assert_eq!(x.cmp_key(&y), (keyspaces.0, &a).cmp(&(keyspaces.1, &b)));
             prop_assert_eq!(x.is_same_key(&y), (keyspaces.0, &a) == (keyspaces.1, &b));

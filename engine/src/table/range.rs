@@ -1,4 +1,4 @@
-//! A part of a keyspace, read in one direction.
+//! Key ranges for scans, and seeking cursors to their start.
 
 use std::borrow::Cow;
 use std::ops::{Bound, RangeBounds};
@@ -9,7 +9,7 @@ use super::source::{Cursor, Expect};
 use crate::error::Result;
 use crate::ids::Keyspace;
 
-/// What part of a keyspace is read, and in which direction.
+/// A key range within a keyspace, and the direction in which to read it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Range {
     pub keyspace: Keyspace,
@@ -23,7 +23,7 @@ impl Range {
         Range { keyspace, lower: Bound::Unbounded, upper: Bound::Unbounded, direction }
     }
 
-    /// The key is not behind the end, in the range's direction.
+    /// Whether the key is not past the end of the range, in the range's direction.
     pub(crate) fn is_before_end(&self, keyspace: Keyspace, key: &[u8]) -> bool {
         let within = match self.direction {
             Direction::Forward => (Bound::Unbounded, self.upper.as_ref().map(Vec::as_slice)),
@@ -32,7 +32,8 @@ impl Range {
         keyspace == self.keyspace && within.contains(key)
     }
 
-    /// Whatever comes before a key with this fence on the way is before the range's end.
+    /// Every key that comes before this fence in the range's direction is before the end of the
+    /// range.
     pub(super) fn end_fence(&self) -> u128 {
         let (end, last) = match self.direction {
             Direction::Forward => (&self.upper, &[0xff; KEPT][..]),
@@ -45,18 +46,19 @@ impl Range {
         fence(self.keyspace, end, 0)
     }
 
-    /// Brings a cursor to the range's first key.
+    /// Seeks a cursor to the range's first key.
     pub(crate) fn start(&self, cursor: &mut Cursor) -> Result<()> {
         self.start_all(std::slice::from_mut(cursor))
     }
 
-    /// The same of several: what memory and the disk have to bring for them comes at the same time.
+    /// Seeks several cursors to the range's first key, overlapping their cache misses and disk
+    /// reads.
     pub(super) fn start_all<C: AsMut<Cursor>>(&self, cursors: &mut [C]) -> Result<()> {
         let (keyspace, key) = self.sought();
         for step in [Expect::Begin, Expect::Next] {
             cursors.iter_mut().for_each(|cursor| cursor.as_mut().expect(keyspace, &key, step));
         }
-        // Those in memory first, while the others' blocks come.
+        // Seek the memtable cursors first, while the other cursors' blocks load.
         for cursor in cursors.iter_mut().map(AsMut::as_mut).filter(|cursor| cursor.is_in_memory()) {
             self.start_at(cursor, keyspace, &key)?;
         }
@@ -80,17 +82,18 @@ impl Range {
         Ok(())
     }
 
-    /// Where cursors search for the range's first key: there or behind it on the way forward, before it on the way back.
+    /// The seek target. The first key is at or after it in a forward scan, and before it in a
+    /// reverse scan.
     fn sought(&self) -> (Keyspace, Cow<'_, [u8]>) {
         let key: Cow<'_, [u8]> = match (self.direction, &self.lower, &self.upper) {
             (Direction::Forward, Bound::Unbounded, _) => Cow::default(),
             (Direction::Forward, Bound::Included(lower) | Bound::Excluded(lower), _) => lower.into(),
             (Direction::Reverse, _, Bound::Excluded(upper)) => upper.into(),
-            // The first key behind `upper` is `upper` and a zero.
+            // The successor of `upper` is `upper` followed by a zero byte.
             (Direction::Reverse, _, Bound::Included(upper)) => [upper, &[0][..]].concat().into(),
             (Direction::Reverse, _, Bound::Unbounded) => match self.keyspace.0.checked_add(1) {
                 Some(next) => return (Keyspace(next), Cow::default()),
-                // No keyspace lies behind the last: no key is longer than this one.
+                // The last keyspace has no successor, so use a key longer than any valid key.
                 None => vec![0xff; crate::options::KEY_LEN_MAX + 1].into(),
             },
         };

@@ -1,7 +1,7 @@
-//! Everything a shard's data is read from, at one moment.
+//! A consistent set of a shard's memtables and SSTables (RocksDB's SuperVersion).
 //!
-//! Guards: it never changes; a reader takes the current one, and what it borrows from it stays valid as long as it
-//! keeps it, whatever is sealed, checkpointed or merged meanwhile.
+//! Guards: it is immutable. A reader takes the current one, and everything borrowed from it stays
+//! valid while the reader holds it, across seals, flushes and compactions.
 
 use std::sync::Arc;
 
@@ -17,7 +17,8 @@ use super::table_set::TableSet;
 use crate::error::Result;
 use crate::ids::{CommitTs, Keyspace};
 
-/// The sources of a shard, newest first: the memtable being written, those sealed before, the tables. All memtables hash alike.
+/// The sources of a shard, newest first: the active memtable, sealed memtables, and SSTables. All
+/// memtables use the same hash seed.
 #[derive(Clone)]
 pub struct ReadState {
     pub active: Arc<Memtable>,
@@ -27,7 +28,7 @@ pub struct ReadState {
 }
 
 impl ReadState {
-    /// The newest version of the key not after `at`, whichever source has it.
+    /// The newest version of the key at or before `at`, from any source.
     #[inline(always)]
     pub fn get(&self, keyspace: Keyspace, key: &[u8], at: CommitTs) -> Result<Lookup<'_>> {
         self.get_hashed(keyspace, key, self.hash(keyspace, key), at)
@@ -36,11 +37,11 @@ impl ReadState {
     /// The key's hash in the memtables.
     #[inline]
     pub(super) fn hash(&self, keyspace: Keyspace, key: &[u8]) -> u64 {
-        debug_assert!(self.sealed.iter().all(|table| table.hash_seed() == self.active.hash_seed()), "they hash alike");
+        debug_assert!(self.sealed.iter().all(|table| table.hash_seed() == self.active.hash_seed()), "all memtables use the same hash seed");
         self.active.hash(keyspace, key)
     }
 
-    /// As `get`, with that hash.
+    /// Same as `get`, given that hash.
     #[inline(always)]
     pub(super) fn get_hashed(&self, keyspace: Keyspace, key: &[u8], hash: u64, at: CommitTs) -> Result<Lookup<'_>> {
         match self.active.get_hashed(keyspace, key, hash, at) {
@@ -49,7 +50,7 @@ impl ReadState {
         }
     }
 
-    /// The same of what the newest memtable has not.
+    /// Continues a lookup that missed in the active memtable.
     #[inline(never)]
     fn get_older(&self, keyspace: Keyspace, key: &[u8], hash: u64, at: CommitTs) -> Result<Lookup<'_>> {
         for table in &self.sealed {
@@ -61,9 +62,10 @@ impl ReadState {
         self.tables.get(keyspace, key, at)
     }
 
-    /// The newest version of the key, with its [hash](ReadState::hash). None: the disk may have to be asked.
+    /// The newest version of the key, given its [hash](ReadState::hash). Returns `None` if a disk
+    /// read may be needed.
     pub(super) fn peek(&self, keyspace: Keyspace, key: &[u8], hash: u64) -> Option<Lookup<'_>> {
-        // Each write asks, mostly of a key that was written lately.
+        // Every write calls this, usually for a recently written key.
         let newest = self.active.get_hashed(keyspace, key, hash, CommitTs::MAX);
         if newest != Lookup::Missing {
             return Some(newest);
@@ -74,19 +76,20 @@ impl ReadState {
         }
     }
 
-    /// As `get_hashed`, of the memtables alone.
+    /// Same as `get_hashed`, but searches only the memtables.
     pub(super) fn get_in_memory(&self, keyspace: Keyspace, key: &[u8], hash: u64, at: CommitTs) -> Lookup<'_> {
         let mut found = self.memtables(at).map(|table| table.get_hashed(keyspace, key, hash, at));
         found.find(|found| *found != Lookup::Missing).unwrap_or(Lookup::Missing)
     }
 
-    /// The last change of the key, if that is still in memory, where all is that is not visible yet.
+    /// The key's last commit if it is still in a memtable, else zero. Commits that are not yet
+    /// visible are always in a memtable.
     pub fn changed_in_memory(&self, keyspace: Keyspace, key: &[u8]) -> CommitTs {
         let last = self.get_in_memory(keyspace, key, self.hash(keyspace, key), CommitTs::MAX);
         last.version().unwrap_or(CommitTs::ZERO)
     }
 
-    /// Of the memtables, the one with this place from the newest on.
+    /// The memtable at index `age`, where 0 is the newest.
     pub(super) fn memtable(&self, age: usize) -> Option<&Memtable> {
         match age.checked_sub(1) {
             None => Some(&self.active),
@@ -102,7 +105,7 @@ impl ReadState {
             while let Some(place) = cursor.place()
                 && range.is_before_end(place.keyspace, place.key())
             {
-                // Moves arrive at the newest version.
+                // A cursor always stops at a key's newest version.
                 if place.ts > since {
                     return Ok(true);
                 }
@@ -118,8 +121,8 @@ impl ReadState {
         self.memtables(CommitTs::MAX).cloned().map(Source::Memtable).chain(runs).collect()
     }
 
-    /// Cursors over the sources that may have a version not after `at`, newest first. A memtable that is written and keeps no
-    /// order is left out when all of it is later; otherwise a cursor over it is refused.
+    /// Cursors over the sources that may have a version at or before `at`, newest first. An active
+    /// unordered memtable is skipped if all its versions are later; otherwise the call fails.
     pub fn cursors(&self, at: CommitTs) -> Result<Vec<Cursor>> {
         let runs = self.tables.runs();
         let mut cursors = Vec::with_capacity(1 + self.sealed.len() + runs.len());
@@ -130,7 +133,7 @@ impl ReadState {
         Ok(cursors)
     }
 
-    /// Those that may have a version not after `at`, newest first.
+    /// The memtables that may have a version at or before `at`, newest first.
     pub(super) fn memtables(&self, at: CommitTs) -> impl Iterator<Item = &Arc<Memtable>> {
         let all = std::iter::once(&self.active).chain(&self.sealed);
         all.filter(move |table| table.min_ts() <= at && !table.is_empty())

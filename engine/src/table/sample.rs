@@ -1,7 +1,8 @@
-//! A key chosen by chance, without a look at all keys.
+//! Picks a random key without scanning all keys, by rejection sampling.
 //!
-//! Guards: each key that has a value is as likely as any other: a place is drawn among all where a version may lie, and counts only if it has the
-//! newest one of its key. Tables whose blocks have very different numbers of entries bend that a little.
+//! Guards: all keys with a value are equally likely. A slot is drawn from all slots that may hold a
+//! version, and is accepted only if it holds its key's newest version. Tables whose blocks have
+//! very different entry counts cause a slight bias.
 
 use super::file::Table;
 use super::memtable::Memtable;
@@ -10,13 +11,13 @@ use crate::error::Result;
 use crate::format::block::EntryRef;
 use crate::ids::{CommitTs, Keyspace};
 
-/// Draws a number below the one given.
+/// Returns a random number below its argument.
 pub type Draw<'a> = dyn FnMut(u64) -> u64 + 'a;
 
-/// Where versions lie.
+/// A memtable or table to sample from.
 enum Origin<'a> {
     Memtable(&'a Memtable),
-    /// So many places are counted for each block from the first on that may have the keyspace.
+    /// Each block that may contain the keyspace, starting at `first`, counts as `per_block` slots.
     Table {
         table: &'a Table,
         first: usize,
@@ -24,9 +25,9 @@ enum Origin<'a> {
     },
 }
 
-/// All places of a keyspace in some shards, each of which is given with what is visible of it.
+/// All slots of a keyspace in a set of shards, each with its snapshot.
 pub struct Places<'a> {
-    /// Each with the shard, and where its places end among all.
+    /// Each source with its shard and the cumulative end of its slots.
     origins: Vec<(usize, Origin<'a>, u64)>,
     shards: &'a [(&'a ReadState, CommitTs)],
     keyspace: Keyspace,
@@ -65,7 +66,7 @@ impl<'a> Places<'a> {
         self.origins.last().map_or(0, |(_, _, end)| *end)
     }
 
-    /// A key that `counts`, if one of so many draws finds one.
+    /// Draws up to `tries` slots, and returns the first key that `accepts` accepts.
     pub fn draw(
         &self,
         tries: usize,

@@ -1,8 +1,8 @@
-//! The unpacked blocks of one table, kept for the next read (docs/internals/tables.md).
+//! The block cache: the decompressed blocks of one SSTable (docs/internals/tables.md).
 //!
-//! Guards: a block stays on its shelf as long as the shelf lives, so readers borrow it without a
-//! lock or a count. Memory is given back by replacing the shelf with a thinner one.
-//! Does not: decide when; `shard/keeper/shelves.rs` does.
+//! Guards: a block stays in its cache while the cache lives, so readers borrow it without a lock or
+//! a reference count. Eviction replaces the cache with a smaller one.
+//! Does not: decide when to evict; `table_manager/block_caches.rs` does.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
@@ -10,15 +10,16 @@ use std::sync::{Arc, OnceLock};
 use crate::event::Event;
 use crate::format::packed::Unpacked;
 
-/// Slots are made so many at a time, so that blocks which are never read take next to nothing.
+/// Slots are allocated in rows of this size, so that blocks that are never read cost almost no
+/// memory.
 const ROW: usize = 32;
 
-/// The memory that all shelves of a shard may take.
+/// The memory budget for all block caches of a shard.
 pub struct Allowance {
     max: u64,
-    /// Also by shelves that were replaced and are still read.
+    /// Bytes in use, including replaced caches that are still being read.
     taken: AtomicU64,
-    /// Since shelves were last thinned.
+    /// Bytes added since the last eviction.
     added: AtomicU64,
     exceeded: Event,
 }
@@ -32,7 +33,7 @@ impl Allowance {
         self.taken.load(Relaxed)
     }
 
-    /// Waits until too much is taken. Gives how many bytes should go.
+    /// Waits until the budget is exceeded. Returns the number of bytes to evict.
     pub async fn excess(&self) -> u64 {
         self.exceeded.wait().await;
         self.added.store(0, Relaxed);
@@ -41,7 +42,8 @@ impl Allowance {
 
     fn add(&self, bytes: u64) {
         let (taken, added) = (self.taken.fetch_add(bytes, Relaxed), self.added.fetch_add(bytes, Relaxed));
-        // Replaced shelves alone may take it all. To thin the others at each read would not help.
+        // Replaced caches alone may fill the budget. Evicting from the others on every read would
+        // not help.
         if taken > self.max && added > self.max / 8 {
             self.exceeded.set();
         }
@@ -51,16 +53,16 @@ impl Allowance {
 #[derive(Default)]
 struct Slot {
     block: OnceLock<Unpacked>,
-    /// The block was read again since it came here, or a scan came by without leaving it.
+    /// The block was read again after insertion, or a scan read it without caching it.
     is_wanted: AtomicBool,
 }
 
-/// See the module.
+/// The block cache of one table.
 pub struct Shelf {
     rows: Box<[OnceLock<Box<[Slot; ROW]>>]>,
-    /// None for a table that no shard serves.
+    /// Unset for a table that no shard serves.
     allowance: OnceLock<Arc<Allowance>>,
-    /// What it has taken of that.
+    /// Bytes charged to the budget.
     bytes: AtomicU64,
 }
 
@@ -70,7 +72,7 @@ impl Shelf {
         Shelf { rows, allowance: OnceLock::new(), bytes: AtomicU64::new(0) }
     }
 
-    /// What is put here from now on counts against this allowance.
+    /// Charges all later insertions to this budget.
     pub fn charge_to(&self, allowance: &Arc<Allowance>) {
         self.allowance.get_or_init(|| Arc::clone(allowance));
     }
@@ -84,25 +86,26 @@ impl Shelf {
         Some(&self.rows.get(number / ROW)?.get()?[number % ROW])
     }
 
-    /// A block that is read now.
+    /// Returns a cached block and marks it as referenced.
     #[inline(always)]
     pub fn get(&self, number: usize) -> Option<&Unpacked> {
         let slot = self.slot(number)?;
         let block = slot.block.get()?;
-        // Threads that read a hot block must not write to its line of memory.
+        // Avoid writing to the cache line of a hot block that several threads read.
         if !slot.is_wanted.load(Relaxed) {
             slot.is_wanted.store(true, Relaxed);
         }
         Some(block)
     }
 
-    /// A block that may be read soon.
+    /// Returns a cached block without marking it.
     #[inline(always)]
     pub fn peek(&self, number: usize) -> Option<&Unpacked> {
         self.slot(number)?.block.get()
     }
 
-    /// Of two threads that unpacked one block, both get what the first put here.
+    /// Inserts a block. If two threads decompressed the same block, both get the first one
+    /// inserted.
     pub fn put(&self, number: usize, block: Unpacked) -> &Unpacked {
         self.made_slot(number).block.get_or_init(|| {
             self.charge(block.bytes().len());
@@ -110,8 +113,8 @@ impl Shelf {
         })
     }
 
-    /// Whether a scan should leave this block here. The second one does, if there is room: a scan of
-    /// everything pushes nothing out.
+    /// Whether a scan should cache this block. The second scan does, if the budget allows, so a
+    /// full scan evicts nothing.
     pub fn takes_from_scan(&self, number: usize) -> bool {
         let has_room = self.allowance.get().is_some_and(|all| all.taken() < all.max - all.max / 8);
         has_room && self.made_slot(number).is_wanted.swap(true, Relaxed)
@@ -132,7 +135,7 @@ impl Shelf {
         }
     }
 
-    /// A shelf with the blocks that were read again since they came here.
+    /// A new cache with only the blocks that were read again after insertion.
     pub fn thinned(&self) -> Shelf {
         let thinned = Shelf::new(self.rows.len() * ROW);
         let mut bytes = 0;
@@ -145,7 +148,7 @@ impl Shelf {
             bytes += thinned.rows[at].get().map_or(0, |row| size_of_val(&**row));
         }
         if let Some(allowance) = self.allowance.get() {
-            // None of it is new, so it calls for no further thinning.
+            // These blocks are not new, so they must not trigger another eviction.
             thinned.charge_to(allowance);
             thinned.bytes.store(bytes as u64, Relaxed);
             allowance.taken.fetch_add(bytes as u64, Relaxed);

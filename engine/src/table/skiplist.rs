@@ -1,36 +1,38 @@
-//! Keeps a memtable's nodes in key order as they are inserted: a skip list (Pugh, 1990) in the arena.
+//! The skip list (Pugh, 1990) that keeps a memtable's nodes in key order as they are inserted.
 //!
-//! Guards: readers on any thread see a list in order at every moment; a node is linked from the lowest level up, each
-//! time by one release store, after all of its own links are set. One writer; nothing is ever removed.
+//! Guards: readers on any thread always see a sorted list. After all of a node's own links are set,
+//! it is linked from the lowest level up, with one release store per level. There is one writer,
+//! and nothing is removed.
 
 use super::arena::{Arena, Bump};
 use super::node::Node;
 use crate::ids::Keyspace;
 use crate::prefetch::prefetch;
 
-/// One node in four rises a level, so that twelve levels serve sixteen million.
+/// One node in four rises a level, so twelve levels serve sixteen million nodes.
 const HEIGHT_MAX: usize = 12;
 
 /// The height of a node with this hash.
 pub fn height_of(hash: u64) -> usize {
-    // Bits that neither choose the slot of a small table nor make the tag.
+    // Use bits that select neither the slot in a small hash table nor the tag.
     let bits = (hash >> 24) as u32;
     (bits.trailing_ones() as usize / 2 + 1).min(HEIGHT_MAX)
 }
 
-/// The writer's part: the last insertion's neighbours, so that keys in rising order need no search.
+/// The writer's search finger: the predecessors of the last insert, so that ascending keys need no
+/// search.
 pub struct Finger<'a> {
     before: [Node<'a>; HEIGHT_MAX],
     last: Option<Node<'a>>,
 }
 
-/// An ordered list that begins at `head`.
+/// A skip list that starts at `head`.
 #[derive(Clone, Copy)]
 pub struct Skiplist<'a> {
     head: Node<'a>,
 }
 
-/// The last node before a key, and the first not before it.
+/// The last node before a key, and the first node at or after it.
 pub type Sides<'a> = (Option<Node<'a>>, Option<Node<'a>>);
 
 impl<'a> Skiplist<'a> {
@@ -51,8 +53,8 @@ impl<'a> Skiplist<'a> {
         let key = node.full_key();
         let is_before = |next: Option<Node<'a>>| next.is_some_and(|next| next.full_key() < key);
         let levels = if finger.last.is_some_and(|last| last.full_key() < key) {
-            // The neighbours of the last insertion lie before this key too. From the lowest level on which this key
-            // comes right behind such a neighbour, the levels above need no search.
+            // The predecessors of the last insert are also before this key. From the lowest level
+            // on which this key directly follows such a predecessor, no search is needed.
             (0..HEIGHT_MAX).find(|level| !is_before(finger.before[*level].next(*level))).unwrap_or(HEIGHT_MAX)
         } else {
             finger.before[HEIGHT_MAX - 1] = self.head;
@@ -76,19 +78,19 @@ impl<'a> Skiplist<'a> {
         finger.last = Some(node);
     }
 
-    /// The nodes that reach up to a level, in order.
+    /// Iterates in order over the nodes that reach a level.
     pub fn on_level(self, level: usize) -> impl Iterator<Item = Node<'a>> {
         std::iter::successors(self.head.next(level), move |node| node.next(level))
     }
 
-    /// The nodes on both sides of the key's place: the last before it, and the first not before it, which were
-    /// neighbours at one moment. The second is not read again from the first: meanwhile others may lie between them.
-    /// The search begins at `from`, a node before the key, if one is known.
+    /// Returns the last node before the key and the first node at or after it, which were adjacent
+    /// at some instant. The second is not reloaded from the first, because nodes may have been
+    /// inserted between them. The search starts at `from`, a node before the key, if given.
     pub fn around(self, from: Option<Node<'a>>, keyspace: Keyspace, key: &[u8]) -> Sides<'a> {
         let is_before = |node: Node<'a>| node.full_key() < (keyspace, key);
         let mut at = from.unwrap_or(self.head);
         let mut behind = None;
-        // On the highest level of each, to nodes that are as high or higher, and then down.
+        // Follow each node's top level to nodes of equal or greater height, then descend.
         while let Some(next) = next_before(at, at.height() - 1, &mut behind, is_before) {
             at = next;
         }
@@ -99,7 +101,7 @@ impl<'a> Skiplist<'a> {
     }
 }
 
-/// Asks memory for what a search that begins at this node comes to first.
+/// Prefetches the first nodes that a search from this node visits.
 pub fn prefetch_next(node: Node<'_>) {
     [0, node.height() - 1]
         .into_iter()
@@ -120,8 +122,8 @@ fn last_on_level<'a>(
     at
 }
 
-/// The next node on a level, if `is_before` holds for it. `behind` is the last one, if any, for which it did not; found again on the next
-/// level, it need not be compared again.
+/// The next node on a level, if `is_before` holds for it. `successor` is the last node that failed
+/// the test, so it need not be compared again on a lower level.
 #[inline]
 fn next_before<'a>(
     at: Node<'a>,
@@ -129,7 +131,7 @@ fn next_before<'a>(
     behind: &mut Option<Node<'a>>,
     is_before: impl Fn(Node<'a>) -> bool,
 ) -> Option<Node<'a>> {
-    // Needed if the search goes down from here, and fetched beside the one that is compared first.
+    // Needed if the search descends here, so load it in parallel with the node compared first.
     if let Some(below) = level.checked_sub(1).and_then(|below| at.next(below)) {
         prefetch(below.as_ptr().as_ptr());
     }

@@ -1,7 +1,8 @@
-//! The key order of a sealed memtable that kept none while it was written.
+//! Incremental sample sort of the keys of a sealed memtable that has no skip list.
 //!
-//! Guards: it is sorted once, and then never changes. The shard's own thread sorts in small steps between which it serves others; a
-//! reader that cannot wait does all that are left at one go.
+//! Guards: the keys are sorted once, and the order then never changes. The shard's thread sorts in
+//! small steps and serves requests between them. A reader that cannot wait runs all remaining steps
+//! at once.
 
 #![allow(unsafe_code)]
 
@@ -17,65 +18,72 @@ use super::node::Node;
 use crate::ids::Keyspace;
 use crate::prefetch::prefetch;
 
-/// The most keys sorted in one step, as many as [`Sorter::sort`] can number. Like the next two: some hundred microseconds.
+/// Maximum keys sorted per step; [`Sorter::sort`] must be able to index them. Like the next two
+/// limits, this takes a few hundred microseconds.
 const SORTED: usize = 4096;
-/// Keys divided in one step.
+/// Keys partitioned per step.
 const DIVIDED: usize = 1024;
-/// Keys that tell how all are spread.
+/// Keys sampled to choose the bucket bounds.
 const SURVEYED: usize = 2048;
-/// One in so many keys is sampled: the others between two are touched at once, and cost one miss together.
+/// One key in this many is indexed. The keys between two samples are prefetched together and cost
+/// one miss.
 const SAMPLED: usize = 16;
-/// Into so many buckets keys are divided at a time: what is searched and written to for it stays in the processor's cache.
+/// Buckets per partitioning pass, few enough that the bounds and bucket tails stay in the CPU
+/// cache.
 const FANOUT: usize = if cfg!(test) { 4 } else { 256 };
-/// Keys for which a bucket takes memory at a time. Memory that was never used costs most at the first touch: this spreads it over all steps.
+/// Buckets allocate memory for this many keys at a time. The first touch of fresh memory is the
+/// most expensive, and this spreads it over all steps.
 const PIECE: usize = 32;
-/// The bits of a number that is sorted which say where its key is.
+/// The bits of a sort key that hold the item's index.
 const PLACE: u128 = u16::MAX as u128;
 const _: () = assert!(SORTED as u128 <= PLACE);
-/// How many keys ahead memory is asked for while their beginnings are read.
+/// Prefetch distance while key prefixes are read.
 const AHEAD: usize = 16;
 
-/// Sorted once, on demand.
+/// A memtable's key order, computed once on demand.
 #[derive(Default)]
 pub struct SortedKeys {
     keys: OnceLock<Keys>,
-    /// What was begun and waits for its next step.
+    /// The sort in progress, if any.
     begun: Mutex<Option<Begun>>,
 }
 
-/// Of the memtable that has it.
+/// A sorter stored inside the memtable that it sorts.
 struct Begun(Sorter<'static>);
 
-// SAFETY: a sorter has nodes and slots of the memtable's arena, which are shared freely (`node.rs`, `hash_index.rs`).
+// SAFETY: a sorter holds nodes and slots of the memtable's arena, which are safe to share
+// (`node.rs`, `hash_index.rs`).
 unsafe impl Send for Begun {}
 
 impl Begun {
     fn new(table: &Memtable) -> Begun {
-        // SAFETY: a sorter keeps no reference to the memtable itself, only to what lies in its arena. That stays in place until the memtable is
-        // dropped, and with it what was begun, which then looks at none of it.
+        // SAFETY: a sorter refers only to the arena's contents, not to the memtable itself. They
+        // stay in place until the memtable is dropped. The sorter is dropped with it and does not
+        // read them then.
         Begun(Sorter::new(unsafe { NonNull::from(table).as_ref() }))
     }
 }
 
-/// What came of a step.
+/// The result of one sort step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SortStep {
-    /// So many keys were divided for the first time, or sorted, so that each is counted twice.
+    /// This many keys were partitioned for the first time or sorted. Each key is therefore counted
+    /// twice.
     Did(usize),
-    /// A reader does what is left.
+    /// A reader is running the remaining steps.
     Taken,
-    /// All is sorted.
+    /// The sort is complete.
     Done,
 }
 
 struct Keys {
     nodes: Vec<NonNull<u8>>,
-    /// The beginning of every [`SAMPLED`]th key, the first among them: a search touches these, which lie together, and few
-    /// nodes.
+    /// The prefix of every [`SAMPLE_INTERVAL`]th key, starting with the first. A search touches
+    /// this compact array and only a few nodes.
     samples: Ladder,
 }
 
-// SAFETY: nodes of the memtable that owns this; they are shared freely (`node.rs`).
+// SAFETY: the nodes belong to the memtable that owns this, and are safe to share (`node.rs`).
 unsafe impl Send for Keys {}
 // SAFETY: as above.
 unsafe impl Sync for Keys {}
@@ -86,25 +94,25 @@ pub struct Sorted<'a> {
     keys: &'a Keys,
 }
 
-/// The view of one who keeps the memtable by other means than a borrow.
+/// A `SortedView` without a lifetime, for an owner that keeps the memtable alive by other means.
 pub struct KeptKeys(NonNull<Keys>);
 
 impl KeptKeys {
     /// # Safety
-    /// Whoever has it keeps the memtable for as long as it is used.
+    /// The caller must keep the memtable alive while this value is used.
     pub unsafe fn new(sorted: Sorted<'_>) -> KeptKeys {
         KeptKeys(NonNull::from(sorted.keys))
     }
 
     #[inline]
     pub fn get(&self) -> Sorted<'_> {
-        // SAFETY: the promise given to `new`; once published, keys stay in their place and never change.
+        // SAFETY: guaranteed by the caller of `new`; published keys never move or change.
         Sorted { keys: unsafe { self.0.as_ref() } }
     }
 }
 
 impl Memtable {
-    /// The keys in order; sorts them now if nobody has. Only of a sealed memtable without an order of its own.
+    /// The keys in order, sorted now if necessary. Only for a sealed memtable without a skip list.
     pub(super) fn sorted_keys(&self) -> Sorted<'_> {
         if self.sorted.keys.get().is_none() {
             let mut begun = self.sorted.begun.lock();
@@ -118,7 +126,7 @@ impl Memtable {
         self.skiplist().is_none() && self.sorted.keys.get().is_none()
     }
 
-    /// Sorts some of the keys, for ordered reads to come. Only of a sealed memtable.
+    /// Runs one step of the sort, ahead of ordered reads. The memtable must be sealed.
     pub fn sort_step(&self) -> SortStep {
         if !self.is_unsorted() {
             return SortStep::Done;
@@ -129,12 +137,12 @@ impl Memtable {
         }
     }
 
-    /// Does the next step; none when all is sorted, and readers have it.
+    /// Runs the next step. Returns `None` once the sort is complete and published.
     fn step_on(&self, begun: &mut Option<Begun>) -> Option<usize> {
         if self.sorted.keys.get().is_some() {
             return None;
         }
-        // Taken out, so that nobody goes on with what a panic left half done.
+        // Take the sorter out, so that a step interrupted by a panic is never resumed.
         let mut sorter = begun.take().unwrap_or_else(|| Begun::new(self));
         let did = sorter.0.step();
         match did {
@@ -152,11 +160,12 @@ impl<'a> Sorted<'a> {
         self.keys.nodes.get(at).map(|node| unsafe { Node::from_ptr(*node) })
     }
 
-    /// The place of the first key not before this one.
+    /// The index of the first key at or after `key`.
     pub fn seek(self, keyspace: Keyspace, key: &[u8]) -> usize {
         let Keys { nodes, samples } = self.keys;
         let same = samples.alike(fence(keyspace, key, 0));
-        // All before the last sample that is lower come before the key, all from the first that is higher on behind it.
+        // Keys before the last lower sample precede the key; keys from the first higher sample
+        // follow it.
         let start = same.start.saturating_sub(1) * SAMPLED;
         let end = (same.end * SAMPLED).min(nodes.len());
         let among = &nodes[start..end];
@@ -169,11 +178,11 @@ impl<'a> Sorted<'a> {
     }
 }
 
-/// A key with its beginning beside it, so that most comparisons touch no other memory.
+/// A node with a cached key prefix, so that most comparisons touch no other memory.
 #[derive(Clone, Copy)]
 struct Item<'a> {
     prefix: u128,
-    /// What stands behind the prefix.
+    /// The key bytes after the prefix.
     more: u64,
     node: Node<'a>,
 }
@@ -186,7 +195,7 @@ impl<'a> Item<'a> {
         Item { prefix: fence(node.keyspace(), key, 0), more: u64::from_be_bytes(behind(key, FENCED)), node }
     }
 
-    /// The key's beginning without its first `shared` bits.
+    /// The cached prefix without its first `shared` bits.
     fn behind(&self, shared: u32) -> u128 {
         let more = u128::from(self.more) << u64::BITS;
         let shifted = |bits: u128, by: u32| bits.checked_shl(by).unwrap_or(0);
@@ -215,7 +224,7 @@ impl PartialEq for Item<'_> {
 
 impl Eq for Item<'_> {}
 
-/// The keys' beginnings, while the memory of those further on is asked for: they lie in no order.
+/// Reads the key prefixes. The nodes are scattered in memory, so later ones are prefetched.
 fn items(nodes: Vec<Node<'_>>) -> Vec<Item<'_>> {
     let item = |(at, node): (usize, &_)| {
         if let Some(ahead) = nodes.get(at + AHEAD) {
@@ -226,7 +235,7 @@ fn items(nodes: Vec<Node<'_>>) -> Vec<Item<'_>> {
     nodes.iter().enumerate().map(item).collect()
 }
 
-/// Keys in no order, which take memory as they come.
+/// Unsorted keys, in memory that is allocated as they arrive.
 #[derive(Default)]
 struct Bucket<'a> {
     pieces: Vec<Vec<Item<'a>>>,
@@ -248,11 +257,11 @@ impl<'a> Bucket<'a> {
     }
 }
 
-/// Keys being divided into buckets, each of which lies before the next. They come in no order (a memtable's index has none, nor have the buckets
-/// that were filled from it), so that the first of them tell how all are spread.
+/// One pass that partitions keys into ordered buckets. The keys arrive in no order (from the hash
+/// index, or from a bucket filled from it), so the first ones are a fair sample of all.
 struct Division<'a> {
     from: Undivided<'a>,
-    /// The least key of each bucket but the first, and their prefixes.
+    /// The lowest key of each bucket except the first, and their prefixes.
     bounds: Vec<Item<'a>>,
     prefixes: Ladder,
     /// Empty before the first step.
@@ -286,8 +295,8 @@ impl<'a> Division<'a> {
         }
     }
 
-    /// Bounds between as many buckets as will have half of what can be sorted at once, or as many as are filled well at a time. Of the sample
-    /// some lie before each bound and some behind, so that each bucket is smaller than what is divided.
+    /// Chooses bounds for buckets of half the size that one step can sort, up to `FANOUT` buckets.
+    /// Each bound has sampled keys on both sides, so every bucket is smaller than the input.
     fn choose_bounds(&mut self, sample: &[Item<'a>]) {
         let buckets = (self.len / (SORTED / 2)).clamp(1, FANOUT);
         let mut sample = sample.to_vec();
@@ -302,7 +311,7 @@ impl<'a> Division<'a> {
         same.start + self.bounds[same].partition_point(|bound| bound <= item)
     }
 
-    /// Divides some keys; how many, zero when there are none left.
+    /// Partitions some keys. Returns their number, or zero when none are left.
     fn step(&mut self) -> usize {
         let is_first = self.buckets.is_empty();
         let some = self.take(if is_first { SURVEYED } else { DIVIDED });
@@ -317,12 +326,13 @@ impl<'a> Division<'a> {
     }
 }
 
-/// Sorts a sealed memtable's keys in steps: divides them until no part has more than [`SORTED`] of them, and sorts each part.
+/// Sorts a sealed memtable's keys in steps: partitions them until no part exceeds
+/// [`SORT_STEP_KEYS`], then sorts each part.
 struct Sorter<'a> {
-    /// How many there are.
+    /// The total number of keys.
     keys: usize,
     division: Option<Division<'a>>,
-    /// Parts that are neither divided nor sorted, the lowest last.
+    /// Parts that are neither partitioned nor sorted, the lowest last.
     parts: Vec<Bucket<'a>>,
     out: Vec<NonNull<u8>>,
     samples: Vec<u128>,
@@ -334,7 +344,7 @@ impl<'a> Sorter<'a> {
         Sorter { keys: table.keys() as usize, division, parts: Vec::new(), out: Vec::new(), samples: Vec::new() }
     }
 
-    /// Does one step; see [`SortStep::Did`]. `None` when all is sorted.
+    /// Runs one step; see [`SortStep::Processed`]. Returns `None` when the sort is complete.
     fn step(&mut self) -> Option<usize> {
         if let Some(division) = &mut self.division {
             let is_first = matches!(division.from, Undivided::Table(_));
@@ -356,8 +366,9 @@ impl<'a> Sorter<'a> {
         Some(len)
     }
 
-    /// Most keys differ soon behind what all of them have in common. So numbers are sorted that have those bytes above and the key's place in
-    /// `part` below, and only of keys that are still alike all is compared.
+    /// Most keys differ soon after their common prefix. So this sorts numbers with those bytes in
+    /// the high bits and the index into `part` in the low bits. Only keys that still tie are
+    /// compared in full.
     fn sort(&mut self, part: &[Item<'a>]) {
         let shared = part.iter().fold(0, |differing, item| differing | (item.prefix ^ part[0].prefix)).leading_zeros();
         let number = |(at, item): (usize, &Item<'_>)| item.behind(shared) & !PLACE | at as u128;
@@ -382,7 +393,7 @@ impl<'a> Sorter<'a> {
         self.out.push(item.node.as_ptr());
     }
 
-    /// The order, once every step is done.
+    /// Returns the order once all steps have run.
     fn finish(self) -> Keys {
         assert_eq!(self.out.len(), self.keys, "every key is sorted");
         Keys { nodes: self.out, samples: Ladder::new(self.samples) }

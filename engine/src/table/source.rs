@@ -1,4 +1,4 @@
-//! One of the places that versions come from, and a cursor over either kind.
+//! A source of versions (memtable or sorted run), and a cursor over either kind.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::error::Result;
 use crate::format::block::EntryRef;
 use crate::ids::{CommitTs, Keyspace};
 
-/// Where versions come from.
+/// A memtable or a sorted run.
 #[derive(Clone)]
 pub enum Source {
     Memtable(Arc<Memtable>),
@@ -22,7 +22,7 @@ pub enum Source {
 }
 
 impl Source {
-    /// No version in it is later.
+    /// An upper bound on the source's versions.
     pub fn max_ts(&self) -> CommitTs {
         match self {
             Source::Memtable(table) => table.max_ts(),
@@ -38,7 +38,8 @@ impl Source {
     }
 }
 
-/// A place in a source: at one version of one key, or at none. Moves from key to key arrive at the newest version.
+/// A cursor over a source, at one version of one key or unpositioned. Moving to a key stops at its
+/// newest version.
 pub enum Cursor {
     Mem(MemCursor),
     Run(RunCursor),
@@ -60,8 +61,8 @@ impl Placed for Cursor {
     }
 }
 
-/// What memory is asked for before a search, step by step: each is of use once the one before it has come. So who searches by several cursors does
-/// each step for all of them, and their misses overlap.
+/// The prefetch stages before a seek. Each depends on the data of the previous one, so a seek with
+/// several cursors runs each stage for all of them to overlap their misses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Expect {
     Begin,
@@ -78,7 +79,7 @@ impl Cursor {
         self.place().map(|place| (place.keyspace, place.key()))
     }
 
-    /// See `RunCursor::pass_damage`.
+    /// See `RunCursor::skip_damaged_blocks`.
     pub fn pass_damage(&mut self) {
         if let Cursor::Run(cursor) = self {
             cursor.pass_damage();
@@ -98,7 +99,7 @@ impl Cursor {
         matches!(self, Cursor::Mem(_))
     }
 
-    /// The next search will be for this key.
+    /// Runs one prefetch stage for a seek to this key.
     pub fn expect(&mut self, keyspace: Keyspace, key: &[u8], step: Expect) {
         match (self, step) {
             (Cursor::Mem(cursor), Expect::Begin) => cursor.expect(keyspace, key),
@@ -110,7 +111,7 @@ impl Cursor {
         }
     }
 
-    /// To the first key not before this one.
+    /// Seeks to the first key at or after `key`.
     pub fn seek(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<()> {
         match self {
             Cursor::Mem(cursor) => {
@@ -121,7 +122,7 @@ impl Cursor {
         }
     }
 
-    /// To the last key before this one.
+    /// Seeks to the last key before `key`.
     pub fn seek_before(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<()> {
         match self {
             Cursor::Mem(cursor) => {
@@ -154,7 +155,7 @@ impl Cursor {
         }
     }
 
-    /// To the newest version of the next key that way.
+    /// Moves to the newest version of the next key in this direction.
     #[inline(always)]
     pub fn step(&mut self, direction: Direction) -> Result<()> {
         match direction {
@@ -163,7 +164,8 @@ impl Cursor {
         }
     }
 
-    /// To the next older version of the same key; false, and nowhere else, if there is none.
+    /// Moves to the next older version of the same key. Returns false without moving if there is
+    /// none.
     pub fn older(&mut self) -> Result<bool> {
         match self {
             Cursor::Mem(cursor) => Ok(cursor.older()),
@@ -171,15 +173,17 @@ impl Cursor {
         }
     }
 
-    /// From the newest version of a key to the newest not after `at`; to its oldest if all are later.
+    /// Moves from a key's newest version to the newest at or before `at`, or to the oldest if all
+    /// are later.
     pub fn settle(&mut self, at: CommitTs) -> Result<()> {
         while self.place().is_some_and(|place| place.ts > at) && self.older()? {}
         Ok(())
     }
 }
 
-/// For a key that is in gaps of some of the cursors, which come as their sources do, newest first: how many of them may speak of it. Those behind
-/// the gap may not, nor may the cursor with the gap if the key's newest versions were in there.
+/// If the key is in a gap of one of the cursors (newest first), returns how many of them can be
+/// trusted for it. Cursors older than the gap cannot, nor can the gap's own cursor if the key's
+/// newest versions were lost.
 #[cold]
 pub fn heard<C: AsRef<Cursor>>(cursors: &[C], keyspace: Keyspace, key: &[u8]) -> Option<usize> {
     cursors.iter().enumerate().find_map(|(at, cursor)| {

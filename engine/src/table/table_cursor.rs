@@ -1,7 +1,8 @@
-//! A place in the versions of a run of tables.
+//! A cursor over a sorted run of SSTables.
 //!
-//! Guards: a cursor owns its tables, so that it is `Send` and outlives the call that made it, and keeps the bytes of the block that it is in; an entry is
-//! decoded, and every length in it checked, before the cursor moves there. Some are decoded at once, so that misses of memory overlap.
+//! Guards: a cursor owns its tables, so it is `Send` and can outlive the call that created it. It
+//! keeps its current block alive. An entry is decoded, and all its lengths are checked, before the
+//! cursor moves to it. Entries are decoded in batches, so that cache misses overlap.
 
 #![allow(unsafe_code)]
 
@@ -17,15 +18,16 @@ use crate::format::table_index::BlockPlace;
 use crate::ids::{CommitTs, Keyspace};
 use crate::prefetch::prefetch_lines;
 
-/// So many entries are decoded at once at first, for those who look at few, and then twice as many each time.
+/// The size of the first decode batch, small for short scans. It doubles with each batch.
 const DECODED_FIRST: usize = 4;
 const DECODED_MAX: usize = 32;
-/// Who has gone through so many blocks in order will likely go on: only then the disk is asked for what lies further ahead.
+/// Readahead starts only after this many sequential blocks, when the scan is likely to continue.
 const WALKED: usize = 16;
-/// So much of an entry is asked for while one like it is decoded in the block before: a short key, and where its value begins.
+/// Cache lines prefetched for an entry while its counterpart in the previous block is decoded: a
+/// short key and the start of its value.
 const PREFETCHED_LINES: usize = 2;
 
-/// A block of one of the run's tables, its frame and checksum checked.
+/// A block of one of the run's tables, with frame and checksum verified.
 #[derive(Clone)]
 struct InBlock {
     table: usize,
@@ -33,7 +35,7 @@ struct InBlock {
     at: BlockPlace,
     offsets: Kept<Offset>,
     bytes: Kept,
-    /// Keeps these, if the table does not.
+    /// Keeps the bytes alive if the table does not.
     own: Option<Unpacked>,
 }
 
@@ -46,40 +48,40 @@ impl InBlock {
         self.offsets.get().len()
     }
 
-    /// None for a broken entry, or past the end.
+    /// Returns `None` for a corrupt entry or past the end.
     #[inline(always)]
     fn entry(&self, entry: usize) -> Option<Place> {
         let found = self.entries().get(entry)?;
-        // SAFETY: as the block's bytes (see `enter`).
+        // SAFETY: as for the block's bytes (see `load_block`).
         Some(unsafe { Place::new(&found) })
     }
 }
 
-/// See the module.
+/// A cursor over one sorted run.
 pub struct RunCursor {
     run: Run,
-    /// Entries of one block that follow each other. None: the cursor is at no version.
+    /// Consecutive entries of one block. Empty if the cursor is unpositioned.
     decoded: Vec<Place>,
-    /// The one the cursor is at.
+    /// The index of the current entry in `decoded`.
     at: usize,
-    /// Where the first of them lies.
+    /// The block of the decoded entries, and the index of the first one in it.
     block: Option<InBlock>,
     first: usize,
-    /// How many are decoded next.
+    /// The size of the next decode batch.
     ask: usize,
-    /// Blocks gone through since the last search.
+    /// Blocks traversed since the last seek.
     walked: usize,
-    /// Table and block of the key that is searched next, if they are known.
+    /// The table and block of the next seek's key, if known.
     expected: Option<(usize, usize)>,
-    /// Damaged blocks are passed over, not told as errors.
+    /// Damaged blocks are skipped instead of reported as errors.
     passes: bool,
-    /// What it has passed over.
+    /// The key ranges skipped so far.
     gaps: Vec<Gap>,
     passer: Passer,
 }
 
 impl RunCursor {
-    /// A cursor at no version.
+    /// Creates an unpositioned cursor.
     pub fn new(run: Run, passer: Passer) -> RunCursor {
         let (decoded, gaps) = (Vec::new(), Vec::new());
         RunCursor {
@@ -97,18 +99,19 @@ impl RunCursor {
         }
     }
 
-    /// From now on damaged blocks are passed over; whoever moves the cursor then asks for the [gaps](RunCursor::gaps).
+    /// Skips damaged blocks from now on. The caller must check the [gaps](RunCursor::gaps) after
+    /// each move.
     pub fn pass_damage(&mut self) {
         self.passes = true;
     }
 
-    /// The keys of damaged blocks that it has come to.
+    /// The key ranges of the damaged blocks encountered so far.
     #[inline]
     pub fn gaps(&self) -> &[Gap] {
         &self.gaps
     }
 
-    /// The block beside one, with its table.
+    /// The table and block numbers of the adjacent block.
     fn beside(&self, (number, block): (usize, usize), moving: Direction) -> Option<(usize, usize)> {
         let tables = self.run.tables();
         match moving {
@@ -122,7 +125,7 @@ impl RunCursor {
         }
     }
 
-    /// Older versions of the key at hand are in a block that was passed over.
+    /// Records that older versions of the current key are in a skipped block.
     #[cold]
     fn lose_older(&mut self) {
         let (Some(place), Some(block)) = (self.place(), &self.block) else { return };
@@ -132,7 +135,8 @@ impl RunCursor {
         }
     }
 
-    /// The block `at` could not be entered. If such are passed over, the next entry that way that can be read.
+    /// Handles a failure to load block `at`. If damage is skipped, returns the next readable entry
+    /// in this direction.
     #[cold]
     fn pass(
         &mut self,
@@ -159,7 +163,7 @@ impl RunCursor {
         self.decoded.get(self.at)
     }
 
-    /// The block at hand, if its bytes go when the cursor leaves it.
+    /// The current block, if its bytes are freed when the cursor leaves it.
     #[inline]
     pub fn own_block(&self) -> Option<&Unpacked> {
         self.block.as_ref()?.own.as_ref()
@@ -175,8 +179,9 @@ impl RunCursor {
         if entries.offsets.is_empty() {
             return Err(table.damaged(at.at, entries.broken(0)));
         }
-        // SAFETY: the bytes are never moved or written. Those of a mapping or a shelf live as long as the table, which
-        // the cursor keeps by its run. Others are kept by `own`, and places in them are cleared before the block goes.
+        // SAFETY: the bytes are never moved or written. Mapped and cached bytes live as long as the
+        // table, which the cursor keeps through its run. `owned` keeps all others, and positions in
+        // them are cleared before the block is dropped.
         let (offsets, bytes) = unsafe { (Kept::new(entries.offsets), Kept::new(entries.bytes)) };
         let own = if let Opened::Own(own) = opened { Some(own) } else { None };
         table.prefetch_block(block + 1);
@@ -190,7 +195,7 @@ impl RunCursor {
         rot.unwrap_or_else(|| table.damaged(block.at.at, block.entries().broken(entry)))
     }
 
-    /// The entry of this number's table where one comes in who moves that way; none if there is no such table.
+    /// The first entry of table `number` in this direction; `None` if there is no such table.
     fn end_of_table(&self, number: usize, moving: Direction) -> Result<Option<(InBlock, usize)>> {
         let Some(table) = self.run.tables().get(number) else { return Ok(None) };
         match moving {
@@ -199,7 +204,7 @@ impl RunCursor {
         }
     }
 
-    /// The same of a block.
+    /// The first entry of a block in this direction.
     fn end_of_block(
         &self,
         number: usize,
@@ -218,7 +223,7 @@ impl RunCursor {
         Ok(Some((block, entry)))
     }
 
-    /// The entry next to those decoded, on the side to which one moves that way; none at the run's end.
+    /// The entry after the decoded batch in this direction; `None` at the end of the run.
     fn neighbour(&self, moving: Direction) -> Result<Option<(InBlock, usize)>> {
         let Some(block) = &self.block else { return Ok(None) };
         let (number, tables) = (block.table, self.run.tables());
@@ -243,7 +248,8 @@ impl RunCursor {
         }
     }
 
-    /// To this entry, having decoded it and some of those that one comes to who moves on that way; to no version if there is none.
+    /// Moves to the given entry and decodes a batch from it in this direction. `None` leaves the
+    /// cursor unpositioned.
     fn go_to(&mut self, found: Option<(InBlock, usize)>, moving: Direction) -> Result<()> {
         self.decoded.clear();
         self.at = 0;
@@ -254,7 +260,8 @@ impl RunCursor {
             Direction::Forward => (entry, block.count().min(entry + self.ask)),
             Direction::Reverse => ((entry + 1).saturating_sub(self.ask), entry + 1),
         };
-        // Whoever looks at few does not come to the next block. Where that is like this one, each entry has its like as far ahead as this is long.
+        // Short scans never reach the next block. If that block resembles this one, each entry has
+        // a counterpart one block length ahead.
         let goes_on = self.ask > DECODED_FIRST;
         let to_its_like =
             if goes_on { self.run.tables()[block.table].distance(block.block, block.at, moving) } else { 0 };
@@ -275,7 +282,7 @@ impl RunCursor {
         Ok(())
     }
 
-    /// Which of those decoded comes next that way, if it is one of them.
+    /// The index of the next entry in this direction, if it is already decoded.
     fn next_decoded(&self, moving: Direction) -> Option<usize> {
         let next = match moving {
             Direction::Forward => self.at + 1,
@@ -284,7 +291,8 @@ impl RunCursor {
         (next < self.decoded.len()).then_some(next)
     }
 
-    /// To the next version that way, or to none. One that does not `leave` its key goes nowhere unless the next is of the same. Whether it is.
+    /// Moves to the next version in this direction, or past the end. Unless `leave_key` is set, it
+    /// moves only within the current key. Returns whether the next version has the same key.
     fn step(&mut self, moving: Direction, leave: bool) -> Result<bool> {
         let Some(from) = self.place() else { return Ok(false) };
         if let Some(next) = self.next_decoded(moving) {
@@ -299,7 +307,7 @@ impl RunCursor {
             Err(error) => {
                 let next = self.block.as_ref().and_then(|from| self.beside((from.table, from.block), moving));
                 let found = self.pass(error, next, moving)?;
-                // The versions of a key lie in one table.
+                // All versions of a key are in one table.
                 if !leave && next.map(|(table, _)| table) == self.block.as_ref().map(|from| from.table) {
                     self.lose_older();
                 }
@@ -318,7 +326,7 @@ impl RunCursor {
         Ok(is_same)
     }
 
-    /// The table, and its block, that a search for a key ends in; none if all keys are before it.
+    /// The table and block in which a seek to the key ends; `None` if all keys are before it.
     fn block_for(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<(usize, usize)>> {
         for (number, table) in self.run.tables().iter().enumerate().skip(self.run.table_for(keyspace, key)) {
             if let Some(block) = table.block_for(keyspace, key, CommitTs::MAX)? {
@@ -328,20 +336,20 @@ impl RunCursor {
         Ok(None)
     }
 
-    /// The next search will be for this key: finds its block.
+    /// Prepares a seek to this key by finding its block.
     pub fn expect(&mut self, keyspace: Keyspace, key: &[u8]) {
-        // What is wrong will be told by the search.
+        // The seek reports any error.
         self.expected = self.block_for(keyspace, key).ok().flatten();
     }
 
-    /// The second step: memory is asked for the front of the block, or the disk for all of it.
+    /// The second stage: prefetches the block's header, or starts reading the block from disk.
     pub fn expect_front(&self) {
         if let Some((number, block)) = self.expected {
             self.run.tables()[number].expect_block(block).inspect(|front| prefetch_front(front));
         }
     }
 
-    /// The third step: memory is asked for the block's entries.
+    /// The third stage: prefetches the block's entries.
     pub fn expect_entries(&self) {
         if let Some((number, block)) = self.expected {
             self.run.tables()[number].prefetch_entries(block);
@@ -369,21 +377,21 @@ impl RunCursor {
         prefetch_entries(entries);
         let entry = entries.lower_bound(keyspace, key, CommitTs::MAX).map_err(|e| table.damaged(block.at.at, e))?;
         if entry == block.count() {
-            // The index says that the block's last version is not before this one.
-            let what = format!("block {} ends before what the index says is its last version", block.block);
+            // According to the index, the block's last version is at or after the target.
+            let what = format!("block {} ends before the last version that the index lists for it", block.block);
             return Err(Error::corrupt(table.path(), block.at.at, what));
         }
         Ok(Some((block, entry)))
     }
 
-    /// To the newest version of the first key not before this one.
+    /// Seeks to the newest version of the first key at or after `key`.
     pub fn seek(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<()> {
         (self.ask, self.walked) = (DECODED_FIRST, 0);
         let found = self.find(keyspace, key)?;
         self.go_to(found, Direction::Forward)
     }
 
-    /// To the newest version of the last key before this one.
+    /// Seeks to the newest version of the last key before `key`.
     pub fn seek_before(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<()> {
         (self.ask, self.walked) = (DECODED_FIRST, 0);
         match self.find(keyspace, key)? {
@@ -405,16 +413,16 @@ impl RunCursor {
         self.move_to_newest()
     }
 
-    /// From the last of a key's versions to its newest.
+    /// Moves from a key's oldest version to its newest.
     fn move_to_newest(&mut self) -> Result<()> {
         while self.step(Direction::Reverse, false)? {}
         Ok(())
     }
 
-    /// To the newest version of the next key.
+    /// Moves to the newest version of the next key.
     #[inline]
     pub fn next_key(&mut self) -> Result<()> {
-        // Most often it is decoded, and begins otherwise.
+        // Usually the next entry is already decoded and has a different fence.
         if let Some([from, to]) = self.decoded.get(self.at..self.at + 2)
             && from.fence != to.fence
         {
@@ -425,7 +433,8 @@ impl RunCursor {
         Ok(())
     }
 
-    /// To the next version, if that is decoded, and has another fence, lower than `end`. Says which.
+    /// Moves to the next version if it is already decoded and has a different fence below `end`.
+    /// Returns that fence.
     #[inline(always)]
     pub fn next_plain(&mut self, end: u128) -> Option<u128> {
         let [from, to] = self.decoded.get(self.at..self.at + 2)? else { return None };
@@ -437,13 +446,14 @@ impl RunCursor {
         Some(fence)
     }
 
-    /// To the newest version of the previous key.
+    /// Moves to the newest version of the previous key.
     pub fn prev_key(&mut self) -> Result<()> {
         while self.step(Direction::Reverse, true)? {}
         self.move_to_newest()
     }
 
-    /// To the next older version of the same key; false, and nowhere else, if there is none.
+    /// Moves to the next older version of the same key. Returns false without moving if there is
+    /// none.
     pub fn older(&mut self) -> Result<bool> {
         self.step(Direction::Forward, false)
     }

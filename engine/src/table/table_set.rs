@@ -1,7 +1,8 @@
-//! The sorted tables of a shard: runs, newest first, each of tables side by side in key order.
+//! The SSTables of a shard: sorted runs, newest first, each a sequence of tables in key order.
 //!
-//! Guards: for one key, every version in a newer run is at least as new as all those in older runs, and the versions of
-//! a key in one run lie in one table. `write_run` keeps both.
+//! Guards: every version of a key in a newer run is at least as new as all its versions in older
+//! runs. Within a run, all versions of a key are in one table. `write_run` maintains both
+//! invariants.
 
 use std::ops::Range;
 use std::path::Path;
@@ -15,22 +16,23 @@ use crate::format::manifest::{BOUND_LEN_MAX, Manifest, TableMeta};
 use crate::ids::{CommitTs, Keyspace, ShardId};
 use crate::runtime::{Fs, OpenMode};
 
-/// A get asks memory for the filters of so many runs before it looks at the first, so that their misses overlap.
+/// A get prefetches the bloom filters of this many runs before it probes the first, so that their
+/// misses overlap.
 const FILTERS_AT_ONCE: usize = 8;
 
-/// Tables in key order that do not overlap. Cheap to clone.
+/// A sorted run: non-overlapping tables in key order. Cheap to clone.
 #[derive(Clone)]
 pub struct Run {
     tables: Arc<[Arc<Table>]>,
 }
 
 impl Run {
-    /// The tables of one run, as `write_run` gave them.
+    /// Takes the tables of one run, in the order in which `write_run` returned them.
     pub fn new(tables: Vec<Arc<Table>>) -> Run {
         Run { tables: tables.into() }
     }
 
-    /// Opens the tables that a manifest, or `write_run`, has named; each must be what was said of it.
+    /// Opens the tables listed by a manifest or by `write_run`. Each must match its metadata.
     pub fn open(fs: &dyn Fs, dir: &Path, db_id: u64, shard: ShardId, metas: &[TableMeta]) -> Result<Run> {
         Ok(Run::new(metas.iter().map(|meta| open_table(fs, dir, db_id, shard, meta)).collect::<Result<_>>()?))
     }
@@ -47,9 +49,9 @@ impl Run {
         self.tables.iter().map(|table| table.meta().clone()).collect()
     }
 
-    /// The tables behind a key, and those that end before it or with it.
+    /// Splits the run into the tables that extend past the key, and those that end at or before it.
     pub fn split_behind(&self, keyspace: Keyspace, key: &[u8]) -> (Run, Run) {
-        // A bound that was cut may stand for a later key.
+        // A truncated bound may stand for a later key.
         let is_whole = key.len() < BOUND_LEN_MAX;
         let ends = |table: &Arc<Table>| {
             let order = table.meta().upper.cmp_key(keyspace, key);
@@ -59,13 +61,13 @@ impl Run {
         (Run::new(self.tables[ended..].to_vec()), Run::new(self.tables[..ended].to_vec()))
     }
 
-    /// This run with tables behind it.
+    /// This run with more tables appended.
     #[must_use]
     pub fn with_last(&self, more: &Run) -> Run {
         Run::new(self.tables.iter().chain(more.tables()).cloned().collect())
     }
 
-    /// It stands for keys that were damaged.
+    /// Whether the run has only gap tables.
     pub fn is_gap(&self) -> bool {
         self.tables.iter().all(|table| table.is_gap())
     }
@@ -79,7 +81,7 @@ impl Run {
         self.tables.partition_point(|table| table.meta().upper.cmp_key(keyspace, key).is_lt())
     }
 
-    /// Whether nobody else has the run or one of its tables.
+    /// Whether there is no other reference to the run or any of its tables.
     pub fn is_unshared(&mut self) -> bool {
         Arc::get_mut(&mut self.tables)
             .is_some_and(|tables| tables.iter_mut().all(|table| Arc::get_mut(table).is_some_and(Table::is_unshared)))
@@ -89,16 +91,17 @@ impl Run {
         self.tables.len() == other.tables.len() && self.tables.iter().zip(other.tables()).all(|(a, b)| a.is(b))
     }
 
-    /// The tables that may have the key, by their bounds. These keep only the beginning of long keys, so that there may be several.
+    /// The tables whose bounds include the key. Bounds hold only a prefix of long keys, so there
+    /// may be several.
     pub(super) fn tables_of(&self, keyspace: Keyspace, key: &[u8]) -> &[Arc<Table>] {
         let from = &self.tables[self.table_for(keyspace, key)..];
         let count = from.iter().take_while(|table| table.meta().may_hold(keyspace, key)).count();
         &from[..count]
     }
 
-    /// As of all runs; `first` is [`Run::table_for`] this key.
+    /// Looks up a key in this run. `first` is [`Run::table_for`] the key.
     fn get(&self, first: usize, keyspace: Keyspace, key: &[u8], hash: u64, at: CommitTs) -> Result<Lookup<'_>> {
-        // Bounds keep only the beginning of long keys, so that more than one table may have to be asked.
+        // Bounds hold only a prefix of long keys, so more than one table may match.
         for table in &self.tables[first..] {
             if !table.meta().may_hold(keyspace, key) {
                 break;
@@ -112,14 +115,14 @@ impl Run {
     }
 }
 
-/// Opens one of them.
+/// Opens one table and checks it against its metadata.
 pub fn open_table(fs: &dyn Fs, dir: &Path, db_id: u64, shard: ShardId, meta: &TableMeta) -> Result<Arc<Table>> {
     let path = dir.join(file_name(meta.id));
     let shown = fs.root().join(&path);
     let file = match fs.open(&path, OpenMode::Read) {
         Ok(file) => file,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            return Err(Error::corrupt(shown, 0, "this table is in the manifest, and it is not there"));
+            return Err(Error::corrupt(shown, 0, "the manifest lists this table, but the file is not there"));
         }
         Err(error) => return Err(Error::io("open", shown, error)),
     };
@@ -131,14 +134,14 @@ pub fn open_table(fs: &dyn Fs, dir: &Path, db_id: u64, shard: ShardId, meta: &Ta
     Ok(Arc::new(table))
 }
 
-/// All tables of a shard at one moment; immutable.
+/// An immutable set of all tables of a shard.
 #[derive(Clone, Default)]
 pub struct TableSet {
     runs: Vec<Run>,
 }
 
 impl TableSet {
-    /// Runs, newest first. Empty ones are left out.
+    /// Takes runs, newest first, and drops empty ones.
     pub fn new(runs: Vec<Run>) -> TableSet {
         TableSet { runs: runs.into_iter().filter(|run| !run.tables.is_empty()).collect() }
     }
@@ -175,33 +178,34 @@ impl TableSet {
         self.runs.iter().map(Run::max_ts).max().unwrap_or(CommitTs::ZERO)
     }
 
-    /// What a manifest lists.
+    /// The table metadata for a manifest.
     pub fn metas(&self) -> Vec<Vec<TableMeta>> {
         self.runs.iter().map(Run::metas).collect()
     }
 
-    /// The set with a run before all others, as after a checkpoint.
+    /// The set with a new newest run, as after a flush.
     #[must_use]
     pub fn with_newest(&self, run: Run) -> TableSet {
         TableSet::new(std::iter::once(run).chain(self.runs.iter().cloned()).collect())
     }
 
-    /// Of all runs.
+    /// The tables of all runs.
     pub fn tables(&self) -> impl Iterator<Item = &Arc<Table>> {
         self.runs.iter().flat_map(Run::tables)
     }
 
-    /// The same tables. Those for which `shelf` gives one have it in the place of their own.
+    /// The same tables, with the block cache replaced wherever `new_cache` returns one.
     #[must_use]
     pub fn reshelved(&self, mut shelf: impl FnMut(&Table) -> Option<Shelf>) -> TableSet {
         let mut table = |old: &Arc<Table>| shelf(old).map_or_else(|| Arc::clone(old), |shelf| old.with_shelf(shelf));
         TableSet { runs: self.runs.iter().map(|run| Run::new(run.tables.iter().map(&mut table).collect())).collect() }
     }
 
-    /// The set with neighbouring runs replaced by what they were merged into, newest first. Runs that came meanwhile stay before it.
+    /// The set with adjacent runs replaced by their compaction output, newest first. Runs flushed
+    /// in the meantime stay ahead of it.
     #[must_use]
     pub fn with_merged(&self, old: &[Run], merged: impl IntoIterator<Item = Run>) -> TableSet {
-        let place = self.place_of(old).expect("runs that are merged stay in the set, side by side");
+        let place = self.place_of(old).expect("compaction inputs stay adjacent in the table set");
         let mut runs = self.runs.clone();
         runs.splice(place, merged);
         TableSet::new(runs)
@@ -213,13 +217,13 @@ impl TableSet {
         here.iter().zip(old).all(|(a, b)| a.is_same(b)).then_some(start..start + old.len())
     }
 
-    /// The newest version of the key not after `at`, newest run first.
+    /// The newest version of the key at or before `at`. Searches the newest run first.
     #[inline]
     pub fn get(&self, keyspace: Keyspace, key: &[u8], at: CommitTs) -> Result<Lookup<'_>> {
         if self.runs.is_empty() { Ok(Lookup::Missing) } else { self.get_of_some(keyspace, key, at) }
     }
 
-    /// The newest version of the key. None: a block may have to come from the disk for that, or is damaged.
+    /// The newest version of the key. Returns `None` if a block may need a disk read or is damaged.
     pub(super) fn peek(&self, keyspace: Keyspace, key: &[u8]) -> Option<Lookup<'_>> {
         let hash = Table::hash(keyspace, key);
         for runs in self.runs.chunks(FILTERS_AT_ONCE) {
@@ -241,7 +245,8 @@ impl TableSet {
     #[inline(never)]
     fn get_of_some(&self, keyspace: Keyspace, key: &[u8], at: CommitTs) -> Result<Lookup<'_>> {
         let hash = Table::hash(keyspace, key);
-        // Of several runs, the filters come together.
+        // A single run predicts its filter result. With several runs, the filters are prefetched
+        // together instead.
         if let [run] = &self.runs[..]
             && let [table] = run.tables_of(keyspace, key)
         {

@@ -1,8 +1,9 @@
-//! How many keys a shard has in each keyspace, kept by its writer while somebody wants to know.
+//! Key counts per keyspace, maintained by the shard's writer while they are in demand.
 //!
-//! Guards: it says what a scan of all keys would count at that moment. A key whose time has come may count a little longer: until all keys of
-//! its pile have expired.
-//! Does not: wait for the disk. Where a key may have an older value that is not in memory, the tally ends, and the next question counts anew.
+//! Guards: the count equals what a full scan would count at that time. An expired key may be
+//! counted a little longer, until all keys of its bucket have expired.
+//! Does not: wait for the disk. If a key may have an older value that is not in memory, the counter
+//! is discarded and the next query recounts.
 
 use std::collections::BTreeMap;
 
@@ -14,26 +15,27 @@ use crate::format::block::Op;
 use crate::ids::{CommitTs, Expiry, Keyspace};
 use crate::now::Now;
 
-/// Misses of memory that overlap when several versions are inserted.
+/// Versions per insert batch, whose cache misses overlap.
 const TOGETHER: usize = 16;
-/// Keys expire in at most so many piles of a keyspace; where there are more, neighbours become one.
+/// Maximum expiry buckets per keyspace. Beyond it, adjacent buckets are merged.
 const PILES_MAX: usize = if cfg!(test) { 8 } else { 64 << 10 };
 
-/// The keys of one keyspace.
+/// Key counts of one keyspace.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub struct KeyCount {
     pub keys: u64,
-    /// Those that expire some day.
+    /// Keys that have an expiry.
     pub expiring: u64,
-    /// Milliseconds to live of all of these together.
+    /// The sum of their remaining times to live, in milliseconds.
     pub ttl_ms: u64,
 }
 
-/// Keys that expire at about the same time. Fewer than none while the keys that were there before are being counted.
+/// Keys that expire at about the same time. The count may be negative until the pre-existing keys
+/// have been counted.
 #[derive(Clone, Copy, Default)]
 struct Pile {
     keys: i64,
-    /// Their expiries, in milliseconds since 1970, added up.
+    /// The sum of their expiries, in milliseconds since 1970.
     sum_ms: i128,
 }
 
@@ -52,9 +54,9 @@ impl Pile {
 struct Space {
     /// Keys that never expire.
     lasting: i64,
-    /// Keys that do, by their expiry in units of the tally's grain.
+    /// Expiring keys, by expiry in units of the bucket width.
     piles: BTreeMap<u64, Pile>,
-    /// All piles together.
+    /// The sum of all buckets.
     expiring: Pile,
 }
 
@@ -64,7 +66,7 @@ impl Space {
         self.expiring.add(pile);
     }
 
-    /// Two neighbours become one.
+    /// Merges adjacent buckets in pairs.
     fn coarsen(&mut self) {
         for (at, pile) in std::mem::take(&mut self.piles) {
             self.piles.entry(at / 2).or_default().add(pile);
@@ -72,25 +74,25 @@ impl Space {
     }
 }
 
-/// See the module.
+/// The key counts of one shard.
 #[derive(Clone)]
 pub struct Tally {
-    /// From keyspace 0 on. Others are not counted.
+    /// Indexed by keyspace. Higher keyspaces are not counted.
     spaces: Vec<Space>,
-    /// What had expired by then does not count. Between two piles.
+    /// Keys that had expired by this time are not counted. It lies on a bucket boundary.
     horizon: Now,
-    /// A pile has expiries of two to this power milliseconds.
+    /// Log2 of the bucket width in milliseconds.
     grain_log2: u32,
-    /// The commit behind which it began.
+    /// The commit after which counting started.
     since: CommitTs,
-    /// It has the keys from before, too.
+    /// The counts include the pre-existing keys.
     is_whole: bool,
-    /// Keys that have expired since this was [taken](Tally::take_expired) last.
+    /// Keys that have expired since the last [`KeyCounter::take_expired`].
     expired: u64,
 }
 
 impl Tally {
-    /// Of no keys yet. What has expired by `now` will not count.
+    /// Creates an empty counter. Keys that have expired by `now` will not be counted.
     pub fn new(keyspaces: u16, now: Now, since: CommitTs) -> Tally {
         let spaces = vec![Space::default(); usize::from(keyspaces)];
         Tally { spaces, horizon: now, grain_log2: 0, since, is_whole: false, expired: 0 }
@@ -100,7 +102,7 @@ impl Tally {
         self.is_whole
     }
 
-    /// A key that has not expired by the tally's beginning, with this expiry.
+    /// Counts a key with this expiry. It must not have expired when counting started.
     pub fn add(&mut self, keyspace: Keyspace, expiry: Expiry) {
         self.change(keyspace, expiry, 1);
     }
@@ -123,7 +125,7 @@ impl Tally {
         self.spaces.iter_mut().for_each(Space::coarsen);
     }
 
-    /// A key had this value and has that one.
+    /// Updates the counts for a key whose state changes from `before` to `version`.
     fn note(&mut self, keyspace: Keyspace, before: Lookup<'_>, version: &NewVersion<'_>, now: &impl Fn() -> Now) {
         if let Lookup::Found(value) = before
             && !self.horizon.is_past(value.expiry, value.version)
@@ -138,8 +140,8 @@ impl Tally {
         }
     }
 
-    /// Inserts versions as [`super::insert_all`] does, and counts what they change. `state` has the memtable of `writer` as its active one. False: the
-    /// tally is of no use any more.
+    /// Inserts versions like [`super::insert_all`], and updates the counts. The memtable of
+    /// `writer` must be the active one of `state`. Returns false if the counter has become invalid.
     pub fn insert_all<'a>(
         &mut self,
         state: &ReadState,
@@ -158,7 +160,8 @@ impl Tally {
             if count > 1 {
                 hashes[..count].iter().for_each(|hash| writer.prefetch_node(*hash));
             }
-            // The hashes come first: a version that was taken for none would be lost.
+            // Zip with the hashes first: otherwise a version would be consumed without a hash and
+            // lost.
             for (hash, (keyspace, key, version)) in hashes[..count].iter().zip(versions.by_ref()) {
                 if is_known && usize::from(keyspace.0) < self.spaces.len() {
                     match state.peek(keyspace, key, *hash) {
@@ -174,7 +177,8 @@ impl Tally {
         }
     }
 
-    /// The keys that were there when the tally began were counted by another one. Says whether they are of this one.
+    /// Adds the pre-existing keys, counted by `before`. Returns false if `before` does not belong
+    /// to this counter or they were already added.
     pub fn complete(&mut self, mut before: Tally) -> bool {
         if self.is_whole || before.since != self.since {
             return false;
@@ -193,7 +197,8 @@ impl Tally {
         true
     }
 
-    /// Forget what has expired. False: the clock was set back, and nobody knows any more which keys count.
+    /// Drops expired buckets. Returns false if the clock was set back, which invalidates the
+    /// counts.
     pub fn advance(&mut self, now: &Now) -> bool {
         if now.set_backs != self.horizon.set_backs {
             return false;
@@ -213,12 +218,12 @@ impl Tally {
         true
     }
 
-    /// The keys of a keyspace, if they are known.
+    /// The counts of a keyspace, if they are known.
     pub fn count(&self, keyspace: Keyspace, now: &Now) -> Option<KeyCount> {
         let is_known = self.is_whole && now.set_backs == self.horizon.set_backs;
         let space = self.spaces.get(usize::from(keyspace.0)).filter(|_| is_known)?;
         let mut expiring = space.expiring;
-        // What has expired since the tally last advanced.
+        // Subtract the keys that have expired since the last `advance`.
         let gone = space.piles.range(..(now.unix_ms + 1) >> self.grain_log2);
         gone.for_each(|(_, pile)| expiring.add(pile.negative()));
         let unsigned = |number: i64| u64::try_from(number).unwrap_or(0);
@@ -230,7 +235,7 @@ impl Tally {
         })
     }
 
-    /// How many keys it has seen expire since the last call.
+    /// The number of keys that expired since the last call.
     pub fn take_expired(&mut self) -> u64 {
         std::mem::take(&mut self.expired)
     }
@@ -261,10 +266,12 @@ mod tests {
 
     const SPACES: u16 = 2;
 
-    /// What is written: a key, its keyspace (one of which is not counted), and its expiry; zero is never, none a delete.
+    /// A key, its keyspace (one keyspace is not counted), and its expiry: zero for never, `None`
+    /// for a delete.
     type Write = (u8, u16, Option<u64>);
 
-    /// The keys that have not expired by `now_ms`, and those of them that will.
+    /// Counts the keys that are live at `now_ms`, those of them with an expiry, and their total
+    /// time to live.
     fn counted(model: &BTreeMap<(u16, u8), u64>, keyspace: u16, now_ms: u64) -> (u64, u64, u64) {
         let live = model.iter().filter(|((own, _), expiry)| *own == keyspace && (**expiry == 0 || **expiry > now_ms));
         let expiring: Vec<u64> = live.clone().map(|(_, expiry)| *expiry).filter(|expiry| *expiry > 0).collect();
@@ -272,7 +279,8 @@ mod tests {
     }
 
     proptest! {
-        /// Few keys, so that a batch writes some of them twice; half of the memory is sealed on the way, and the keys from before are counted late.
+        /// Uses few keys, so that a batch writes some twice. The memtable is sealed half-way, and
+        /// pre-existing keys are counted late.
         #[test]
         fn it_says_what_a_look_at_all_keys_would(
             batches in prop::collection::vec(
@@ -282,7 +290,8 @@ mod tests {
             begins in 0_usize..4,
             is_coarse: bool,
         ) {
-            // Expiries so far apart that there are more piles than one may have, or so close that there are not.
+            // The expiries either spread over more than the maximum number of buckets, or fit
+            // within it.
             let scale = if is_coarse { 37 } else { 1 };
             let mut writer = MemWriter::new(Order::Deferred, 7);
             let mut state = ReadState {
@@ -324,7 +333,7 @@ mod tests {
                     };
                 }
             }
-            let mut tally = tally.expect("it began");
+            let mut tally = tally.expect("counting has started");
             prop_assert_eq!(tally.count(Keyspace(0), &Now::default()), None);
             prop_assert!(tally.complete(before.clone().expect("counted")));
             prop_assert!(!tally.complete(before.expect("counted")), "once is enough");
@@ -333,7 +342,7 @@ mod tests {
                 let now = Now::at_ms(now_ms);
                 prop_assert!(now_ms % 2 == 0 || tally.advance(&now));
                 for keyspace in 0..SPACES {
-                    let KeyCount { keys, expiring, ttl_ms } = tally.count(Keyspace(keyspace), &now).expect("it is whole");
+                    let KeyCount { keys, expiring, ttl_ms } = tally.count(Keyspace(keyspace), &now).expect("the counts are complete");
                     prop_assert_eq!((keys, expiring, ttl_ms), counted(&model, keyspace, now_ms));
                 }
             }

@@ -1,4 +1,4 @@
-//! A machine in memory for this room's tests: files that are byte strings, an executor that yields at each call.
+//! Test support: an in-memory file system, and an executor that yields on every call.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -32,7 +32,7 @@ struct Disk {
     /// The write with this number fails.
     failing_write: Option<u64>,
     failing_sync: Option<u64>,
-    /// Returned by the write with this number instead of its length.
+    /// The write with this number is short.
     short_write: Option<u64>,
 }
 
@@ -169,7 +169,7 @@ impl Fs for MemFs {
     }
 }
 
-/// Runs one task to its end; counts its yields.
+/// Runs one task to completion and counts its yields.
 #[derive(Default)]
 pub struct TestExecutor {
     pub yields: std::cell::Cell<u64>,
@@ -188,7 +188,7 @@ fn yield_once() -> impl Future<Output = ()> {
 
 impl Executor for TestExecutor {
     fn spawn(&self, _: TaskClass, _: LocalFuture<'static, ()>) {
-        panic!("the tests of this room spawn nothing");
+        panic!("these tests spawn no tasks");
     }
     fn sleep(&self, _: Duration) -> LocalFuture<'static, ()> {
         Box::pin(yield_once())
@@ -223,7 +223,7 @@ impl Executor for TestExecutor {
                     let result = if failed { Err(io::Error::from_raw_os_error(libc::EIO)) } else { Ok(0) };
                     IoDone { result, buf: None }
                 }
-                IoOp::Read { .. } | IoOp::WriteDurable { .. } => panic!("tables are not written so"),
+                IoOp::Read { .. } | IoOp::WriteDurable { .. } => panic!("table writers do not use this operation"),
             }
         })
     }
@@ -244,7 +244,7 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     futures_lite::future::block_on(Pin::from(Box::new(future)))
 }
 
-/// A directory of tables and what is needed to write more of them.
+/// A directory of tables, and the state needed to write more.
 pub struct Bench {
     pub fs: MemFs,
     pub executor: Rc<TestExecutor>,
@@ -291,7 +291,7 @@ impl Bench {
         Ok(run)
     }
 
-    /// What could be read, and what stands for the rest.
+    /// Returns the run of readable data, followed by gap runs for the rest.
     pub fn write_with_gaps(&mut self, sources: &[Source], retention: &Retention<'_>) -> Result<Vec<Run>> {
         let Written { tables, gaps, .. } = self.write_all(sources, retention, None)?;
         let mut lost = Vec::new();

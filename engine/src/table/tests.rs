@@ -1,4 +1,4 @@
-//! All sources together, against a model; and what damage to a table's bytes does.
+//! Model tests of memtables and SSTables together, and tests of corrupt table files.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -32,10 +32,10 @@ const SHARDS: usize = 3;
 const COMPRESSIONS: [Compression; 3] = [Compression::None, Compression::Lz4, Compression::Zstd];
 
 type Key = (u16, Vec<u8>);
-/// Value and expiry; none for a delete.
+/// Value and expiry; `None` for a tombstone.
 type Written = Option<(Vec<u8>, u64)>;
 
-/// A shard's data as the engine keeps it, and as it should be.
+/// A shard's LSM tree and the model that it must match.
 struct Shard {
     bench: Bench,
     writer: MemWriter,
@@ -77,7 +77,7 @@ impl Shard {
         self.sealed.insert(0, old.seal());
     }
 
-    /// Writes the oldest sealed memtables as a run.
+    /// Flushes the oldest sealed memtables as one run.
     fn checkpoint(&mut self, count: usize) {
         let from = self.sealed.len().saturating_sub(count);
         let sources: Vec<Source> = self.sealed.split_off(from).into_iter().map(Source::Memtable).collect();
@@ -138,7 +138,7 @@ impl Shard {
     }
 }
 
-/// One scan over shards that share out the keys.
+/// Checks one scan over shards that partition the keys.
 fn check_scan(shards: &[Shard], range: &Range, at: CommitTs) {
     let parts = shards.iter().map(|shard| ScanPart { state: Arc::new(shard.state()), at, owns: None });
     let mut scan = MergedScan::new(parts.collect(), range.clone(), Now::at_ms(NOW)).unwrap();
@@ -174,7 +174,7 @@ fn check_scan(shards: &[Shard], range: &Range, at: CommitTs) {
 
 fn key() -> impl Strategy<Value = Key> {
     let short = prop::collection::vec(0..3_u8, 0..4);
-    // Longer than what bounds keep, so that neighbouring tables have equal bounds.
+    // Longer than the stored bounds, so that adjacent tables have equal bounds.
     let long = (200..400_usize, 0..3_u8).prop_map(|(len, last)| [&vec![1; len][..], &[last]].concat());
     (prop_oneof![Just(0_u16), Just(7), Just(u16::MAX)], prop_oneof![4 => short, 1 => long])
 }
@@ -224,8 +224,8 @@ fn step() -> impl Strategy<Value = Step> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(if cfg!(debug_assertions) { 150 } else { 1500 }))]
 
-    /// What a reader at a snapshot or at present finds is the model's answer, whatever was sealed, checkpointed and
-    /// merged between.
+    /// Reads at any snapshot and at the latest commit match the model, across seals, flushes and
+    /// compactions.
     #[test]
     fn all_sources_together_answer_as_a_model_does(
         steps in prop::collection::vec(step(), 1..150),
@@ -259,8 +259,8 @@ proptest! {
         }
     }
 
-    /// Shards of one source and of several, each in another state: one scan over all finds what the model has, at a snapshot
-    /// and at present, in both directions.
+    /// A scan over shards in different states, with one or several sources, matches the model in
+    /// both directions, at snapshots and at the latest commit.
     #[test]
     fn a_scan_over_shards_in_any_state_answers_as_a_model_does(
         steps in prop::collection::vec((0..SHARDS, step()), 1..150),
@@ -299,7 +299,8 @@ proptest! {
         }
     }
 
-    /// Two shards that share out the keys: one scan over both is one scan over all; a key that has moved comes once.
+    /// A scan over two shards that partition the keys equals a scan over one shard with all keys. A
+    /// moved key appears once.
     #[test]
     fn a_scan_over_shards_is_a_scan_over_all(
         writes in prop::collection::vec((key(), prop::option::weighted(0.8, prop::collection::vec(any::<u8>(), 0..20))), 1..80),
@@ -316,7 +317,7 @@ proptest! {
             own.ts = all.ts - 1;
             own.write(key, written);
             if filter {
-                // What the other shard has left over from before the key moved.
+                // A stale version left in the other shard from before the key moved.
                 parts[1 - owner(&key.1)].write(key, Some((b"stale".to_vec(), 0)));
             }
         }
@@ -371,7 +372,8 @@ fn an_ordered_read_of_an_active_unordered_memtable_is_refused_unless_all_of_it_i
     assert!(matches!(refused, Error::InvalidArgument { .. }));
 }
 
-/// Several blocks, versions, a delete, an expiry and a block of one large value.
+/// Builds a table with several blocks, several versions, a tombstone, an expiry, and a block with
+/// one large value.
 fn small_table(compression: Compression) -> (Shard, Vec<u8>) {
     let mut shard = Shard::new(Order::Deferred, 1 << 30);
     shard.bench.compression = compression;
@@ -394,7 +396,7 @@ fn small_table(compression: Compression) -> (Shard, Vec<u8>) {
 /// Key, version and value.
 type Row = (Vec<u8>, u64, Vec<u8>);
 
-/// What every kind of read gives from these bytes; an error for the first that fails.
+/// Runs every kind of read on these table bytes. Returns the rows, or the first error.
 fn read_all(shard: &Shard, bytes: Vec<u8>) -> Result<Vec<Row>, Error> {
     shard.bench.fs.put(Path::new(&file_name(1)), bytes);
     let table = Arc::new(shard.bench.open(1)?);
@@ -425,7 +427,8 @@ fn every_flipped_bit_gives_the_right_answer_or_a_refusal() {
     let (shard, bytes) = small_table(Compression::None);
     let right = read_all(&shard, bytes.clone()).unwrap();
     assert!(right.len() > 200);
-    // A bit of every byte but the middle of the large value, of which every 997th; in debug builds, of every third byte.
+    // Flip one bit per byte, but only in every 997th byte inside the large value. Debug builds test
+    // every third of these.
     let large = bytes.windows(4096).position(|window| window == [3; 4096]).unwrap();
     let places = (0..bytes.len()).filter(|at| !(large..large + 295_000).contains(at) || at % 997 == 0);
     let places = places.step_by(if cfg!(debug_assertions) { 3 } else { 1 });
@@ -437,7 +440,7 @@ fn every_flipped_bit_gives_the_right_answer_or_a_refusal() {
         broken[at] ^= 1 << bit;
         match read_all(&shard, broken) {
             Ok(found) => {
-                assert!(found == right, "byte {at} bit {bit}: a wrong answer");
+                assert!(found == right, "byte {at} bit {bit}: wrong result");
                 // Only padding may go unnoticed by readers; `verify` notices it.
                 let error = shard.bench.open(1).unwrap().verify(&mut |_| {}).unwrap_err();
                 assert!(matches!(&error, Error::Corrupt { offset, .. } if *offset == at as u64), "{at}: {error}");
@@ -459,7 +462,7 @@ fn a_flipped_bit_in_a_packed_block_is_refused_and_costs_no_other_block() {
     let (shard, bytes) = small_table(Compression::Lz4);
     let table = shard.bench.open(1).unwrap();
     let place = table.place(1).unwrap();
-    assert!(place.at + u64::from(place.len) < 2048, "two blocks are packed side by side: {place:?}");
+    assert!(place.at + u64::from(place.len) < 2048, "two compressed blocks are stored without padding: {place:?}");
     for at in place.at as usize..place.at as usize + place.len as usize {
         let mut broken = bytes.clone();
         broken[at] ^= 1 << (at % 8);
@@ -489,10 +492,10 @@ fn swapped_pages_cut_files_and_strangers_are_refused() {
         }
     }
     for len in (0..bytes.len()).step_by(1021).chain([bytes.len() - 1]) {
-        assert!(matches!(read_all(&shard, bytes[..len].to_vec()), Err(Error::Corrupt { .. })), "cut to {len}");
+        assert!(matches!(read_all(&shard, bytes[..len].to_vec()), Err(Error::Corrupt { .. })), "truncated to {len}");
     }
     assert!(read_all(&shard, [&bytes[..], &[0; 4096]].concat()).is_err());
-    // An intact table in the place of another.
+    // An intact table under another table's name.
     shard.bench.fs.put(Path::new(&file_name(2)), bytes);
     let error = shard.bench.open(2).err().unwrap();
     assert!(error.to_string().contains("table 1 of shard 3"), "{error}");

@@ -1,7 +1,7 @@
-//! Reads every byte of a table and says the first thing that is not as it was written.
+//! Full verification of an SSTable: reads every byte and reports the first corruption.
 //!
-//! Guards: beyond the checksums that readers check, that keys are in order over all blocks, that the index, the filter
-//! and the footer's counts agree with the entries, and that what lies between the parts is zero.
+//! Guards: beyond the checksums that readers verify, keys are in order across blocks; the index,
+//! bloom filter and footer counts match the entries; and all padding is zero.
 
 use std::cmp::Ordering;
 
@@ -17,7 +17,7 @@ use crate::format::packed::is_packed;
 use crate::format::table_index::IndexRef;
 use crate::ids::{CommitTs, Keyspace};
 
-/// What the entries add up to.
+/// Totals over the entries, for comparison with the footer.
 struct Sum {
     entries: u64,
     keys: u64,
@@ -29,7 +29,7 @@ struct Sum {
 }
 
 impl Table {
-    /// Checks all of the table. `progress` is told of bytes as they have been read.
+    /// Verifies the whole table. `progress` receives byte counts as they are read.
     pub fn verify(&self, progress: &mut dyn FnMut(u64)) -> Result<()> {
         if self.is_gap() {
             return Err(self.lost_keys_error());
@@ -67,7 +67,7 @@ impl Table {
         Ok(())
     }
 
-    /// Checks a block and what it adds; returns where it ends.
+    /// Verifies a block and adds it to the totals. Returns its end offset.
     fn verify_block(
         &self,
         number: usize,
@@ -80,7 +80,7 @@ impl Table {
         let opened = self.block_anew(place, number)?;
         let alignment = if is_packed(self.stored(place)) { 1 } else { crate::runtime::BLOCK as u64 };
         if place.at != begin.next_multiple_of(alignment) {
-            let what = format!("block {number} begins at {}, the one before ended at {begin}", place.at);
+            let what = format!("block {number} starts at {}, but the previous block ended at {begin}", place.at);
             return Err(Error::corrupt(self.path(), place.at, what));
         }
         self.verify_zero(begin, place.at)?;
@@ -91,12 +91,12 @@ impl Table {
             let entry = block.entry(i).ok_or_else(|| self.damaged(place.at, block.entries().broken(i)))?;
             let before = sum.last.as_ref().map(|(keyspace, key, ts)| (*keyspace, &key[..], *ts));
             if before.is_some_and(|b| cmp_versions(b, (entry.keyspace, entry.key, entry.ts)) != Ordering::Less) {
-                return Err(wrong(format!("entry {i} of block {number} is not behind the entry before it")));
+                return Err(wrong(format!("entry {i} of block {number} does not sort after the previous entry")));
             }
             if before.is_none_or(|(keyspace, key, _)| (keyspace, key) != (entry.keyspace, entry.key)) {
                 sum.keys += 1;
                 if !bloom.may_hold(bloom::hash(entry.keyspace, entry.key)) {
-                    return Err(wrong(format!("the filter denies entry {i} of block {number}")));
+                    return Err(wrong(format!("the bloom filter lacks entry {i} of block {number}")));
                 }
             }
             sum.entries += 1;
@@ -111,7 +111,7 @@ impl Table {
         }
         match &sum.last {
             Some((keyspace, key, ts)) if block.count() > 0 && (*keyspace, &key[..], *ts) == last => {}
-            _ => return Err(wrong(format!("block {number} does not end with the version that the index says"))),
+            _ => return Err(wrong(format!("the last version of block {number} does not match the index"))),
         }
         Ok(place.at + u64::from(place.len))
     }
@@ -138,7 +138,7 @@ impl Table {
     fn verify_zero(&self, from: u64, to: u64) -> Result<()> {
         let bytes = self.map().get(from as usize..to as usize);
         let Some(bytes) = bytes else {
-            return Err(Error::corrupt(self.path(), from, format!("a part ends at {from}, the next begins at {to}")));
+            return Err(Error::corrupt(self.path(), from, format!("a section ends at {from}, but the next starts at {to}")));
         };
         match bytes.iter().position(|byte| *byte != 0) {
             Some(at) => {

@@ -1,8 +1,9 @@
-//! Stretches of keys none of which has a value, so that scans need not step over all that was deleted there.
+//! Deleted ranges: key ranges without live values, which let scans skip long streaks of tombstones.
 //!
-//! Guards: a key that has a value at some moment lies in no stretch that counts at that moment. A scan that comes to many deleted keys has
-//! the writer note what is put behind there, from then on, and says where it found a value again; what was put meanwhile ends the stretch.
-//! Whoever puts a key into a stretch cuts it before anybody can see that key.
+//! Guards: a key that has a value at a snapshot is in no range that is valid at that snapshot. A
+//! scan that meets many tombstones makes the writer track puts from that key onwards, and then
+//! reports where it found the next value. A put in the meantime ends the range early.
+//! A put into a range splits the range before the key becomes visible.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -12,36 +13,37 @@ use crate::format::block::Op;
 use crate::format::record::OpRef;
 use crate::ids::{CommitTs, Keyspace};
 
-/// Stretches that are known at a time.
+/// Maximum number of deleted ranges per shard.
 const VOIDS_MAX: usize = 16;
 
-/// Knows the stretches of the shards that a scan reads, which it names by their places among its parts.
+/// Gives a scan access to the deleted ranges of its shards. `part` is a shard's index in the scan.
 pub trait Barren: Send + Sync {
-    /// Whether any may be known.
+    /// Whether any deleted range may be known.
     fn has_voids(&self) -> bool;
-    /// For a reader at this moment: where the stretch ends that has the key.
+    /// The end of the deleted range that contains the key, for a reader at snapshot `at`.
     fn end_of_void(&self, part: usize, at: CommitTs, keyspace: Keyspace, key: &[u8]) -> Option<Vec<u8>>;
-    /// From now on it is noted what is put from this key on. `None`: there may be newer versions than the reader sees.
+    /// Starts tracking puts from this key onwards, and returns a range ID. Returns `None` if there
+    /// may be versions newer than the reader's snapshot.
     fn begin_void(&self, part: usize, at: CommitTs, keyspace: Keyspace, key: &[u8]) -> Option<u64>;
-    /// From there up to this key nothing had a value.
+    /// Records that no key from the range's start up to this key had a value.
     fn end_void(&self, part: usize, void: u64, key: &[u8]);
 }
 
-/// The keys from `lower` on and before `upper`.
+/// The keys from `lower` (inclusive) to `upper` (exclusive).
 struct Void {
     keyspace: Keyspace,
     lower: Vec<u8>,
     upper: Vec<u8>,
-    /// It counts for readers at this commit or a later one.
+    /// The range is valid for snapshots at or after this commit.
     since: CommitTs,
 }
 
-/// A stretch of which a scan has not seen the end.
+/// A range whose end the scan has not reached yet.
 struct Open {
     number: u64,
     keyspace: Keyspace,
     lower: Vec<u8>,
-    /// The lowest key that was put there since.
+    /// The lowest key put into the range since it was opened.
     put: Option<Vec<u8>>,
     since: CommitTs,
 }
@@ -49,12 +51,12 @@ struct Open {
 #[derive(Default)]
 struct Known {
     voids: Vec<Void>,
-    /// That of the last scan which came to one.
+    /// The range of the latest scan that opened one.
     open: Option<Open>,
     last: u64,
 }
 
-/// Those of one shard.
+/// The deleted ranges of one shard.
 #[derive(Default)]
 pub struct Voids {
     is_used: AtomicBool,
@@ -62,13 +64,14 @@ pub struct Voids {
 }
 
 impl Voids {
-    /// Whether there are any. Who holds the shard is told for sure.
+    /// Whether there are any ranges. The result is exact for the thread that holds the shard.
     #[inline]
     pub fn is_used(&self) -> bool {
         self.is_used.load(Ordering::Relaxed)
     }
 
-    /// Called by who holds the shard, before anybody sees these ops.
+    /// Splits the ranges at the keys that these ops put. The shard's holder calls this before the
+    /// ops become visible.
     #[cold]
     pub fn note<'a>(&self, ops: impl Iterator<Item = OpRef<'a>>) {
         let Known { voids, open, .. } = &mut *self.known.lock();
@@ -94,14 +97,14 @@ impl Voids {
         self.is_used.store(!voids.is_empty() || open.is_some(), Ordering::Relaxed);
     }
 
-    /// See [`Barren::end_of_void`].
+    /// See [`DeletedRangeIndex::range_end`].
     pub fn end(&self, at: CommitTs, keyspace: Keyspace, key: &[u8]) -> Option<Vec<u8>> {
         let known = self.known.lock();
         let has = |void: &&Void| void.keyspace == keyspace && *void.lower <= *key && *key < *void.upper;
         known.voids.iter().filter(|void| void.since <= at).find(has).map(|void| void.upper.clone())
     }
 
-    /// See [`Barren::begin_void`]. Called by who holds the shard.
+    /// See [`DeletedRangeIndex::start_range`]. The caller must hold the shard.
     pub fn begin(&self, at: CommitTs, keyspace: Keyspace, key: &[u8]) -> u64 {
         let mut known = self.known.lock();
         known.last += 1;
@@ -111,7 +114,7 @@ impl Voids {
         number
     }
 
-    /// See [`Barren::end_void`].
+    /// See [`DeletedRangeIndex::finish_range`].
     pub fn finish(&self, number: u64, key: &[u8]) {
         let Known { voids, open, .. } = &mut *self.known.lock();
         let Some(Open { keyspace, mut lower, put, mut since, .. }) = open.take_if(|open| open.number == number) else {
@@ -121,7 +124,7 @@ impl Voids {
         if lower >= upper {
             return;
         }
-        // Those that it touches are parts of it from now on.
+        // Absorb all overlapping or adjacent ranges.
         let touches = |void: &mut Void| void.keyspace == keyspace && void.lower <= upper && lower <= void.upper;
         for void in voids.extract_if(.., touches).collect::<Vec<_>>() {
             lower = lower.min(void.lower);
@@ -173,7 +176,7 @@ mod tests {
         assert_eq!(end(&voids, 9, "c").as_deref(), Some("e"));
         assert_eq!((end(&voids, 9, "e"), end(&voids, 9, "f").as_deref()), (None, Some("k")));
         found(&voids, 9, "e", "e1");
-        assert_eq!((end(&voids, 9, "b").as_deref(), end(&voids, 8, "b")), (Some("k"), None), "they are one again");
+        assert_eq!((end(&voids, 9, "b").as_deref(), end(&voids, 8, "b")), (Some("k"), None), "the ranges are merged again");
     }
 
     #[test]
@@ -186,12 +189,12 @@ mod tests {
         let given_up = voids.begin(CommitTs(2), KEYSPACE, b"m");
         let number = voids.begin(CommitTs(2), KEYSPACE, b"x");
         voids.finish(given_up, b"z");
-        assert_eq!(end(&voids, 2, "n"), None, "another scan has come since");
+        assert_eq!(end(&voids, 2, "n"), None, "a later scan replaced the open range");
         voids.finish(number, b"z");
         assert_eq!(end(&voids, 2, "x").as_deref(), Some("z"));
     }
 
-    /// Of one shard, with the leaps over them.
+    /// The ranges of one shard, and a count of skips over them.
     #[derive(Default)]
     struct Counted(Voids, AtomicU32);
 
@@ -224,7 +227,7 @@ mod tests {
             let scan = MergedScan::of(&state, ScanRange::all(KEYSPACE).into(), at).unwrap();
             let mut scan = scan.leaping(Arc::clone(&counted) as Arc<dyn Barren>);
             assert_eq!(scan.next().unwrap().map(|(key, _)| key[0]), Some(head));
-            // The scan that makes the void longer goes over it again.
+            // A scan that extends the range skips it a second time.
             assert!(counted.1.swap(0, Ordering::Relaxed) <= 2, "turn {head}");
             memory.insert(KEYSPACE, &[head], NewVersion { ts: CommitTs(at.0 + 1), op: Op::Delete });
         }
