@@ -1,6 +1,7 @@
-//! Changes entries of one tree, and keeps its pages as large as they should be.
+//! Modifies the entries of one B+-tree, splitting and merging pages to keep their size in bounds.
 //!
-//! Guards: a page is written only if it has other bytes than before. One above those that changed has not, unless the number of entries did.
+//! Guards: a page is written only if its bytes changed. The ancestors of a changed page are
+//! unchanged unless the entry count changed.
 
 use std::ops::Range;
 
@@ -10,35 +11,36 @@ use super::tree::{Pages, child_of, entries_below, load, missing, towards};
 use crate::error::{Error, Result};
 use crate::format::page::{Child, PAGE_HEAD, Page, PageEntry, PageRef};
 
-/// Entries of each part of a page above level 0, however large they are: with fewer the tree would grow for ever.
+/// Minimum entries in each half of a split inner page, however large they are. With fewer, the tree
+/// would grow without bound.
 const CHILDREN_MIN: usize = 2;
 
-/// Where an entry is, or is to be.
+/// Identifies an existing entry, or where to insert one.
 #[derive(Clone, Copy)]
 pub(super) enum Place<'k> {
     Key(&'k [u8]),
-    /// So many are before it.
+    /// The number of entries before it.
     After(u64),
 }
 
 pub(super) enum Change<'v> {
-    /// Of an entry that is there the value; else there is one more.
+    /// Replaces the value of an existing entry, or inserts a new entry.
     Put(&'v [u8]),
-    /// The same, if this says so of the value that is there.
+    /// Like `Put`, if the predicate accepts the current value.
     PutIf(&'v [u8], &'v mut dyn FnMut(Option<&[u8]>) -> bool),
-    /// There is one more in any case.
+    /// Always inserts a new entry.
     Insert(&'v [u8]),
     Remove,
 }
 
-/// What a change of one entry did.
+/// The result of changing one entry.
 pub(super) struct Done {
-    /// The value that was there before, and is no longer, if it was asked for.
+    /// The replaced or removed value, if requested.
     pub before: Option<Vec<u8>>,
-    /// An entry has another value.
+    /// An entry's value was replaced.
     replaced: bool,
     grew: i64,
-    /// It was made at an end of its page, where the next ones are likely to follow.
+    /// Whether the change was at an end of its page, where the next changes are likely to follow.
     edge: Edge,
 }
 
@@ -61,7 +63,7 @@ enum Edge {
     End,
 }
 
-/// Pages as they were stored, and as they become.
+/// The stored pages, overlaid with the modified ones.
 pub(super) struct Changed<'a> {
     pub pages: &'a dyn Pages,
     pub held: HeldPages,
@@ -80,7 +82,7 @@ impl Pages for Changed<'_> {
     }
 }
 
-/// Where a page's entry is: its number in the page, its first byte, and that behind it.
+/// An entry's index in its page, and its byte range.
 #[derive(Clone, Copy)]
 struct Spot {
     index: usize,
@@ -88,7 +90,7 @@ struct Spot {
     end: usize,
 }
 
-/// The entry that the way down follows in one page.
+/// The entry that the descent follows in one inner page.
 #[derive(Clone, Copy)]
 pub(super) struct Turn {
     spot: Spot,
@@ -96,7 +98,7 @@ pub(super) struct Turn {
 }
 
 impl Changed<'_> {
-    /// Changes one entry of the tree with this topmost page.
+    /// Changes one entry of the tree with this root page.
     pub fn edit_tree(&mut self, root: &mut Page, place: Place<'_>, change: Change<'_>) -> Result<Done> {
         let mut way = std::mem::take(&mut self.held.way);
         way.clear();
@@ -117,10 +119,11 @@ impl Changed<'_> {
         Ok(done)
     }
 
-    /// The page at the end of `way` was changed where it lies. Those above it follow, as far as they have other bytes for that.
+    /// Propagates an in-place change of the page at the end of `path` to its ancestors, as far as
+    /// their bytes change.
     fn go_up(&mut self, root: &mut Page, mut way: &[Turn], done: &Done, mut is_fit: bool) -> Result<Edge> {
         let (grew, mut edge, mut level) = (done.grew, done.edge, 0);
-        // Pages that have to be divided, joined or removed.
+        // First the pages that must be split, merged or removed.
         while !is_fit && let Some((&Turn { spot, child }, above)) = way.split_last() {
             (way, level) = (above, level + 1);
             let lower = self.take(child.number, level)?;
@@ -148,7 +151,7 @@ impl Changed<'_> {
                 return Ok(edge);
             }
         }
-        // The others keep their size, and count what lies below them.
+        // The remaining ancestors keep their size; only their entry counts change.
         if let Some(last) = way.last() {
             self.held.touch(last.child.number);
         }
@@ -162,7 +165,7 @@ impl Changed<'_> {
         Ok(edge)
     }
 
-    /// Removes the entries at these places of the tree with this topmost page.
+    /// Removes the entries with these ranks from the tree with this root page.
     pub fn cut_tree(&mut self, root: &mut Page, places: Range<u64>) -> Result<()> {
         self.cut(root, places)?;
         self.settle(root, Edge::Inside)
@@ -172,7 +175,7 @@ impl Changed<'_> {
         load(self, number, above).map(PageRef::to_page)
     }
 
-    /// A page to be changed, which has to come back.
+    /// Takes a page out for modification. The caller must put it back.
     fn take(&mut self, number: u64, above: u8) -> Result<Page> {
         match self.held.take(number, above) {
             Some(page) => page.ok_or_else(|| missing(self, number)),
@@ -180,8 +183,8 @@ impl Changed<'_> {
         }
     }
 
-    /// A changed page, which has so many `entries` now, comes back below `page`: in several parts if it has become too large, or not at all if it is empty.
-    /// Says whether `page` has other bytes for that.
+    /// Stores a modified child of `page` that now has `entries` entries. An oversized child is
+    /// split, and an empty one is removed. Returns whether `page` changed.
     fn put_back(&mut self, page: &mut Page, spot: Spot, child: Child, entries: u64, lower: Page, edge: Edge) -> bool {
         if lower.view().count() == 0 {
             self.held.free(child.number);
@@ -216,7 +219,7 @@ impl Changed<'_> {
         true
     }
 
-    /// Puts the child at `index` together with a neighbour, if it has become small. Says whether it did.
+    /// Merges the child at `index` with a sibling if it has become small. Returns whether it did.
     fn join_small(&mut self, page: &mut Page, index: usize) -> Result<bool> {
         let count = page.view().count();
         let right = if index + 1 < count { index + 1 } else { count.saturating_sub(1) };
@@ -232,7 +235,8 @@ impl Changed<'_> {
         }
         let mut joined = left_page.to_page();
         match right_page.entries().next() {
-            // What lies below its first entry begins where the page began, whatever that entry says.
+            // The subtree of its first entry starts at the page's separator, whatever key that
+            // entry has.
             Some(first) if right_page.level() > 0 => {
                 let mut right_page = right_page.to_page();
                 let (end, value) = (first.end, first.value.to_vec());
@@ -251,7 +255,7 @@ impl Changed<'_> {
         Ok(true)
     }
 
-    /// Removes the entries at these places below a page, or in it.
+    /// Removes the entries with these ranks from the subtree of `page`.
     fn cut(&mut self, page: &mut Page, places: Range<u64>) -> Result<()> {
         if page.view().level() == 0 {
             let (from, count) = (places.start as usize, (places.end - places.start) as usize);
@@ -273,7 +277,7 @@ impl Changed<'_> {
         }
         let first = touched.first().map_or(0, |(spot, ..)| spot.index);
         let above = page.view().level();
-        // From the last one on, so that the places of the others stay.
+        // Go backwards, so that the offsets of the earlier entries stay valid.
         for (spot, child, places) in touched.into_iter().rev() {
             let gone = places.end - places.start;
             if gone == child.entries {
@@ -289,7 +293,7 @@ impl Changed<'_> {
         self.join_small(page, first.saturating_sub(1)).map(drop)
     }
 
-    /// Has all pages below this one be written.
+    /// Marks all descendants of this page as dirty.
     pub fn take_all_below(&mut self, page: PageRef<'_>) -> Result<()> {
         let above = page.level();
         for entry in page.entries().filter(|_| above > 0) {
@@ -312,7 +316,8 @@ impl Changed<'_> {
         Ok(())
     }
 
-    /// The topmost page has entries, or is of level 0, and it is the only one of its level because there is more than one below.
+    /// Restores the root's invariants: an empty root becomes a leaf, a single child that is small
+    /// enough replaces it, and an oversized root is split.
     fn settle(&mut self, root: &mut Page, edge: Edge) -> Result<()> {
         while root.view().level() > 0 {
             let Some(only) = root.view().entries().next() else {
@@ -336,7 +341,7 @@ impl Changed<'_> {
         let mut parts = Vec::new();
         let level = root.view().level() + 1;
         divide(std::mem::replace(root, Page::new(level)), edge, &mut parts);
-        // Whatever comes before all others lies below the first.
+        // The first child covers all keys before the other separators.
         let mut separators = vec![Vec::new()];
         separators.extend(parts.iter().zip(&parts[1..]).map(|(one, next)| separator(one.view(), next.view())));
         for (part, separator) in parts.into_iter().zip(separators) {
@@ -349,7 +354,8 @@ impl Changed<'_> {
     }
 }
 
-/// The entry of a page above level 0 below which a place is. The place becomes what it is there.
+/// Finds the child of an inner page that contains `locator`, and makes a rank relative to that
+/// child.
 #[inline(always)]
 fn turn_for(pages: &dyn Pages, page: PageRef<'_>, place: &mut Place<'_>) -> Result<Turn> {
     let turn = |index, entry: PageEntry<'_>| {
@@ -374,12 +380,14 @@ fn turn_for(pages: &dyn Pages, page: PageRef<'_>, place: &mut Place<'_>) -> Resu
     Err(pages.damaged("a page has no entries".into()))
 }
 
-/// Whether a page can stay as it is, after a change that left so many more entries in it or below it.
+/// Whether a page needs no split, merge or removal after its subtree's entry count changed by
+/// `count_delta`.
 fn fits(page: PageRef<'_>, grew: i64) -> bool {
     page.count() > 0 && !is_large(page) && (grew >= 0 || !is_small(page))
 }
 
-/// What tells the keys in a page from those in the one before: of level 0 no more of its first key than is needed.
+/// The separator key between a page and its left sibling. For leaves, it is the shortest sufficient
+/// prefix of the first key.
 fn separator(before: PageRef<'_>, page: PageRef<'_>) -> Vec<u8> {
     let first = page.entries().next().map_or(&[][..], |entry| entry.key);
     let last = before.entries().last().map_or(&[][..], |entry| entry.key);
@@ -438,7 +446,7 @@ fn edit_leaf(page: &mut Page, place: Place<'_>, mut change: Change<'_>) -> Done 
     }
 }
 
-/// Such a page is put together with its neighbour, if both have no more than [`joined_bytes`].
+/// Such a page is merged with a sibling if together they have at most [`merged_bytes_max`].
 fn is_small(page: PageRef<'_>) -> bool {
     page.byte_len() < page_bytes(page.level()) / 4
 }
@@ -452,7 +460,8 @@ fn is_large(page: PageRef<'_>) -> bool {
     page.byte_len() > page_bytes(page.level()) && page.count() >= 2 * min
 }
 
-/// Divides a page that is too large, in the middle, or where it grows, so that what is filled in order has full pages.
+/// Splits an oversized page in the middle, or at the end where it grows, so that sequential inserts
+/// produce full pages.
 fn divide(mut page: Page, edge: Edge, parts: &mut Vec<Page>) {
     if !is_large(page.view()) {
         return parts.push(page);

@@ -1,7 +1,8 @@
-//! Changes a collection: which of its pages become what.
+//! Edits a collection and computes the resulting pages.
 //!
-//! Guards: nothing is written here; whoever edits writes all changed pages and the key's value in one record. A page has no more than
-//! [`page_bytes`] unless its entries are too large for that, and no page but the topmost is empty.
+//! Guards: nothing is written here; the caller writes all changed pages and the key's value in one
+//! record. A page has at most [`page_bytes`] unless its entries are too large for that, and only
+//! the root page may be empty.
 
 use std::ops::Range;
 
@@ -13,15 +14,17 @@ use crate::error::Result;
 use crate::format::edits::{Act, ActReader};
 use crate::format::page::{Generation, Page, Root, TREES_MAX};
 
-/// Of a page of level 0. Memory gets a new version of each page that a step changes, so larger ones fill it sooner.
+/// The size of a leaf page. The memtable gets a new version of each page that an operation changes,
+/// so larger pages fill it sooner.
 pub const PAGE_BYTES: usize = 512;
 
-/// A page with more is divided. Those above level 0 are shared by a step's changes, and each level is a miss of memory.
+/// The size above which a page is split. Inner pages are larger: an operation's changes share them,
+/// and each level costs a cache miss.
 pub const fn page_bytes(level: u8) -> usize {
     if level == 0 { PAGE_BYTES } else { 2 * PAGE_BYTES }
 }
 
-/// A collection that is being changed. After an error of the engine it is of no more use.
+/// A collection being edited. It is unusable after an engine error.
 pub struct Edit<'a> {
     generation: Generation,
     trees: Vec<Page>,
@@ -31,13 +34,13 @@ pub struct Edit<'a> {
 }
 
 impl<'a> Edit<'a> {
-    /// `pages` are those that were stored.
+    /// `pages` are the stored pages.
     pub fn new(held: Held, pages: &'a dyn Pages) -> Edit<'a> {
         let Held { generation, trees, pages: held, edits } = held;
         Edit { generation, trees, changed: Changed { pages, held }, edits, is_changed: false }
     }
 
-    /// Does the acts of an edit again.
+    /// Replays the operations of a logged edit.
     pub(crate) fn redo(held: Held, pages: &'a dyn Pages, acts: &[u8]) -> Result<Held> {
         let (mut edit, mut acts) = (Edit::new(held, pages), ActReader::new(acts));
         while let Some((tree, act)) = acts.read().map_err(|damage| pages.damaged(damage.what))? {
@@ -52,54 +55,54 @@ impl<'a> Edit<'a> {
                 Act::Cut { places } => edit.remove_range(tree, places).map(|()| true)?,
             };
             if !fits {
-                return Err(pages.damaged("an edit names an entry that it does not have".into()));
+                return Err(pages.damaged("an edit refers to an entry that does not exist".into()));
             }
         }
-        // It keeps its stub and its generation, however small its trees are in these pages.
+        // The collection keeps its stub and generation, however small its trees are in these pages.
         edit.is_changed = false;
         Ok(edit.finish())
     }
 
-    /// Of a collection that is read: what is done to it is seen by [`Edit::look`] alone.
+    /// Creates a private edit of a collection. Its changes are visible only through [`Edit::look`].
     pub fn of(collection: &Collection<'a>) -> Edit<'a> {
         Edit::new(Held::of(&collection.root), collection.pages)
     }
 
-    /// Gives `f` the collection as it is now.
+    /// Calls `f` with the current state of the collection.
     pub fn look<T>(&self, f: impl FnOnce(&Collection<'_>) -> T) -> T {
         let trees = self.trees.iter().map(Page::view).collect();
         let root = Root { generation: self.generation, next: self.changed.held.next, trees };
         f(&Collection { root, pages: &self.changed })
     }
 
-    /// How many trees it has.
+    /// The number of trees.
     pub fn trees(&self) -> usize {
         self.trees.len()
     }
 
-    /// Have so many trees at least. Those that are new are empty.
+    /// Adds empty trees until there are at least `trees`.
     pub fn grow_to(&mut self, trees: usize) {
         debug_assert!(trees <= TREES_MAX);
         let trees = self.trees.len().max(trees);
         self.trees.resize_with(trees, || Page::new(0));
     }
 
-    /// Whether anything was done to it, or begun and ended by an error.
+    /// Whether any change was made, including one that an error interrupted.
     pub fn is_changed(&self) -> bool {
         self.is_changed
     }
 
-    /// As it is now.
+    /// The current state of a tree.
     pub fn tree(&self, tree: usize) -> Tree<'_> {
         Tree::new(self.trees[tree].view(), &self.changed)
     }
 
-    /// Gives the value that the key had.
+    /// Sets the value of a key, and returns its previous value.
     pub fn put(&mut self, tree: usize, key: &[u8], value: &[u8]) -> Result<Option<Vec<u8>>> {
         self.change(tree, Place::Key(key), Change::Put(value), Act::Put { key, value })
     }
 
-    /// As [`Edit::put`], if `wants` says so of the value that the key has.
+    /// Same as [`Edit::put`], if `predicate` accepts the key's current value.
     pub fn put_if(
         &mut self,
         tree: usize,
@@ -114,13 +117,13 @@ impl<'a> Edit<'a> {
         self.change(tree, Place::Key(key), Change::Remove, Act::Remove { key })
     }
 
-    /// One more entry, with so many before it.
+    /// Inserts an entry at this rank.
     pub fn insert_at(&mut self, tree: usize, place: u64, value: &[u8]) -> Result<()> {
         debug_assert!(place <= self.tree(tree).len());
         self.change(tree, Place::After(place), Change::Insert(value), Act::Insert { place, value }).map(drop)
     }
 
-    /// Another value for the entry with so many before it; the one it had.
+    /// Replaces the value of the entry at this rank, and returns the old value.
     pub fn replace_at(&mut self, tree: usize, place: u64, value: &[u8]) -> Result<Option<Vec<u8>>> {
         if place >= self.tree(tree).len() {
             return Ok(None);
@@ -132,7 +135,7 @@ impl<'a> Edit<'a> {
         self.change(tree, Place::After(place), Change::Remove, Act::Cut { places: place..place.saturating_add(1) })
     }
 
-    /// All entries at these places.
+    /// Removes all entries with these ranks.
     pub fn remove_range(&mut self, tree: usize, places: Range<u64>) -> Result<()> {
         let places = places.start..places.end.min(self.tree(tree).len());
         if places.is_empty() {
@@ -159,7 +162,7 @@ impl<'a> Edit<'a> {
         }
     }
 
-    /// All of it, to be written under another key.
+    /// Copies the whole collection, to be written under another key.
     pub fn copied(mut self, generation: Generation) -> Result<Held> {
         for tree in &self.trees {
             self.changed.take_all_below(tree.view())?;
@@ -168,11 +171,11 @@ impl<'a> Edit<'a> {
         Ok(self.finish())
     }
 
-    /// What it has become, with what is to be written for that.
+    /// Returns the resulting collection, with the pages that must be written.
     pub fn finish(self) -> Held {
         let Edit { generation, trees, changed: Changed { held: mut pages, .. }, edits, is_changed } = self;
         if is_changed && trees.iter().all(|page| page.view().level() == 0) {
-            // Others that it may have one day are of another generation.
+            // Any pages that it gets later belong to a new generation.
             pages.next = 0;
         }
         Held { generation, trees, pages, edits }

@@ -1,7 +1,8 @@
-//! A collection that is changed: its topmost pages, and those of the others that the changes came by.
+//! The working copy of a collection being modified: its root pages, and a cache of the other pages
+//! that changes touched.
 //!
-//! Guards: what is held is what a reader finds once the changes so far are written. Which pages have to be written for that is known until they are.
-//! A page that is not held is as it was stored.
+//! Guards: the cached pages are what a reader finds once all changes so far are written. Dirty
+//! pages are tracked until they are written. A page that is not cached equals its stored version.
 
 use std::cell::OnceCell;
 use std::collections::VecDeque;
@@ -18,39 +19,39 @@ use crate::format::edits::Acts;
 use crate::format::page::{Generation, Page, PageRef, Root, TOP, Top, encode_root};
 use crate::prefetch::{CACHE_LINE, prefetch_lines};
 
-/// A larger page has an entry that is large, and is read anew each time.
+/// A larger page has a large entry and is reread each time instead of being cached.
 const HELD_BYTES: usize = page_bytes(1) + PAGE_BYTES;
-/// So many pages that are gone may be in the line of those to let go.
+/// Number of freed pages tolerated in the eviction queue.
 const GONE_MAX: usize = 64;
 
-/// See the module.
+/// The in-memory state of a collection being modified.
 pub struct Held {
     pub(super) generation: Generation,
     pub(super) trees: Vec<Page>,
     pub(super) pages: HeldPages,
-    /// While its key has a stub.
+    /// Set while the collection's key has a stub.
     pub(super) edits: Option<Box<Edits>>,
 }
 
-/// The edits of a collection with a stub.
+/// The edit state of a collection with a stub.
 #[derive(Default)]
 pub(super) struct Edits {
-    /// The number of the last, which may be under way.
+    /// The number of the last edit, which may be in progress.
     last: u64,
-    /// What that has done so far, if the step logs edits.
+    /// The operations of that edit so far, if edits are logged.
     pub acts: Option<Acts>,
-    /// Page [`TOP`] as it is now, once it was asked for.
+    /// The current encoding of page [`TOP`], computed on demand.
     pub top: OnceCell<Vec<u8>>,
 }
 
 impl Held {
-    /// A new collection of so many trees.
+    /// Creates an empty collection with `trees` trees.
     pub fn new(trees: usize) -> Held {
         let trees = vec![Page::new(0); trees];
         Held { generation: Generation::default(), trees, pages: HeldPages::default(), edits: None }
     }
 
-    /// The collection with this value, which is no stub.
+    /// Opens the collection with this value, which must not be a stub.
     pub fn open(value: &[u8]) -> Result<Held, Damage> {
         Root::decode(value).map(|root| Held::of(&root))
     }
@@ -65,7 +66,7 @@ impl Held {
         Held { edits: Some(Box::new(Edits { last: top.edits, ..Edits::default() })), ..Held::of(&top.root) }
     }
 
-    /// The number of its last edit. `None`: its key has no stub.
+    /// The number of the last edit; `None` if the key has no stub.
     pub(crate) fn edits(&self) -> Option<u64> {
         self.edits.as_ref().map(|edits| edits.last)
     }
@@ -76,7 +77,7 @@ impl Held {
         (edits.last, edits.top) = (last, OnceCell::new());
     }
 
-    /// From now on its changes are noted as acts, or not.
+    /// Turns the recording of changes as edit operations on or off.
     pub(crate) fn note_acts(&mut self, notes: bool) {
         if let Some(edits) = &mut self.edits {
             edits.acts = notes.then(|| edits.acts.take().unwrap_or_default());
@@ -87,17 +88,18 @@ impl Held {
         self.edits.as_ref().is_some_and(|edits| edits.acts.is_some())
     }
 
-    /// What was noted since it was written last.
+    /// The operations recorded since the last write.
     pub(crate) fn acts(&self) -> &[u8] {
         self.edits.as_ref().and_then(|edits| edits.acts.as_ref()).map_or(&[], Acts::bytes)
     }
 
-    /// Whether it has pages below the topmost.
+    /// Whether the collection has pages besides its roots.
     pub(crate) fn has_pages(&self) -> bool {
         self.pages.next > 0
     }
 
-    /// A page as it is now. `None`: it is as it was written; or, within, it is gone.
+    /// The current bytes of a page. `None` means unchanged since it was written; `Some(None)` means
+    /// freed.
     pub(crate) fn page(&self, number: u64) -> Option<Option<&[u8]>> {
         if number != TOP {
             return self.pages.get(number).map(|page| page.map(Page::as_ref));
@@ -114,15 +116,16 @@ impl Held {
         self.pages.changed.len()
     }
 
-    /// About the bytes of the pages that have to be written, each with a key of this length.
+    /// The approximate size of the dirty pages, each with a key of `key_len` bytes.
     pub(crate) fn unwritten_bytes(&self, key_len: usize) -> usize {
         self.pages.changed_bytes + self.pages.changed.len() * key_len
     }
 
-    /// Before a step changes it. No other collection under its key has the generation `fresh`, which becomes its own if it has no pages.
+    /// Prepares for an operation. `fresh` is a generation that no other collection under this key
+    /// has; a collection without pages adopts it.
     #[must_use]
     pub fn begin(mut self, fresh: Generation) -> Held {
-        debug_assert!(self.is_written() || self.notes_acts(), "what was changed is written");
+        debug_assert!(self.is_written() || self.notes_acts(), "all changes have been written");
         if self.pages.next == 0 {
             self.generation = fresh;
             self.pages = HeldPages::default();
@@ -134,25 +137,25 @@ impl Held {
         self.generation
     }
 
-    /// What its key is to have without a stub; none if it has no entry left.
+    /// The key's value when it has no stub; `None` if no entries remain.
     pub fn value(&self) -> Option<Vec<u8>> {
         let has_entries = self.trees.iter().any(|page| page.view().count() > 0);
         has_entries.then(|| encode_root(self.generation, self.pages.next, self.trees.iter().map(Page::as_ref)))
     }
 
-    /// The pages that have to be written, by their numbers; those without bytes are gone.
+    /// The dirty pages by number. `None` marks a freed page.
     pub fn changed(&self) -> impl Iterator<Item = (u64, Option<&[u8]>)> + Clone {
         let slot = |number: &u64| Some((*number, self.pages.slots.get(number)?));
         let changed = self.pages.changed.iter().filter_map(slot);
         changed.map(|(number, slot)| (number, slot.page.as_ref().map(|page| page.view().bytes())))
     }
 
-    /// Whether there are none.
+    /// Whether there are no dirty pages.
     pub fn is_written(&self) -> bool {
         self.pages.changed.is_empty()
     }
 
-    /// They were written.
+    /// Marks all dirty pages as written.
     pub fn written(&mut self) {
         self.pages.written();
         if let Some(acts) = self.edits.as_mut().and_then(|edits| edits.acts.as_mut()) {
@@ -160,55 +163,58 @@ impl Held {
         }
     }
 
-    /// How many pages it holds.
+    /// The number of pages in memory.
     pub fn page_count(&self) -> usize {
         self.trees.len() + self.pages.slots.len()
     }
 
-    /// Holds no more than so many pages below the topmost, once what was changed is written.
+    /// Evicts pages until at most `pages_max` non-root pages remain. All changes must have been
+    /// written.
     pub fn limit(&mut self, most: usize) {
         self.pages.limit(most);
     }
 
-    /// Whether it is worth keeping for the step that changes it next: it has pages to be read, and no large entries in the topmost.
+    /// Whether it is worth caching for the next operation: it has non-root pages, and no large
+    /// entries in its roots.
     pub fn is_worth_keeping(&self) -> bool {
         self.pages.next > 0 && self.trees.iter().all(|page| page.view().byte_len() <= HELD_BYTES)
     }
 }
 
 struct Slot {
-    /// None: it is gone.
+    /// `None` if the page was freed.
     page: Option<Page>,
     is_changed: bool,
 }
 
-/// Pages below the topmost.
+/// The cached non-root pages.
 #[derive(Default)]
 pub(super) struct HeldPages {
     slots: HashMap<u64, Slot>,
-    /// Those to be written, in the order in which they were changed first. Some may be no more.
+    /// Dirty pages, in the order of their first change. Some may have been freed.
     changed: Vec<u64>,
-    /// Their bytes, as they were then.
+    /// Their sizes at that first change.
     changed_bytes: usize,
-    /// Those of level 0, the first to be let go first. Some may be no more.
+    /// The eviction queue of leaf pages. Some may no longer be cached.
     leaves: VecDeque<u64>,
-    /// Room for the way of a change.
+    /// A reusable buffer for the path from the root to a leaf.
     pub way: Vec<Turn>,
-    /// Those that were brought, and are too large to stay unless they are changed.
+    /// Loaded pages that are too large to stay cached unless they are dirty.
     large: Vec<u64>,
-    /// The number of the last page that it was given.
+    /// The last page number allocated.
     pub next: u64,
     /// Pages with higher numbers were never written.
     written: u64,
 }
 
 impl HeldPages {
-    /// None: it is as it was stored.
+    /// `None` if the page equals its stored version.
     pub fn get(&self, number: u64) -> Option<Option<&Page>> {
         self.slots.get(&number).map(|slot| slot.page.as_ref())
     }
 
-    /// The page that one of the level `above` names, held from now on. Who changes it says so by [`HeldPages::touch`].
+    /// Loads and caches a child of a page at `parent_level`. A caller that modifies it must call
+    /// [`PageCache::mark_dirty`].
     #[inline]
     pub fn bring(&mut self, number: u64, above: u8, stored: &dyn Pages) -> Result<&mut Page, Error> {
         let slot = match self.slots.entry(number) {
@@ -225,17 +231,18 @@ impl HeldPages {
         };
         let page = slot.page.as_mut().ok_or_else(|| missing(stored, number))?;
         if above <= 2 {
-            // Each entry says where the next begins: left alone, their lines would come one after the other.
+            // Each entry locates the next, so without a prefetch their cache lines would load
+            // serially.
             prefetch_lines(page.view().bytes().as_ptr(), PAGE_BYTES / CACHE_LINE);
         }
         if page.view().is_below(above) { Ok(page) } else { Err(missing(stored, number)) }
     }
 
-    /// A page that was brought is changed where it lies.
+    /// Marks a loaded page as modified in place.
     #[inline]
     pub fn touch(&mut self, number: u64) -> &mut Page {
-        let slot = self.slots.get_mut(&number).expect("it was brought");
-        let page = slot.page.as_mut().expect("it was brought");
+        let slot = self.slots.get_mut(&number).expect("the page was loaded");
+        let page = slot.page.as_mut().expect("the page was loaded");
         if !std::mem::replace(&mut slot.is_changed, true) {
             self.changed.push(number);
             self.changed_bytes += page.view().byte_len();
@@ -243,7 +250,7 @@ impl HeldPages {
         page
     }
 
-    /// After a change: lets go of the large pages that it only came by.
+    /// After a change, evicts the large pages that it only read.
     #[inline]
     pub fn let_large_go(&mut self) {
         while let Some(number) = self.large.pop() {
@@ -253,24 +260,25 @@ impl HeldPages {
         }
     }
 
-    /// Takes a page away to be changed: it has to come back by [`HeldPages::keep`] or [`HeldPages::write`]. None: it is as it was stored; or, within, it is
-    /// none that a page of the level `above` may name.
+    /// Takes a page out for modification; the caller must return it with [`PageCache::put_back`] or
+    /// [`PageCache::write`]. `None` means not cached. `Some(None)` means that it is no valid child
+    /// of a page at `parent_level`.
     pub fn take(&mut self, number: u64, above: u8) -> Option<Option<Page>> {
         let page = self.slots.get_mut(&number)?.page.as_mut();
         Some(page.filter(|page| page.view().is_below(above)).map(std::mem::take))
     }
 
-    /// A page that was taken comes back as it was.
+    /// Returns a taken page without marking it dirty.
     pub fn keep(&mut self, number: u64, page: Page) {
-        self.slots.get_mut(&number).expect("it was taken").page = Some(page);
+        self.slots.get_mut(&number).expect("the page was taken").page = Some(page);
     }
 
-    /// A page is to be written like this.
+    /// Stores a page and marks it dirty.
     pub fn write(&mut self, number: u64, page: Page) {
         self.change(number, Some(page));
     }
 
-    /// A page goes.
+    /// Frees a page.
     pub fn free(&mut self, number: u64) {
         if number > self.written {
             self.slots.remove(&number);
@@ -312,9 +320,10 @@ impl HeldPages {
         }
     }
 
-    /// Those of level 0 go first: there are the most of them, so that each is the least likely to be come by again.
+    /// Evicts leaves first: they are the most numerous, so each is the least likely to be needed
+    /// again.
     fn limit(&mut self, most: usize) {
-        debug_assert!(self.changed.is_empty(), "what was changed is written");
+        debug_assert!(self.changed.is_empty(), "all changes have been written");
         while self.slots.len() > most
             && let Some(number) = self.leaves.pop_front()
         {

@@ -1,7 +1,8 @@
-//! Collections: many entries under one key, in order, found by their key or their place (docs/internals/collections.md).
+//! Collections: ordered entries under one key, stored as counted B+-trees and found by key or by
+//! rank (docs/internals/collections.md).
 //!
-//! Guards: an operation on one of n entries reads and writes O(log n) small values, all in one record with the key's own. What is
-//! small is that value alone.
+//! Guards: an operation on one of n entries reads and writes O(log n) small values, all in the same
+//! record as the key's own value. A small collection consists of that value alone.
 
 mod change;
 pub mod edit;
@@ -23,14 +24,14 @@ pub use view::{PagesOf, View};
 use crate::error::{Error, Result};
 use crate::format::page::{Generation, PageRef, Root, Stub, TOP, TREES_MAX, Top};
 
-/// The trees of a collection, to read.
+/// Read access to the trees of a collection.
 pub struct Collection<'a> {
     root: Root<PageRef<'a>>,
     pages: &'a dyn Pages,
 }
 
 impl<'a> Collection<'a> {
-    /// `value` is that of its key.
+    /// Opens the collection whose key has this `value`.
     pub fn open(value: &'a [u8], pages: &'a dyn Pages) -> Result<Collection<'a>> {
         let root = match Stub::decode(value) {
             None => Root::decode(value).map_err(|damage| pages.damaged(damage.what))?,
@@ -42,13 +43,13 @@ impl<'a> Collection<'a> {
         Ok(Collection { root, pages })
     }
 
-    /// That of a key which is not there.
+    /// The collection of a key that does not exist.
     pub fn empty(pages: &'a dyn Pages) -> Collection<'a> {
         let trees = vec![PageRef::EMPTY; TREES_MAX];
         Collection { root: Root { generation: Generation::default(), next: 0, trees }, pages }
     }
 
-    /// How many trees it has.
+    /// The number of trees.
     pub fn trees(&self) -> usize {
         self.root.trees.len()
     }
@@ -63,17 +64,17 @@ impl<'a> Collection<'a> {
     }
 }
 
-/// The top page of the collection with this stub.
+/// Reads the top page of the collection with this stub.
 pub(crate) fn read_top(pages: &dyn Pages, stub: Stub) -> Result<Top<'_>> {
     let page = pages.page(TOP)?.ok_or_else(|| pages.damaged("its top page is missing".into()))?;
     let top = Top::decode(page).map_err(|damage| pages.damaged(damage.what))?;
     if top.root.generation != stub.generation || top.root.next == 0 {
-        return Err(pages.damaged("its top page is that of another".into()));
+        return Err(pages.damaged("its top page belongs to another collection".into()));
     }
     Ok(top)
 }
 
-/// The error for pages that have come to another edit than their stub.
+/// The error for pages whose edit count differs from their stub's.
 pub(crate) fn not_reached(pages: &dyn Pages, stub: Stub, reached: u64) -> Error {
-    pages.damaged(format!("its pages have {reached} edits of {}, and the opening could not do the others", stub.edits))
+    pages.damaged(format!("its pages have {reached} edits of {}, and recovery could not redo the others", stub.edits))
 }

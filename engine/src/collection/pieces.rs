@@ -1,11 +1,13 @@
-//! Long values in pieces, so that a change of a few bytes writes one piece (docs/internals/collections.md).
+//! Long values stored in fixed-size pieces, so that changing a few bytes rewrites only one piece
+//! (docs/internals/collections.md).
 //!
 //! ```text
 //!  tree 0:  | number of the piece: 4, big-endian | -> its bytes, without the zeros at their end
 //!  tree 1:  | (no key) |                           -> | length of the value: 8, little-endian |
 //! ```
 //!
-//! Guards: what no piece has is zeros. So a sparse bitmap takes what its set bits take.
+//! Guards: bytes that no piece covers are zero. A sparse bitmap therefore takes space only for its
+//! set bits.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -17,7 +19,8 @@ use crate::options::VALUE_LEN_MAX;
 use crate::table::merge::Direction;
 use crate::value::{Value, ValueRef};
 
-/// Bytes of the value in each piece. Part of the format. With their keys, two fill a table's block.
+/// Bytes of the value per piece; part of the format. Two pieces with their keys fill an SSTable
+/// block.
 pub const PIECE: usize = 1920;
 pub const TREES: usize = 2;
 const PIECES: usize = 0;
@@ -27,7 +30,7 @@ fn name(number: usize) -> [u8; 4] {
     (number as u32).to_be_bytes()
 }
 
-/// Plain bytes of a key, to read a part of them, whether they are stored whole or in pieces.
+/// Partial read access to a key's string value, whether it is stored whole or in pieces.
 #[derive(Default)]
 pub struct Bytes<'a> {
     stored: &'a [u8],
@@ -36,7 +39,7 @@ pub struct Bytes<'a> {
 }
 
 impl<'a> Bytes<'a> {
-    /// `stored` is what the view has under the key.
+    /// `stored` is the key's value in `view`.
     pub fn of(view: &'a dyn View, keyspace: Keyspace, key: &'a [u8], stored: ValueRef<'a>) -> Result<Bytes<'a>> {
         if stored.kind != Kind::PIECES {
             return Ok(Bytes { stored: stored.bytes, pieces: None, len: stored.bytes.len() });
@@ -56,7 +59,7 @@ impl<'a> Bytes<'a> {
         self.len == 0
     }
 
-    /// The bytes of a range, as far as there are any.
+    /// Reads a byte range, clamped to the value's length.
     pub fn read(&self, range: Range<usize>) -> Result<Cow<'a, [u8]>> {
         let end = range.end.min(self.len);
         let range = range.start.min(end)..end;
@@ -86,14 +89,14 @@ fn gather(pieces: &Tree<'_>, range: Range<usize>) -> Result<Vec<u8>> {
     Ok(out)
 }
 
-/// A value that is stored in pieces, as its readers get it.
+/// Reassembles a value that is stored in pieces.
 #[cold]
 pub fn joined(view: &dyn View, keyspace: Keyspace, key: &[u8], stored: ValueRef<'_>) -> Result<Value> {
     let bytes = Bytes::of(view, keyspace, key, stored)?.to_vec()?;
     Ok(Value { bytes, kind: Kind::BYTES, expiry: stored.expiry, version: stored.version })
 }
 
-/// Writes `bytes` over those from `at` on.
+/// Overwrites the value with `bytes`, starting at offset `at`.
 pub fn write(edit: &mut Edit<'_>, mut at: usize, mut bytes: &[u8]) -> Result<()> {
     let mut piece = Vec::with_capacity(PIECE);
     while !bytes.is_empty() {
@@ -117,7 +120,7 @@ pub fn set_len(edit: &mut Edit<'_>, len: usize) -> Result<()> {
     edit.put_if(LENGTH, &[], &(len as u64).to_le_bytes(), |_| true)
 }
 
-/// Writes `bytes` over those from `at` on, with zeros before them if there are fewer.
+/// Overwrites `whole` with `bytes` at offset `at`, extending it with zeros if it is shorter.
 pub fn overwrite(whole: &mut Vec<u8>, at: usize, bytes: &[u8]) {
     whole.resize(whole.len().max(at + bytes.len()), 0);
     whole[at..at + bytes.len()].copy_from_slice(bytes);

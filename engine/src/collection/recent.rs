@@ -1,34 +1,37 @@
-//! Collections that were changed last, for the steps that change them next: their pages need not be read again.
+//! A cache of recently modified collections, so that the next operation on one need not reread its
+//! pages.
 //!
-//! Guards: a step is given one only if its key still has the value that the change left. All pages of a collection are written together with that, so
-//! that none of them can be another.
+//! Guards: an operation gets a cached collection only if its key still has the value that the last
+//! change wrote. Pages are always written together with that value, so none of them can be stale.
 
 use super::edit::PAGE_BYTES;
 use super::held::Held;
 use crate::ids::{CommitTs, Expiry, Keyspace, Kind};
 
-/// So many are kept.
+/// Maximum number of cached collections.
 const KEPT_MAX: usize = 8;
-/// Bytes that a page takes in memory, about, with what finds it.
+/// Approximate memory per page, including index overhead.
 const PAGE_TAKES: u64 = PAGE_BYTES as u64 + 256;
 
-/// Names a collection that was left by a step which has not been committed yet. The default one names none.
+/// Identifies a collection cached by an operation that has not committed yet. The default
+/// identifies none.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Ticket(u64);
 
-/// A collection as a step has it.
+/// A collection that an operation has open.
 pub struct Opened {
     pub keyspace: Keyspace,
     pub key: Vec<u8>,
     pub kind: Kind,
     pub expiry: Expiry,
-    /// The commit that wrote the key's value which it is like; `CommitTs::MAX` for one of the step itself, zero if there is none.
+    /// The commit that wrote the matching value of the key: `CommitTs::MAX` for the current
+    /// operation, zero if there is none.
     pub version: CommitTs,
     pub held: Held,
 }
 
 impl Opened {
-    /// A new collection of so many trees, without entries.
+    /// Creates an empty collection with `trees` trees.
     pub fn new(keyspace: Keyspace, key: &[u8], kind: Kind, trees: usize) -> Opened {
         let (expiry, version, held) = (Expiry::NEVER, CommitTs::ZERO, Held::new(trees));
         Opened { keyspace, key: key.to_vec(), kind, expiry, version, held }
@@ -42,16 +45,16 @@ impl Opened {
 struct Kept {
     opened: Opened,
     ticket: Ticket,
-    /// The commit that left it so, once there is one.
+    /// The commit that wrote this state, once it is known.
     commit: Option<CommitTs>,
 }
 
-/// See the module.
+/// The cache of recently modified collections.
 pub struct Recent {
-    /// The latest last.
+    /// Most recent last.
     kept: Vec<Kept>,
     tickets: u64,
-    /// Of all of them.
+    /// The page limit for all cached collections together.
     pages_max: usize,
 }
 
@@ -60,19 +63,20 @@ impl Recent {
         Recent { kept: Vec::new(), tickets: 0, pages_max: (bytes_max / PAGE_TAKES) as usize }
     }
 
-    /// Forgets them all. Gives them, because to free their memory takes a while.
+    /// Empties the cache. Returns the contents, because freeing them is slow.
     pub fn take_all(&mut self) -> impl Sized + use<> {
         std::mem::take(&mut self.kept)
     }
 
-    /// The collection of this key, whose value was written by the commit `version`.
+    /// Takes the key's collection if it matches the value written by commit `version`.
     pub fn take(&mut self, keyspace: Keyspace, key: &[u8], version: CommitTs) -> Option<Opened> {
         let at = self.kept.iter().position(|kept| kept.opened.is(keyspace, key))?;
         let Kept { opened, commit, .. } = self.kept.remove(at);
         (commit == Some(version)).then_some(opened)
     }
 
-    /// A step leaves it like this. If the step changed it, its commit is to be told by the ticket.
+    /// Caches a collection after an operation. If the operation changed it, report the commit with
+    /// the returned ticket.
     pub fn leave(&mut self, mut opened: Opened) -> Ticket {
         self.kept.retain(|kept| !kept.opened.is(opened.keyspace, &opened.key));
         opened.held.limit(self.pages_max);
@@ -91,7 +95,7 @@ impl Recent {
         ticket
     }
 
-    /// The step that left it was committed.
+    /// Records the commit of the operation that got this ticket.
     pub fn committed(&mut self, ticket: Ticket, commit: CommitTs) {
         if let Some(kept) = self.kept.iter_mut().rev().find(|kept| kept.ticket == ticket) {
             kept.commit = Some(commit);
@@ -117,12 +121,12 @@ mod tests {
         let mut recent = Recent::new(1 << 20);
         let take = |recent: &mut Recent, n, commit| recent.take(Keyspace::DEFAULT, &key(n), CommitTs(commit)).is_some();
         recent.leave(opened(1));
-        assert!(!take(&mut recent, 1, 7), "nobody has committed it");
+        assert!(!take(&mut recent, 1, 7), "it is not committed");
         let (first, second) = (recent.leave(opened(1)), recent.leave(opened(1)));
         recent.committed(first, CommitTs(7));
-        assert!(!take(&mut recent, 1, 7), "another step came behind");
+        assert!(!take(&mut recent, 1, 7), "a later operation replaced it");
         recent.committed(second, CommitTs(8));
-        assert!(!take(&mut recent, 1, 8), "it was asked for, and is gone");
+        assert!(!take(&mut recent, 1, 8), "the previous take removed it");
         assert_eq!(recent.leave(Opened { version: CommitTs(5), ..opened(1) }), Ticket::default());
         assert!(take(&mut recent, 1, 5), "it was not changed");
         for n in 0..=KEPT_MAX as u8 {

@@ -10,7 +10,7 @@ use crate::format::page::{Generation, PageRef, Root};
 use crate::ids::CommitTs;
 use crate::table::merge::Direction;
 
-/// What a key and its pages have in a database.
+/// The stored value and pages of one key.
 #[derive(Default)]
 struct Stored {
     value: Option<Vec<u8>>,
@@ -35,7 +35,7 @@ impl Stored {
     fn edit<T>(&mut self, trees: usize, nth: u32, f: impl FnOnce(&mut Edit<'_>) -> T) -> T {
         let fresh = Generation { after: CommitTs(1), nth };
         let held = match (self.held.take(), &self.value) {
-            // Every other time it goes on with what the last change left, as steps do.
+            // Every second edit reuses the previous working copy, as the engine's operations do.
             (Some(held), Some(_)) if nth.is_multiple_of(2) => held,
             (_, Some(value)) => Held::open(value).unwrap(),
             (_, None) => Held::new(trees),
@@ -61,7 +61,8 @@ impl Stored {
         Some(f(collection.tree(tree).unwrap()))
     }
 
-    /// Every page is where it has to be, no larger than it may be, and there are no others.
+    /// Checks that every page is in the right position and within its size limit, and that no page
+    /// is orphaned.
     fn check(&self) {
         let mut seen = BTreeSet::new();
         let root = self.value.as_ref().map(|value| Root::decode(value).unwrap());
@@ -76,7 +77,7 @@ impl Stored {
         assert_eq!(page.entries().count(), page.count());
         let fewest = if page.level() == 0 { 2 } else { 4 };
         assert!(page.byte_len() <= page_bytes(page.level()) || page.count() < fewest, "{} bytes", page.byte_len());
-        // What the first entry above level 0 says of its keys counts for nothing.
+        // The key of an inner page's first entry is ignored.
         let from = usize::from(page.level() > 0);
         assert!(page.entries().skip(from).zip(page.entries().skip(from + 1)).all(|(a, b)| a.key <= b.key));
         if page.level() == 0 {
@@ -104,7 +105,7 @@ enum KeyedOp {
     Cut(u16, u16),
 }
 
-/// Long enough that pages of every level are divided by a few hundred of them.
+/// Long enough that a few hundred keys split pages on every level.
 fn key(n: u16) -> Vec<u8> {
     format!("{:0>1$}", n % 600, if n.is_multiple_of(7) { 400 } else { 90 }).into_bytes()
 }
@@ -271,7 +272,7 @@ fn damage_is_told_and_no_walk_is_endless() {
         }
     });
     let (place, first) = stored.pages.iter().map(|(place, page)| (*place, page.clone())).min().unwrap();
-    // A page that names itself.
+    // A page that refers to itself.
     let mut root = Root::decode(stored.value.as_ref().unwrap()).unwrap().trees[0].to_page();
     let end = root.view().entries().next().unwrap().end;
     root.overwrite(end, &crate::format::page::Child { number: place.1, entries: 1 << 40 }.encode());

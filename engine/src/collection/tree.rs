@@ -1,4 +1,4 @@
-//! Reads a tree of pages: by key, by place, and in order.
+//! Reads a counted B+-tree of pages: by key, by rank, and in order.
 
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -7,15 +7,15 @@ use crate::error::{Error, Result};
 use crate::format::page::{Child, PageEntry, PageRef};
 use crate::table::merge::Direction;
 
-/// Where a collection's pages are, all of one moment.
+/// A consistent snapshot of a collection's pages.
 pub trait Pages {
-    /// None: it is not there.
+    /// Returns `None` if the page does not exist.
     fn page(&self, number: u64) -> Result<Option<&[u8]>>;
-    /// The error for what is wrong with the collection.
+    /// Builds the corruption error for this collection.
     fn damaged(&self, what: String) -> Error;
 }
 
-/// The page that one of the level above names.
+/// Loads a child of a page at `parent_level`.
 pub(super) fn load<'a>(pages: &'a dyn Pages, number: u64, above: u8) -> Result<PageRef<'a>> {
     let page = pages.page(number)?.and_then(PageRef::open).filter(|page| page.is_below(above));
     page.ok_or_else(|| missing(pages, number))
@@ -28,10 +28,10 @@ pub(super) fn missing(pages: &dyn Pages, number: u64) -> Error {
 
 #[inline]
 pub(super) fn child_of(pages: &dyn Pages, entry: PageEntry<'_>) -> Result<Child> {
-    entry.child().ok_or_else(|| pages.damaged("an entry names no page".into()))
+    entry.child().ok_or_else(|| pages.damaged("an entry has no valid child pointer".into()))
 }
 
-/// Entries of level 0 below a page, or in it.
+/// The number of leaf entries in the subtree of a page.
 pub(super) fn entries_below(page: PageRef<'_>) -> u64 {
     match page.level() {
         0 => page.count() as u64,
@@ -39,8 +39,8 @@ pub(super) fn entries_below(page: PageRef<'_>) -> u64 {
     }
 }
 
-/// The entry of a page above level 0 below which a key is, if it is anywhere: the last one that does not begin behind it. Below the first is all that
-/// comes before the others, whatever key it has.
+/// The entry of an inner page whose subtree may contain the key: the last one that does not start
+/// after it. The first entry covers everything before the others, whatever its key.
 pub(super) fn towards<'a>(page: PageRef<'a>, key: &[u8]) -> Option<(usize, PageEntry<'a>)> {
     let mut entries = page.entries();
     let first = entries.next()?;
@@ -48,14 +48,15 @@ pub(super) fn towards<'a>(page: PageRef<'a>, key: &[u8]) -> Option<(usize, PageE
     Some((index, last.unwrap_or(first)))
 }
 
-/// One tree of a collection. Its entries are in the order of their keys, or, without keys, as they were put.
+/// One tree of a collection. Entries are in key order or, if they have no keys, in the order in
+/// which they were placed.
 #[derive(Clone, Copy)]
 pub struct Tree<'a> {
     root: PageRef<'a>,
     pages: &'a dyn Pages,
 }
 
-/// Whether a walk goes on.
+/// A visitor that returns whether the walk should continue.
 type Visit<'f> = &'f mut dyn FnMut(&[u8], &[u8]) -> bool;
 
 impl<'a> Tree<'a> {
@@ -71,7 +72,7 @@ impl<'a> Tree<'a> {
         self.root.count() == 0
     }
 
-    /// It has no page but its topmost.
+    /// Whether the tree consists of its root page alone.
     pub fn is_small(&self) -> bool {
         self.root.level() == 0
     }
@@ -86,7 +87,7 @@ impl<'a> Tree<'a> {
         Ok(page.seek(key).1.filter(|entry| entry.key == key).map(|entry| entry.value))
     }
 
-    /// How many keys come before this one, and whether it is there.
+    /// The number of keys before this one, and whether it exists.
     pub fn rank(&self, key: &[u8]) -> Result<(u64, bool)> {
         let (mut page, mut before) = (self.root, 0);
         while page.level() > 0 {
@@ -100,7 +101,7 @@ impl<'a> Tree<'a> {
         Ok((before + in_page as u64, next.is_some_and(|entry| entry.key == key)))
     }
 
-    /// The entry with so many before it.
+    /// The entry with this rank (the number of entries before it).
     pub fn at(&self, place: u64) -> Result<Option<(&'a [u8], &'a [u8])>> {
         let (mut page, mut left) = (self.root, place);
         'levels: while page.level() > 0 {
@@ -117,7 +118,7 @@ impl<'a> Tree<'a> {
         Ok(usize::try_from(left).ok().and_then(|left| page.entries().nth(left)).map(|entry| (entry.key, entry.value)))
     }
 
-    /// Gives `f` the entries at these places, as long as it wants more.
+    /// Calls `f` for the entries with these ranks until it returns false.
     pub fn walk(
         &self,
         places: Range<u64>,

@@ -1,4 +1,4 @@
-//! Where collections are read: in a step of a shard, or in place.
+//! Read access to collections, within a shard's operation or directly on the caller's thread.
 
 use std::cell::RefCell;
 
@@ -8,12 +8,12 @@ use crate::format::page::{Generation, PAGES, generation_of, page_key, set_number
 use crate::ids::{Keyspace, ShardId};
 use crate::value::ValueRef;
 
-/// Keys of one shard, or of several, all of one moment.
+/// A consistent snapshot of the keys of one or more shards.
 pub trait View {
-    /// As it is stored: see [`Kind::PIECES`](crate::Kind::PIECES).
+    /// The value as stored; see [`Kind::PIECES`](crate::Kind::PIECES).
     fn value(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<ValueRef<'_>>>;
     fn shard_of(&self, key: &[u8]) -> ShardId;
-    /// Wall-clock milliseconds since 1970 by which it judges expiries.
+    /// The wall-clock time that decides expiry, in milliseconds since 1970.
     fn now_ms(&self) -> u64;
 }
 
@@ -23,12 +23,12 @@ pub struct PagesOf<'a> {
     keyspace: Keyspace,
     key: &'a [u8],
     generation: Generation,
-    /// The key of the page that was asked for last; empty before the first.
+    /// The key of the last page read; empty before the first read.
     asked: RefCell<Vec<u8>>,
 }
 
 impl<'a> PagesOf<'a> {
-    /// `value` is that of the key.
+    /// `value` is the key's value.
     pub fn new(view: &'a dyn View, keyspace: Keyspace, key: &'a [u8], value: &[u8]) -> PagesOf<'a> {
         PagesOf::of(view, keyspace, key, generation_of(value).unwrap_or_default())
     }

@@ -1,7 +1,8 @@
-//! Keys of an ordered list that lie side by side, from which searches begin near what they look for.
+//! A compact index of sampled skip list nodes, from which seeks start close to their target.
 //!
-//! Guards: nothing; a search ends where it would have ended without them. Readers make them, anew whenever the list has twice as many keys, and
-//! only once many have searched meanwhile: whoever never scans pays nothing.
+//! Guards: nothing; a seek ends where it would without the index. Readers rebuild the index
+//! whenever the list has doubled, but only after many seeks, so workloads without scans pay
+//! nothing.
 
 #![allow(unsafe_code)]
 
@@ -16,20 +17,21 @@ use crate::ids::Keyspace;
 
 /// Shorter lists are searched from their head.
 const KEYS_MIN_LOG2: u32 = if cfg!(test) { 4 } else { 10 };
-/// The largest list that has its own has two to this power as many.
+/// Number of indexes, one per doubling of the list. Larger lists keep using the last.
 const SIZES: usize = 20;
-/// Nodes on this level, one key in four, are marks, or those on a higher one if there were too many.
+/// The skip list level that is sampled (one key in four). A higher level is used if that gives too
+/// many samples.
 const LEVEL: usize = 1;
 const MARKS_MAX: u64 = 16 << 10;
-/// So many searches do without before the next marks are made: together they take longer than that.
+/// Seeks before the index is rebuilt. Together they take longer than the rebuild.
 const SEARCHES: u32 = if cfg!(test) { 4 } else { 256 };
 
-/// See the module. They belong to one list.
+/// The search index of one skip list.
 #[derive(Default)]
 pub struct Waymarks {
-    /// Those of each size that the list had.
+    /// The samples for each size that the list has had.
     made: [OnceLock<Marks>; SIZES],
-    /// Searches that would have had better marks since the last were made.
+    /// Seeks since the last build that would have benefited from a new one.
     searches: AtomicU32,
 }
 
@@ -38,7 +40,7 @@ struct Marks {
     nodes: Box<[NonNull<u8>]>,
 }
 
-// SAFETY: nodes of the memtable that owns this; they are shared freely (`node.rs`).
+// SAFETY: the nodes belong to the memtable that owns this, and are safe to share (`node.rs`).
 unsafe impl Send for Marks {}
 // SAFETY: as above.
 unsafe impl Sync for Marks {}
@@ -53,20 +55,21 @@ impl Marks {
 }
 
 impl Waymarks {
-    /// A node of the list, which has so many keys, that lies before this key, and close to it; none if there is no such mark.
+    /// Returns a sampled node shortly before the key, if there is one. `keys` is the length of the
+    /// list.
     ///
     /// # Safety
-    /// The list is always the same.
+    /// Every call must pass the same list.
     pub unsafe fn before<'a>(&self, list: Skiplist<'a>, keys: u64, keyspace: Keyspace, key: &[u8]) -> Option<Node<'a>> {
         let size = keys.checked_ilog2()?.checked_sub(KEYS_MIN_LOG2)?;
         let size = (size as usize).min(SIZES - 1);
         if self.made[size].get().is_none() && self.searches.fetch_add(1, Ordering::Relaxed) == SEARCHES {
-            // Whoever else searches meanwhile goes on with the old ones.
+            // Concurrent seeks keep using the old samples.
             let _ = self.made[size].set(Marks::of(list, keys));
             self.searches.store(0, Ordering::Relaxed);
         }
         let marks = self.made[..=size].iter().rev().find_map(OnceLock::get)?;
-        // The last with a lower fence, whose key is lower, too.
+        // The last sample with a lower fence, which also has a lower key.
         let last = marks.fences.alike(fence(keyspace, key, 0)).start.checked_sub(1)?;
         // SAFETY: a node of this list, as the caller promises; publication through the `OnceLock` ordered the loads.
         marks.nodes.get(last).map(|node| unsafe { Node::from_ptr(*node) })
@@ -85,7 +88,8 @@ mod tests {
     use crate::table::memtable::{MemWriter, Order};
     use crate::table::node::NewVersion;
 
-    /// Some spread over all, some closer and closer to one place, between two marks; the last bytes lie behind what a fence has.
+    /// Some keys are spread evenly, and some cluster between two samples. The last bytes are beyond
+    /// what a fence stores.
     fn key(i: u64) -> [u8; 24] {
         let scattered = i.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let mut key = [0; 24];

@@ -1,4 +1,5 @@
-//! How much of a shard's tables, and of its memory, anybody can still see, by samples.
+//! Estimates by sampling how much of a shard's SSTables and active memtable is garbage (space
+//! amplification).
 
 use std::sync::Arc;
 
@@ -12,20 +13,21 @@ use crate::format::page::{PAGES, generation_of, parse_page_key};
 use crate::ids::{CommitTs, Keyspace};
 use crate::now::Now;
 
-/// Entries looked at in each run, evenly spread over its bytes.
+/// Entries sampled per run, evenly spread over its bytes.
 const SAMPLES: u64 = 48;
-/// Places looked at in a memtable's index, many of which are empty.
+/// Slots sampled in a memtable's hash index, many of which are empty.
 const MEMORY_SAMPLES: usize = 512;
 
-/// What samples say of tables.
+/// The sampled estimate for a shard's tables.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Worth {
     pub bytes: u64,
-    /// About so many of them would go in a merge of all: what was replaced or deleted, has expired, or says that something was deleted.
+    /// Approximate bytes that a full compaction would free: overwritten, deleted or expired values,
+    /// and tombstones.
     pub hidden: u64,
 }
 
-/// Reads some blocks, and so may wait for the disk.
+/// Estimates the garbage in the tables. Reads some blocks, so it may wait for the disk.
 pub fn worth_of(state: &Arc<ReadState>, snapshots: &[CommitTs], now: &Now) -> Result<Worth> {
     let mut worth = Worth::default();
     for run in state.tables.runs() {
@@ -40,7 +42,8 @@ pub fn worth_of(state: &Arc<ReadState>, snapshots: &[CommitTs], now: &Now) -> Re
     Ok(worth)
 }
 
-/// About so many bytes of keys and values can be seen in the memtable that is written. It may wait for the disk, too.
+/// Estimates the bytes of live keys and values in the active memtable. It may also wait for the
+/// disk.
 pub fn seen_in_memory(state: &ReadState, now: &Now) -> u64 {
     let places = state.active.place_count();
     let step = places.div_ceil(MEMORY_SAMPLES).max(1);
@@ -49,7 +52,8 @@ pub fn seen_in_memory(state: &ReadState, now: &Now) -> u64 {
     seen.map(|entry| (entry.key.len() + entry.op.value_len()) as u64).sum::<u64>() * step as u64
 }
 
-/// The entry about there. What cannot be read is not hidden.
+/// Whether the entry near byte `at` of the run is garbage. Unreadable data does not count as
+/// garbage.
 fn is_hidden(run: &Run, mut at: u64, state: &ReadState, snapshots: &[CommitTs], now: &Now) -> Result<bool> {
     for table in run.tables() {
         let bytes = table.meta().bytes;
@@ -77,7 +81,7 @@ fn is_entry_hidden(entry: &EntryRef<'_>, state: &ReadState, snapshots: &[CommitT
         Op::Delete => true,
         Op::Put { expiry, .. } => now.is_past(expiry, entry.ts),
     };
-    // A key that cannot be read is left as it is.
+    // An unreadable key counts as live.
     is_gone || !snapshots.iter().chain([&CommitTs::MAX]).any(|at| is_seen(entry, *at, state, now).unwrap_or(true))
 }
 
@@ -85,7 +89,7 @@ fn is_seen(entry: &EntryRef<'_>, at: CommitTs, state: &ReadState, now: &Now) -> 
     if state.get(entry.keyspace, entry.key, at)?.version() != Some(entry.ts) {
         return Ok(false);
     }
-    // A page goes with its collection, which nobody deletes page by page.
+    // Pages are never deleted individually, so a page is live only while its collection is.
     match parse_page_key(entry.key).filter(|_| entry.keyspace == PAGES) {
         Some((keyspace, name, generation)) => {
             let found = value_of(state, keyspace, name, at, now)?;

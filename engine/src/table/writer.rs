@@ -1,8 +1,9 @@
-//! Writes one sorted table, through the shard's executor, without blocking its core.
+//! Writes one SSTable through the shard's executor, without blocking its core.
 //!
-//! Guards: `finish` returns only after a sync that covers every byte. The directory is the caller's to sync, and the
-//! manifest's to name the table; until then a crash leaves a file that nobody refers to.
-//! Does not: choose entries (`compaction.rs`); they come in order, all versions of a key in one table.
+//! Guards: `finish` returns only after a sync that covers every byte. The caller syncs the
+//! directory and adds the table to the manifest; until then, a crash leaves an unreferenced file.
+//! Does not: choose entries (`compaction.rs`). They arrive in order, with all versions of a key in
+//! one table.
 
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -20,22 +21,22 @@ use crate::ids::CommitTs;
 use crate::options::Compression;
 use crate::runtime::{AlignedBuf, BLOCK, Executor, File, Fs, IoBuf, IoDone, IoOp, LocalFuture, OpenMode, UNSYNCED_MAX};
 
-/// Bytes of one write: large enough for the disk's full rate, small enough not to hold up others' syncs.
+/// Bytes per write: large enough for the disk's full rate, small enough not to delay other syncs.
 const WRITE_LEN: usize = 256 << 10;
-/// A block ends with the entry before it would outgrow this…
+/// A block ends before the entry that would make it larger than this…
 const BLOCK_LEN: usize = 4 << 10;
 /// …unless much of its last page would be left empty; then it may grow to this.
 const BLOCK_LEN_MAX: usize = 16 << 10;
-/// Values from here on get a block of their own, and are written without being gathered first.
+/// Values of this size or more get their own block, and bypass the block builder.
 const LARGE_VALUE: usize = 256 << 10;
 
-/// Keys put into the filter between two yields.
+/// Keys added to the bloom filter between two yields.
 const HASHES_A_STEP: usize = 4096;
 
 const _: () = assert!(WRITE_LEN.is_multiple_of(BLOCK));
 const _: () = assert!(FOOTER_LEN == BLOCK);
 
-/// Gathers bytes and writes them in large pieces, one behind the other. While one is written the next is filled.
+/// A double-buffered sequential file writer: one buffer is filled while the other is written.
 struct Output {
     executor: Rc<dyn Executor>,
     file: Arc<dyn File>,
@@ -43,9 +44,9 @@ struct Output {
     filled: usize,
     /// Where `buf` will be written.
     offset: u64,
-    /// The piece before, and its place.
+    /// The write in flight, and its offset.
     written: Option<(u64, LocalFuture<'static, IoDone>)>,
-    /// What makes everything before `to_sync` durable.
+    /// The sync in flight, which makes everything before `sync_offset` durable.
     synced: Option<LocalFuture<'static, IoDone>>,
     to_sync: u64,
 }
@@ -74,7 +75,7 @@ impl Output {
         Ok(())
     }
 
-    /// Zeroes up to a multiple of `BLOCK`.
+    /// Pads with zeros to a multiple of `BLOCK`.
     async fn pad(&mut self) -> Result<()> {
         let end = self.filled.next_multiple_of(BLOCK);
         self.buf[self.filled..end].fill(0);
@@ -85,7 +86,8 @@ impl Output {
         Ok(())
     }
 
-    /// Begins to write what is gathered, which is a multiple of `BLOCK`, once the piece before is written.
+    /// Waits for the previous write, then starts writing the buffer, whose length is a multiple of
+    /// `BLOCK`.
     async fn write(&mut self) -> Result<()> {
         if self.filled == 0 {
             return Ok(());
@@ -103,7 +105,8 @@ impl Output {
         Ok(())
     }
 
-    /// Awaits what is under way. Gives the memory of the piece that was written. Of two errors that of the sync is told, for it is final.
+    /// Waits for the I/O in flight, and returns the written buffer. If both write and sync fail,
+    /// the sync error is returned, because it is fatal.
     async fn settle(&mut self) -> Result<Option<AlignedBuf>> {
         let written = match self.written.take() {
             Some((at, written)) => Some((at, written.await.written())),
@@ -117,7 +120,7 @@ impl Output {
         Ok(Some(buf.into_heap()))
     }
 
-    /// Begins to make durable what is written.
+    /// Starts a sync of everything written so far.
     fn begin_sync(&mut self) {
         self.synced = Some(self.executor.io(&self.file, IoOp::SyncData));
         self.to_sync = self.offset;
@@ -132,7 +135,7 @@ impl Output {
     }
 }
 
-/// Numbers of the entries written so far.
+/// Statistics of the entries written so far.
 struct Totals {
     entries: u64,
     keys: u64,
@@ -142,17 +145,17 @@ struct Totals {
     lower: Option<KeyBound>,
 }
 
-/// See the module.
+/// Builds one SSTable.
 pub struct TableWriter {
     out: Output,
     identity: TableIdentity,
     ring_version: u64,
     block: BlockBuilder,
     packer: Packer,
-    /// What the blocks that ended would take if none was packed.
+    /// The size that the finished blocks would have without compression.
     plain_bytes: u64,
     index: IndexBuilder,
-    /// The last key of the last block that ended.
+    /// The last key of the last finished block.
     upper: Option<KeyBound>,
     hashes: Vec<u64>,
     totals: Totals,
@@ -191,14 +194,15 @@ impl TableWriter {
         })
     }
 
-    /// Whether data and index take `stored` bytes of the disk, or `plain` before packing. The second
-    /// bounds the memory for its filter.
+    /// Whether data and index have reached `stored` bytes on disk, or `uncompressed` bytes before
+    /// compression. The second limit bounds the memory for the bloom filter.
     pub fn has_reached(&self, stored: u64, plain: u64) -> bool {
         let rest = (self.block.len() + self.index.len()) as u64;
         self.out.position() + rest >= stored || self.plain_bytes + rest >= plain
     }
 
-    /// Adds a version behind the one before, which is of the same key, or else the first of its key.
+    /// Appends a version. `is_first` is set for the first version of a key; otherwise the key is
+    /// that of the previous entry.
     pub async fn add(&mut self, entry: &EntryRef<'_>, is_first: bool) -> Result<()> {
         if self.block_is_full(entry) {
             self.end_block().await?;
@@ -264,7 +268,7 @@ impl TableWriter {
         self.plain_bytes += plain.len().next_multiple_of(BLOCK) as u64;
         let bytes = match self.packer.pack(plain) {
             Some(packed) => packed,
-            // It is read where it lies, from as few pages as can be.
+            // An uncompressed block is read in place, so align it to span as few pages as possible.
             None => self.out.pad().await.map(|()| plain)?,
         };
         let (at, len) = (self.out.position(), bytes.len());
@@ -276,7 +280,7 @@ impl TableWriter {
     }
 
     async fn add_large(&mut self, entry: &EntryRef<'_>, value: &[u8]) -> Result<()> {
-        // The checksum stands before the value, so that it is computed first, in steps between which others run.
+        // The checksum precedes the value, so compute it first, yielding between pieces.
         let mut crc = crc32fast::Hasher::new();
         for piece in value.chunks(WRITE_LEN) {
             crc.update(piece);
@@ -292,7 +296,8 @@ impl TableWriter {
         Ok(())
     }
 
-    /// Writes index, filter and footer, and makes all of it durable. There was at least one entry.
+    /// Writes index, bloom filter and footer, and syncs the file. The table must have at least one
+    /// entry.
     pub async fn finish(mut self) -> Result<TableMeta> {
         self.end_block().await?;
         let TableIdentity { db_id, id, .. } = self.identity;
@@ -319,7 +324,7 @@ impl TableWriter {
     }
 }
 
-/// Writes what stands behind the data, and makes all durable. `meta` lacks the file's length.
+/// Writes the sections after the data blocks, and syncs the file. `meta` lacks the file's length.
 async fn finish(
     mut out: Output,
     identity: TableIdentity,
@@ -343,7 +348,7 @@ async fn finish(
     Ok(footer.meta)
 }
 
-/// A table of one block, index and filter that others made.
+/// Writes a table from a prebuilt block, index and bloom filter.
 pub(super) async fn write_parts(
     executor: Rc<dyn Executor>,
     fs: &dyn Fs,

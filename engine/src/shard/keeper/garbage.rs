@@ -1,11 +1,15 @@
-//! Pages of collections that are no more: merges leave them out.
+//! Garbage collection of collection pages: compactions drop the pages of collections that no longer
+//! exist.
 //!
-//! Guards: a page is there as long as anybody may see a value that names its generation. A key's value and its pages are written by one record and go into
-//! the same tables, and no generation comes back: so what the tables say of the key when the merge begins is enough, unless memory has something of
-//! it. That may be the same collection with a later expiry, whose value in tables has expired and is gone; or a delete, which need not be durable.
-//! Such pages stay until tables have it.
-//! Does not: hold memtables. A merge outlasts many of them, so each look is at the shard's present state, where what was in memory
-//! when the merge began is still in memory or in a newer table.
+//! Guards: a page is kept while any visible value refers to its generation. A key's value and its
+//! pages are written in one record and flushed to the same tables, and generations are never
+//! reused. The tables at the start of the compaction therefore suffice to decide, unless a memtable
+//! has the key. That entry may be the same collection with a later expiry, whose value in the
+//! tables has expired and been dropped, or a tombstone that may not be durable. Such pages are kept
+//! until that entry is flushed.
+//! Does not: hold memtables. A compaction outlasts many of them, so each check uses the shard's
+//! current state. Anything that was in a memtable at the start is still in one, or in a newer
+//! table.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -22,16 +26,18 @@ use crate::table::table_set::TableSet;
 pub struct LivePages<'a> {
     /// `None`: everything is in tables.
     view: Option<Arc<ShardView>>,
-    /// With shelves of their own: readers do not want what is unpacked here.
+    /// These have private block caches, because readers do not need the blocks decompressed here.
     tables: RefCell<TableSet>,
     looks: Cell<u64>,
     snapshots: &'a [CommitTs],
-    /// Pages of one collection come one after the other: what was found of the last one's, by what their keys have in common.
+    /// The last collection's page key prefix and whether it is live. The pages of a collection
+    /// arrive consecutively.
     last: RefCell<(Vec<u8>, bool)>,
 }
 
 const NUMBER_LEN: usize = 8;
-/// What was unpacked is let go after so many looks. Keys come in order, so it is of no more use.
+/// The private block caches are dropped after this many lookups. Keys arrive in order, so old
+/// blocks are not needed again.
 const LOOKS_KEPT: u64 = 1024;
 
 fn bare(tables: &TableSet) -> TableSet {
@@ -39,12 +45,12 @@ fn bare(tables: &TableSet) -> TableSet {
 }
 
 impl<'a> LivePages<'a> {
-    /// `tables` are those in force; `snapshots` are the moments that somebody still reads.
+    /// `tables` are the live tables, and `snapshots` the live snapshots.
     pub fn new(view: Option<Arc<ShardView>>, tables: &TableSet, snapshots: &'a [CommitTs]) -> LivePages<'a> {
         LivePages { view, tables: RefCell::new(bare(tables)), looks: Cell::new(0), snapshots, last: RefCell::default() }
     }
 
-    /// False for the page of a collection that is gone.
+    /// Returns false for a page of a collection that no longer exists.
     pub fn keeps(&self, keyspace: Keyspace, key: &[u8]) -> bool {
         if keyspace != PAGES {
             return true;
@@ -54,7 +60,7 @@ impl<'a> LivePages<'a> {
         let (last, is_live) = &mut *self.last.borrow_mut();
         if last != common {
             common.clone_into(last);
-            // What cannot be read now is told when it is asked for.
+            // Keep the pages on a read error; a later read of the key reports it.
             *is_live = self.is_live(of, name, generation).unwrap_or(true);
         }
         *is_live
@@ -74,7 +80,7 @@ impl<'a> LivePages<'a> {
             *tables = bare(&tables);
         }
         for at in self.snapshots.iter().chain([&CommitTs::MAX]) {
-            // Also one that has expired: the clock may go back.
+            // An expired value also counts, because the clock may go back.
             if let Lookup::Found(value) = tables.get(keyspace, key, *at)?
                 && value.kind >= Kind::FIRST_COLLECTION
                 && generation_of(value.bytes) == Some(generation)
@@ -105,7 +111,8 @@ mod tests {
     const KEY: &[u8] = b"session";
     const ENTRIES: u64 = 200;
 
-    /// As sessions do that are used again and again: the expiry in tables passes while the next one is in memory.
+    /// Models a session that is refreshed repeatedly: the expiry in the tables passes while the
+    /// next one is in the memtable.
     #[test]
     fn a_collection_keeps_its_pages_while_a_later_expiry_is_in_memory() {
         let sim = Sim::new(1);
@@ -133,7 +140,7 @@ mod tests {
             engine.checkpoint_async().await.unwrap();
             expire(1_000_000).await.unwrap();
             executor.sleep(Duration::from_secs(2)).await;
-            // The first one leaves out the value that has expired.
+            // The first compaction drops the expired value.
             for _ in 0..2 {
                 client.merge().await.unwrap();
             }

@@ -1,8 +1,10 @@
-//! Keeps a shard's tables: which are in force, what the manifest says of them, and the files.
+//! The table manager: owns a shard's live SSTables, its manifest and the files, and runs flushes
+//! and compactions.
 //!
-//! Guards: a table is read only once its bytes, its name and the manifest that names it are durable, and removed only once no
-//! manifest does; what it was made of is let go only once the disk has given back every block of it.
-//! Crash leaves: files that no manifest names; the next opening removes them.
+//! Guards: a table is read only once its bytes, its directory entry and the manifest that lists it
+//! are durable. It is removed only once no manifest lists it. Its inputs are released only after
+//! every block of it has been read back from the disk.
+//! Crash leaves: files that no manifest lists; the next open removes them.
 
 mod garbage;
 mod named;
@@ -44,12 +46,13 @@ use crate::table::table_set::{Run, TableSet, open_table};
 use crate::table::{Memtable, Progress, Tell};
 use crate::txn::snapshots::Snapshots;
 
-/// How often a shard looks whether it is its turn to merge part by part.
+/// How often a shard polls for its turn to run an incremental compaction.
 const TURN: Duration = Duration::from_millis(100);
-/// Bytes of a written table that are read back at a time: larger requests hold up durable writes.
+/// Bytes of a new table read back per request. Larger requests delay durable writes.
 const READ_BACK: u64 = 256 << 10;
 
-/// The tables of one shard. Used on its own thread; nothing is borrowed across an await.
+/// Manages the tables of one shard. Used only on the shard's thread; nothing is borrowed across an
+/// await.
 pub struct Keeper {
     state: RefCell<State>,
     home: Home,
@@ -61,19 +64,20 @@ pub struct Keeper {
 }
 
 struct State {
-    /// Not there while a change is being saved.
+    /// `None` while a manifest update is being saved.
     mirror: Option<MirrorFile>,
     manifest: Manifest,
     tables: Arc<TableSet>,
     serving: Option<Serving>,
-    /// Runs that no manifest names any more, which readers may still use; their files are there.
+    /// Obsolete runs: no manifest lists them, but readers may still use them, so their files exist.
     retired: Vec<Run>,
-    /// A merge that goes part by part, and has parts left.
+    /// The incremental compaction in progress, if any.
     parts: Option<Parts>,
 }
 
-/// The first failed sync. A checkpoint and a merge share a directory: what one of them was told is lost may be the other's
-/// name too, and no later sync would say so. It is noted where it fails, before anything else can be synced.
+/// The first failed sync. Flush and compaction share a directory, so a failure reported to one may
+/// also have lost the other's directory entry, and no later sync would report that. It is recorded
+/// where it happens, before anything else can be synced.
 #[derive(Clone, Default)]
 struct FailedSync(Arc<OnceLock<Error>>);
 
@@ -90,10 +94,10 @@ impl FailedSync {
     }
 }
 
-/// What merges need to know once the shard serves.
+/// The context that compactions need once the shard is serving.
 #[derive(Clone)]
 struct Serving {
-    /// `None`: there is nothing in memory while tables are merged.
+    /// `None` if the memtables are empty during compactions.
     view: Option<Arc<ShardView>>,
     snapshots: Arc<Snapshots>,
     clock: Arc<dyn Clock>,
@@ -101,7 +105,8 @@ struct Serving {
     ring_version: u64,
 }
 
-/// What a merge keeps: versions that somebody may see, of keys that are this shard's by the ring in force.
+/// What a compaction keeps: visible versions of the keys that the current ring assigns to this
+/// shard.
 struct Keeps<'a> {
     snapshots: &'a [CommitTs],
     now: Now,
@@ -109,12 +114,12 @@ struct Keeps<'a> {
     ring_version: u64,
 }
 
-/// Each shard numbers its new tables in a range of its own. Blocks, index and filter name their table
-/// and not its shard, so those that a disk puts into another shard's table are known by this alone.
+/// Each shard numbers its new tables in its own range. Blocks, index and filter record their table
+/// but not its shard, so only this detects a write misdirected into another shard's table.
 const NUMBERS_PER_SHARD: u64 = 1_000_000_000_000;
 
 impl Keeper {
-    /// Make the manifest of an empty shard.
+    /// Creates the manifest of an empty shard.
     pub fn create(home: &Home, shard: ShardId) -> Result<()> {
         let paths = ShardPaths::of(shard);
         let manifest = Manifest {
@@ -130,8 +135,8 @@ impl Keeper {
         MirrorFile::create(&home.fs, &paths.manifest)?.save(&manifest.encode()?)
     }
 
-    /// Read the manifest, forget what an interrupted change of the shard count named in it, remove files that it does not name,
-    /// and open the tables that it does.
+    /// Reads the manifest, drops the tables of an interrupted resharding from it, removes unlisted
+    /// files, and opens the listed tables.
     pub fn load(home: &Home, shard: ShardId) -> Result<Keeper> {
         let paths = ShardPaths::of(shard);
         let shown = home.fs.root().join(&paths.manifest);
@@ -181,7 +186,7 @@ impl Keeper {
         Arc::clone(&self.state.borrow().tables)
     }
 
-    /// Tables and their bytes.
+    /// The number of tables and their total bytes.
     pub fn size(&self) -> (u64, u64) {
         let state = self.state.borrow();
         (state.tables.table_count(), state.tables.bytes())
@@ -192,7 +197,7 @@ impl Keeper {
         self.state.borrow().manifest.runs.iter().flatten().map(|table| table.keys).sum()
     }
 
-    /// `view`: whose memory has what is not in tables.
+    /// Starts serving. `view` gives access to the memtables.
     pub fn serve(
         &self,
         view: Option<Arc<ShardView>>,
@@ -204,17 +209,18 @@ impl Keeper {
         self.state.borrow_mut().serving = Some(Serving { view, snapshots, clock, ring, ring_version });
     }
 
-    /// Which pages of collections a merge that begins now has to keep.
+    /// Decides which collection pages a compaction that starts now must keep.
     fn live_pages<'a>(&self, snapshots: &'a [CommitTs]) -> LivePages<'a> {
         let view = self.state.borrow().serving.as_ref().and_then(|serving| serving.view.clone());
         LivePages::new(view, &self.tables(), snapshots)
     }
 
     fn serving(&self) -> Serving {
-        self.state.borrow().serving.clone().expect("merges and checkpoints run while the shard serves")
+        self.state.borrow().serving.clone().expect("compactions and flushes run only while the shard is serving")
     }
 
-    /// Write sealed memtables (newest first) as the newest run, and have replay start at `end`.
+    /// Flushes sealed memtables (newest first) as the newest run, and makes log replay start at
+    /// `end`.
     pub async fn write_checkpoint(
         &self,
         executor: &Rc<dyn Executor>,
@@ -227,7 +233,7 @@ impl Keeper {
         let retention = Retention {
             snapshots: &snapshots,
             now: serving.snapshots.expiry_horizon(serving.clock.now()),
-            // With no table below, nothing is hidden by a delete.
+            // Without older tables, tombstones have nothing to shadow.
             bottom: self.state.borrow().tables.is_empty(),
             keep: None,
         };
@@ -257,12 +263,13 @@ impl Keeper {
         .await
     }
 
-    /// Runs that came since there were enough for a merge.
+    /// The compaction backlog: runs added since a compaction became due.
     pub fn runs_behind(&self) -> usize {
         compaction::count_runs(&self.state.borrow().tables).saturating_sub(Limits::default().runs_max + 1)
     }
 
-    /// Merge some tables if there are too many, or if some hold keys that moved to another shard.
+    /// Runs one compaction if there are too many runs, or if some tables hold keys that moved to
+    /// another shard.
     pub async fn merge_once(
         &self,
         executor: &Rc<dyn Executor>,
@@ -296,12 +303,12 @@ impl Keeper {
         self.merge(executor, job, keeps, Some(&progress)).await.map(Some)
     }
 
-    /// What the next merge would take, if it would take more room than there is.
+    /// Whether the compaction would need more disk space than is available.
     fn is_too_large(&self, job: &Job) -> bool {
         self.room_left().is_some_and(|left| left < job.bytes)
     }
 
-    /// Of the next merge by these limits; none if there is nothing to merge.
+    /// The input size of the next compaction under these limits; `None` if none is due.
     pub fn bytes_to_merge(&self, limits: Limits) -> Option<u64> {
         compaction::pick(&self.tables(), limits).map(|job| job.bytes)
     }
@@ -343,7 +350,8 @@ impl Keeper {
         RunOrder { into: self.shard, sources, retention, first_file: None, ring_version, progress: None, extent }
     }
 
-    /// Write a run into a shard's directory, make its names durable, and read it back: a manifest may name it.
+    /// Writes a run into a shard's directory, syncs the directory, and reads the run back. A
+    /// manifest may then list it.
     async fn write_run(&self, executor: &Rc<dyn Executor>, order: RunOrder<'_>) -> Result<WrittenRun> {
         let RunOrder { into, sources, retention, first_file, ring_version, progress, extent } = order;
         let dir = ShardPaths::of(into).tables;
@@ -384,9 +392,10 @@ impl Keeper {
         Ok(WrittenRun { run, gaps, up_to })
     }
 
-    /// Tables are written past the kernel's memory: what it has of them comes from the disk. If that lost a write, or put it elsewhere, it
-    /// is found here, while the run can be made again. And readers, who find these keys in memory or in tables that were read before,
-    /// will not wait for the disk in the middle of a get.
+    /// Reads new tables back from the disk; they were written with direct I/O, past the page cache.
+    /// This detects a lost or misdirected write while the run can still be rewritten. It also warms
+    /// the page cache, so that gets of these keys, served so far from memtables or cached tables,
+    /// do not wait for the disk.
     async fn read_back(
         &self,
         executor: &Rc<dyn Executor>,
@@ -417,7 +426,8 @@ impl Keeper {
         Ok(Run::new(tables))
     }
 
-    /// Change manifest and tables together, one change at a time: on disk first, then in memory. Not after a failed sync.
+    /// Updates the manifest and the table set together, one update at a time: on disk first, then
+    /// in memory. Fails after a failed sync.
     async fn change(
         &self,
         executor: &Rc<dyn Executor>,
@@ -443,14 +453,14 @@ impl Keeper {
         state.mirror = Some(mirror);
         self.mirror_is_back.set();
         let (manifest, tables) = outcome?;
-        // Numbers of files went on being given out.
+        // File numbers may have been allocated during the save.
         let next_file = manifest.next_file.max(state.manifest.next_file);
         state.manifest = Manifest { next_file, ..manifest };
         state.tables = Arc::clone(&tables);
         Ok(tables)
     }
 
-    /// The manifest's file, once nobody else changes it. There are two who do, checkpoints and merges.
+    /// Waits for exclusive access to the manifest file. Flushes and compactions compete for it.
     async fn take_mirror(&self) -> Result<MirrorFile> {
         loop {
             self.failed_sync.check()?;
@@ -462,7 +472,7 @@ impl Keeper {
         }
     }
 
-    /// What a change makes of manifest and tables.
+    /// Computes the manifest and table set that result from a change.
     fn changed_by(
         &self,
         change: impl FnOnce(&mut Manifest, &TableSet) -> TableSet,
@@ -475,14 +485,15 @@ impl Keeper {
     }
 }
 
-/// Whoever changed the manifest ended by a panic, or was dropped, and nobody knows what the disk has of it: that is told to whoever waits.
+/// A drop guard for a manifest update that panics or is cancelled. The manifest's state on disk is
+/// then unknown, so waiters get an error.
 struct LostMirror<'a>(&'a Keeper);
 
 impl Drop for LostMirror<'_> {
     fn drop(&mut self) {
         let keeper = self.0;
         let path = keeper.home.fs.root().join(&keeper.paths.manifest);
-        let cause = std::io::Error::other("a change of the manifest ended half-way");
+        let cause = std::io::Error::other("a manifest update was interrupted");
         let _ = keeper.failed_sync.note::<()>(Err(Error::io("sync", path, cause)));
         keeper.mirror_is_back.set();
     }
@@ -493,23 +504,23 @@ struct RunOrder<'a> {
     into: ShardId,
     sources: &'a [Source],
     retention: &'a Retention<'a>,
-    /// Its tables' numbers begin here; without it, the manifest gives them.
+    /// The first file number to use. If `None`, the manifest allocates the numbers.
     first_file: Option<u64>,
     ring_version: u64,
     progress: Option<&'a Progress<'a>>,
     extent: Extent,
 }
 
-/// What became of it.
+/// The result of a `RunRequest`.
 struct WrittenRun {
     run: Run,
-    /// Stand for keys that could not be read, right behind the run.
+    /// Gap runs for unreadable keys. They go directly after the run.
     gaps: Vec<Run>,
-    /// See [`Written::up_to`].
+    /// See [`RunOutput::resume_after`].
     up_to: Option<(Keyspace, Vec<u8>)>,
 }
 
-/// A run that may hold keys which moved to another shard, to be rewritten without them.
+/// Picks a run that may hold keys that moved to another shard, to rewrite it without them.
 fn impure(tables: &TableSet, ring_version: u64) -> Option<Job> {
     let runs = tables.runs();
     let is_impure = |run: &Run| run.tables().iter().any(|table| table.meta().ring_version != ring_version);

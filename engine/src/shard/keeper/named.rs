@@ -1,4 +1,4 @@
-//! A shard's manifest, and the tables that it names, from disk.
+//! Loads a shard's manifest and the tables that it lists.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ pub(super) fn decode_manifest(home: &Home, shard: ShardId, bytes: &[u8]) -> Resu
     Ok(manifest)
 }
 
-/// Drop tables that were copied for a ring that did not come into force. Says whether there were any.
+/// Drops tables that were copied for a ring that never took effect. Returns whether there were any.
 pub(super) fn forget_future_tables(manifest: &mut Manifest, ring_version: u64) -> bool {
     let before = manifest.runs.len();
     manifest.runs.retain(|run| run.iter().all(|table| table.ring_version <= ring_version));

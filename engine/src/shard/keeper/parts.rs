@@ -1,8 +1,11 @@
-//! Merges where the disk has no room for the whole result: one table at a time, each of which frees what it replaces.
+//! Incremental compaction, for when the disk cannot hold the whole output: one table at a time,
+//! each freeing the inputs that it replaces.
 //!
-//! Guards: at every moment the tables together say of each key what they said before. What is written so far stands before the runs it comes from.
-//! These keep their tables that reach further, so that its deletes stay, to hide what those tables have.
-//! Crash leaves: just that, two runs for the keys that were merged; a later merge puts them together.
+//! Guards: the table set returns the same result for every key at all times. The output so far is
+//! ordered before its input runs. The inputs keep the tables that extend further, so the output
+//! keeps its tombstones to shadow their contents.
+//! Crash leaves: exactly that state, with two runs for the compacted keys; a later compaction
+//! merges them.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -20,11 +23,11 @@ use crate::table::source::Source;
 use crate::table::table_set::{Run, TableSet};
 use crate::table::{Progress, Tell};
 
-/// A merge with parts left.
+/// The state of an unfinished incremental compaction.
 pub(super) struct Parts {
-    /// What is left of the runs, newest first.
+    /// The remainder of the input runs, newest first.
     runs: Vec<Run>,
-    /// What was written, and what stands for keys that could not be read.
+    /// The output so far, and the gap runs for unreadable keys.
     done: Run,
     gaps: Vec<Run>,
     up_to: Option<(Keyspace, Vec<u8>)>,
@@ -33,12 +36,12 @@ pub(super) struct Parts {
 
 impl Parts {
     pub(super) fn new(Job { runs, bottom, .. }: Job) -> Parts {
-        // The tables of one run alone agree with what was left out of them.
+        // Only a single input run cannot hold older versions of the keys dropped from it.
         let bottom = bottom && runs.len() == 1;
         Parts { runs, done: Run::new(Vec::new()), gaps: Vec::new(), up_to: None, bottom }
     }
 
-    /// As they stand in the table set, which has no empty runs.
+    /// The runs as they appear in the table set, which has no empty runs.
     fn standing(&self) -> Vec<Run> {
         let all = [&self.done].into_iter().chain(&self.gaps).chain(&self.runs);
         all.filter(|run| !run.tables().is_empty()).cloned().collect()
@@ -46,20 +49,20 @@ impl Parts {
 }
 
 impl Keeper {
-    /// A merge has parts left.
+    /// Whether an incremental compaction is in progress.
     pub fn has_parts(&self) -> bool {
         self.state.borrow().parts.is_some()
     }
 
-    /// Merged tables still take room.
+    /// Whether obsolete tables still take disk space.
     pub fn has_retired(&self) -> bool {
         !self.state.borrow().retired.is_empty()
     }
 
     pub(super) async fn merge_part(&self, executor: &Rc<dyn Executor>, tell: &Tell<'_>) -> Result<Arc<TableSet>> {
-        let parts = self.state.borrow_mut().parts.take().expect("a merge is under way");
+        let parts = self.state.borrow_mut().parts.take().expect("an incremental compaction is in progress");
         let merged = self.write_part(executor, &parts, tell).await;
-        // After a failure the next attempt begins with what the tables are then.
+        // After a failure, the next attempt starts over from the current tables.
         let (tables, next) = merged.map_or_else(|error| (Err(error), None), |(tables, next)| (Ok(tables), next));
         if next.is_none() {
             self.home.room.end_merge(self.shard);
@@ -115,37 +118,37 @@ impl Keeper {
         serving.snapshots.expiry_horizon(serving.clock.now())
     }
 
-    /// The moments of this shard that somebody still reads.
+    /// The live snapshots of this shard.
     pub fn snapshots(&self) -> Vec<CommitTs> {
         self.serving().snapshots.list(self.shard)
     }
 
-    /// What this shard may still use of the disk; see [`DiskRoom::left`].
+    /// The disk space that this shard may still use; see [`DiskBudget::available`].
     pub fn room_left(&self) -> Option<u64> {
         self.home.room.left(&*self.home.fs, self.shard)
     }
 
-    /// See [`DiskRoom::set_need`].
+    /// See [`DiskBudget::reserve_for_flush`].
     pub fn tell_need(&self, bytes: u64) {
         self.home.room.set_need(self.shard, bytes);
     }
 
-    /// See [`DiskRoom::refuses`].
+    /// See [`DiskBudget::set_refusing_puts`].
     pub fn refuses_puts(&self, refuses: bool) -> bool {
         DiskRoom::refuses(&self.home.room, self.shard, refuses)
     }
 
-    /// See [`DiskRoom::is_full`].
+    /// See [`DiskBudget::is_full`].
     pub fn is_disk_full(&self) -> bool {
         self.home.room.is_full()
     }
 
-    /// See [`DiskRoom::when_full`].
+    /// See [`DiskBudget::on_full`].
     pub fn when_disk_full(&self, wake: impl Fn() + Send + 'static) {
         self.home.room.when_full(self.shard, wake);
     }
 
-    /// Tables have all that the log holds before `end`, up to the commit `newest`.
+    /// Records in the manifest that the tables cover the log before `end`, up to commit `newest`.
     pub async fn pass_over(&self, executor: &Rc<dyn Executor>, end: Lsn, newest: CommitTs) -> Result<()> {
         let change = |manifest: &mut Manifest, tables: &TableSet| {
             manifest.replay_from = manifest.replay_from.max(end);

@@ -1,4 +1,4 @@
-//! Removes tables that no manifest names any more, once nobody reads them.
+//! Deletes obsolete SSTables once no reader uses them.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -9,15 +9,17 @@ use crate::runtime::{Executor, IoOp, OpenMode, off_core};
 use crate::shard::pace::Pace;
 use crate::table::table_set::Run;
 
-/// Bytes of a file that is removed which are freed at a time: on a file system that tells the disk what is free, 64 MiB hold up durable writes
-/// for 50 ms and more.
+/// Bytes freed per step when a file is deleted. On a file system that issues discards, freeing 64
+/// MiB delays durable writes by 50 ms or more.
 const SHORTEN: u64 = 1 << 20;
 
 impl Keeper {
-    /// Remove the files of merged runs that nobody reads any more. Says whether there are others.
+    /// Deletes the files of obsolete runs that have no readers. Returns whether other obsolete runs
+    /// remain.
     pub async fn remove_unread(&self, executor: &Rc<dyn Executor>) -> bool {
         loop {
-            // It stays in the list until it is gone, for a close in the meantime.
+            // The run stays in the list until it is deleted, in case the shard closes in the
+            // meantime.
             let unread = {
                 let retired = &mut self.state.borrow_mut().retired;
                 retired.iter_mut().find_map(|run| run.is_unshared().then(|| run.metas()))
@@ -34,15 +36,15 @@ impl Keeper {
         }
     }
 
-    /// Free a file's memory and blocks in steps, each made durable and with time for others behind it: a file system that tells the disk what
-    /// is free (mount option `discard`) lets everybody's syncs wait while it tells, 50 to 80 ms for 64 MiB. Nobody may look at its mapping
-    /// any more.
+    /// Truncates a file in steps, with a sync and a pause after each. A file system mounted with
+    /// `discard` stalls all syncs while it discards, 50 to 80 ms for 64 MiB. The file's mapping
+    /// must no longer be accessed.
     async fn shorten(&self, executor: &Rc<dyn Executor>, meta: &TableMeta) {
         let path = self.paths.table(meta.id);
-        // Whatever fails here, the removal will say it.
+        // The removal reports any failure here.
         let Ok(file) = self.home.fs.open(&path, OpenMode::ReadWrite) else { return };
         if file.names() > 1 {
-            // An image has the same bytes.
+            // A backup has a hard link to the file.
             return;
         }
         let clock = self.serving().clock;
@@ -59,7 +61,8 @@ impl Keeper {
         }
     }
 
-    /// At the end: also the files of those that somebody still reads, who keeps their content.
+    /// On close, deletes the files of all obsolete runs. Remaining readers keep access to their
+    /// contents.
     pub fn remove_retired(&self) {
         let retired = std::mem::take(&mut self.state.borrow_mut().retired);
         self.remove_runs(&retired);
@@ -69,7 +72,7 @@ impl Keeper {
         for table in runs.iter().flat_map(Run::tables) {
             let path = self.paths.table(table.meta().id);
             if let Err(error) = self.home.fs.remove_file(&path) {
-                tracing::warn!(path = %path.display(), %error, "cannot remove a merged table; the next opening will");
+                tracing::warn!(path = %path.display(), %error, "cannot remove an obsolete table; the next open will remove it");
             }
         }
     }

@@ -1,4 +1,5 @@
-//! What a change of the shard count asks of a shard's tables, before anything is served (docs/internals/resharding.md).
+//! The table operations of resharding, which run before the shard serves
+//! (docs/internals/resharding.md).
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -18,9 +19,9 @@ use crate::table::gap::gap_runs;
 use crate::table::source::Source;
 use crate::table::table_set::{Run, TableSet};
 
-/// What a change of the shard count asks of a shard that does not serve.
+/// Resharding operations on a shard that is not serving.
 impl Keeper {
-    /// Write memtables as tables before anything serves: nothing but the newest versions is needed.
+    /// Flushes memtables before serving starts. Only the newest versions are kept.
     pub async fn settle_memory(
         &self,
         executor: &Rc<dyn Executor>,
@@ -33,8 +34,9 @@ impl Keeper {
         self.checkpoint_as(executor, memtables, end, retention, self.home.ring_version, None).await.map(drop)
     }
 
-    /// Nothing that the log still holds before `end` happened. It must not look as if it had, once [`Keeper::take_in`] has noted the last
-    /// commit of all shards, below which everything did.
+    /// Skips the log before `end`, whose remaining records never committed. They would look
+    /// committed once [`TableManager::ingest_runs`] has recorded the last commit of all shards,
+    /// below which everything counts as committed.
     pub async fn pass_over_log(&self, executor: &Rc<dyn Executor>, end: Lsn) -> Result<()> {
         if self.replay_from() >= end {
             return Ok(());
@@ -46,7 +48,7 @@ impl Keeper {
         self.change(executor, change).await.map(drop)
     }
 
-    /// Rewrite all tables as one run if some hold keys that moved away in an earlier change.
+    /// Compacts all tables into one run if some hold keys that moved away in an earlier resharding.
     pub async fn purify(&self, executor: &Rc<dyn Executor>, ring: &Ring, now: Now) -> Result<()> {
         let tables = self.tables();
         let version = self.home.ring_version;
@@ -58,8 +60,9 @@ impl Keeper {
         self.merge(executor, job, keeps, None).await.map(drop)
     }
 
-    /// Copy the newest versions of the keys that `to` gives to `destination` into that shard's directory. Gives a run, and tables that stand
-    /// for keys that could not be read, any of which may be that shard's.
+    /// Copies the newest versions of the keys that ring `to` assigns to `destination` into that
+    /// shard's directory. Returns a run, and gap tables for unreadable keys, any of which may
+    /// belong to that shard.
     pub async fn copy_to(
         &self,
         executor: &Rc<dyn Executor>,
@@ -82,9 +85,9 @@ impl Keeper {
         Ok([written.run.metas(), written.gaps.iter().flat_map(Run::metas).collect()])
     }
 
-    /// Name tables that others copied here; each source's are one run. What stands for keys that could not be read comes last: none of this
-    /// shard's own were among them. `newest` is the last commit of all shards: the shard that made it may be gone afterwards, and its number
-    /// must not be given out again.
+    /// Adds tables that other shards copied here to the manifest, one run per source. Gap tables go
+    /// last, because none of this shard's own keys were in them. `newest` is the last commit of all
+    /// shards: the shard that made it may be removed, and its number must not be reused.
     pub async fn take_in(
         &self,
         executor: &Rc<dyn Executor>,

@@ -1,8 +1,9 @@
-//! What a database needs of a disk that becomes full.
+//! Disk space accounting for a disk that is filling up.
 //!
-//! Guards: puts are refused while there is still room to write everything in memory as tables. So a full disk never keeps the log from being
-//! trimmed, nor deletes from making room.
-//! Does not: see other programs that use the same disk. What they take is noticed when a write is refused by the file system.
+//! Guards: puts are refused while there is still space to flush all memtables. A full disk
+//! therefore never prevents log trimming, or deletes from freeing space.
+//! Does not: account for other programs on the same disk. Their usage is noticed when the file
+//! system refuses a write.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,14 +13,14 @@ use crate::ids::ShardId;
 use crate::runtime::{DiskSpace, Fs};
 use crate::table::compaction::TABLE_BYTES;
 
-/// One part in so many of the disk is kept for merges.
+/// `1 / RESERVE_DIVISOR` of the disk is reserved for compactions.
 const KEPT: u64 = 32;
 const KEPT_MAX: u64 = 1 << 30;
-/// A table takes at most one part in so many of the disk, so that a merge frees room as it goes.
+/// A table takes at most `1 / TABLES_MIN` of the disk, so that a compaction frees space as it goes.
 const TABLES_MIN: u64 = 256;
 const TABLE_BYTES_MIN: u64 = 256 << 10;
 
-/// One for all shards of a database.
+/// The disk space budget that all shards of a database share.
 #[derive(Default)]
 pub struct DiskRoom {
     shared: Mutex<Needs>,
@@ -27,35 +28,37 @@ pub struct DiskRoom {
 
 #[derive(Default)]
 struct Needs {
-    /// What each shard's memory takes as tables.
+    /// The space that each shard needs to flush its memtables.
     memory: BTreeMap<ShardId, u64>,
     /// What a replica's log and its next flush need.
     log: u64,
     /// Shards that refuse puts.
     full: BTreeSet<ShardId>,
-    /// The shard that merges part by part.
+    /// The shard that is running an incremental compaction.
     merges: Option<ShardId>,
-    /// Wakes each shard, since all may have room to give back.
+    /// One waker per shard, since any shard may be able to free space.
     wakers: BTreeMap<ShardId, Box<dyn Fn() + Send>>,
 }
 
-/// What so many bytes of log take as tables, at most: their blocks are padded, and have an index and a filter.
+/// An upper bound on the size of `log_bytes` of log as SSTables, which add padding, an index and a
+/// bloom filter.
 pub fn as_tables(log_bytes: u64) -> u64 {
     log_bytes + log_bytes / 8
 }
 
 impl DiskRoom {
-    /// The shard's memory takes up to so many bytes as tables.
+    /// Reserves `bytes` for flushing the shard's memtables.
     pub fn set_need(&self, shard: ShardId, bytes: u64) {
         self.shared.lock().memory.insert(shard, bytes);
     }
 
-    /// A replica keeps so many bytes free for its log and its next flush.
+    /// Reserves `bytes` for a replica's log and its next flush.
     pub fn set_log_need(&self, bytes: u64) {
         self.shared.lock().log = bytes;
     }
 
-    /// What a shard may use beyond what merges and the other shards need. `None`: nobody knows how much there is.
+    /// The space that a shard may use beyond the reservations for compactions and other shards.
+    /// `None` if the free space is unknown.
     pub fn left(&self, fs: &dyn Fs, shard: ShardId) -> Option<u64> {
         let DiskSpace { free, whole } = fs.space()?;
         let needs = self.shared.lock();
@@ -63,7 +66,8 @@ impl DiskRoom {
         Some(free.saturating_sub(others + kept(whole)).saturating_sub(needs.log))
     }
 
-    /// The shard begins to refuse puts, or ends. True if it is the first of all, or the last.
+    /// Records that the shard starts or stops refusing puts. Returns true for the first shard to
+    /// start and the last to stop.
     pub fn refuses(&self, shard: ShardId, refuses: bool) -> bool {
         let Needs { full, wakers, .. } = &mut *self.shared.lock();
         let changed = if refuses { full.insert(shard) } else { full.remove(&shard) };
@@ -79,12 +83,12 @@ impl DiskRoom {
         !self.shared.lock().full.is_empty()
     }
 
-    /// Call `wake` when the disk becomes full.
+    /// Registers `wake` to be called when the disk becomes full.
     pub fn when_full(&self, shard: ShardId, wake: impl Fn() + Send + 'static) {
         self.shared.lock().wakers.insert(shard, Box::new(wake));
     }
 
-    /// One shard at a time merges part by part, with the room that is kept for that.
+    /// Tries to claim the compaction reserve. Only one shard at a time may compact incrementally.
     pub fn begin_merge(&self, shard: ShardId) -> bool {
         *self.shared.lock().merges.get_or_insert(shard) == shard
     }
@@ -94,13 +98,13 @@ impl DiskRoom {
     }
 }
 
-/// What merges may use when all else is full: some tables, since each run that is merged keeps one
-/// of which a part is written already.
+/// The space reserved for compactions on an otherwise full disk. It holds several tables, because
+/// each input run keeps one table that is partly rewritten already.
 pub(crate) fn kept(whole: u64) -> u64 {
     (whole / KEPT).min(KEPT_MAX).max(TABLES_MIN / KEPT * table_bytes_of(whole))
 }
 
-/// How large tables become on this disk.
+/// The target table size on this disk.
 pub fn table_bytes(fs: &dyn Fs) -> u64 {
     fs.space().map_or(TABLE_BYTES, |space| table_bytes_of(space.whole))
 }

@@ -1,7 +1,7 @@
-//! Keeps the unpacked blocks of a shard's tables within their allowance.
+//! Block cache eviction: keeps the decompressed blocks of a shard's tables within their budget.
 //!
-//! Guards: tables take turns, and a block that was read again since its table's last turn stays
-//! (the clock algorithm). Which tables are in force does not change.
+//! Guards: tables are visited in turn, and a block that was read again since its table's last turn
+//! stays (the clock algorithm). The set of live tables does not change.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -11,12 +11,12 @@ use crate::runtime::{Executor, off_core};
 use crate::table::shelf::Allowance;
 use crate::table::table_set::TableSet;
 
-/// Shelves with about so many bytes are thinned before other tasks run.
+/// Approximate bytes of block cache processed before other tasks run.
 const BYTES_A_STEP: u64 = 16 << 20;
 
 pub(super) struct Shelves {
     allowance: Arc<Allowance>,
-    /// The place of the table whose turn is next.
+    /// The clock hand: the index of the next table to visit.
     hand: Cell<usize>,
 }
 
@@ -25,7 +25,7 @@ impl Shelves {
         Shelves { allowance: Arc::new(Allowance::new(bytes_max)), hand: Cell::new(0) }
     }
 
-    /// These tables come into force.
+    /// Charges the block caches of tables that become live to the budget.
     pub fn adopt(&self, tables: TableSet) -> Arc<TableSet> {
         tables.tables().for_each(|table| table.shelf().charge_to(&self.allowance));
         Arc::new(tables)
@@ -33,14 +33,15 @@ impl Shelves {
 }
 
 impl Keeper {
-    /// See [`Allowance::excess`].
+    /// See [`CacheBudget::wait_for_excess`].
     pub async fn shelves_excess(&self) -> u64 {
         self.shelves.allowance.excess().await
     }
 
-    /// Gives up so many bytes of unpacked blocks. `publish` shows the tables to readers.
+    /// Evicts `excess` bytes of decompressed blocks. `publish` makes the new table set visible to
+    /// readers.
     pub async fn thin_shelves(&self, executor: &dyn Executor, mut excess: u64, publish: impl Fn(Arc<TableSet>)) {
-        // The second round takes what the first one spared.
+        // The second round evicts what the first one spared.
         let mut turns = 2 * self.tables().table_count();
         while excess > 0 && turns > 0 && !self.tables().is_empty() {
             let old = self.tables();
