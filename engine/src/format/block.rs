@@ -1,26 +1,27 @@
-//! A data block of a sorted table: entries in the order (keyspace, key, newest version first).
+//! An SSTable data block: entries ordered by keyspace, key, and newest version first.
 //!
-//! Guards: bytes of another block, table or database are noticed, and so is any changed bit. A decoder of entries
-//! checks every length against the block, whatever the checksum said.
-//! Does not: know where blocks lie in the file (`table_index.rs`) or pad them to whole pages (`table/writer.rs`).
+//! Guards: bytes of another block, table or database are detected, and so is any flipped bit. The
+//! entry decoder checks every length against the block, regardless of the checksum.
+//! Does not: know where blocks are in the file (`table_index.rs`) or pad them to whole pages
+//! (`table/writer.rs`).
 //!
 //! Block, all numbers little-endian:
 //!
 //! ```text
 //!  0     4     8       16         24       28      32      36    40
-//!  | crc | len | db id | table id | number | count | flags | 0   | count × u8: tags | count × u16: places | entries …
+//!  | crc | len | db id | table id | number | count | flags | 0   | count × u8: tags | count × u16: offsets | entries …
 //! ```
 //!
-//! `crc` covers the bytes from 4 to `len`; `len` counts from 0. An entry's place counts from the end of the places, its
-//! tag is the lowest byte of the filter's hash of its key: a point read looks through the tags, which lie together at
-//! the front, and touches only entries that are likely the right one. `flags` is zero, unless the block is
-//! compressed (`packed.rs`).
+//! `crc` covers the bytes from 4 to `len`; `len` counts from 0. An entry's offset counts from the
+//! end of the offset array. Its tag is the lowest byte of its key's bloom filter hash. A point
+//! lookup scans the contiguous tags and touches only likely matches. `flags` is zero unless the
+//! block is compressed (`compressed.rs`).
 //!
 //! Entry:
 //!
 //! ```text
 //!  0       1    9
-//!  | flags | ts | what a change has behind its flags (change.rs) …
+//!  | flags | ts | the fields of a change after its flags (change.rs) …
 //! ```
 
 use std::cmp::Ordering;
@@ -33,7 +34,7 @@ use super::le::{u32_at, u64_at};
 use crate::ids::{CommitTs, Expiry, Keyspace, Kind};
 use crate::options::{KEY_LEN_MAX, VALUE_LEN_MAX};
 
-/// Where an entry begins, counted from the end of these.
+/// The offset of an entry, counted from the end of the offset array.
 pub type Offset = [u8; 2];
 
 pub(super) const CRC: Range<usize> = 0..4;
@@ -58,7 +59,7 @@ pub const BLOCK_LEN_MAX: usize =
 const _: () = assert!(HEADER_LEN == 40);
 const _: () = assert!(BLOCK_LEN_MAX < u32::MAX as usize);
 
-/// What one version of a key says.
+/// The content of one version of a key: a value or a tombstone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Op<'a> {
     Put { kind: Kind, expiry: Expiry, value: &'a [u8] },
@@ -76,7 +77,7 @@ impl Op<'_> {
 }
 
 impl<'a> Op<'a> {
-    /// None of a delete.
+    /// The value; empty for a tombstone.
     pub fn value(&self) -> &'a [u8] {
         match *self {
             Op::Put { value, .. } => value,
@@ -95,7 +96,7 @@ pub struct EntryRef<'a> {
 }
 
 impl EntryRef<'_> {
-    /// Bytes the entry takes in a block, with its tag and place.
+    /// The entry's size in a block, including its tag and offset.
     pub fn encoded_len(&self) -> usize {
         TAG_LEN + OFFSET_LEN + self.own_len()
     }
@@ -123,7 +124,7 @@ pub fn cmp_versions(a: (Keyspace, &[u8], CommitTs), b: (Keyspace, &[u8], CommitT
     a.0.cmp(&b.0).then_with(|| a.1.cmp(b.1)).then_with(|| b.2.cmp(&a.2))
 }
 
-/// Whose block it is; part of every block, so that misplaced bytes are noticed.
+/// Identifies a block. It is stored in every block, so that misdirected writes are detected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BlockId {
     pub db_id: u64,
@@ -141,10 +142,11 @@ fn header(id: BlockId, len: usize, count: usize) -> [u8; HEADER_LEN] {
     head
 }
 
-/// Checks a header's length and owner. Gives its other fields: count, flags, and the word behind them.
+/// Checks a header's length and identity. Returns the other fields: count, flags, and the following
+/// word.
 #[inline(always)]
 pub(super) fn check_frame(bytes: &[u8], len: u32, id: BlockId) -> Result<(usize, u32, u32), Damage> {
-    let short = || Damage::new(0, format!("block {}: {} bytes are no header", id.number, bytes.len()));
+    let short = || Damage::new(0, format!("block {}: {} bytes are too short for a header", id.number, bytes.len()));
     let own_len = u32_at(bytes, LEN).ok_or_else(short)?;
     let db_id = u64_at(bytes, DB).ok_or_else(short)?;
     let table_id = u64_at(bytes, TABLE).ok_or_else(short)?;
@@ -159,7 +161,7 @@ pub(super) fn check_frame(bytes: &[u8], len: u32, id: BlockId) -> Result<(usize,
         return Err(Damage::new(
             DB.start,
             format!(
-                "block {number} of table {table_id} of database {db_id:016x} where block {} of table {} of database {:016x} belongs",
+                "found block {number} of table {table_id} of database {db_id:016x}, expected block {} of table {} of database {:016x}",
                 id.number, id.table_id, id.db_id
             ),
         ));
@@ -167,7 +169,7 @@ pub(super) fn check_frame(bytes: &[u8], len: u32, id: BlockId) -> Result<(usize,
     Ok((count, flags, zero))
 }
 
-/// Writes the checksum of a block that is complete.
+/// Writes the checksum of a complete block.
 pub(super) fn seal(block: &mut [u8]) {
     let crc = crc32fast::hash(&block[LEN.start..]);
     block[CRC].copy_from_slice(&crc.to_le_bytes());
@@ -182,12 +184,12 @@ pub(super) fn verify_crc(block: &[u8]) -> Result<(), Damage> {
     Ok(())
 }
 
-/// The tag of a key with this filter's hash ([`super::bloom::hash`]).
+/// The tag of a key with this bloom filter hash ([`super::bloom::hash`]).
 pub fn tag_of(hash: u64) -> u8 {
     hash as u8
 }
 
-/// Gathers entries, given in order, into the bytes of a block. Reusable.
+/// Builds a block from entries pushed in order. Reusable.
 #[derive(Default)]
 pub struct BlockBuilder {
     tags: Vec<u8>,
@@ -214,12 +216,12 @@ impl BlockBuilder {
         Entries { offsets: &self.offsets, bytes: &self.entries }.get(self.count().checked_sub(1)?)
     }
 
-    /// Bytes of the block if it ended here.
+    /// The size of the block if it were finished now.
     pub fn len(&self) -> usize {
         HEADER_LEN + self.offsets.len() * (TAG_LEN + OFFSET_LEN) + self.entries.len()
     }
 
-    /// `hash` is the filter's hash of the entry's key.
+    /// `hash` is the bloom filter hash of the entry's key.
     pub fn push(&mut self, entry: &EntryRef<'_>, hash: u64) {
         self.tags.push(tag_of(hash));
         let offset = u16::try_from(self.entries.len()).expect("a block with several entries is short");
@@ -229,7 +231,7 @@ impl BlockBuilder {
         self.entries.extend_from_slice(entry.op.value());
     }
 
-    /// The finished block; `clear` begins the next.
+    /// Returns the finished block. Call `clear` before starting the next.
     pub fn finish(&mut self, id: BlockId) -> &[u8] {
         let head = header(id, self.len(), self.offsets.len());
         self.bytes.clear();
@@ -248,8 +250,9 @@ impl BlockBuilder {
     }
 }
 
-/// What stands before the value in a block of this one entry, so that a large value need not be copied to be written:
-/// the value follows and ends the block. `crc_of_value` adds the value's bytes to the checksum it is given.
+/// Encodes everything before the value in a single-entry block, so that a large value can be
+/// written without a copy. The value follows and ends the block. `crc_of_value` adds the value's
+/// bytes to the given checksum.
 pub fn large_block_head(
     id: BlockId,
     entry: &EntryRef<'_>,
@@ -272,19 +275,19 @@ pub fn large_block_head(
 /// The entries of a block.
 #[derive(Clone, Copy)]
 pub struct Entries<'a> {
-    /// Where each begins in `bytes`.
+    /// The offset of each entry in `bytes`.
     pub offsets: &'a [Offset],
     pub bytes: &'a [u8],
 }
 
 impl<'a> Entries<'a> {
-    /// The bytes from entry `i` on, not yet looked at.
+    /// The undecoded bytes from the start of entry `i`.
     #[inline]
     pub fn bytes_from(&self, i: usize) -> Option<&'a [u8]> {
         self.bytes.get(usize::from(u16::from_le_bytes(*self.offsets.get(i)?))..)
     }
 
-    /// Entry `i`; `None` for a broken one, or past the end.
+    /// Entry `i`; `None` if it is corrupt or past the end.
     #[inline]
     pub fn get(&self, i: usize) -> Option<EntryRef<'a>> {
         let ([flags, ts @ ..], rest) = self.bytes_from(i)?.split_first_chunk::<FIRST_LEN>()?;
@@ -292,7 +295,8 @@ impl<'a> Entries<'a> {
         Some(EntryRef { keyspace, key, ts: CommitTs(u64::from_le_bytes(*ts)), op })
     }
 
-    /// The first entry not before `(keyspace, key, ts)`; their number if there is none.
+    /// The index of the first entry at or after `(keyspace, key, ts)`, or the entry count if there
+    /// is none.
     pub fn lower_bound(&self, keyspace: Keyspace, key: &[u8], ts: CommitTs) -> Result<usize, Damage> {
         let (mut low, mut high) = (0, self.offsets.len());
         while low < high {
@@ -311,7 +315,8 @@ impl<'a> Entries<'a> {
     }
 }
 
-/// A block whose frame (length, owner, count) has been checked; its checksum is `verify_crc`'s.
+/// A block whose frame (length, identity, count) has been checked. `verify_crc` checks its
+/// checksum.
 #[derive(Clone, Copy)]
 pub struct BlockRef<'a> {
     /// Exactly the block, header included.
@@ -321,7 +326,7 @@ pub struct BlockRef<'a> {
 }
 
 impl<'a> BlockRef<'a> {
-    /// `bytes` begin with the block and may go on behind it; `len` is what the index says.
+    /// `bytes` starts with the block and may extend past it; `len` comes from the index.
     pub fn open(bytes: &'a [u8], len: u32, id: BlockId) -> Result<BlockRef<'a>, Damage> {
         let (count, flags, zero) = check_frame(bytes, len, id)?;
         let number = id.number;
@@ -337,17 +342,17 @@ impl<'a> BlockRef<'a> {
         })
     }
 
-    /// The number and the length that a block's header names, unchecked. For readers without an index.
+    /// The block number and length from a header, unchecked. For readers without an index.
     pub fn claims(bytes: &[u8]) -> Option<(u32, u32)> {
         Some((u32_at(bytes, NUMBER)?, u32_at(bytes, LEN)?))
     }
 
-    /// The database and the table that a block's header names.
+    /// The database and table IDs from a block's header.
     pub fn owner(bytes: &[u8]) -> Option<(u64, u64)> {
         Some((u64_at(bytes, DB)?, u64_at(bytes, TABLE)?))
     }
 
-    /// The block in exactly its bytes, which [`BlockRef::open`] has checked before.
+    /// Reopens a block that [`BlockRef::open`] has checked. `bytes` must be exactly the block.
     #[inline]
     pub fn reopen(bytes: &'a [u8], count: usize) -> Option<BlockRef<'a>> {
         let (tags, rest) = bytes.get(HEADER_LEN..)?.split_at_checked(count)?;
@@ -355,12 +360,12 @@ impl<'a> BlockRef<'a> {
         Some(BlockRef { bytes, tags, entries: Entries { offsets: offsets.as_chunks().0, bytes: entries } })
     }
 
-    /// As [`BlockRef::reopen`], with the count that the bytes tell.
+    /// Same as [`BlockRef::reopen`], with the count taken from the header.
     pub fn reopen_whole(bytes: &'a [u8]) -> Option<BlockRef<'a>> {
         BlockRef::reopen(bytes, u32_at(bytes, COUNT)? as usize)
     }
 
-    /// The first entry that may be of a key with this hash, and the bytes that tell where it lies.
+    /// The first entry whose tag matches this hash, and the bytes of its offset.
     pub fn offset_of(&self, hash: u64) -> Option<(usize, &'a [u8])> {
         let entry = memchr::memchr(tag_of(hash), self.tags)?;
         Some((entry, self.entries.offsets.get(entry)?))
@@ -382,12 +387,13 @@ impl<'a> BlockRef<'a> {
         self.entries
     }
 
-    /// Entry `i`; `None` for a broken one, or past the end.
+    /// Entry `i`; `None` if it is corrupt or past the end.
     pub fn entry(&self, i: usize) -> Option<EntryRef<'a>> {
         self.entries.get(i)
     }
 
-    /// The newest version of the key not after `at`, by its hash; none if this block has none.
+    /// The newest version of the key at or before `at`, found by its hash; `None` if this block has
+    /// none.
     pub fn find(
         &self,
         keyspace: Keyspace,
@@ -404,8 +410,8 @@ impl<'a> BlockRef<'a> {
         Ok(None)
     }
 
-    /// Checks what reads take on trust: entries are in order and have their tags, lie one behind the other, leave no gap,
-    /// and are written as the builder writes them.
+    /// Verifies what reads assume: entries are in order, contiguous and canonically encoded, and
+    /// have the right tags.
     pub fn verify_entries(&self) -> Result<(), Damage> {
         let entries_at = self.bytes.len() - self.entries.bytes.len();
         let mut end = entries_at;
@@ -417,10 +423,10 @@ impl<'a> BlockRef<'a> {
             head.clear();
             entry.encode_head(&mut head);
             if self.bytes.get(start..start + head.len()) != Some(&head[..]) {
-                return Err(Damage::new(start, format!("entry {i} is not written as others are")));
+                return Err(Damage::new(start, format!("entry {i} is not canonically encoded")));
             }
             if start != end {
-                return Err(Damage::new(start, format!("entry {i} begins here, the one before ended at {end}")));
+                return Err(Damage::new(start, format!("entry {i} starts here, but the previous entry ended at {end}")));
             }
             end = start + entry.own_len();
             let key = (entry.keyspace, entry.key, entry.ts);
@@ -428,12 +434,12 @@ impl<'a> BlockRef<'a> {
                 return Err(Damage::new(start, format!("entry {i} is not in order")));
             }
             if self.tags.get(i) != Some(&tag_of(bloom::hash(entry.keyspace, entry.key))) {
-                return Err(Damage::new(HEADER_LEN + i, format!("the tag of entry {i} is not its key's")));
+                return Err(Damage::new(HEADER_LEN + i, format!("the tag of entry {i} does not match its key")));
             }
             previous = Some(key);
         }
         if end != self.bytes.len() {
-            return Err(Damage::new(end, "bytes behind the last entry"));
+            return Err(Damage::new(end, "trailing bytes after the last entry"));
         }
         Ok(())
     }

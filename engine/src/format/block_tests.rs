@@ -48,9 +48,9 @@ fn golden_bytes() {
         0, 0, 0, 0,                 // flags
         0, 0, 0, 0,
         0x5a, 0xa5,                 // tags
-        0, 0,                       // where entry 0 begins
-        25, 0,                      // where entry 1 begins
-        0b1110,                     // it has a kind, a keyspace and an expiry
+        0, 0,                       // offset of entry 0
+        25, 0,                      // offset of entry 1
+        0b1110,                     // has a kind, a keyspace and an expiry
         5, 0, 0, 0, 0, 0, 0, 0,     // ts
         7,                          // kind
         1, 2,                       // keyspace
@@ -58,7 +58,7 @@ fn golden_bytes() {
         1,                          // key length
         2,                          // value length
         b'k', b'v', b'v',
-        0b0101,                     // a delete, with a keyspace
+        0b0101,                     // a tombstone, with a keyspace
         6, 0, 0, 0, 0, 0, 0, 0,
         1, 2,
         1,
@@ -138,7 +138,7 @@ fn every_flipped_bit_and_every_cut_is_noticed() {
         assert!(open(&broken).is_err(), "bit {bit}");
     }
     for len in 0..bytes.len() {
-        assert!(BlockRef::open(&bytes[..len], bytes.len() as u32, ID).is_err(), "cut to {len}");
+        assert!(BlockRef::open(&bytes[..len], bytes.len() as u32, ID).is_err(), "truncated to {len}");
     }
 }
 
@@ -159,15 +159,15 @@ fn order_and_gaps_are_verified() {
     push(&mut builder, &put(0, b"a", 1, b"", 0));
     builder.entries.push(0);
     let bytes = builder.finish(ID).to_vec();
-    assert!(open(&bytes).unwrap().verify_entries().unwrap_err().what.contains("behind"));
+    assert!(open(&bytes).unwrap().verify_entries().unwrap_err().what.contains("trailing"));
 }
 
 proptest! {
-    /// Reading entries must be safe even if the checksum were right.
+    /// Decoding entries must be safe even if the checksum matches.
     #[test]
     fn random_entries_never_panic(mut bytes in prop::collection::vec(any::<u8>(), HEADER_LEN..300), count in 0..6u32, small: bool) {
         if small {
-            // Small numbers reach further than random ones.
+            // Small numbers get further into the decoder than random ones.
             bytes.iter_mut().for_each(|byte| if *byte > 40 { *byte = 0 });
         }
         let len = bytes.len();

@@ -1,9 +1,10 @@
-//! The filter of a sorted table: which keys are certainly not in it.
+//! The bloom filter of an SSTable.
 //!
-//! Guards: never a false "no". A changed bit would be one, so the whole filter is checked when the table is opened.
-//! A "split block" filter (Putze, Sanders, Singler, "Cache-, Hash- and Space-Efficient Bloom Filters", 2007): a key
-//! touches one group of 32 bytes and sets one bit in each of its eight words. Ten bits a key give about 1.5 % false
-//! "maybe".
+//! Guards: no false negatives. A flipped bit could cause one, so the whole filter is verified when
+//! the table is opened.
+//! It is a split block filter (Putze, Sanders, Singler, "Cache-, Hash- and Space-Efficient Bloom
+//! Filters", 2007): a key touches one 32-byte group and sets one bit in each of its eight words.
+//! Ten bits per key give about 1.5% false positives.
 //!
 //! Filter, all numbers little-endian:
 //!
@@ -35,11 +36,11 @@ const BITS_PER_KEY: u64 = 10;
 const _: () = assert!(HEADER_LEN == 32);
 const _: () = assert!(GROUP_LEN == SALTS.len() * 4);
 
-/// Odd numbers; each turns the hash into the place of one bit.
+/// Odd multipliers; each maps the hash to one bit position.
 const SALTS: [u32; 8] =
     [0x47b6_137b, 0x4497_4d91, 0x8824_ad5b, 0xa2b7_289d, 0x7054_95c7, 0x2df1_424b, 0x9efc_4947, 0x5c6b_fb31];
 
-/// The hash by which a filter knows a key.
+/// The bloom filter hash of a key.
 pub fn hash(keyspace: Keyspace, key: &[u8]) -> u64 {
     xxh3_64_with_seed(key, u64::from(keyspace.0))
 }
@@ -62,7 +63,8 @@ pub fn clear(groups: &mut [u8], hash: u64) {
     }
 }
 
-/// Builds the filter of a known number of keys; many of them take a while, so that they are given in portions.
+/// Builds the filter for a known number of keys. Adding many keys is slow, so they are added in
+/// batches.
 pub struct BloomBuilder {
     bytes: Vec<u8>,
 }
@@ -73,7 +75,7 @@ impl BloomBuilder {
         BloomBuilder::empty(groups, db_id, table_id)
     }
 
-    /// Says of each key what another table's filter says.
+    /// Copies another table's filter.
     pub fn like(filter: BloomRef<'_>, db_id: u64, table_id: u64) -> BloomBuilder {
         let mut builder = BloomBuilder::empty(filter.groups.len() / GROUP_LEN, db_id, table_id);
         builder.bytes[HEADER_LEN..].copy_from_slice(filter.groups);
@@ -118,7 +120,7 @@ pub struct BloomRef<'a> {
 impl<'a> BloomRef<'a> {
     /// Checks all of `bytes`, which hold exactly the filter.
     pub fn open(bytes: &'a [u8], db_id: u64, table_id: u64) -> Result<BloomRef<'a>, Damage> {
-        let short = || Damage::new(0, format!("{} bytes are no filter", bytes.len()));
+        let short = || Damage::new(0, format!("{} bytes are too short for a bloom filter", bytes.len()));
         let stored = u32_at(bytes, CRC).ok_or_else(short)?;
         let flags = u32_at(bytes, FLAGS).ok_or_else(short)?;
         let len = u64_at(bytes, LEN).ok_or_else(short)?;
@@ -126,7 +128,7 @@ impl<'a> BloomRef<'a> {
         let table = u64_at(bytes, TABLE).ok_or_else(short)?;
         let groups = bytes.get(HEADER_LEN..).ok_or_else(short)?;
         if len != bytes.len() as u64 || groups.is_empty() || !groups.len().is_multiple_of(GROUP_LEN) {
-            return Err(Damage::new(LEN.start, format!("a filter of {len} bytes in {}", bytes.len())));
+            return Err(Damage::new(LEN.start, format!("the bloom filter claims {len} bytes, but has {}", bytes.len())));
         }
         let found = crc32fast::hash(&bytes[FLAGS.start..]);
         if stored != found {
@@ -136,14 +138,14 @@ impl<'a> BloomRef<'a> {
             return Err(Damage::new(
                 FLAGS.start,
                 format!(
-                    "a filter of table {table} of database {db:016x}, flags {flags:#x}, where that of table {table_id} of {db_id:016x} belongs"
+                    "found the bloom filter of table {table} of database {db:016x} with flags {flags:#x}, expected that of table {table_id} of {db_id:016x}"
                 ),
             ));
         }
         Ok(BloomRef { groups })
     }
 
-    /// The filter in bytes that [`BloomRef::open`] has checked before.
+    /// Reopens a filter that [`BloomRef::open`] has checked.
     pub fn reopen(bytes: &'a [u8]) -> BloomRef<'a> {
         BloomRef { groups: bytes.get(HEADER_LEN..).unwrap_or_default() }
     }
@@ -153,13 +155,13 @@ impl<'a> BloomRef<'a> {
         self.groups
     }
 
-    /// The bytes that decide about a key.
+    /// The group that holds the bits of a key.
     pub fn group(&self, hash: u64) -> Option<&'a [u8]> {
         let at = group_of(hash, self.groups.len() / GROUP_LEN) * GROUP_LEN;
         self.groups.get(at..at + GROUP_LEN)
     }
 
-    /// False: the key is not in the table.
+    /// Returns false only if the key is not in the table.
     pub fn may_hold(&self, hash: u64) -> bool {
         let Some(group) = self.group(hash) else { return true };
         group.chunks_exact(4).enumerate().all(|(word, bytes)| {
@@ -243,7 +245,7 @@ mod tests {
             assert!(BloomRef::open(&broken, 1, 2).is_err(), "bit {bit}");
         }
         for len in 0..bytes.len() {
-            assert!(BloomRef::open(&bytes[..len], 1, 2).is_err(), "cut to {len}");
+            assert!(BloomRef::open(&bytes[..len], 1, 2).is_err(), "truncated to {len}");
         }
     }
 

@@ -1,19 +1,21 @@
-//! Edits of a large collection, which the log has in place of the pages that they change (docs/internals/collections.md).
+//! Edits of a large collection: logical log records that replace the changed pages in the
+//! write-ahead log (docs/internals/collections.md).
 //!
 //! ```text
-//!  key (0xff04):  as that of a page (page.rs); its number counts the collection's edits from 1
-//!  value:         | act ...
-//!  an act:        0
-//!                 | what: 7 bits, tree: the lowest | its fields ...
+//!  key (0xff04):  like a page key (page.rs); its number counts the collection's edits from 1
+//!  value:         | op ...
+//!  an op:         0
+//!                 | opcode: 7 bits, tree: the lowest | its fields ...
 //!
-//!  what  1 put       | key | bytes |          a key:    | bytes | shared |, followed by the last `shared` bytes of the key before it
-//!        2 remove    | key |                  bytes:    | length | so many bytes |
-//!        3 insert    | place | bytes |        a number: seven bits in each byte, the lowest first; the highest says that another follows
-//!        4 replace   | place | bytes |
-//!        5 cut       | place | entries |
+//!  opcode  1 put           | key | bytes |      a key:    | bytes | shared |, followed by the last `shared` bytes of the previous key
+//!          2 remove        | key |              bytes:    | length | data |
+//!          3 insert        | rank | bytes |     a number: a varint of seven bits per byte, lowest first; the top bit marks a continuation
+//!          4 replace       | rank | bytes |
+//!          5 remove range  | rank | count |
 //! ```
 //!
-//! Guards: an act names entries by key or by place, never by page. So it means the same however pages are divided.
+//! Guards: an operation identifies entries by key or by rank, never by page. Its meaning therefore
+//! does not depend on how pages are split.
 
 use std::ops::Range;
 
@@ -29,12 +31,12 @@ const REMOVE: u8 = 2;
 const INSERT: u8 = 3;
 const REPLACE: u8 = 4;
 const CUT: u8 = 5;
-const _: () = assert!(TREES_MAX == 2, "one bit names the tree");
+const _: () = assert!(TREES_MAX == 2, "one bit identifies the tree");
 
-/// Bytes of memory that one edit leaves to the next.
+/// Buffer capacity retained between edits.
 const KEPT_MAX: usize = 64 << 10;
 
-/// What was done to one tree.
+/// One operation on one tree.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Act<'a> {
     Put { key: &'a [u8], value: &'a [u8] },
@@ -44,11 +46,12 @@ pub enum Act<'a> {
     Cut { places: Range<u64> },
 }
 
-/// Acts as they are written. Keys share their ends: a sorted set names a member three times for one new score.
+/// Encodes operations. Keys share suffixes, because a sorted set names a member three times for one
+/// new score.
 #[derive(Default)]
 pub struct Acts {
     bytes: Vec<u8>,
-    /// The last key that shared nothing. All keys since end with it.
+    /// The last key that shared no suffix. All later keys end with it.
     stem: Vec<u8>,
 }
 
@@ -57,7 +60,7 @@ impl Acts {
         &self.bytes
     }
 
-    /// For the next edit. The memory of a long one is given back.
+    /// Resets for the next edit, and frees the memory of a long one.
     pub fn clear(&mut self) {
         for bytes in [&mut self.bytes, &mut self.stem] {
             bytes.clear();
@@ -111,7 +114,7 @@ impl Acts {
     }
 }
 
-/// Reads the acts of one edit.
+/// Decodes the operations of one edit.
 pub struct ActReader<'a> {
     rest: &'a [u8],
     len: usize,
@@ -123,11 +126,11 @@ impl<'a> ActReader<'a> {
         ActReader { rest: bytes, len: bytes.len(), key: Vec::new() }
     }
 
-    /// The next act and its tree; none behind the last.
+    /// The next operation and its tree; `None` after the last.
     pub fn read(&mut self) -> Result<Option<(usize, Act<'_>)>, Damage> {
         let at = self.len - self.rest.len();
         let Some(first) = self.rest.split_off_first() else { return Ok(None) };
-        let act = self.act(first >> 1).ok_or_else(|| Damage::new(at, "an edit has bytes that are no act"))?;
+        let act = self.act(first >> 1).ok_or_else(|| Damage::new(at, "an edit contains an invalid operation"))?;
         Ok(Some((usize::from(first & 1), act)))
     }
 
@@ -201,7 +204,7 @@ mod tests {
             5, 1, b'5', 3, // remove
             6, 0xac, 2, 1, b'x', // insert
             9, 0, 0, // replace
-            10, 2, 3, // cut
+            10, 2, 3, // remove range
         ];
         assert_eq!(bytes, expected);
     }

@@ -1,8 +1,8 @@
-//! The last 4 KiB of a sorted table: whose it is, where its parts are, and what it holds.
+//! The SSTable footer: the last 4 KiB, with the table's identity, section offsets and statistics.
 //!
-//! Guards: a file that was cut, swapped with another or written by another version is told apart from a good one before
-//! any other byte of it is used.
-//! Does not: check the parts themselves; they carry their own checksums.
+//! Guards: a file that was truncated, swapped with another or written by another version is
+//! detected before any other byte of it is used.
+//! Does not: verify the sections themselves; they have their own checksums.
 //!
 //! Footer, all numbers little-endian:
 //!
@@ -15,9 +15,9 @@
 //!    | lower len | lower ks  | upper len | upper ks  | lower bound (256) | upper bound (256) | 0 … | crc (last 4 bytes)
 //! ```
 //!
-//! `crc` covers all the bytes before it. A file is: data blocks, each beginning at a multiple of 4096 with zeroes
-//! between (a packed block follows without a gap); the index;
-//! the filter; zeroes; the footer, at the last multiple of 4096.
+//! `crc` covers all bytes before it. A file consists of the data blocks, the index, the bloom
+//! filter, zero padding, and the footer at the last multiple of 4096. An uncompressed block starts
+//! at a multiple of 4096, after zero padding; a compressed block follows without padding.
 
 use std::ops::Range;
 
@@ -62,20 +62,20 @@ pub const TABLE_VERSION: u32 = 1;
 const _: () = assert!(LOWER.start == 144);
 const _: () = assert!(UPPER.end <= CRC.start);
 
-/// What the footer says.
+/// A decoded footer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Footer {
     pub db_id: u64,
     pub shard: ShardId,
     pub blocks: u32,
-    /// Data blocks and the zeroes behind each are the first bytes of the file.
+    /// The length of the data blocks and their padding, at the start of the file.
     pub data_len: u64,
     pub index: Range<u64>,
     pub bloom: Range<u64>,
     pub meta: TableMeta,
 }
 
-/// Why the last 4 KiB are no footer that this program can use.
+/// Why a footer cannot be used.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum FooterFault {
     Damaged(Damage),
@@ -123,7 +123,8 @@ impl Footer {
         out
     }
 
-    /// The footer of a file of `file_len` bytes; its parts lie inside the file and do not overlap.
+    /// Decodes the footer of a file of `file_len` bytes. Checks that the sections are inside the
+    /// file and do not overlap.
     pub fn decode(bytes: &[u8], file_len: u64) -> Result<Footer, FooterFault> {
         let damaged = |at: usize, what: String| FooterFault::Damaged(Damage::new(at, what));
         let Ok(bytes) = <&[u8; FOOTER_LEN]>::try_from(bytes) else {
@@ -133,7 +134,7 @@ impl Footer {
         let small = |range: Range<usize>| u16_at(bytes, range).expect("inside the footer");
         let middle = |range: Range<usize>| u32_at(bytes, range).expect("inside the footer");
         if bytes[MAGIC] != MAGIC_BYTES {
-            return Err(damaged(0, "no footer of a table".into()));
+            return Err(damaged(0, "the table footer is missing".into()));
         }
         let found = crc32fast::hash(&bytes[..CRC.start]);
         if found != middle(CRC) {
@@ -155,7 +156,7 @@ impl Footer {
             let start = number(at.clone());
             match start.checked_add(number(len.clone())) {
                 Some(end) if end <= file_len => Ok(start..end),
-                _ => Err(damaged(at.start, format!("{name}: {} bytes from {start} end behind the file", number(len)))),
+                _ => Err(damaged(at.start, format!("{name}: {} bytes from {start} extend past the end of the file", number(len)))),
             }
         };
         let index = part(INDEX_AT, INDEX_LEN, "index")?;
@@ -165,11 +166,11 @@ impl Footer {
             || index.end > bloom.start
             || file_len.checked_sub(FOOTER_LEN as u64).is_none_or(|room| bloom.end > room)
         {
-            return Err(damaged(DATA_LEN.start, format!("parts overlap: data {data_len}, {index:?}, {bloom:?}")));
+            return Err(damaged(DATA_LEN.start, format!("sections overlap: data {data_len}, {index:?}, {bloom:?}")));
         }
         let bound = |len: Range<usize>, keyspace: Range<usize>, at: Range<usize>| {
             let prefix = bytes[at].get(..usize::from(small(len.clone())));
-            let prefix = prefix.ok_or_else(|| damaged(len.start, "a bound that is too long".into()))?;
+            let prefix = prefix.ok_or_else(|| damaged(len.start, "a key bound is too long".into()))?;
             Ok(KeyBound::of(Keyspace(small(keyspace)), prefix))
         };
         let meta = TableMeta {
@@ -193,7 +194,7 @@ impl Footer {
             bloom,
             meta,
         };
-        // All fields were read, so what differs stands where zeroes belong.
+        // All fields were decoded, so any difference is in the padding.
         match footer.encode().iter().zip(bytes).position(|(expected, found)| expected != found) {
             Some(at) => Err(damaged(at, "a byte that should be zero is not".into())),
             None => Ok(footer),

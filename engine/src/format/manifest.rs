@@ -1,7 +1,8 @@
-//! Which tables a shard consists of, and from where its log must be replayed on top of them.
+//! The manifest: a shard's live SSTables, and the log position from which to replay on top of them.
 //!
-//! Guards: a manifest is decoded whole or not at all. Checksums and the choice between two slots are its keeper's; here
-//! every length is still checked, as the bytes may be another version's.
+//! Guards: a manifest is decoded completely or not at all. The mirrored file that stores it handles
+//! checksums and the choice between its two slots. Every length is still checked here, because
+//! another version may have written the bytes.
 //!
 //! Manifest, all numbers little-endian:
 //!
@@ -10,8 +11,9 @@
 //!  | version | 0   | shard | db id | ring version | next file | replay from | max ts   | runs | runs …
 //! ```
 //!
-//! Behind the runs, in version 2 alone: `writers u32`, and for each the database (u64) that wrote the tables with numbers below another (u64), which are not
-//! below those of the writers before it.
+//! In version 2 only, the runs are followed by `writers u32`. Each writer is a database ID (u64)
+//! and a file number (u64). That database wrote the tables numbered below this number and not below
+//! the previous writer's.
 //!
 //! Run: `tables u32`, then its tables in key order. Table (its bounds: see [`KeyBound`]):
 //!
@@ -56,19 +58,20 @@ const T_LEN: usize = T_UPPER_KS.end;
 
 /// The layout's version, raised when an older program could not read it.
 pub const MANIFEST_VERSION: u32 = 2;
-/// That of a manifest whose tables are all of its own database.
+/// The version of a manifest whose tables were all written by its own database.
 const VERSION_WITHOUT_WRITERS: u32 = 1;
-/// A larger manifest is refused: it is written whole at each checkpoint, and its slots have this size.
+/// A larger manifest is refused: it is rewritten in full at each flush, and its slots have this
+/// size.
 pub const MANIFEST_LEN_MAX: usize = MIRROR_PAYLOAD_MAX;
-/// Bytes of a key that a bound keeps.
+/// Maximum key bytes stored in a bound.
 pub const BOUND_LEN_MAX: usize = 256;
 
 const _: () = assert!(HEADER_LEN == 52);
 const _: () = assert!(T_LEN == 72);
 const _: () = assert!(BOUND_LEN_MAX <= u16::MAX as usize);
 
-/// A keyspace and the first [`BOUND_LEN_MAX`] bytes of a key. Keys are cut to as many before they are compared with
-/// it, so that bounds of long keys stay short and yet never exclude a key that lies within.
+/// A keyspace and the first [`BOUND_LEN_MAX`] bytes of a key. Keys are truncated to that length for
+/// comparison, so bounds of long keys stay short but never exclude a key in range.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct KeyBound {
     pub keyspace: Keyspace,
@@ -80,12 +83,12 @@ impl KeyBound {
         KeyBound { keyspace, prefix: cut(key).to_vec() }
     }
 
-    /// The key, or its beginning if it is longer.
+    /// The key, truncated to the bound's maximum length.
     pub fn prefix(&self) -> &[u8] {
         &self.prefix
     }
 
-    /// How the bound compares with a key that was cut as the bound was.
+    /// Compares the bound with a key truncated in the same way.
     pub fn cmp_key(&self, keyspace: Keyspace, key: &[u8]) -> std::cmp::Ordering {
         (self.keyspace, &self.prefix[..]).cmp(&(keyspace, cut(key)))
     }
@@ -95,27 +98,27 @@ fn cut(key: &[u8]) -> &[u8] {
     &key[..key.len().min(BOUND_LEN_MAX)]
 }
 
-/// What is known of a table without opening it.
+/// The metadata of a table, available without opening it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TableMeta {
-    /// Its number among the files of its shard; gives its name.
+    /// The file number within the shard, which determines the file name.
     pub id: u64,
     /// Length of its file.
     pub bytes: u64,
-    /// Versions in it, of how many keys, and how many of them are deletes.
+    /// The numbers of versions, distinct keys and tombstones.
     pub entries: u64,
     pub keys: u64,
     pub deletes: u64,
     pub min_ts: CommitTs,
     pub max_ts: CommitTs,
-    /// The ring its keys were chosen by.
+    /// The ring version that assigned its keys to the shard.
     pub ring_version: u64,
     pub lower: KeyBound,
     pub upper: KeyBound,
 }
 
 impl TableMeta {
-    /// False: the key is not in the table.
+    /// Returns false only if the key is outside the table's bounds.
     pub fn may_hold(&self, keyspace: Keyspace, key: &[u8]) -> bool {
         self.lower.cmp_key(keyspace, key).is_le() && self.upper.cmp_key(keyspace, key).is_ge()
     }
@@ -144,19 +147,19 @@ impl TableMeta {
     fn decode(reader: &mut Reader<'_>) -> std::result::Result<TableMeta, Damage> {
         let at = reader.at();
         let head = reader.take(T_LEN, "a table")?;
-        let number = |range: Range<usize>| u64_at(head, range).expect("taken whole");
-        let small = |range: Range<usize>| u16_at(head, range).expect("taken whole");
+        let number = |range: Range<usize>| u64_at(head, range).expect("the length was checked");
+        let small = |range: Range<usize>| u16_at(head, range).expect("the length was checked");
         let mut bound = |len: Range<usize>, keyspace: Range<usize>| {
             let len = usize::from(small(len));
             if len > BOUND_LEN_MAX {
-                return Err(Damage::new(at, format!("a bound of {len} bytes")));
+                return Err(Damage::new(at, format!("a key bound is too long: {len} bytes")));
             }
             Ok(KeyBound { keyspace: Keyspace(small(keyspace)), prefix: reader.take(len, "a bound")?.to_vec() })
         };
         let lower = bound(T_LOWER_LEN, T_LOWER_KS)?;
         let upper = bound(T_UPPER_LEN, T_UPPER_KS)?;
         if lower > upper {
-            return Err(Damage::new(at, "a table that ends before it begins"));
+            return Err(Damage::new(at, "a table's lower bound is above its upper bound"));
         }
         Ok(TableMeta {
             id: number(T_ID),
@@ -173,11 +176,11 @@ impl TableMeta {
     }
 }
 
-/// Another database that wrote tables of this one, which was restored from an image of it.
+/// Another database that wrote some of the tables. This database was restored from a backup of it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Writer {
     pub db_id: u64,
-    /// The numbers of its tables are below this one, and not below that of the writer before it.
+    /// Its tables have numbers below this one, and not below that of the previous writer.
     pub below: u64,
 }
 
@@ -186,9 +189,9 @@ pub struct Writer {
 pub struct Manifest {
     pub db_id: u64,
     pub shard: ShardId,
-    /// The ring this shard's keys were chosen by.
+    /// The ring version that assigned this shard's keys.
     pub ring_version: u64,
-    /// Above the number of every file that was ever begun.
+    /// Greater than the number of every file ever created.
     pub next_file: u64,
     /// Everything logged before this position is in the tables.
     pub replay_from: Lsn,
@@ -196,12 +199,12 @@ pub struct Manifest {
     pub max_ts: CommitTs,
     /// Newest first; the tables of a run are in key order and do not overlap.
     pub runs: Vec<Vec<TableMeta>>,
-    /// None unless the database was restored, and has tables since then.
+    /// Empty unless the database was restored and still has tables from the backup.
     pub writers: Vec<Writer>,
 }
 
 impl Writer {
-    /// The other databases among those that wrote these tables, of which each is given with its number.
+    /// Computes the foreign writers of these tables, each given as database ID and file number.
     pub fn of(own: u64, tables: impl Iterator<Item = (u64, u64)>) -> Vec<Writer> {
         let mut ends: BTreeMap<u64, u64> = BTreeMap::new();
         for (db_id, id) in tables.filter(|(db_id, _)| *db_id != own) {
@@ -220,7 +223,7 @@ impl Manifest {
         self.writers.iter().find(|writer| id < writer.below).map_or(self.db_id, |writer| writer.db_id)
     }
 
-    /// Its bytes; refused when they would be more than [`MANIFEST_LEN_MAX`].
+    /// Encodes the manifest. Fails if it would exceed [`MANIFEST_LEN_MAX`].
     pub fn encode(&self) -> Result<Vec<u8>> {
         let mut out = vec![0; HEADER_LEN];
         let version = if self.writers.is_empty() { VERSION_WITHOUT_WRITERS } else { MANIFEST_VERSION };
@@ -256,12 +259,12 @@ impl Manifest {
 
     pub fn decode(bytes: &[u8]) -> std::result::Result<Manifest, Damage> {
         if bytes.len() > MANIFEST_LEN_MAX {
-            return Err(Damage::new(0, format!("a manifest of {} bytes", bytes.len())));
+            return Err(Damage::new(0, format!("the manifest is too long: {} bytes", bytes.len())));
         }
         let mut reader = Reader::new(bytes);
         let head = reader.take(HEADER_LEN, "a manifest")?;
-        let number = |range: Range<usize>| u64_at(head, range).expect("taken whole");
-        let version = u32_at(head, VERSION).expect("taken whole");
+        let number = |range: Range<usize>| u64_at(head, range).expect("the length was checked");
+        let version = u32_at(head, VERSION).expect("the length was checked");
         if ![VERSION_WITHOUT_WRITERS, MANIFEST_VERSION].contains(&version) {
             return Err(Damage::new(
                 VERSION.start,
@@ -272,9 +275,9 @@ impl Manifest {
             return Err(Damage::new(ZERO.start, "a byte that should be zero is not"));
         }
         if Lsn(number(REPLAY)) > Lsn::LIMIT {
-            return Err(Damage::new(REPLAY.start, format!("log position {}, which no log reaches", number(REPLAY))));
+            return Err(Damage::new(REPLAY.start, format!("log position {} is out of range", number(REPLAY))));
         }
-        let run_count = u32_at(head, RUNS).expect("taken whole");
+        let run_count = u32_at(head, RUNS).expect("the length was checked");
         let mut runs = Vec::new();
         for _ in 0..run_count {
             let table_count = reader.u32("a run")?;
@@ -293,16 +296,16 @@ impl Manifest {
         if version == MANIFEST_VERSION {
             for _ in 0..reader.u32("the writers of tables")? {
                 let writer = reader.take(16, "a writer of tables")?;
-                let field = |range| u64_at(writer, range).expect("taken whole");
+                let field = |range| u64_at(writer, range).expect("the length was checked");
                 writers.push(Writer { db_id: field(0..8), below: field(8..16) });
             }
         }
         if reader.left() != 0 {
-            return Err(Damage::new(reader.at(), format!("{} bytes behind the last run", reader.left())));
+            return Err(Damage::new(reader.at(), format!("{} trailing bytes after the last run", reader.left())));
         }
         Ok(Manifest {
             db_id: number(DB),
-            shard: ShardId(u16_at(head, SHARD).expect("taken whole")),
+            shard: ShardId(u16_at(head, SHARD).expect("the length was checked")),
             ring_version: number(RING),
             next_file: number(NEXT_FILE),
             replay_from: Lsn(number(REPLAY)),

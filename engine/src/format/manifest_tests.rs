@@ -66,7 +66,7 @@ fn every_cut_is_refused() {
     let bytes = sample().encode().unwrap();
     assert_eq!(Manifest::decode(&bytes).unwrap(), sample());
     for len in 0..bytes.len() {
-        assert!(Manifest::decode(&bytes[..len]).is_err(), "cut to {len}");
+        assert!(Manifest::decode(&bytes[..len]).is_err(), "truncated to {len}");
     }
     assert!(Manifest::decode(&[&bytes[..], &[0]].concat()).is_err());
 }
@@ -119,7 +119,7 @@ proptest! {
 
     #[test]
     fn what_was_encoded_is_decoded(db_id: u64, next_file: u64, lsn in 0..=Lsn::LIMIT.0, keys in prop::collection::btree_set(prop::collection::vec(any::<u8>(), 0..300), 0..12)) {
-        // Each table ends where it begins, so that any set of keys makes a run.
+        // Each table covers a single key, so that any set of keys forms a run.
         let tables = keys.iter().enumerate().map(|(i, key)| table(i as u64, key, key)).collect();
         let manifest = Manifest { db_id, next_file, replay_from: Lsn(lsn), runs: vec![tables], ..sample() };
         prop_assert_eq!(Manifest::decode(&manifest.encode().unwrap()).unwrap(), manifest);
@@ -131,7 +131,7 @@ fn golden_bytes_of_tables_that_other_databases_wrote() {
     let writers = vec![Writer { db_id: 3, below: 4 }, Writer { db_id: 2, below: 9 }];
     let (before, manifest) = (sample().encode().unwrap(), Manifest { writers, ..sample() });
     let bytes = manifest.encode().unwrap();
-    assert_eq!((before[0], bytes[0]), (1, 2), "older programs read what has none");
+    assert_eq!((before[0], bytes[0]), (1, 2), "older programs can read a manifest without writers");
     assert_eq!(bytes[4..before.len()], before[4..]);
     let numbers = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap());
     let at = before.len();

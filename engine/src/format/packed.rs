@@ -1,15 +1,15 @@
-//! A packed block: a data block (`block.rs`) that is compressed behind its header.
+//! A compressed block: a data block (`block.rs`) whose bytes after the header are compressed.
 //!
 //! ```text
-//!  0     4     8       16         24       28      32      36             40
-//!  | crc | len | db id | table id | number | count | codec | unpacked len | compressed bytes …
+//!  0     4     8       16         24       28      32      36        40
+//!  | crc | len | db id | table id | number | count | codec | raw len | compressed bytes …
 //! ```
 //!
-//! `crc` and `len` are those of the bytes as they are stored. `codec` is 1 for a block of LZ4 and
-//! 2 for a frame of Zstandard. `unpacked len` counts the header, too.
+//! `crc` and `len` describe the stored bytes. `codec` is 1 for an LZ4 block and 2 for a Zstandard
+//! frame. `raw len` is the decompressed length, including the header.
 //!
-//! Guards: no byte reaches a decompressor before its checksum was found right, and no header makes
-//! a reader take more than [`UNPACKED_MAX`] of memory.
+//! Guards: no byte reaches a decompressor before its checksum is verified, and no header can make a
+//! reader allocate more than [`DECOMPRESSED_MAX`].
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -27,28 +27,29 @@ const ZSTD: u32 = 2;
 /// The library's own default.
 const ZSTD_LEVEL: i32 = 3;
 
-/// A longer block is never packed. It holds one large value, which is read where it lies.
+/// A longer block is never compressed. It holds one large value, which is read in place.
 pub const UNPACKED_MAX: usize = 512 << 10;
-/// Packing has to save one part in so many: a packed block that is read is in memory twice.
+/// Compression must save `1 / SAVED_MIN` of a block, because a compressed block that is read is in
+/// memory twice.
 const SAVED_MIN: usize = 4;
-/// Where blocks do not gain, fewer and fewer are tried, down to one in so many.
+/// While blocks compress poorly, more and more are skipped between attempts, up to this number.
 const UNTRIED_MAX: u32 = 16;
 
-/// Whether the block with which these bytes begin says that it is packed.
+/// Whether the header at the start of `bytes` marks the block as compressed.
 #[inline]
 pub fn is_packed(bytes: &[u8]) -> bool {
     u32_at(bytes, CODEC).is_some_and(|codec| codec != 0)
 }
 
-/// Packs the blocks of one table.
+/// Compresses the blocks of one table.
 pub struct Packer {
     compression: Compression,
-    /// Made when it is first needed.
+    /// Created on first use.
     zstd: Option<zstd_safe::CCtx<'static>>,
     out: Vec<u8>,
-    /// Tries in a row that gained too little.
+    /// Consecutive attempts that saved too little.
     failures: u32,
-    /// So many of the next blocks are not tried.
+    /// Number of upcoming blocks to skip.
     untried: u32,
 }
 
@@ -57,7 +58,7 @@ impl Packer {
         Packer { compression, zstd: None, out: Vec::new(), failures: 0, untried: 0 }
     }
 
-    /// The packed form of a finished block, if that is worth it.
+    /// Compresses a finished block, if that saves enough.
     pub fn pack(&mut self, plain: &[u8]) -> Option<&[u8]> {
         if self.untried > 0 || plain.len() > UNPACKED_MAX {
             self.untried = self.untried.saturating_sub(1);
@@ -79,7 +80,7 @@ impl Packer {
         Some(out)
     }
 
-    /// Into `out`, behind room for a header. Gives the codec and the length.
+    /// Compresses into `out`, leaving space for a header. Returns the codec and the length.
     fn compress(&mut self, body: &[u8]) -> Option<(u32, usize)> {
         let most = lz4_flex::block::get_maximum_output_size(body.len()).max(zstd_safe::compress_bound(body.len()));
         self.out.resize(self.out.len().max(HEADER_LEN + most), 0);
@@ -92,7 +93,7 @@ impl Packer {
     }
 }
 
-/// A packed block whose frame and checksum are right.
+/// A compressed block whose frame and checksum are verified.
 pub struct Packed<'a> {
     bytes: &'a [u8],
     codec: u32,
@@ -100,7 +101,7 @@ pub struct Packed<'a> {
 }
 
 impl<'a> Packed<'a> {
-    /// `bytes` begin with the block and may go on behind it; `len` is what the index says.
+    /// `bytes` starts with the block and may extend past it; `len` comes from the index.
     pub fn open(bytes: &'a [u8], len: u32, id: BlockId) -> Result<Packed<'a>, Damage> {
         let (_, codec, unpacked_len) = block::check_frame(bytes, len, id)?;
         let Some(bytes) = bytes.get(..len as usize).filter(|bytes| bytes.len() >= HEADER_LEN) else {
@@ -109,14 +110,14 @@ impl<'a> Packed<'a> {
         block::verify_crc(bytes)?;
         let unpacked_len = unpacked_len as usize;
         if !(HEADER_LEN..=UNPACKED_MAX).contains(&unpacked_len) {
-            return Err(Damage::new(UNPACKED_LEN.start, format!("block {}: {unpacked_len} bytes unpacked", id.number)));
+            return Err(Damage::new(UNPACKED_LEN.start, format!("block {}: invalid decompressed length {unpacked_len}", id.number)));
         }
         Ok(Packed { bytes, codec, unpacked_len })
     }
 
     pub fn unpack(&self) -> Result<Unpacked, Damage> {
         let mut bytes: Arc<[u8]> = std::iter::repeat_n(0, self.unpacked_len).collect();
-        let (head, body) = Arc::get_mut(&mut bytes).expect("it is new").split_at_mut(HEADER_LEN);
+        let (head, body) = Arc::get_mut(&mut bytes).expect("the buffer is not shared yet").split_at_mut(HEADER_LEN);
         let (own_head, compressed) = self.bytes.split_at(HEADER_LEN);
         head.copy_from_slice(own_head);
         let len = match self.codec {
@@ -125,37 +126,38 @@ impl<'a> Packed<'a> {
             other => return Err(Damage::new(CODEC.start, format!("unknown codec {other}; a newer version wrote it"))),
         };
         if len != Some(body.len()) || BlockRef::reopen_whole(&bytes).is_none() {
-            return Err(Damage::new(HEADER_LEN, format!("it does not unpack to a block of {} bytes", bytes.len())));
+            return Err(Damage::new(HEADER_LEN, format!("the data does not decompress to a block of {} bytes", bytes.len())));
         }
         Ok(Unpacked(bytes))
     }
 }
 
-/// The entries of a packed block, in memory that clones share and that never moves.
+/// A decompressed block, in memory that clones share and that never moves.
 #[derive(Clone)]
 pub struct Unpacked(Arc<[u8]>);
 
 impl Unpacked {
     #[inline]
     pub fn block(&self) -> BlockRef<'_> {
-        BlockRef::reopen_whole(&self.0).expect("it was opened when it was unpacked")
+        BlockRef::reopen_whole(&self.0).expect("the block was validated during decompression")
     }
 
-    /// Without a look at them.
+    /// The raw bytes, without reading them.
     #[inline]
     pub fn bytes(&self) -> &[u8] {
         &self.0
     }
 }
 
-/// A block that was checked, of either form.
+/// A verified block, either borrowed or decompressed.
 pub enum Opened<'a> {
     InPlace(BlockRef<'a>),
     Own(Unpacked),
 }
 
 impl<'a> Opened<'a> {
-    /// Checks frame and checksum of the block with which these bytes begin.
+    /// Verifies the frame and checksum of the block at the start of `bytes`, and decompresses it if
+    /// needed.
     pub fn of(bytes: &'a [u8], len: u32, id: BlockId) -> Result<Opened<'a>, Damage> {
         if is_packed(bytes) {
             return Packed::open(bytes, len, id)?.unpack().map(Opened::Own);

@@ -1,18 +1,20 @@
-//! Pages of a collection: entries in order, in a tree of small values (docs/internals/collections.md).
+//! The pages of a collection: ordered entries in a B+-tree of small values
+//! (docs/internals/collections.md).
 //!
 //! ```text
-//!  value of a collection:   0         1       2           10                 22
-//!                           | version | trees | next page | generation: 8, 4 | for each tree: length (4), its topmost page |
+//!  collection value:        0         1       2           10                 22
+//!                           | version | trees | next page | generation: 8, 4 | for each tree: length (4), its root page |
 //!  or its stub:             | 2       | 0     | edits     | generation: 8, 4 |
-//!  page 0 of one with a stub:  | edits that the pages have: 8 | its value, as it would be without a stub |
-//!  key of another page (0xff03):  | the collection's key ... | keyspace: 2 | generation: 8, 4 | number: 8 |, big-endian
-//!  a page:                  0       1         3
+//!  page 0, with a stub:     | edits applied to the pages: 8 | the value as it would be without a stub |
+//!  page key (0xff03):       | the collection's key ... | keyspace: 2 | generation: 8, 4 | number: 8 |, big-endian
+//!  page:                    0       1         3
 //!                           | level | entries | entry ...
-//!  an entry:                | length of the key, of the value (varints) | key | value |
-//!  value of an entry above level 0:  | number of its page: 8 | entries of level 0 below it: 8 |
+//!  entry:                   | key length, value length (varints) | key | value |
+//!  value of an inner entry: | child page number: 8 | leaf entries in its subtree: 8 |
 //! ```
 //!
-//! Guards: a page lies on the shard of its collection's key ([`placed_by`](super::placement::placed_by)).
+//! Guards: a page is stored on the same shard as its collection's key
+//! ([`placed_by`](super::placement::placed_by)).
 
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -25,7 +27,7 @@ pub const PAGES: Keyspace = Keyspace(0xff03);
 
 const VERSION_NOW: u8 = 1;
 const VERSION_STUB: u8 = 2;
-/// The number of the page that has the topmost pages of a collection with a stub.
+/// The number of the page that holds the root pages of a collection with a stub.
 pub const TOP: u64 = 0;
 pub const TREES_MAX: usize = 2;
 const TREES: usize = 1;
@@ -39,15 +41,15 @@ const COUNT: Range<usize> = 1..3;
 pub const PAGE_HEAD: usize = 3;
 const CHILD_LEN: usize = 16;
 
-/// Bytes behind a collection's key in that of a page.
+/// The bytes that a page key appends to its collection's key.
 pub const PAGE_KEY_TAIL: usize = 22;
 
-/// Tells the pages of a collection from those of an earlier one under the same key.
+/// Distinguishes a collection's pages from those of an earlier collection under the same key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Generation {
-    /// The last commit before the step that made it.
+    /// The last commit before the operation that created the generation.
     pub after: CommitTs,
-    /// Its place in the step.
+    /// Its sequence number within that operation.
     pub nth: u32,
 }
 
@@ -55,12 +57,12 @@ pub struct Generation {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Root<P> {
     pub generation: Generation,
-    /// The number of its next page; zero while it has none but the topmost.
+    /// The page number allocator; zero while there are only root pages.
     pub next: u64,
     pub trees: Vec<P>,
 }
 
-/// Of a collection's value.
+/// The generation in a collection's value or stub.
 pub fn generation_of(value: &[u8]) -> Option<Generation> {
     (value.len() >= ROOTS_AT && matches!(value[0], VERSION_NOW | VERSION_STUB))
         .then(|| Generation { after: CommitTs(fixed_u64(value, AFTER)), nth: fixed_u32(value, NTH) })
@@ -79,7 +81,7 @@ impl Stub {
         encode_head([VERSION_STUB, 0], self.edits, self.generation)
     }
 
-    /// `None`: the value is no stub.
+    /// Returns `None` if the value is not a stub.
     pub fn decode(value: &[u8]) -> Option<Stub> {
         let generation = generation_of(value).filter(|_| value.len() == ROOTS_AT && value[..2] == [VERSION_STUB, 0])?;
         Some(Stub { generation, edits: fixed_u64(value, NEXT) })
@@ -98,7 +100,7 @@ fn encode_head(front: [u8; 2], number: u64, generation: Generation) -> [u8; ROOT
 /// Page [`TOP`] of a collection.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Top<'a> {
-    /// The number of the last edit that the pages have.
+    /// The number of the last edit applied to the pages.
     pub edits: u64,
     pub root: Root<PageRef<'a>>,
 }
@@ -124,14 +126,14 @@ pub fn page_key(keyspace: Keyspace, key: &[u8], generation: Generation, number: 
     out
 }
 
-/// Makes the key of a page that of another one of the same collection.
+/// Changes a page key to that of another page of the same collection.
 pub fn set_number(page_key: &mut [u8], number: u64) {
     if let Some(place) = page_key.last_chunk_mut::<8>() {
         *place = number.to_be_bytes();
     }
 }
 
-/// What a page belongs to: keyspace, key and generation of its collection.
+/// Extracts the collection's keyspace, key and generation from a page key.
 pub fn parse_page_key(key: &[u8]) -> Option<(Keyspace, &[u8], Generation)> {
     let (key, [k0, k1, tail @ ..]) = key.split_last_chunk::<PAGE_KEY_TAIL>()?;
     let (after, rest) = tail.split_first_chunk()?;
@@ -146,7 +148,7 @@ impl<P: AsRef<[u8]>> Root<P> {
     }
 }
 
-/// The value of a collection with these topmost pages; see [`Root`].
+/// Encodes the value of a collection with these root pages; see [`Root`].
 pub fn encode_root<'p>(
     generation: Generation,
     next: u64,
@@ -163,7 +165,7 @@ pub fn encode_root<'p>(
 
 impl<'a> Root<PageRef<'a>> {
     pub fn decode(value: &'a [u8]) -> Result<Root<PageRef<'a>>, Damage> {
-        let bad = |at| Damage::new(at, format!("{} bytes are no collection", value.len()));
+        let bad = |at| Damage::new(at, format!("{} bytes are not a valid collection", value.len()));
         let generation = generation_of(value).filter(|_| value[0] == VERSION_NOW).ok_or_else(|| bad(0))?;
         let count = usize::from(value[TREES]);
         if !(1..=TREES_MAX).contains(&count) {
@@ -183,11 +185,11 @@ impl<'a> Root<PageRef<'a>> {
     }
 }
 
-/// A page where it lies.
+/// A borrowed page.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PageRef<'a>(&'a [u8]);
 
-/// A page to change. The default one has no bytes at all, and stands for a page that was taken away.
+/// A mutable page. The default has no bytes and is a placeholder for a page that was taken out.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Page(Vec<u8>);
 
@@ -203,7 +205,7 @@ impl AsRef<[u8]> for Page {
     }
 }
 
-/// An entry and its place in the page.
+/// An entry and its byte range in the page.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PageEntry<'a> {
     pub start: usize,
@@ -212,7 +214,7 @@ pub struct PageEntry<'a> {
     pub value: &'a [u8],
 }
 
-/// What an entry above level 0 names.
+/// The child pointer in an entry of an inner page.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Child {
     pub number: u64,
@@ -247,12 +249,13 @@ impl<'a> PageRef<'a> {
         self.0[0]
     }
 
-    /// Whether it is one that a page of the level `above` may name. So no way through a tree is endless, whatever the pages say.
+    /// Whether this is a valid child of a page at `parent_level`. This check makes every descent
+    /// terminate, even through corrupt pages.
     pub fn is_below(self, above: u8) -> bool {
         self.0.len() >= PAGE_HEAD && u16::from(self.level()) + 1 == above.into()
     }
 
-    /// Entries that stand in it.
+    /// The number of entries in this page.
     pub fn count(self) -> usize {
         usize::from(fixed_u16(self.0, COUNT))
     }
@@ -261,7 +264,7 @@ impl<'a> PageRef<'a> {
         self.0.len()
     }
 
-    /// They end where the page is not what was written.
+    /// Iterates over the entries, and stops early at corrupt bytes.
     pub fn entries(self) -> PageEntries<'a> {
         PageEntries { bytes: self.0, at: PAGE_HEAD }
     }
@@ -270,18 +273,18 @@ impl<'a> PageRef<'a> {
         self.0
     }
 
-    /// How many keys come before this one, and the entry behind these.
+    /// The number of keys before `key`, and the entry that follows them.
     pub fn seek(self, key: &[u8]) -> (usize, Option<PageEntry<'a>>) {
         let mut entries = self.entries();
         (entries.pass(key, Ordering::is_lt).0, entries.next())
     }
 
-    /// Where the entry with so many before it begins, or would.
+    /// The offset of entry `index`, or the end of the page.
     pub fn start_of(self, index: usize) -> usize {
         self.entries().nth(index).map_or(self.0.len(), |entry| entry.start)
     }
 
-    /// With room for another entry of the size that its own have.
+    /// Copies the page, with spare capacity for another entry of typical size.
     pub fn to_page(self) -> Page {
         let mut bytes = Vec::with_capacity(self.0.len() + self.0.len() / 2);
         bytes.extend_from_slice(self.0);
@@ -295,11 +298,13 @@ pub struct PageEntries<'a> {
     at: usize,
 }
 
-/// A search looks at the key of one entry in so many, and then at those between: to pass an entry costs less than to compare it.
+/// A search compares one key in this many, and then those in between. Skipping an entry is cheaper
+/// than comparing it.
 const STRIDE: usize = 3;
 
 impl<'a> PageEntries<'a> {
-    /// Passes the entries whose keys, beside `key`, are as `is_before` wants. Gives how many they are, and the last of them.
+    /// Skips entries while `is_before` accepts their order relative to `key`. Returns their number
+    /// and the last one.
     #[inline(always)]
     pub fn pass(&mut self, key: &[u8], is_before: fn(Ordering) -> bool) -> (usize, Option<PageEntry<'a>>) {
         let (mut passed, mut last) = (0, None);
@@ -316,7 +321,7 @@ impl<'a> PageEntries<'a> {
     }
 }
 
-/// The order of two keys. Most are short, and a call would take longer than their words.
+/// Compares two keys word by word. Most keys are short, so a `memcmp` call would cost more.
 #[inline(always)]
 fn compare(one: &[u8], other: &[u8]) -> Ordering {
     let len = one.len().min(other.len());
@@ -347,7 +352,7 @@ impl<'a> Iterator for PageEntries<'a> {
     fn next(&mut self) -> Option<PageEntry<'a>> {
         let rest = self.bytes.get(self.at..)?;
         let (key_len, value_len, rest) = match rest {
-            // Nearly all are short: one look at both lengths.
+            // Nearly all entries are short, so test both lengths at once.
             [key_len, value_len, rest @ ..] if (key_len | value_len) < 1 << 7 => {
                 (u32::from(*key_len), u32::from(*value_len), rest)
             }
@@ -384,13 +389,13 @@ impl Page {
         self.0[COUNT].copy_from_slice(&(count as u16).to_le_bytes());
     }
 
-    /// Takes the entries in these bytes out.
+    /// Removes the entries in this byte range.
     pub fn remove(&mut self, bytes: Range<usize>, entries: usize) {
         self.set_count(self.view().count() - entries);
         self.0.drain(bytes);
     }
 
-    /// Puts an entry before the one that begins at `at`.
+    /// Inserts an entry before the one that starts at `at`.
     pub fn insert(&mut self, at: usize, key: &[u8], value: &[u8]) {
         self.set_count(self.view().count() + 1);
         let lens = [key.len() as u32, value.len() as u32];
@@ -408,12 +413,12 @@ impl Page {
         self.insert(self.0.len(), key, value);
     }
 
-    /// Writes another value of the same length into an entry.
+    /// Overwrites the value of the entry that ends at `end` with one of the same length.
     pub fn overwrite(&mut self, end: usize, value: &[u8]) {
         self.0[end - value.len()..end].copy_from_slice(value);
     }
 
-    /// Takes all entries from the one that begins at `at`, the `index`th, into a page of their own.
+    /// Moves the entries from number `index`, which starts at `at`, into a new page.
     pub fn split_off(&mut self, at: usize, index: usize) -> Page {
         let count = self.view().count();
         let mut other = Page::new(self.view().level());
@@ -424,7 +429,7 @@ impl Page {
         other
     }
 
-    /// Puts the entries of the next page of its level behind its own.
+    /// Appends the entries of the right sibling.
     pub fn append(&mut self, other: PageRef<'_>) {
         self.set_count(self.view().count() + other.count());
         self.0.extend_from_slice(&other.0[PAGE_HEAD..]);

@@ -1,7 +1,7 @@
-//! The index of a sorted table: for each data block its place, its length and its last version.
+//! The index block of an SSTable: the offset, length and last version of each data block.
 //!
-//! Guards: a search ends at the one block that can hold the version looked for. The whole index is checked when the
-//! table is opened; reading an entry still checks every length.
+//! Guards: a search ends at the only block that can hold the target version. The whole index is
+//! verified when the table is opened; decoding an entry still checks every length.
 //!
 //! Index, all numbers little-endian:
 //!
@@ -45,17 +45,17 @@ const E_LEN: usize = E_KEYSPACE.end;
 const _: () = assert!(HEADER_LEN == 40);
 const _: () = assert!(E_LEN == 26);
 
-/// Where a block lies in its file.
+/// The offset and length of a block in its file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BlockPlace {
     pub at: u64,
     pub len: u32,
 }
 
-/// A block's place, and its last version.
+/// A block's handle and its last version.
 pub type IndexEntry<'a> = (BlockPlace, (Keyspace, &'a [u8], CommitTs));
 
-/// Gathers index entries, in the order of the blocks.
+/// Builds an index from entries pushed in block order.
 #[derive(Default)]
 pub struct IndexBuilder {
     entries: Vec<u8>,
@@ -67,7 +67,7 @@ impl IndexBuilder {
         self.offsets.len()
     }
 
-    /// Bytes of the index if it ended here.
+    /// The size of the index if it were finished now.
     pub fn len(&self) -> usize {
         HEADER_LEN + self.entries.len() + self.offsets.len() * OFFSET_LEN
     }
@@ -114,7 +114,7 @@ pub struct IndexRef<'a> {
 impl<'a> IndexRef<'a> {
     /// Checks all of `bytes`, which hold exactly the index.
     pub fn open(bytes: &'a [u8], db_id: u64, table_id: u64) -> Result<IndexRef<'a>, Damage> {
-        let short = || Damage::new(0, format!("{} bytes are no index", bytes.len()));
+        let short = || Damage::new(0, format!("{} bytes are too short for an index", bytes.len()));
         let stored = u32_at(bytes, CRC).ok_or_else(short)?;
         let flags = u32_at(bytes, FLAGS).ok_or_else(short)?;
         let len = u64_at(bytes, LEN).ok_or_else(short)?;
@@ -123,7 +123,7 @@ impl<'a> IndexRef<'a> {
         let zero = u32_at(bytes, ZERO).ok_or_else(short)?;
         let index = IndexRef::reopen(bytes).ok_or_else(short)?;
         if len != bytes.len() as u64 {
-            return Err(Damage::new(LEN.start, format!("an index of {len} bytes in {}", bytes.len())));
+            return Err(Damage::new(LEN.start, format!("the index claims {len} bytes, but has {}", bytes.len())));
         }
         let found = crc32fast::hash(&bytes[FLAGS.start..]);
         if stored != found {
@@ -133,26 +133,26 @@ impl<'a> IndexRef<'a> {
             return Err(Damage::new(
                 FLAGS.start,
                 format!(
-                    "an index of table {table} of database {db:016x}, flags {flags:#x}, where that of table {table_id} of {db_id:016x} belongs"
+                    "found the index of table {table} of database {db:016x} with flags {flags:#x}, expected that of table {table_id} of {db_id:016x}"
                 ),
             ));
         }
         let mut end = HEADER_LEN;
         for i in 0..index.count {
             let (_, (_, key, _)) = index.entry(i).ok_or_else(|| index.broken_entry(i))?;
-            // One behind the other, so that no entry can pass for two.
+            // Entries must be contiguous, so that no bytes can be decoded as two entries.
             if index.entry_at(i) != Some(end) {
                 return Err(index.broken_entry(i));
             }
             end += E_LEN + key.len();
         }
         if end != index.entries_end {
-            return Err(Damage::new(end, "bytes behind the last index entry"));
+            return Err(Damage::new(end, "trailing bytes after the last index entry"));
         }
         Ok(index)
     }
 
-    /// The index in bytes that [`IndexRef::open`] has checked before.
+    /// Reopens an index that [`IndexRef::open`] has checked.
     pub fn reopen(bytes: &'a [u8]) -> Option<IndexRef<'a>> {
         let count = u32_at(bytes, COUNT)? as usize;
         let entries_end = bytes.len().checked_sub(count.checked_mul(OFFSET_LEN)?)?;
@@ -163,7 +163,7 @@ impl<'a> IndexRef<'a> {
         self.count
     }
 
-    /// Place and last version of block `i`.
+    /// The handle and last version of block `i`.
     pub fn entry(&self, i: usize) -> Option<IndexEntry<'a>> {
         let start = self.entry_at(i)?;
         let head = self.bytes.get(start..start.checked_add(E_LEN)?)?;
@@ -174,7 +174,7 @@ impl<'a> IndexRef<'a> {
         Some((place, (Keyspace(u16_at(head, E_KEYSPACE)?), key, CommitTs(u64_at(head, E_TS)?))))
     }
 
-    /// Where entry `i` begins.
+    /// The offset of entry `i`.
     fn entry_at(&self, i: usize) -> Option<usize> {
         if i >= self.count {
             return None;
@@ -183,7 +183,8 @@ impl<'a> IndexRef<'a> {
         HEADER_LEN.checked_add(u32_at(self.bytes, at..at + OFFSET_LEN)? as usize)
     }
 
-    /// The first block of `among` whose last version is not before `(keyspace, key, ts)`; its end if there is none.
+    /// The first block in `candidates` whose last version is at or after `(keyspace, key, ts)`, or
+    /// the end of the range.
     pub fn lower_bound(
         &self,
         among: Range<usize>,
@@ -242,7 +243,7 @@ mod tests {
             5, 0, 0, 0, 0, 0, 0, 0,           // ts
             1, 2,                             // keyspace
             b'k',
-            0, 0, 0, 0,                       // where entry 0 begins
+            0, 0, 0, 0,                       // offset of entry 0
         ];
         let bytes = builder.finish(0x11, 0x22);
         assert_eq!(bytes[4..], golden[4..]);
@@ -272,7 +273,7 @@ mod tests {
             assert!(IndexRef::open(&broken, 0x11, 0x22).is_err(), "bit {bit}");
         }
         for len in 0..bytes.len() {
-            assert!(IndexRef::open(&bytes[..len], 0x11, 0x22).is_err(), "cut to {len}");
+            assert!(IndexRef::open(&bytes[..len], 0x11, 0x22).is_err(), "truncated to {len}");
         }
         assert!(IndexRef::open(&bytes, 0x11, 0x23).is_err());
         assert!(IndexRef::open(&bytes, 0x12, 0x22).is_err());
