@@ -14,7 +14,7 @@
 //! ```
 //!
 //! Guards: a page is stored on the same shard as its collection's key
-//! ([`placed_by`](super::placement::placed_by)).
+//! ([`routing_key`](super::placement::routing_key)).
 
 use std::cmp::Ordering;
 use std::ops::Range;
