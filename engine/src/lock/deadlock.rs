@@ -1,10 +1,12 @@
-//! Sessions that wait for each other in a circle.
+//! Deadlock detection on the waits-for graph of sessions.
 //!
-//! Guards: who is named waits in a circle that stood at one moment, and nobody outside it can end it. The shards are looked at one
-//! after the other, so that only waits seen in two looks in a row count: all of them stood between the two.
+//! Guards: a victim is part of a cycle that existed at one instant, and that no session outside it
+//! can break. The shards are sampled one after another, so only waits seen in two consecutive
+//! rounds count: all of those existed between the two rounds.
 //!
-//! A session is stuck if one of its waits is, and a wait is stuck if those who stand in its way and are not stuck cannot make
-//! enough room for it. So a semaphore's waiter is not stuck while a holder of enough permits runs.
+//! A session is stuck if one of its waits is. A wait is stuck if its blockers that are not stuck
+//! cannot release enough for it. A semaphore's waiter is therefore not stuck while a holder of
+//! enough permits is running.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -12,7 +14,7 @@ use super::line::Ticket;
 use super::names::LockId;
 use crate::ids::{SessionId, ShardId};
 
-/// That a session waits for a lock of some shard, since a certain ticket.
+/// Identifies a session's wait for a lock on some shard, by the ticket with which it started.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct PartId {
     pub session: SessionId,
@@ -20,52 +22,52 @@ pub struct PartId {
     pub began: Ticket,
 }
 
-/// A wait, and which of the entangled sessions stand in its way.
+/// A wait, with the deadlock candidates that block it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Blocked {
     pub part: PartId,
     pub since_ms: u64,
-    /// How much of the blockers' weight must go.
+    /// The total weight that the blockers must release.
     pub needs: u64,
     pub blockers: Vec<(SessionId, u64)>,
 }
 
-/// A wait, wherever it is.
+/// A wait together with its shard.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct WaitAt {
     pub shard: ShardId,
     pub part: PartId,
 }
 
-/// One wait to end, and the circle that it is part of.
+/// A wait to abort, and the cycle that it is part of.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Victim {
     pub wait: WaitAt,
     pub cycle: Vec<SessionId>,
 }
 
-/// What the look before this one saw.
+/// The deadlock detector. It remembers the edges of the previous round.
 #[derive(Default)]
 pub struct Detector {
     before: HashSet<(WaitAt, SessionId)>,
 }
 
-/// Who waits for whom among the stuck.
+/// The waits-for graph of the stuck sessions.
 type Edges<'a> = BTreeMap<SessionId, BTreeMap<SessionId, &'a (ShardId, Blocked)>>;
 
 impl Detector {
-    /// Nobody is entangled.
+    /// Records a round without deadlock candidates.
     pub fn see_nothing(&mut self) {
         self.before.clear();
     }
 
-    /// Whether the last look saw waits that may be part of a circle.
+    /// Whether the last round saw waits that may be part of a cycle.
     pub fn has_suspects(&self) -> bool {
         !self.before.is_empty()
     }
 
-    /// Look at the waits of all entangled sessions; names those to be ended, one for each circle: the one that came last.
-    /// Circles that share a session are broken one after the other, in the looks to come.
+    /// Runs one round on the waits of all candidates. Returns one victim for each cycle: its
+    /// youngest wait. Cycles that share a session are broken one at a time, in later rounds.
     pub fn look(&mut self, blocked: &[(ShardId, Blocked)]) -> Vec<Victim> {
         let stuck = stuck(blocked);
         let place = |shard: &ShardId, wait: &Blocked| WaitAt { shard: *shard, part: wait.part };
@@ -76,7 +78,7 @@ impl Detector {
             for (blocker, _) in wait.blockers.iter().filter(|(blocker, _)| stuck.contains(blocker)) {
                 let seen = (place(shard, wait), *blocker);
                 if self.before.contains(&seen) {
-                    // Of two waits for one session, the older one counts.
+                    // If two waits are blocked by the same session, the older one counts.
                     let edge = from.entry(*blocker).or_insert(each);
                     if wait.since_ms < edge.1.since_ms {
                         *edge = each;
@@ -95,7 +97,7 @@ impl Detector {
     }
 }
 
-/// The sessions with a wait that no session outside them can end.
+/// Returns the sessions with a wait that no session outside this set can end.
 fn stuck(blocked: &[(ShardId, Blocked)]) -> BTreeSet<SessionId> {
     let mut waits: BTreeMap<SessionId, usize> = BTreeMap::new();
     let mut blocks: BTreeMap<SessionId, Vec<(usize, u64)>> = BTreeMap::new();
@@ -123,7 +125,7 @@ fn stuck(blocked: &[(ShardId, Blocked)]) -> BTreeSet<SessionId> {
     waits.into_keys().collect()
 }
 
-/// Circles that share no session, each session waiting for the next, the last for the first.
+/// Finds disjoint cycles. Each session waits for the next, and the last for the first.
 fn circles(edges: &Edges<'_>) -> Vec<Vec<SessionId>> {
     let mut circles = Vec::new();
     let mut done: HashSet<SessionId> = HashSet::new();
@@ -132,7 +134,8 @@ fn circles(edges: &Edges<'_>) -> Vec<Vec<SessionId>> {
         if done.contains(start) {
             continue;
         }
-        // A path with its places, and what is left to try from each of its ends.
+        // Depth-first search: the path, each session's position in it, and the untried edges at
+        // each depth.
         let (mut path, mut places) = (vec![*start], BTreeMap::from([(*start, 0)]));
         let mut left = vec![next_of(start).unwrap_or_default()];
         while let Some(next) = left.last_mut() {
@@ -213,7 +216,8 @@ mod tests {
         let mut detector = Detector::default();
         detector.look(&waits);
         let mut ended = sessions(&detector.look(&waits));
-        // Should the first circle found share a session with the other, that one is left to the next look.
+        // If the first cycle found shares a session with the other, the other is left to the next
+        // round.
         let rest: Vec<_> = waits.iter().filter(|(_, w)| !ended.contains(&w.part.session.0)).cloned().collect();
         ended.extend(sessions(&detector.look(&rest)));
         ended.sort_unstable();
@@ -222,7 +226,7 @@ mod tests {
 
     #[test]
     fn a_semaphore_is_no_circle_while_a_holder_of_enough_runs() {
-        // One of two holders is enough, and the other waits for nobody.
+        // One of the two holders is enough, and the other is not waiting.
         let waits = [some_of(1, &[2, 3], 1, 1), wait(2, &[1], 2)];
         let mut detector = Detector::default();
         detector.look(&waits);

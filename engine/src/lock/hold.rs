@@ -1,7 +1,8 @@
-//! What sessions hold of one lock.
+//! The holds on one lock.
 //!
-//! Guards: a session has at most one hold; sums over the holds agree with them. One hold, the usual case, costs no allocation;
-//! a hundred thousand are found, put in and taken out in logarithmic time.
+//! Guards: a session has at most one hold, and the cached sums match the holds. One hold, the usual
+//! case, needs no allocation. With a hundred thousand, lookup, insertion and removal take
+//! logarithmic time.
 
 use std::collections::BTreeMap;
 
@@ -9,16 +10,16 @@ use super::names::LockId;
 use super::{Mode, margin_ms};
 use crate::ids::{FencingToken, SessionId};
 
-/// What one session holds of a lock.
+/// One session's hold on a lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Hold {
     pub session: SessionId,
     pub mode: Mode,
     pub count: u32,
     pub token: FencingToken,
-    /// `None`: as long as the session.
+    /// `None`: the hold lasts as long as the session.
     pub lease_ms: Option<u64>,
-    /// When the lease ends; `u64::MAX` if only with the session.
+    /// When the lease expires, or `u64::MAX` if the hold ends only with the session.
     pub until_ms: u64,
     pub since_unix_ms: u64,
 }
@@ -28,12 +29,12 @@ impl Hold {
         now_ms < self.until_ms
     }
 
-    /// When somebody else may be served.
+    /// When the lock may go to another session: the end of the lease plus the margin.
     pub fn gone_ms(&self) -> u64 {
         self.lease_ms.map_or(u64::MAX, |lease| self.until_ms.saturating_add(margin_ms(lease)))
     }
 
-    /// As it would be logged without a change.
+    /// Returns the hold as it would be logged without a change.
     pub fn kept(&self) -> NewHold {
         NewHold {
             session: self.session,
@@ -57,7 +58,8 @@ impl Hold {
     }
 }
 
-/// A hold to be logged and entered; it gets its token from the log unless it has one already.
+/// A hold to be logged and inserted. Unless it has a fencing token already, it gets one from its
+/// commit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NewHold {
     pub session: SessionId,
@@ -68,13 +70,13 @@ pub struct NewHold {
     pub since_unix_ms: u64,
 }
 
-/// A hold in the table.
+/// A hold's entry in the lock table.
 #[derive(Clone, Copy)]
 pub struct Held {
     pub hold: Hold,
-    /// The number of its timer; zero if it has none.
+    /// The ID of its lease timer, or zero if it has none.
     pub timer: u64,
-    /// Its neighbours among the locks that its session holds.
+    /// Links in the list of locks that its session holds.
     pub prev: Option<LockId>,
     pub next: Option<LockId>,
 }
@@ -109,7 +111,7 @@ impl Holds {
         matches!(self, Holds::None)
     }
 
-    /// How many are shared.
+    /// The number of shared holds.
     pub fn shared(&self) -> usize {
         match self {
             Holds::None => 0,
@@ -118,7 +120,7 @@ impl Holds {
         }
     }
 
-    /// Permits that they have taken together.
+    /// The total number of permits taken.
     pub fn units(&self) -> u64 {
         match self {
             Holds::None => 0,
@@ -135,7 +137,7 @@ impl Holds {
         }
     }
 
-    /// For changes of anything but session, mode and token.
+    /// The caller must not change the session, mode or token.
     pub fn of_mut(&mut self, session: SessionId) -> Option<&mut Held> {
         match self {
             Holds::One(held) if held.hold.session == session => Some(held),
@@ -152,7 +154,7 @@ impl Holds {
         }
     }
 
-    /// In the order of their sessions.
+    /// Iterates in session order.
     pub fn iter(&self) -> impl Iterator<Item = &Hold> + Clone {
         let (one, many) = match self {
             Holds::None => (None, None),
@@ -171,7 +173,7 @@ impl Holds {
         }
     }
 
-    /// From the largest token to the smallest.
+    /// Iterates from the largest token to the smallest.
     pub fn newest_first(&self) -> impl Iterator<Item = &Hold> {
         let (one, many) = match self {
             Holds::None => (None, None),
@@ -181,7 +183,7 @@ impl Holds {
         one.into_iter().chain(many.into_iter().flatten()).map(|held| &held.hold)
     }
 
-    /// Put in or replace the hold of its session.
+    /// Inserts or replaces the hold of the entry's session.
     pub fn put(&mut self, held: Held) {
         match self {
             Holds::None => *self = Holds::One(held),

@@ -1,6 +1,7 @@
-//! Those who wait: one store of all waiters of a shard, linked in the order of each line and of each session.
+//! Lock wait queues: one slab of all waiters of a shard, linked into a list for each lock and a
+//! list for each session.
 //!
-//! Guards: standing in line, being served and leaving from anywhere cost the same however many wait.
+//! Guards: enqueuing, serving and removing any waiter take constant time.
 
 use std::collections::HashMap;
 
@@ -11,14 +12,14 @@ use super::names::LockId;
 use super::table::Ask;
 use crate::ids::SessionId;
 
-/// Room for so many is kept when nobody waits.
+/// Capacity that is retained when there are no waiters.
 const KEPT: usize = 1024;
 
-/// A place in line; ascends.
+/// A waiter's sequence number, in arrival order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Ticket(pub u64);
 
-/// Where a waiter is kept, until it leaves.
+/// A waiter's slot, valid until it is removed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct WaiterId(u32);
 
@@ -31,14 +32,14 @@ impl WaiterId {
 pub struct Waiter<R> {
     pub ask: Ask,
     pub since_ms: u64,
-    /// `u64::MAX`: as long as its session.
+    /// The deadline. `u64::MAX` waits as long as the session lives.
     pub until_ms: u64,
-    /// By what it can be taken back.
+    /// The ID by which the request can be cancelled.
     pub id: Option<AskId>,
     pub reply: R,
 }
 
-/// The ends of a list.
+/// The head and tail of a linked list.
 #[derive(Clone, Copy, Default)]
 pub struct Ends {
     pub first: Option<WaiterId>,
@@ -71,7 +72,7 @@ impl<R> Default for Waiters<R> {
     }
 }
 
-/// Put `id` at the end of a list whose links are found by `links`.
+/// Appends `id` to the list whose links `links` selects.
 fn push<R>(nodes: &mut Slab<Node<R>>, ends: &mut Ends, id: WaiterId, links: fn(&mut Node<R>) -> &mut Links) {
     *links(&mut nodes[id.at()]) = Links { prev: ends.last, next: None };
     match ends.last {
@@ -98,7 +99,7 @@ impl<R> Waiters<R> {
         self.nodes.len()
     }
 
-    /// Come in at the end of the session's list, and of the line if there is one to stand in.
+    /// Appends a waiter to its session's list, and to the wait queue if one is given.
     pub fn add(
         &mut self,
         lock: LockId,
@@ -111,7 +112,7 @@ impl<R> Waiters<R> {
         let asked = waiter.id.map(|id| (waiter.ask.session, id));
         let (in_line, of_session) = (Links::default(), Links::default());
         let at = self.nodes.insert(Node { waiter, ticket, lock, in_line, of_session });
-        let id = WaiterId(u32::try_from(at).expect("waiters are limited"));
+        let id = WaiterId(u32::try_from(at).expect("the number of waiters is limited"));
         if let Some(line) = line {
             push(&mut self.nodes, line, id, |node| &mut node.in_line);
         }
@@ -122,7 +123,7 @@ impl<R> Waiters<R> {
         (id, ticket)
     }
 
-    /// Leave all lists. `line` as it was given when it came.
+    /// Removes a waiter from all lists. `queue` must be what was passed to `add`.
     pub fn remove(&mut self, id: WaiterId, line: Option<&mut Ends>, session: &mut Ends) -> Waiter<R> {
         if let Some(line) = line {
             unlink(&mut self.nodes, line, id, |node| &mut node.in_line);
@@ -154,12 +155,12 @@ impl<R> Waiters<R> {
         self.nodes[id.at()].ticket
     }
 
-    /// Whether it still waits.
+    /// Whether this waiter is still waiting.
     pub fn stands(&self, id: WaiterId, ticket: Ticket) -> bool {
         self.nodes.get(id.at()).is_some_and(|node| node.ticket == ticket)
     }
 
-    /// Who asked by this name.
+    /// Finds a waiter by its request ID.
     pub fn asked(&self, session: SessionId, ask: AskId) -> Option<WaiterId> {
         self.asked.get(&(session, ask)).copied()
     }

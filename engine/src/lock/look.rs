@@ -1,4 +1,5 @@
-//! Looking at a table: who holds and wants a name, all names page by page, and what a circle of waits is found by.
+//! Lock table inspection: a lock's holders and waiters, paged listing, and the input for deadlock
+//! detection.
 
 use std::collections::BTreeSet;
 
@@ -10,17 +11,17 @@ use super::names::LockId;
 use super::table::LockTable;
 use crate::ids::SessionId;
 
-/// Contended names, or places of names, that one step looks at.
+/// Number of contended locks or name slots that one call examines.
 pub const PAGE: usize = 4096;
 
-/// One lock, to look at.
+/// A description of one lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LockInfo {
     pub name: Vec<u8>,
-    /// Of the holders and waiters, as many as were asked for.
+    /// The holders and waiters, up to the requested number.
     pub holds: Vec<Hold>,
     pub waiting: Vec<WaitInfo>,
-    /// How many there are.
+    /// The total numbers of holders and waiters.
     pub holders: usize,
     pub waiters: usize,
 }
@@ -32,7 +33,7 @@ pub struct WaitInfo {
     pub waited_ms: u64,
 }
 
-/// Some of a shard's names, and where to go on.
+/// One page of results, and the slot at which to continue.
 pub struct Page<T> {
     pub found: Vec<T>,
     pub next: Option<u32>,
@@ -61,7 +62,8 @@ impl<R> LockTable<R> {
         }
     }
 
-    /// Names that match, of a stretch of all places: `at_most` of them at once, looking at no more than a page.
+    /// Returns up to `at_most` matching locks from slot `from` on, examining at most one page of
+    /// slots.
     pub fn matching(&self, from: u32, at_most: usize, matches: &dyn Fn(&[u8]) -> bool) -> Page<LockId> {
         let (places, mut next) = self.names.page(from, PAGE);
         let mut found = Vec::new();
@@ -77,7 +79,8 @@ impl<R> LockTable<R> {
         Page { found, next }
     }
 
-    /// Of the holders of names for which others wait, those that wait themselves, somewhere: only they can be part of a circle.
+    /// Returns the holders of contended locks that are themselves waiting on any shard. Only they
+    /// can be part of a cycle.
     pub fn entangled(&self, from: u32, waits: impl Fn(SessionId) -> bool) -> Page<SessionId> {
         let (mut found, mut seen) = (BTreeSet::new(), 0);
         for id in self.contended.range(LockId(from)..) {
@@ -91,9 +94,10 @@ impl<R> LockTable<R> {
         Page { found: found.into_iter().collect(), next: None }
     }
 
-    /// For what the entangled sessions wait here, and who of them stands in the way.
+    /// Returns the candidates' waits on this shard, each with the candidates that block it.
     ///
-    /// Whoever stands in a line is kept from its lock by the lock's holders alone: those before it are served when they let go.
+    /// Only a lock's holders block a waiter. The waiters ahead of it are served when the holders
+    /// release.
     pub fn blocked(&self, entangled: &BTreeSet<SessionId>) -> Vec<Blocked> {
         let mut blocked = Vec::new();
         for session in entangled {
@@ -101,7 +105,8 @@ impl<R> LockTable<R> {
                 let lock = self.names.lock(*id);
                 let others = lock.holds.iter().filter(|hold| hold.session != *session);
                 let front = lock.upgrade.or(lock.line.first).map(|at| self.waiters.get(at).ask.mode);
-                // Of a semaphore some holders may be enough; of all else, each must go.
+                // For a semaphore it may be enough that some holders release. In other modes all
+                // must.
                 let weigh = |hold: &Hold| match (front, hold.mode) {
                     (Some(Mode::Semaphore { .. }), Mode::Semaphore { units, .. }) => u64::from(units),
                     _ => 1,
@@ -129,7 +134,7 @@ impl<R> LockTable<R> {
         blocked
     }
 
-    /// One of the requests with which a session waits for a name, if it still does since then.
+    /// Returns one of the session's requests for the lock, if this wait is still in progress.
     pub fn waiter_of(&self, part: &PartId) -> Option<WaiterId> {
         self.parts.get(&(part.session, part.lock)).filter(|own| own.began == part.began)?;
         let lock = self.names.lock(part.lock);

@@ -1,7 +1,8 @@
-//! Holds that a session lost, for whoever asks on its behalf.
+//! A session's queue of lost-lock notifications.
 //!
-//! Guards: from the first question on, each loss can be taken once, in the order in which the holds ended; whoever waits is told of a
-//! loss, and of the session's end. What nobody takes is bounded, and who takes it then is told that something is missing.
+//! Guards: after the first request, each loss can be taken once, in the order in which the holds
+//! ended. A waiter is notified of a loss and of the session's end. The queue is bounded, and after
+//! an overflow the consumer is told that notifications were dropped.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use super::sessions::LockLost;
 use crate::error::{Error, Result};
 use crate::sync::{Condvar, Mutex};
 
-/// Losses that wait for their session to take them.
+/// Maximum number of queued notifications.
 const WAITING_MAX: usize = 1 << 16;
 
 type Notify = Box<dyn FnOnce() + Send>;
@@ -23,18 +24,18 @@ pub struct Losses {
 
 #[derive(Default)]
 struct State {
-    /// Somebody has asked: from then on losses are kept.
+    /// A consumer has asked. Losses are queued from then on.
     wanted: bool,
     waiting: VecDeque<LockLost>,
-    /// Some were not kept, because nobody took them.
+    /// Notifications were dropped because the queue was full.
     missing: bool,
     notify: Option<Notify>,
-    /// No more will come.
+    /// Why no more notifications will come.
     end: Option<Error>,
 }
 
 impl Losses {
-    /// The next loss, waited for up to `at_most`; `None`: there was none in time.
+    /// Takes the next loss, waiting up to `at_most`. Returns `None` on timeout.
     pub fn take(&self, at_most: Option<Duration>) -> Result<Option<LockLost>> {
         let mut state = self.state.lock();
         state.wanted = true;
@@ -46,19 +47,20 @@ impl Losses {
         state.next()
     }
 
-    /// Have `notify` called once, when there is something to take: now, if it is so already. Who asked before is forgotten.
+    /// Calls `notify` once when there is something to take, which may be now. It replaces any
+    /// earlier callback.
     pub fn on_ready(&self, notify: Notify) {
         let mut state = self.state.lock();
         state.wanted = true;
         let before = state.notify.replace(notify);
         let now = if state.is_ready() { state.notify.take() } else { None };
-        // They run code of whoever asked: never under the lock.
+        // Calling or dropping a callback runs user code, which must not happen under the lock.
         drop(state);
         drop(before);
         now.into_iter().for_each(|notify| notify());
     }
 
-    /// A hold has ended.
+    /// Queues a lost hold.
     pub fn add(&self, lost: &LockLost) {
         let mut state = self.state.lock();
         if !state.wanted || state.end.is_some() {
@@ -74,7 +76,7 @@ impl Losses {
         self.tell(notify);
     }
 
-    /// No more will come: the session has ended everywhere, or the engine closes.
+    /// Closes the queue: the session has ended on all shards, or the engine is closing.
     pub fn end(&self, why: Error) {
         let mut state = self.state.lock();
         state.end.get_or_insert(why);
@@ -96,7 +98,7 @@ impl State {
 
     fn next(&mut self) -> Result<Option<LockLost>> {
         if std::mem::take(&mut self.missing) {
-            return Err(Error::Busy { queue: "losses that their session did not take", limit: WAITING_MAX as u64 });
+            return Err(Error::Busy { queue: "lost-lock notifications of the session", limit: WAITING_MAX as u64 });
         }
         match (self.waiting.pop_front(), &self.end) {
             (Some(lost), _) => Ok(Some(lost)),
@@ -131,13 +133,13 @@ mod tests {
     fn each_loss_is_taken_once_and_whoever_waits_is_told() {
         let losses = Losses::default();
         losses.add(&lost(1));
-        assert_eq!(losses.take(Some(Duration::ZERO)).unwrap(), None, "before anybody asked");
+        assert_eq!(losses.take(Some(Duration::ZERO)).unwrap(), None, "lost before the first request");
         let first = told(&losses);
         losses.add(&lost(2));
         losses.add(&lost(3));
         assert_eq!(first.load(Ordering::SeqCst), 1, "once");
         let second = told(&losses);
-        assert_eq!(second.load(Ordering::SeqCst), 1, "at once: there is something");
+        assert_eq!(second.load(Ordering::SeqCst), 1, "called at once, because the queue is not empty");
         assert_eq!(losses.take(None).unwrap(), Some(lost(2)));
         assert_eq!(losses.take(Some(Duration::from_secs(1))).unwrap(), Some(lost(3)));
         assert_eq!(losses.take(Some(Duration::from_millis(1))).unwrap(), None);
@@ -148,7 +150,7 @@ mod tests {
         assert_eq!(third.load(Ordering::SeqCst), 1);
         assert_eq!(losses.take(None).unwrap(), Some(lost(4)));
         assert!(matches!(losses.take(None), Err(Error::Closed)));
-        assert_eq!(told(&losses).load(Ordering::SeqCst), 1, "the end is something, too");
+        assert_eq!(told(&losses).load(Ordering::SeqCst), 1, "the end also triggers the callback");
     }
 
     #[test]

@@ -1,8 +1,9 @@
-//! Locks: who holds a name, who waits for it, until when (docs/locks.md).
+//! Named locks with leases and fencing tokens: holders, wait queues and deadlines (docs/locks.md).
 //!
-//! Guards: the rules of modes, of the line and of leases, as pure functions of a table and the time. The shard that owns a name
-//! keeps its table, logs what is decided here, and answers when that is durable.
-//! Does not: log, read a clock, or know what a shard is.
+//! Guards: the rules for modes, wait queues and leases, as pure functions of a lock table and the
+//! time. The shard that owns a name keeps its table, logs the decisions made here, and replies when
+//! they are durable.
+//! Does not: log, read a clock, or depend on shards.
 
 pub mod deadlock;
 mod hold;
@@ -19,22 +20,25 @@ use std::time::Duration;
 use crate::error::{Error, Result};
 use crate::ids::{FencingToken, SessionId};
 
-/// Names are short; what they stand for lies elsewhere.
+/// Maximum length of a lock name. Names are short, because the data that they protect is stored
+/// elsewhere.
 pub const LOCK_NAME_MAX: usize = 1024;
-/// Leases and times to live: long enough for anybody, short enough to count in milliseconds.
+/// Maximum lease and session TTL: long enough for any use, and short enough to count in
+/// milliseconds.
 pub const LEASE_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
 pub const LEASE_MIN: Duration = Duration::from_millis(1);
-/// Who waits on one shard, over all names.
+/// Maximum number of waiters on one shard, over all locks.
 pub const WAITERS_MAX: usize = 4 << 20;
 
-/// How a lock is taken.
+/// The mode in which a lock is held.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
 pub enum Mode {
-    /// Alone.
+    /// One holder only.
     Exclusive,
-    /// Together with others that share it.
+    /// Any number of shared holders.
     Shared,
-    /// `units` of `permits` in all; everybody who takes part says the same number of permits.
+    /// Takes `units` of `permits` permits in total. All users of the semaphore must give the same
+    /// `permits`.
     Semaphore { permits: u32, units: u32 },
 }
 
@@ -48,53 +52,55 @@ impl std::fmt::Display for Mode {
     }
 }
 
-/// A session as its owner names it.
+/// A session's ID and secret, by which its owner identifies it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SessionKey {
     pub id: SessionId,
     pub secret: u128,
 }
 
-/// By what a request for a lock can be taken back: chosen by whoever asks, different among the session's requests.
+/// Identifies a lock request so that it can be cancelled. The requester chooses it, and it must be
+/// unique within the session.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct AskId(pub u64);
 
-/// What a lock's new or old holder is told.
+/// The result of acquiring or re-acquiring a lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Grant {
     pub token: FencingToken,
-    /// How often the session holds it now.
+    /// The session's hold count.
     pub count: u32,
 }
 
-/// A write may depend on a hold: it takes effect only while this token's lease runs.
+/// Makes a write conditional on a lock: it takes effect only while the lease of this fencing token
+/// is valid.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Guard {
     pub name: Vec<u8>,
     pub token: FencingToken,
 }
 
-/// Why a lock or a session said no. Nothing was done.
+/// Why a lock or session request failed. It had no effect.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LockError {
-    /// Others hold it, and waiting was not asked for.
+    /// Another session holds the lock, and the request does not wait.
     Held,
-    /// Nobody may be known to hold it, but no lock is granted yet: the machine was stopped, and for so long there may be holders of whom
-    /// nothing is on disk.
+    /// The grace period after a machine crash has `left_ms` to run. Until then holds may exist that
+    /// were never persisted, so no lock is granted even if it has no known holder.
     NotYet {
         left_ms: u64,
     },
-    /// It was not granted in the time given.
+    /// The lock was not granted before the timeout.
     TimedOut,
-    /// The session holds nothing by this name.
+    /// The session does not hold this lock.
     NotHeld,
-    /// The token is not that of the session's hold.
+    /// The fencing token does not match the session's hold.
     WrongToken {
         current: FencingToken,
     },
-    /// The lease ran out.
+    /// The lease has expired.
     Expired,
-    /// A guarded write: the token's holder has lost the lock.
+    /// A guarded write was fenced: the token's holder has lost the lock.
     Fenced {
         token: FencingToken,
         current: Option<FencingToken>,
@@ -106,11 +112,11 @@ pub enum LockError {
     WrongSecret {
         id: SessionId,
     },
-    /// The sessions wait for each other in this order; this one was chosen to give way.
+    /// The sessions wait for each other in this order, and this request was chosen as the victim.
     Deadlock {
         cycle: Vec<SessionId>,
     },
-    /// The name is used with another number of permits.
+    /// The semaphore is in use with a different number of permits.
     OtherPermits {
         permits: u32,
     },
@@ -126,48 +132,47 @@ impl LockError {
 impl std::fmt::Display for LockError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            LockError::Held => f.write_str("the lock is held by others; try again, or wait for it"),
+            LockError::Held => f.write_str("the lock is held by another session; try again, or wait for it"),
             LockError::NotYet { left_ms } => write!(
                 f,
-                "no lock is granted for {left_ms} ms yet: the machine was stopped, and whoever was granted one before may believe in it; \
-                 try again then, or wait for it"
+                "no lock is granted for {left_ms} ms yet: the machine stopped, and earlier holders may still rely on their locks; try again then, or wait for the lock"
             ),
-            LockError::TimedOut => f.write_str("the lock was not granted in the time given"),
+            LockError::TimedOut => f.write_str("timed out waiting for the lock"),
             LockError::NotHeld => f.write_str("the session does not hold this lock"),
-            LockError::WrongToken { current } => write!(f, "the session holds this lock by the token {current}"),
-            LockError::Expired => f.write_str("the lease has run out; the lock must be taken anew"),
+            LockError::WrongToken { current } => write!(f, "wrong fencing token: the session holds this lock with token {current}"),
+            LockError::Expired => f.write_str("the lease has expired; acquire the lock again"),
             LockError::Fenced { token, current: Some(current) } => {
-                write!(f, "fenced: the token {token} holds the lock no more; the present one is {current}")
+                write!(f, "fenced: token {token} no longer holds the lock; the current token is {current}")
             }
             LockError::Fenced { token, current: None } => {
-                write!(f, "fenced: the token {token} holds the lock no more; nobody does")
+                write!(f, "fenced: token {token} no longer holds the lock; it has no holder")
             }
-            LockError::NoSession { id } => write!(f, "the session {id} does not exist or has ended; make a new one"),
-            LockError::WrongSecret { id } => write!(f, "the secret is not that of session {id}"),
+            LockError::NoSession { id } => write!(f, "the session {id} does not exist or has ended; create a new one"),
+            LockError::WrongSecret { id } => write!(f, "wrong secret for session {id}"),
             LockError::Deadlock { cycle } => {
                 f.write_str("deadlock: ")?;
                 for id in cycle {
                     write!(f, "{id} waits for ")?;
                 }
                 match cycle.first() {
-                    Some(first) => write!(f, "{first}; this request gave way"),
+                    Some(first) => write!(f, "{first}; this request was aborted"),
                     None => Ok(()),
                 }
             }
             LockError::OtherPermits { permits } => {
                 write!(
                     f,
-                    "the semaphore has {permits} permits; all who use it say the same number, and a session the same units each time"
+                    "the semaphore has {permits} permits; all users must give the same number of permits, and a session the same units each time"
                 )
             }
         }
     }
 }
 
-/// Refuse names that no shard takes.
+/// Checks the length of a lock name.
 pub fn check_name(name: &[u8]) -> Result<()> {
     match name.len() {
-        0 => Err(Error::invalid("a lock has a name")),
+        0 => Err(Error::invalid("the lock's name is empty")),
         1..=LOCK_NAME_MAX => Ok(()),
         len => Err(Error::invalid(format!("the lock's name has {len} bytes; at most {LOCK_NAME_MAX} are allowed"))),
     }
@@ -178,26 +183,27 @@ pub fn check_mode(mode: Mode) -> Result<()> {
         Mode::Exclusive | Mode::Shared => Ok(()),
         Mode::Semaphore { permits, units } if (1..=permits).contains(&units) => Ok(()),
         Mode::Semaphore { permits, units } => {
-            Err(Error::invalid(format!("{units} of {permits} permits; at least 1 and at most all can be taken")))
+            Err(Error::invalid(format!("cannot take {units} of {permits} permits; take at least 1 and at most all")))
         }
     }
 }
 
-/// A lease, or a session's time to live, in milliseconds.
+/// Checks a lease or a session TTL, and returns it in milliseconds.
 pub fn check_lease(what: &str, time: Duration) -> Result<u64> {
     if (LEASE_MIN..=LEASE_MAX).contains(&time) {
-        return Ok(u64::try_from(time.as_millis()).expect("a year of milliseconds"));
+        return Ok(u64::try_from(time.as_millis()).expect("a year in milliseconds fits in a u64"));
     }
     Err(Error::invalid(format!("{what} is {time:?}; it must be between 1 ms and {} days", LEASE_MAX.as_secs() / 86400)))
 }
 
-/// How long a hold may last after all contact with its session is lost.
+/// Returns how long a hold can last after all contact with its session is lost.
 pub fn longest_ms(ttl_ms: u64, lease_ms: Option<u64>) -> u64 {
     let longest = lease_ms.map_or(ttl_ms, |lease| lease.min(ttl_ms));
     longest + margin_ms(longest)
 }
 
-/// What is waited for beyond a lease before somebody else is served: clocks run at different rates.
+/// Returns the extra time after a lease before the lock goes to another session. It allows for
+/// clock drift.
 pub fn margin_ms(lease_ms: u64) -> u64 {
     (lease_ms / 100).max(50)
 }

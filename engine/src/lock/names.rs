@@ -1,12 +1,12 @@
-//! The names that are held or wanted, each with its lock, in places that keep their numbers.
+//! The map from lock names to locks, stored in slots with stable IDs.
 //!
-//! Guards: a name is hashed once for each step; a place that is used again needs no allocation for a short name; whoever goes
-//! over all places in their order sees each name that stood all the while exactly once.
+//! Guards: a name is hashed once for each operation. A reused slot needs no allocation for a short
+//! name. An iteration in slot order sees each name that exists throughout exactly once.
 
 use hashbrown::HashTable;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// A lock's place in the table, for as long as its name is held or wanted.
+/// A lock's slot in the table, valid while the lock has holders or waiters.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct LockId(pub u32);
 
@@ -16,9 +16,9 @@ impl LockId {
     }
 }
 
-/// What an empty place keeps of its name's memory.
+/// Maximum capacity of the name buffer that an empty slot retains.
 const KEPT_MAX: usize = 64;
-/// Empty places that are kept even if no name is left.
+/// Number of empty slots that are retained even if no lock is left.
 const EMPTY_KEPT: usize = 1024;
 
 struct Slot<L> {
@@ -51,7 +51,7 @@ impl<L: Default> Names<L> {
         self.index.find(self.hash(name), |id| self.slots[id.at()].name == name).copied()
     }
 
-    /// The place of a name, made if there is none.
+    /// Returns a name's slot, and creates it if needed.
     pub fn find_or_add(&mut self, name: &[u8]) -> LockId {
         let hash = self.hash(name);
         let (slots, index) = (&mut self.slots, &mut self.index);
@@ -66,7 +66,7 @@ impl<L: Default> Names<L> {
                 id
             }
             None => {
-                let id = LockId(u32::try_from(slots.len()).expect("fewer names than memory has bytes for"));
+                let id = LockId(u32::try_from(slots.len()).expect("the number of lock names fits in a u32"));
                 slots.push(Slot { hash, name: name.to_vec(), lock: L::default() });
                 id
             }
@@ -75,7 +75,7 @@ impl<L: Default> Names<L> {
         id
     }
 
-    /// Empty a place.
+    /// Frees a slot.
     pub fn remove(&mut self, id: LockId) {
         let slot = &mut self.slots[id.at()];
         if let Ok(entry) = self.index.find_entry(slot.hash, |own| *own == id) {
@@ -101,7 +101,7 @@ impl<L: Default> Names<L> {
         &mut self.slots[id.at()].lock
     }
 
-    /// `None` if nothing is there any more.
+    /// Returns `None` if the slot no longer exists.
     pub fn get(&self, id: LockId) -> Option<&L> {
         self.slots.get(id.at()).map(|slot| &slot.lock)
     }
@@ -110,7 +110,8 @@ impl<L: Default> Names<L> {
         &self.slots[id.at()].name
     }
 
-    /// The places from `from` on, `at_most` of them, that have a name; and where to go on.
+    /// Returns the occupied slots among `at_most` slots from `from` on, and the slot at which to
+    /// continue.
     pub fn page(&self, from: u32, at_most: usize) -> (impl Iterator<Item = LockId>, Option<u32>) {
         let start = (from as usize).min(self.slots.len());
         let end = start.saturating_add(at_most).min(self.slots.len());

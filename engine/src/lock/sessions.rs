@@ -1,7 +1,9 @@
-//! Who may hold locks: sessions, each alive until a time that only its owner moves.
+//! Sessions, which own locks. Each is live until a deadline that only its owner's keep-alives
+//! extend.
 //!
-//! Guards: a session that has ended or run out is never alive again; whoever names a session must know its secret.
-//! Does not: store sessions or end their holds; whoever finds one due does.
+//! Guards: a session that has ended or expired never becomes live again. Using a session requires
+//! its secret.
+//! Does not: persist sessions or release their holds. The caller that finds a session due does.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
@@ -18,7 +20,7 @@ use crate::ids::{FencingToken, SessionId};
 
 /// The deadline of a session that was ended.
 const ENDED: u64 = 0;
-/// That of one which ends when its time is over, and does not live until then.
+/// The deadline of a lost session: it is not live, but is ended only when its TTL has passed.
 const LOST: u64 = 1;
 
 struct Session {
@@ -26,22 +28,22 @@ struct Session {
     ttl_ms: u64,
     label: Vec<u8>,
     deadline_ms: AtomicU64,
-    /// How often it stands in line, anywhere.
+    /// Number of its waiting lock requests, on all shards.
     waits: AtomicU32,
     losses: Losses,
 }
 
-/// A session, to look at.
+/// A description of a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionInfo {
     pub id: SessionId,
     pub label: Vec<u8>,
     pub ttl_ms: u64,
-    /// Until it runs out, if it is not kept alive.
+    /// Time until it expires without a keep-alive.
     pub left_ms: u64,
 }
 
-/// A hold that ended without its session's asking: its lease ran out, or the session ended.
+/// A hold that ended without a release: its lease expired, or its session ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LockLost {
     pub name: Vec<u8>,
@@ -55,27 +57,28 @@ type Listener = Box<dyn Fn(&LockLost) + Send + Sync>;
 #[derive(Default)]
 pub struct Sessions {
     all: RwLock<BySession<Arc<Session>>>,
-    /// How many stand in line, anywhere.
+    /// Number of waiting lock requests, on all shards.
     waits: AtomicUsize,
-    /// Somebody will look at the waits without being told.
+    /// The session reaper is polling the waits, and needs no wake-up.
     watched: AtomicBool,
-    /// One for each session; moved on when it fires and the session was kept alive meanwhile.
+    /// One timer for each session. It is rescheduled if it fires after a keep-alive.
     timers: Mutex<Timers<SessionId>>,
-    /// Ended, but not yet everywhere.
+    /// Sessions that have ended but are not yet cleaned up on all shards.
     unfinished: Mutex<Vec<SessionId>>,
-    /// There is something new to look after.
+    /// Wakes the session reaper.
     pub stir: Event,
-    /// Whom to tell of holds that were lost.
+    /// Callbacks for lost holds.
     listeners: RwLock<Vec<Listener>>,
 }
 
 impl Sessions {
-    /// A session begins to live, for its whole time.
+    /// Adds a live session with its full TTL.
     pub fn add(&self, key: SessionKey, ttl_ms: u64, label: Vec<u8>, now_ms: u64) {
         self.insert(key, ttl_ms, label, now_ms, now_ms.saturating_add(ttl_ms));
     }
 
-    /// One that may have been told of locks that are lost: what it held it holds for its whole time, and nobody uses it any more.
+    /// Adds a session that may have been granted locks that were lost. It keeps its holds for its
+    /// full TTL, but cannot be used.
     pub fn add_lost(&self, key: SessionKey, ttl_ms: u64, label: Vec<u8>, now_ms: u64) {
         self.insert(key, ttl_ms, label, now_ms, LOST);
     }
@@ -115,13 +118,13 @@ impl Sessions {
         if session.secret == key.secret { Ok(look(session)) } else { Err(LockError::WrongSecret { id: key.id }) }
     }
 
-    /// The session lives and this is its secret; gives its time to live.
+    /// Checks that the session is live and the secret matches. Returns its TTL.
     pub fn check(&self, key: SessionKey, now_ms: u64) -> Result<u64, LockError> {
         let looked = |session: &Session| session.lives(now_ms).then_some(session.ttl_ms);
         self.with(key, looked)?.ok_or(LockError::NoSession { id: key.id })
     }
 
-    /// Begin its time anew. A session that has run out stays so.
+    /// Restarts the session's TTL. An expired session stays expired.
     pub fn keep_alive(&self, key: SessionKey, now_ms: u64) -> Result<(), LockError> {
         let moved = self.with(key, |session| {
             let longer =
@@ -131,18 +134,18 @@ impl Sessions {
         moved.map(drop).map_err(|_| LockError::NoSession { id: key.id })
     }
 
-    /// Whether this is the session's secret; it may have run out already.
+    /// Checks the session's secret. The session may have expired.
     pub fn knows(&self, key: SessionKey) -> Result<(), LockError> {
         self.with(key, |_| ())
     }
 
-    /// From now on it lives no more. False: it did not, or somebody else has ended it.
+    /// Marks the session as ended. Returns `false` if it does not exist or was already marked.
     pub fn begin_end(&self, id: SessionId) -> bool {
         let all = self.all.read();
         all.get(&id).is_some_and(|session| session.deadline_ms.swap(ENDED, Ordering::AcqRel) != ENDED)
     }
 
-    /// Its end is complete everywhere.
+    /// Removes a session whose cleanup is complete on all shards.
     pub fn remove(&self, id: SessionId) {
         let removed = self.all.write().remove(&id);
         if let Some(session) = removed {
@@ -150,13 +153,14 @@ impl Sessions {
         }
     }
 
-    /// The end of a session could not be completed; it is due again.
+    /// Queues a session whose cleanup failed for another attempt.
     pub fn end_later(&self, id: SessionId) {
         self.unfinished.lock().push(id);
         self.stir.set();
     }
 
-    /// Sessions past their time and margin, which end now, and those whose end was not completed. Each is given once.
+    /// Returns the sessions past their TTL and margin, which end now, and those whose cleanup
+    /// failed. Each is returned once.
     pub fn take_due(&self, now_ms: u64) -> Vec<SessionId> {
         let mut due = std::mem::take(&mut *self.unfinished.lock());
         let mut timers = self.timers.lock();
@@ -175,12 +179,12 @@ impl Sessions {
         due
     }
 
-    /// How many there are, those included that have run out and were not yet ended.
+    /// The number of sessions, including expired ones that have not been ended yet.
     pub fn count(&self) -> usize {
         self.all.read().len()
     }
 
-    /// A session stands in line once more.
+    /// Records that a session has entered a wait queue.
     pub fn begin_wait(&self, id: SessionId) {
         if let Some(session) = self.all.read().get(&id) {
             session.waits.fetch_add(1, Ordering::Relaxed);
@@ -191,7 +195,7 @@ impl Sessions {
         }
     }
 
-    /// It left a line.
+    /// Records that a session has left a wait queue.
     pub fn end_wait(&self, id: SessionId) {
         if let Some(session) = self.all.read().get(&id) {
             session.waits.fetch_sub(1, Ordering::Relaxed);
@@ -199,13 +203,14 @@ impl Sessions {
         self.waits.fetch_sub(1, Ordering::SeqCst);
     }
 
-    /// Whether anybody waits. While waits are watched, who begins to wait stirs nobody.
+    /// Sets whether waits are being polled, in which case a new wait causes no wake-up. Returns
+    /// whether any request is waiting.
     pub fn watch_waits(&self, on: bool) -> bool {
         self.watched.store(on, Ordering::SeqCst);
         self.waits.load(Ordering::SeqCst) > 0
     }
 
-    /// Which sessions wait, anywhere.
+    /// Returns the set of sessions that wait on any shard.
     pub fn waiting(&self) -> Waiting<'_> {
         Waiting { all: self.all.read() }
     }
@@ -225,15 +230,16 @@ impl Sessions {
         }
     }
 
-    /// Do something with what a session lost. It is there as long as the end of the session is not complete.
+    /// Runs `f` on a session's lost-lock queue, which exists until the session's cleanup is
+    /// complete.
     pub fn with_losses<T>(&self, key: SessionKey, look: impl FnOnce(&Losses) -> T) -> Result<T, LockError> {
         self.knows(key)?;
         let session = self.get(key.id).ok_or(LockError::NoSession { id: key.id })?;
-        // Without a lock of this table: it may wait, and it runs code of whoever asks.
+        // Hold no lock of this table: `f` may block, and runs user code.
         Ok(look(&session.losses))
     }
 
-    /// The engine closes: nobody waits for a loss any more.
+    /// Closes all lost-lock queues, because the engine is closing.
     pub fn close_losses(&self) {
         let all: Vec<Arc<Session>> = self.all.read().values().cloned().collect();
         all.iter().for_each(|session| session.losses.end(Error::Closed));
@@ -243,7 +249,7 @@ impl Sessions {
         self.all.read().get(&id).cloned()
     }
 
-    /// All that live, by number.
+    /// Lists the live sessions, sorted by ID.
     pub fn list(&self, now_ms: u64) -> Vec<SessionInfo> {
         let all = self.all.read();
         let mut list: Vec<SessionInfo> = all.iter().filter_map(|(id, session)| session.info(*id, now_ms)).collect();
@@ -256,7 +262,7 @@ impl Sessions {
     }
 }
 
-/// While it lives, no session is added or removed.
+/// The set of waiting sessions. No session is added or removed while this exists.
 pub struct Waiting<'a> {
     all: RwLockReadGuard<'a, BySession<Arc<Session>>>,
 }
@@ -267,7 +273,7 @@ impl Waiting<'_> {
     }
 }
 
-/// Whether a session of this deadline lives.
+/// Whether a session with this deadline is live.
 fn runs(deadline_ms: u64, now_ms: u64) -> bool {
     deadline_ms > LOST && now_ms < deadline_ms
 }
@@ -321,7 +327,7 @@ mod tests {
         assert_eq!(sessions.keep_alive(key, 100), Err(LockError::NoSession { id: key.id }));
         assert_eq!(sessions.check(key, 100), Err(LockError::NoSession { id: key.id }));
         assert!(sessions.list(100).is_empty());
-        assert!(sessions.take_due(1149).is_empty(), "its holds stand until nobody can believe in them");
+        assert!(sessions.take_due(1149).is_empty(), "its holds remain until no client can still rely on them");
         assert_eq!(sessions.take_due(1150), [key.id]);
         assert!(sessions.take_due(5000).is_empty());
     }

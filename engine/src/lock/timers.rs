@@ -1,11 +1,12 @@
-//! Deadlines in milliseconds, the earliest first. What a deadline was for may be gone by then: whoever takes it looks.
+//! A min-heap of deadlines in milliseconds. Timers are not cancelled, so the caller must check
+//! whether a due timer is stale.
 //!
-//! Guards: deadlines of what is gone take no more room than those of what is there.
+//! Guards: stale timers take no more memory than live ones.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// Fewer deadlines than these are not swept.
+/// Heaps with fewer timers than this are not swept.
 const SWEEP_MIN: usize = 1024;
 
 pub struct Timers<T> {
@@ -23,7 +24,8 @@ impl<T: Ord> Timers<T> {
         self.heap.push(Reverse((at_ms, what)));
     }
 
-    /// Drop what is gone, if `live` deadlines at most can be for something that is there, and far more are kept.
+    /// Drops stale timers if the heap has far more than `live` timers, which is an upper bound on
+    /// the live ones.
     pub fn sweep(&mut self, live: usize, is_there: impl Fn(&T) -> bool) {
         if self.heap.len() > 2 * live + SWEEP_MIN {
             self.heap.retain(|Reverse((_, what))| is_there(what));
@@ -35,7 +37,7 @@ impl<T: Ord> Timers<T> {
         self.heap.peek().map(|Reverse((at, _))| *at)
     }
 
-    /// One whose time has come.
+    /// Pops one timer that is due.
     pub fn pop_due(&mut self, now_ms: u64) -> Option<T> {
         if self.next_ms()? > now_ms {
             return None;

@@ -1,9 +1,10 @@
-//! The tasks of a shard's core: the pump executes what came through the inbox, the flusher writes the log, the checkpointer turns sealed
-//! memtables into tables. `spares.rs` has the next segment ready, `merging.rs` keeps tables few.
+//! A shard's background tasks. The pump executes requests from the inbox, the log flusher writes
+//! the write-ahead log, and the memtable flusher writes sealed memtables as SSTables.
+//! `preallocation.rs` prepares the next segment, and `compactor.rs` runs compactions.
 //!
-//! Guards: each of them can stop at any await and the database is whole (what it had given away off the core by then is done all the same, before
-//! the shard's end is told); what they do is begun by events and repeated after failures that may pass (a full disk), so that no event is
-//! needed twice.
+//! Guards: each task can stop at any await and leave the database consistent. Work that it has
+//! already moved off the core still completes before the shard reports its shutdown. Events trigger
+//! the work, and it is retried after transient failures (a full disk), so no event is needed twice.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -27,32 +28,33 @@ use crate::table::Progress;
 use crate::txn::timestamps::Timestamps;
 use crate::wal::{Next, Segment, flush};
 
-/// Requests executed before other tasks of the core get their turn.
+/// Requests executed before the pump yields to the core's other tasks.
 const PUMP_BURST: usize = 256;
-/// After a failure that may pass, such as a full disk.
+/// Delay before a retry after a transient failure, such as a full disk.
 pub const RETRY: Duration = Duration::from_millis(500);
 
-/// Everything a shard's tasks share.
+/// State shared by a shard's tasks.
 pub struct ShardTasks {
     pub handle: Arc<ShardHandle>,
     pub executor: Rc<dyn Executor>,
     pub clock: Arc<dyn Clock>,
     pub keeper: Keeper,
     pub reserve: Reserve,
-    /// Trimmed segments whose files may be used again.
+    /// Trimmed segments whose files can be recycled.
     pub retired: RefCell<VecDeque<Segment>>,
     /// Callers of [`ShardTasks::shrink_log`].
     pub(super) shrink_waiters: RefCell<Vec<Completer<()>>>,
 }
 
-/// The reservation of commit numbers, which checkpoints keep ahead of those given out.
+/// The reservation of commit timestamps. Memtable flushes keep it ahead of the timestamps that were
+/// allocated.
 pub struct Reserve {
     pub root: Arc<Root>,
     pub timestamps: Arc<Timestamps>,
 }
 
 impl ShardTasks {
-    /// Write all that is in memory now as tables. Fails if that does.
+    /// Flushes all memtables to SSTables and waits for the result.
     pub async fn write_memory(&self) -> Result<()> {
         let (completer, written) = pending(None);
         self.handle.with_core(|core| {
@@ -64,13 +66,13 @@ impl ShardTasks {
         written.await.map(drop)
     }
 
-    /// At the end: files kept for later use are of none any more.
+    /// Removes the files that were kept for reuse. Called at shutdown.
     pub fn remove_retired(&self) {
         self.keeper.remove_retired();
         let dir = self.handle.with_core(|core| core.log().dir().clone());
         for old in self.retired.borrow_mut().drain(..) {
             if let Err(error) = dir.recycle(old, None) {
-                tracing::warn!(shard = self.handle.view.id.0, %error, "cannot remove a trimmed segment; the next opening will");
+                tracing::warn!(shard = self.handle.view.id.0, %error, "cannot remove a trimmed log segment; it will be removed at the next open");
             }
         }
     }
@@ -81,7 +83,7 @@ pub async fn pump(tasks: Rc<ShardTasks>) {
         tasks.handle.pump().wait().await;
         loop {
             let executed = tasks.handle.drain_inbox(PUMP_BURST);
-            // What was executed from the inbox has nobody who helps.
+            // No caller thread performs the I/O for requests that came through the inbox.
             crate::pending::Helper::kick(&*tasks.handle);
             if executed == 0 || tasks.handle.inbox_is_empty() {
                 break;
@@ -91,12 +93,12 @@ pub async fn pump(tasks: Rc<ShardTasks>) {
     }
 }
 
-/// Ends leases and waits whose time is over.
+/// Expires leases and lock waits.
 pub async fn lock_keeper(tasks: Rc<ShardTasks>) {
     let handle = &tasks.handle;
     loop {
         let next_ms = handle.with_core(ShardCore::tick_locks);
-        // What was removed or granted is written by whoever has time.
+        // Wake a background task to log the removals and grants.
         crate::pending::Helper::kick(&**handle);
         match next_ms {
             None => handle.locks.wait().await,
@@ -116,7 +118,7 @@ pub async fn flusher(tasks: Rc<ShardTasks>) {
             Next::Flush(plan) => {
                 let outcome = flush::perform(&tasks.executor, &*tasks.clock, plan, waiting).await;
                 handle.finish_flush(outcome);
-                // Let those who were answered write again before the next batch leaves.
+                // Let acknowledged writers submit again before the next batch is written.
                 tasks.executor.yield_now().await;
             }
             Next::Idle { until_ns: None } => handle.flush.wait().await,
@@ -132,7 +134,7 @@ pub async fn flusher(tasks: Rc<ShardTasks>) {
     }
 }
 
-/// Writes the journal while there is something for it and nobody else writes it.
+/// Writes the shared journal while it has pending data and no other thread is writing it.
 pub async fn journaler(tasks: Rc<ShardTasks>) {
     let (handle, clock) = (&tasks.handle, &tasks.clock);
     let mut gather = Gather::default();
@@ -145,7 +147,7 @@ pub async fn journaler(tasks: Rc<ShardTasks>) {
             }
             let Some(mut flight) = handle.journal.begin() else { break };
             let (plan, waiting) = (flight.take_plan(), flight.waiting());
-            // Where all who ask for writes wait for this one, the thread has nobody else to serve.
+            // If all expected writers wait for this record, the thread has no other work.
             let others = if is_ours && gather.is_complete(waiting) { 1 } else { waiting };
             let began_ns = clock.monotonic_ns();
             let outcome = flush::perform(&tasks.executor, &**clock, plan, others).await;
@@ -155,14 +157,14 @@ pub async fn journaler(tasks: Rc<ShardTasks>) {
             if flight.finish(outcome) {
                 break;
             }
-            // Let those who were answered write again before the next record leaves.
+            // Let acknowledged writers submit again before the next record is written.
             tasks.executor.yield_now().await;
         }
     }
 }
 
-/// Attempts at a spare or a checkpoint that fail with anything but a full disk before writes are refused: they need not see a
-/// failure that passes.
+/// Failed attempts to preallocate a segment or flush memtables before writes are refused. The
+/// retries hide transient failures from writers. A full disk refuses writes at once.
 pub const ATTEMPTS: u32 = 3;
 
 pub async fn checkpointer(tasks: Rc<ShardTasks>) {
@@ -172,7 +174,7 @@ pub async fn checkpointer(tasks: Rc<ShardTasks>) {
         match checkpoint_once(&tasks, failures > 0).await {
             Ok(true) => {
                 if failures > 0 {
-                    tracing::info!(shard = handle.view.id.0, failures, "checkpoints succeed again");
+                    tracing::info!(shard = handle.view.id.0, failures, "memtable flushes succeed again");
                 }
                 failures = 0;
                 handle.merge.set();
@@ -181,7 +183,7 @@ pub async fn checkpointer(tasks: Rc<ShardTasks>) {
             Err(Error::Poisoned(_)) => handle.checkpoint.wait().await,
             Err(error) => {
                 if failures == 0 {
-                    tracing::warn!(shard = handle.view.id.0, %error, "a checkpoint failed; will try again until it succeeds");
+                    tracing::warn!(shard = handle.view.id.0, %error, "a memtable flush failed; will try again until it succeeds");
                 }
                 handle.with_core(|core| core.checkpoint_failed(&error));
                 failures += 1;
@@ -195,10 +197,10 @@ pub async fn checkpointer(tasks: Rc<ShardTasks>) {
     }
 }
 
-/// Memory of memtables that are gone is kept so long for others to come.
+/// How long the memory of dropped memtables stays in the pool for reuse.
 const MEMORY_KEPT: Duration = Duration::from_secs(10);
 
-/// Has memory ready before memtables need it, and takes it back from unpacked blocks.
+/// Preallocates memory for memtables, and evicts decompressed blocks from the block cache.
 pub async fn memory_keeper(tasks: Rc<ShardTasks>) {
     or(prepare_memory(&tasks), thin_shelves(&tasks)).await;
 }
@@ -215,7 +217,7 @@ async fn prepare_memory(tasks: &ShardTasks) {
     let memory = tasks.handle.with_core(|core| core.memory_kept());
     loop {
         memory.is_wanted().await;
-        // One after the other: a log segment may be wanted, too.
+        // One at a time: a log segment may need to be preallocated too.
         let make = || {
             let memory = Arc::clone(&memory);
             off_core(&*tasks.executor, move || memory.make_ready())
@@ -224,7 +226,7 @@ async fn prepare_memory(tasks: &ShardTasks) {
     }
 }
 
-/// Until there may be something to write. When that takes long, memory kept for it is given back.
+/// Waits until there may be a memtable to flush. Frees the pooled memory if the wait is long.
 async fn rest(tasks: &ShardTasks) {
     let handle = &tasks.handle;
     let memory = handle.with_core(|core| core.memory_kept());
@@ -248,10 +250,11 @@ async fn rest(tasks: &ShardTasks) {
     handle.checkpoint.wait().await;
 }
 
-/// Write sealed memtables as one run of tables and trim the log. `false`: there was none.
+/// Flushes sealed memtables as one sorted run and trims the log. Returns `false` if there were
+/// none.
 ///
-/// After a failure, or while the disk is full, all that is in memory is written together: what was deleted since is left out, and so needs no
-/// room.
+/// After a failure, or while the disk is full, all memtables are flushed together. Keys that were
+/// deleted in the meantime are then omitted and need no space.
 async fn checkpoint_once(tasks: &ShardTasks, has_failed: bool) -> Result<bool> {
     let handle = &tasks.handle;
     let sealed = handle.with_core(|core| {
@@ -264,7 +267,7 @@ async fn checkpoint_once(tasks: &ShardTasks, has_failed: bool) -> Result<bool> {
         core.checkpoint_candidates()
     });
     let Some(end) = sealed.last().map(|last| last.end) else { return Ok(false) };
-    // Tables hold only what the log cannot lose any more.
+    // SSTables may only contain data that is durable in the log.
     if !planted(Canary::TablesBeforeAgreement) {
         handle.logged(end).await?;
     }
@@ -293,14 +296,15 @@ async fn checkpoint_once(tasks: &ShardTasks, has_failed: bool) -> Result<bool> {
     Ok(true)
 }
 
-/// A manifest whose state on disk is not known stops the shard.
+/// Poisons the shard if the error leaves the on-disk state of the manifest unknown.
 pub fn stop_if_final(handle: &ShardHandle, error: &Error) {
     if let Error::Io { op: "sync", .. } = error {
         handle.with_core(|core| core.poison(Stage::Checkpoint, error.to_string()));
     }
 }
 
-/// Removes merged tables once nobody reads them. It takes its time, and no merge waits for it.
+/// Removes obsolete SSTables once they have no readers. It runs at its own pace, and no compaction
+/// waits for it.
 pub async fn remover(tasks: Rc<ShardTasks>) {
     let handle = &tasks.handle;
     loop {

@@ -1,7 +1,9 @@
-//! Collections in a step: read with its own writes, changed by its record.
+//! Collections within an atomic operation: reads see the operation's own writes, and changes go
+//! into its log record.
 //!
-//! Guards: the step's other reads see what a change has left, and nothing of a change that was refused. What is kept for the next change of
-//! the same collection only saves reading its pages again.
+//! Guards: the operation's other reads see the result of a change, and nothing of a refused change.
+//! The state that is cached for the next change of the same collection only avoids rereading its
+//! pages.
 //! Does not: log changes of large collections as edits (`edits.rs`).
 
 use super::edits::each_page;
@@ -18,13 +20,13 @@ use crate::options::{BATCH_BYTES_MAX, VALUE_LEN_MAX};
 use crate::value::{Value, ValueRef};
 use crate::write_batch::Goes;
 
-/// What a change leaves of a collection.
+/// The state of a collection after a change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum After {
-    /// As it was.
+    /// Unchanged.
     Same,
     Changed,
-    /// It has no entry any more, and so is no more.
+    /// Its last entry was removed, so the key was deleted.
     Gone,
 }
 
@@ -43,7 +45,8 @@ impl View for Tx<'_> {
 }
 
 impl Tx<'_> {
-    /// Change a key's collection, which is of this kind, or make one of so many trees. It stays whose it is, and keeps its expiry.
+    /// Changes the collection at `key`, which must be of this `kind`, or creates one with `trees`
+    /// trees. The key keeps its owner and its expiry.
     pub fn edit<T, E: From<Error>>(
         &mut self,
         keyspace: Keyspace,
@@ -54,11 +57,11 @@ impl Tx<'_> {
     ) -> std::result::Result<(T, After), E> {
         debug_assert!(kind >= Kind::FIRST_COLLECTION);
         let opened = self.open_collection(keyspace, key, kind, trees)?;
-        debug_assert!(opened.kind == kind, "the caller has looked");
+        debug_assert!(opened.kind == kind, "the caller checked the kind");
         self.edit_opened(key, opened, f)
     }
 
-    /// Change a collection, and write it under its key.
+    /// Changes a collection and writes it under its key.
     #[inline]
     pub(super) fn edit_opened<T, E: From<Error>>(
         &mut self,
@@ -94,7 +97,7 @@ impl Tx<'_> {
         outcome
     }
 
-    /// The collection as the step finds it.
+    /// Opens the collection as this operation sees it.
     pub(super) fn open_collection(
         &mut self,
         keyspace: Keyspace,
@@ -131,7 +134,7 @@ impl Tx<'_> {
         Ok(opened)
     }
 
-    /// Ends the changes of the collection that was changed last, and gives it.
+    /// Finishes the changes of the most recently changed collection, and returns it.
     #[inline]
     pub(super) fn close_collection(&mut self) -> Option<Opened> {
         let mut opened = self.opened.take()?;
@@ -139,7 +142,7 @@ impl Tx<'_> {
         Some(opened)
     }
 
-    /// What kind of value a key has.
+    /// Returns the kind of a key's value.
     pub fn kind(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Kind>> {
         match &self.opened {
             Some(opened) if opened.is(keyspace, key) => Ok(Some(opened.kind)),
@@ -147,7 +150,8 @@ impl Tx<'_> {
         }
     }
 
-    /// Write what a change has left of a collection, with its pages in the log. One that has pages gets a stub, for the edits to come.
+    /// Writes a changed collection, logging its pages in full. A collection with pages gets a stub
+    /// for later edits.
     fn write_held(&mut self, opened: &mut Opened) -> Result<After> {
         let Opened { keyspace, ref key, kind, ref mut held, .. } = *opened;
         let mut value = held.value();
@@ -164,7 +168,8 @@ impl Tx<'_> {
         } else if had_stub {
             let top = page_key(keyspace, key, held.generation(), TOP);
             self.write_to(at, OpRef { keyspace: PAGES, key: &top, change: Op::Delete }, Goes::Everywhere);
-            // A recovery may have pages of it that edits had freed: without pages, it leaves their generation.
+            // Recovery may find pages that edits had freed. A collection without pages therefore
+            // moves to a new generation.
             *held = std::mem::replace(held, Held::new(0)).begin(self.fresh_generation());
             value = held.value();
         }
@@ -174,8 +179,9 @@ impl Tx<'_> {
         }
     }
 
-    /// A new collection is one value to its user, and cannot be split over steps. If it is large, the step may write
-    /// as much as the largest value has, which is the largest record that the log takes.
+    /// A new collection is one value to the user and cannot be split across operations. If it is
+    /// large, the operation's size limit is raised to the maximum value size, which is also the
+    /// largest log record.
     #[cold]
     fn raise_limit_for(&mut self, key: &[u8], kind: Kind, held: &Held) {
         let page_bytes = |(_, page): (u64, Option<&[u8]>)| key.len() + PAGE_KEY_TAIL + page.map_or(0, <[u8]>::len);
@@ -184,7 +190,7 @@ impl Tx<'_> {
         }
     }
 
-    /// Write the pages that were changed, and with a stub the top page.
+    /// Writes the changed pages, and the top page if the collection has a stub.
     pub(super) fn write_pages(&mut self, at: usize, keyspace: Keyspace, key: &[u8], held: &mut Held, goes: Goes) {
         each_page(keyspace, key, held, |op| {
             self.wrote_pages = true;
@@ -192,7 +198,7 @@ impl Tx<'_> {
         });
     }
 
-    /// Write the value of a collection's key, which stays whose it is.
+    /// Writes the value of a collection's key. The key keeps its owner.
     pub(super) fn write_value(&mut self, opened: &mut Opened, value: &[u8]) -> Result<()> {
         let Opened { keyspace, ref key, kind, expiry, .. } = *opened;
         self.check_writable(keyspace)?;
@@ -206,7 +212,7 @@ impl Tx<'_> {
         Ok(())
     }
 
-    /// Whether all of it can be written: a part of it must not be.
+    /// Checks that the whole collection can be written, because a partial write is not allowed.
     pub(super) fn check_held(&self, keyspace: Keyspace, key: &[u8], value: Option<&[u8]>, held: &Held) -> Result<()> {
         self.check_writable(keyspace)?;
         let value_len = value.map_or(0, <[u8]>::len);
@@ -220,14 +226,15 @@ impl Tx<'_> {
         if self.has_room(key.len() + value_len + bytes) {
             return Ok(());
         }
-        // Some of it replaces what the step wrote before.
+        // Some of these writes replace earlier writes of the operation.
         let place = |number| page_key(keyspace, key, held.generation(), number);
         let places: Vec<_> = pages.map(|(number, page_len)| (place(number), page_len)).collect();
         let pages = places.iter().map(|(place, page_len)| (PAGES, &place[..], *page_len));
         self.check_room(std::iter::once((keyspace, key, value_len)).chain(pages))
     }
 
-    /// Give `to` what `from` has, with another expiry if one is given. A collection's pages are copied, too.
+    /// Copies the value and expiry of `from` to `to`, including a collection's pages. Returns
+    /// `false` if `from` does not exist.
     pub fn copy(&mut self, from: (Keyspace, &[u8]), to: (Keyspace, &[u8])) -> Result<bool> {
         let Some(value) = self.stored(from.0, from.1)?.map(ValueRef::to_value) else { return Ok(false) };
         match value.kind {
@@ -250,7 +257,7 @@ impl Tx<'_> {
         };
         self.raise_limit_for(to.1, value.kind, &held);
         self.check_held(to.0, to.1, held.value().as_deref(), &held)?;
-        // Whatever was there before and whose it was.
+        // Remove the previous value and its owner.
         self.delete(to.0, to.1)?;
         let (kind, expiry, version) = (value.kind, value.expiry, CommitTs::ZERO);
         let mut copy = Opened { keyspace: to.0, key: to.1.to_vec(), kind, expiry, version, held };

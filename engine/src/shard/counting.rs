@@ -1,6 +1,8 @@
-//! A shard's keys are counted while it writes, once somebody has asked how many there are (`table/tally.rs`).
+//! Key counting. A shard maintains key counts during writes once a caller has asked for them
+//! (`table/tally.rs`).
 //!
-//! Guards: whoever never asks pays nothing. The tally begins between two commits, and has the keys from before as of that moment.
+//! Guards: counting costs nothing until it is requested. The count starts between two commits, and
+//! includes the existing keys as of that moment.
 
 use std::sync::Arc;
 
@@ -12,31 +14,32 @@ use crate::table::read_state::ReadState;
 use crate::table::{KeyCount, NewVersion, Tally};
 
 impl ShardCore {
-    /// Count what is written from now on, in the first keyspaces. Gives what the shard had before.
+    /// Starts counting writes to the first `keyspaces` keyspaces. Returns the shard's state before
+    /// that point.
     pub fn begin_tally(&mut self, keyspaces: u16, now: Now, since: CommitTs) -> Arc<ReadState> {
         self.put_in_order(false);
         self.tally = Some(Box::new(Tally::new(keyspaces, now, since)));
         self.read_state()
     }
 
-    /// The shard serves, and nobody counts its keys from before.
+    /// Whether the shard is serving and no count of its existing keys is in progress.
     pub fn may_begin_tally(&self) -> bool {
         self.refusal().is_none() && self.tally.as_ref().is_none_or(|tally| tally.is_whole())
     }
 
-    /// The keys from before were counted.
+    /// Adds the count of the existing keys.
     pub fn complete_tally(&mut self, before: Tally) {
         if let Some(tally) = &mut self.tally {
             tally.complete(before);
         }
     }
 
-    /// Nobody will count the keys from before.
+    /// Abandons the count if the existing keys have not been counted yet.
     pub fn give_up_tally(&mut self) {
         self.tally.take_if(|tally| !tally.is_whole());
     }
 
-    /// How many keys there are now in each keyspace that is counted; `None` if that is not known.
+    /// Returns the current number of keys in each counted keyspace, or `None` if it is unknown.
     pub fn key_counts(&mut self, now: &Now) -> Option<Vec<KeyCount>> {
         if self.tally.as_mut().is_some_and(|tally| !tally.advance(now)) {
             self.tally = None;
@@ -46,13 +49,13 @@ impl ShardCore {
         (0..tally.keyspaces()).map(|keyspace| tally.count(Keyspace(keyspace), now)).collect()
     }
 
-    /// Into memory, and into the tally.
+    /// Inserts into the memtable and updates the key counts.
     #[inline(never)]
     pub(super) fn insert_counted<'a>(&mut self, commit: CommitTs, ops: impl Iterator<Item = OpRef<'a>> + Clone) {
         let versions = ops.map(|op| (op.keyspace, op.key, NewVersion { ts: commit, op: op.change }));
         let (state, _) = self.view.latest();
-        debug_assert!(Arc::ptr_eq(&state.active, self.memory.table()), "what is written to is published");
-        let tally = self.tally.as_mut().expect("the caller saw one");
+        debug_assert!(Arc::ptr_eq(&state.active, self.memory.table()), "the active memtable is published");
+        let tally = self.tally.as_mut().expect("the caller checked that keys are counted");
         if !tally.insert_all(&state, &mut self.memory, versions, || self.clock.now()) {
             self.expired_keys += tally.take_expired();
             self.tally = None;

@@ -1,4 +1,4 @@
-//! Writes that depend on the value that is there: conditional ones, and counting.
+//! Read-modify-write operations: conditional puts and increments.
 
 use super::tx::Tx;
 use crate::error::{Error, Result};
@@ -8,12 +8,12 @@ use crate::value::{Condition, parse_integer};
 /// The condition of a write did not hold.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Refused {
-    /// The commit that wrote what is there.
+    /// The commit that wrote the current value.
     pub current: Option<CommitTs>,
 }
 
 impl Tx<'_> {
-    /// As [`Tx::put_as`], if the present value meets the condition.
+    /// Like [`Tx::put_as`], but only if the current value meets the condition.
     pub fn put_if(
         &mut self,
         keyspace: Keyspace,
@@ -31,8 +31,9 @@ impl Tx<'_> {
         Ok(Ok(()))
     }
 
-    /// Add to a decimal integer and give the sum; an absent key counts as zero, and `expiry` is for it. That of a present one stays, and whose
-    /// it is unless `owner` names a session.
+    /// Adds `by` to a decimal integer and returns the sum. A missing key counts as zero and gets
+    /// `expiry`. An existing key keeps its expiry, and keeps its owner unless `owner` names a
+    /// session.
     pub fn incr(
         &mut self,
         keyspace: Keyspace,

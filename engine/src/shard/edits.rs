@@ -1,9 +1,12 @@
-//! Edits of large collections: the log gets what was done, and memory the pages that come of it (docs/internals/collections.md).
+//! Logical logging of large collections: the log gets the edit, and the memtable gets the resulting
+//! pages (docs/internals/collections.md).
 //!
-//! Guards: a collection is its pages, and the edits that its stub counts beyond its top page. Pages and top page enter memory in one
-//! commit, so tables have them together. Once a generation has an edit, no page of it is logged on a machine alone: a recovery may have
-//! older pages, divided in another way.
-//! Crash leaves: a stub that is ahead of its top page, and the edits between them as keys. The opening does them again.
+//! Guards: a collection consists of its pages plus the edits that its stub counts beyond its top
+//! page. The pages and the top page enter the memtable in one commit, so SSTables have them
+//! together. Once a generation has an edit, a standalone node logs none of its pages: recovery may
+//! have older pages that are split differently.
+//! Crash leaves: a stub that is ahead of its top page, with the missing edits stored as keys.
+//! Recovery redoes them.
 
 use std::ops::RangeInclusive;
 
@@ -22,15 +25,17 @@ use crate::options::BATCH_BYTES_MAX;
 use crate::table::Lookup;
 use crate::write_batch::Goes;
 
-/// A step's changes of one collection wait for its end up to so many bytes. More are checked against the limits, and written, at once.
+/// An operation buffers up to this many bytes of changes to one collection. Larger changes are
+/// checked against the limits and written at once.
 const UNWRITTEN_MAX: usize = 1 << 20;
-/// About the most that a top page has.
+/// Approximate maximum size of a top page.
 const TOP_BYTES: usize = 2 * page_bytes(1) + PAGE_BYTES;
-/// One step of an opening does edits again until it has so many bytes of pages, and deletes no more than so many edits.
+/// One recovery operation redoes edits until it has `REDONE_MAX` bytes of pages, and deletes at
+/// most `DELETED_MAX` edits.
 const REDONE_MAX: usize = 16 << 20;
 const DELETED_MAX: u64 = 1 << 16;
 
-/// Edits of one collection that an opening found as keys.
+/// The edits of one collection that recovery found stored as keys.
 #[derive(Clone, Debug)]
 pub struct Left {
     pub keyspace: Keyspace,
@@ -43,7 +48,8 @@ pub(super) fn plain(value: &[u8]) -> Op<'_> {
     Op::Put { value, kind: Kind::BYTES, expiry: Expiry::NEVER }
 }
 
-/// Gives `write` the pages that were changed, and with a stub the top page. They count as written then.
+/// Calls `write` for each changed page, and for the top page if there is a stub. The pages then
+/// count as written.
 pub(super) fn each_page(keyspace: Keyspace, key: &[u8], held: &mut Held, mut write: impl FnMut(OpRef<'_>)) {
     let mut place = Vec::new();
     for (number, page) in held.changed().chain(held.page(TOP).map(|top| (TOP, top))) {
@@ -57,7 +63,8 @@ pub(super) fn each_page(keyspace: Keyspace, key: &[u8], held: &mut Held, mut wri
 }
 
 impl Tx<'_> {
-    /// Whether the step's changes of this collection are logged as edits. The step that gives it its stub logs pages to its end.
+    /// Whether this operation logs its changes to the collection as edits. The operation that
+    /// creates the stub logs pages until it ends.
     pub(super) fn logs_edits_of(&self, opened: &Opened) -> Result<bool> {
         if !self.world.logs_edits || opened.held.edits().is_none() {
             return Ok(false);
@@ -69,7 +76,8 @@ impl Tx<'_> {
         Ok(self.writes[self.place(&opened.key)?].goes(PAGES, &top) != Some(Goes::Everywhere))
     }
 
-    /// A change has added to the collection's acts, which had `acts_before` bytes. The first one of an edit writes the stub.
+    /// Records that a change appended to the collection's actions, which had `actions_before`
+    /// bytes. The first change of an edit writes the stub.
     pub(super) fn note_acts(&mut self, opened: &mut Opened, acts_before: usize) -> Result<()> {
         let (held, acts) = (&opened.held, opened.held.acts().len());
         let unwritten = acts + held.unwritten_bytes(opened.key.len() + PAGE_KEY_TAIL);
@@ -91,14 +99,16 @@ impl Tx<'_> {
         Ok(())
     }
 
-    /// Ends the collection's edit, if it has begun one: its acts go to the log, its pages to memory.
+    /// Finishes the collection's open edit, if any. Its actions go to the log and its pages to the
+    /// memtable.
     pub(super) fn write_edit(&mut self, opened: &mut Opened) {
         if let Some(at) = self.write_acts(opened, opened.held.acts().len()) {
             self.write_pages(at, opened.keyspace, &opened.key, &mut opened.held, Goes::ToMemory);
         }
     }
 
-    /// As [`Tx::close_collection`], at the end of the step. If these are its only pages, they are not looked for among its writes.
+    /// Like [`Tx::close_collection`], at the end of the operation. If it wrote no other pages,
+    /// these are appended without a lookup in the write set.
     #[inline]
     pub(super) fn close_last_collection(&mut self) -> Option<Opened> {
         if self.wrote_pages {
@@ -114,24 +124,26 @@ impl Tx<'_> {
         Some(opened)
     }
 
-    /// The first `len` bytes of the acts are the collection's latest edit. Gives the place of its shard; none without acts.
+    /// Logs the first `len` bytes of the actions as the collection's latest edit. Returns the index
+    /// of its shard, or `None` if there are no actions.
     fn write_acts(&mut self, opened: &Opened, len: usize) -> Option<usize> {
         let number = opened.held.edits().filter(|_| len > 0)?;
-        let at = self.place(&opened.key).expect("the step has written its stub");
+        let at = self.place(&opened.key).expect("the operation has written the stub");
         let key = page_key(opened.keyspace, &opened.key, opened.held.generation(), number);
         self.write_log_only(at, OpRef { keyspace: EDITS, key: &key, change: plain(&opened.held.acts()[..len]) });
         Some(at)
     }
 
-    /// A change was refused half done. The pages are made anew, by the acts that came before it.
+    /// Undoes a change that was refused halfway. The pages are rebuilt from the earlier actions.
     pub(super) fn take_back(&mut self, opened: Opened, acts_before: usize) {
         if self.write_acts(&opened, acts_before).is_some() {
-            // If a page cannot be read now, the next reader is told.
+            // If a page cannot be read now, the next reader gets the error.
             self.opened = self.open_collection(opened.keyspace, &opened.key, opened.kind, 0).ok();
         }
     }
 
-    /// A page of the collection that the step is changing. `None`: it is as it was written.
+    /// Returns a page of the collection that the operation is changing. `None` means that the
+    /// written page is current.
     pub(super) fn held_page(&self, page_key: &[u8]) -> Option<Option<&[u8]>> {
         let opened = self.opened.as_ref()?;
         let (keyspace, key, generation) = parse_page_key(page_key)?;
@@ -139,13 +151,14 @@ impl Tx<'_> {
         (opened.is(keyspace, key) && opened.held.generation() == generation).then(|| opened.held.page(number))?
     }
 
-    /// The collection as far as its pages have come, which may be short of its stub.
+    /// Loads the collection as of its top page, which may lag behind its stub.
     pub(super) fn held_of(&self, keyspace: Keyspace, key: &[u8], stub: Stub) -> Result<Held> {
         let pages = PagesOf::of(self, keyspace, key, stub.generation);
         read_top(&pages, stub).map(|top| Held::of_top(&top))
     }
 
-    /// Does the edits again that the pages lack, and writes these. Stops at an edit that is missing, or with `bytes_max` of pages.
+    /// Redoes the edits that the pages lack, and writes the pages. Stops at a missing edit, or
+    /// after `bytes_max` bytes of pages.
     pub(super) fn redo(
         &mut self,
         (keyspace, key): (Keyspace, &[u8]),
@@ -172,12 +185,12 @@ impl Tx<'_> {
         Ok(held)
     }
 
-    /// The other copies of a group have to get the pages.
+    /// In a Raft group the pages must be logged, because the other replicas need them.
     fn redone_goes(&self) -> Goes {
         if self.world.logs_edits { Goes::ToMemory } else { Goes::Everywhere }
     }
 
-    /// The stub of a key, also one that has expired.
+    /// Returns the stub of a key, even if the key has expired.
     fn stub_of(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Stub>> {
         Ok(match self.part(key)?.state.get(keyspace, key, CommitTs::MAX)? {
             Lookup::Found(value) if value.kind >= Kind::FIRST_COLLECTION => Stub::decode(value.bytes),
@@ -185,7 +198,8 @@ impl Tx<'_> {
         })
     }
 
-    /// Does the first of these edits again, as far as the pages lack them, and deletes them. Gives the rest.
+    /// Redoes a first batch of these edits where the pages lack them, and deletes them. Returns the
+    /// remaining edits.
     pub(crate) fn redo_left(&mut self, left: Left) -> Result<Option<Left>> {
         let Left { keyspace, ref key, generation, ref numbers } = left;
         let mut last = (*numbers.end()).min(numbers.start().saturating_add(DELETED_MAX));
@@ -205,7 +219,8 @@ impl Tx<'_> {
         Ok((last < *numbers.end()).then(|| Left { numbers: last + 1..=*left.numbers.end(), ..left }))
     }
 
-    /// For a salvage: the collection is what its pages say. Gives how many edits are lost by that.
+    /// For salvage: resets the collection to the state of its pages. Returns the number of edits
+    /// that are lost.
     pub(crate) fn give_up_edits(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<u64> {
         let Some(value) = self.stored(keyspace, key)? else { return Ok(0) };
         let (kind, expiry, Some(stub)) = (value.kind, value.expiry, Stub::decode(value.bytes)) else { return Ok(0) };

@@ -1,8 +1,10 @@
-//! Where the commits of all shards leave in entries of a group's log: at a copy that leads, this is in the journal's place.
+//! Collects the commits of all shards into proposals for the Raft log. On a leader this replaces
+//! the shared journal.
 //!
-//! Guards: a cut has every commit up to one number, of all shards. Numbers are given out by who holds a shard. So the last one is read first, and
-//! then each shard is taken and gives what it has up to there: nothing up to that number can come later.
-//! Does not: agree with other copies (`consensus/`), or know when the next cut is best made (`copy/`).
+//! Guards: a proposal contains every commit of every shard up to one timestamp. Timestamps are
+//! allocated only under a shard's lock. The last timestamp is read first, and then each shard is
+//! locked and drained up to it, so no earlier commit can appear later.
+//! Does not: run consensus (`corering_raft`), or decide when to propose (`replication/`).
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -27,32 +29,34 @@ use crate::runtime::{Clock, Executor, LocalFuture};
 use crate::txn::timestamps::Timestamps;
 use crate::wal::quota::Quota;
 
-/// See the module.
+/// The leader's source of proposals. See the module documentation.
 pub struct Entries {
-    /// Somebody waits for the next cut.
+    /// Set when a writer waits for the next proposal.
     pub wanted: Event,
     served: OnceLock<Served>,
     pub group: Box<dyn OfGroup>,
-    /// Somebody waits for [`Entries::take_unconfirmed`].
+    /// Set when a read index request is ready for [`Proposer::take_read_requests`].
     pub asked: Event,
-    /// `None`: this copy leads no more.
+    /// Pending read index requests. `None` once this replica has lost leadership.
     unconfirmed: Mutex<Option<Vec<Completer<()>>>>,
     pub quota: Arc<Quota>,
-    /// Damage in a table that was found by other means than a read of the shard.
+    /// Table corruption that was not found by one of the shard's reads.
     damage: OnceLock<Error>,
 }
 
-/// What an engine that leads knows of its group. Entries are named by their indexes.
+/// The leader engine's interface to its Raft group. Entries are identified by their log index.
 pub trait OfGroup: Send + Sync {
-    /// No other copy can have led, and answered anything, before this call.
+    /// Whether the leader lease is valid: no other replica can have led and acknowledged anything
+    /// before this call.
     fn has_lease(&self) -> bool;
-    /// The entries behind the first of these, up to the second, are agreed and can be read.
+    /// The entries after `start`, up to and including `end`, are committed and readable.
     fn kept(&self) -> Range<u64>;
-    /// Some entries behind this one, and the last of them. `None`: they are gone.
+    /// Reads some entries after index `after`, and returns them with the last index. Returns `None`
+    /// if they were compacted.
     fn read(&self, executor: &Rc<dyn Executor>, after: u64) -> LocalFuture<'static, Option<ReadAgain>>;
 }
 
-/// See [`OfGroup::read`].
+/// The result of [`LeaderGroup::read`].
 pub type ReadAgain = (Vec<Arc<[u8]>>, u64);
 
 struct Served {
@@ -61,21 +65,22 @@ struct Served {
     clock: Arc<dyn Clock>,
 }
 
-/// What the shards committed since the last cut.
+/// The commits of all shards since the previous proposal.
 pub struct Cut {
-    /// For the group's log, in order. It has happened once the last of them is agreed.
+    /// Raft log entries, in order. The proposal takes effect once the last one is committed.
     pub entries: Vec<Arc<[u8]>>,
     pub through: CommitTs,
-    /// Up to where it has each shard's log.
+    /// The position in each shard's log up to which the proposal reaches.
     pub ends: Vec<Lsn>,
 }
 
-/// A cut without commits: numbers behind `start` may be given out once it is agreed.
+/// Builds a proposal without commits. Timestamps after `start` may be allocated once it is
+/// committed.
 pub fn reserve_for(shards: usize, start: CommitTs, now: Now, entry_len_max: usize) -> Vec<Arc<[u8]>> {
     CutWriter::default().finish(head(shards, start, now), entry_len_max)
 }
 
-/// As [`reserve_for`], for any number of shards.
+/// Like [`reserve_for`], for any number of shards.
 pub fn reserve(start: CommitTs, now: Now, entry_len_max: usize) -> Vec<Arc<[u8]>> {
     reserve_for(SHARDS_MAX.into(), start, now, entry_len_max)
 }
@@ -97,7 +102,8 @@ impl Entries {
         }
     }
 
-    /// Have `answer` completed once a majority has said, after this call, that this copy still leads.
+    /// Requests a read index: `reply` completes once a quorum has confirmed, after this call, that
+    /// this replica is still the leader.
     pub fn confirm(&self, answer: Completer<()>) {
         let mut unconfirmed = self.unconfirmed.lock();
         let Some(waiting) = &mut *unconfirmed else {
@@ -109,17 +115,17 @@ impl Entries {
         self.asked.set();
     }
 
-    /// This copy leads no more, and may have been opened again since.
+    /// Whether this replica has lost leadership. It may have been reopened since.
     pub fn is_over(&self) -> bool {
         self.unconfirmed.lock().is_none()
     }
 
-    /// All that wait for that.
+    /// Takes all pending read index requests.
     pub fn take_unconfirmed(&self) -> Vec<Completer<()>> {
         self.unconfirmed.lock().as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    /// From now on the commits of these shards, which are all there are, leave here.
+    /// Attaches all shards of the database. From now on their commits go into proposals.
     pub fn serve(&self, shards: &[Arc<ShardHandle>], timestamps: &Arc<Timestamps>, clock: Arc<dyn Clock>) {
         for shard in shards {
             shard.with_core(|core| core.log_mut().limit_puts(Arc::clone(&self.quota)));
@@ -129,13 +135,14 @@ impl Entries {
         self.wanted.set();
     }
 
-    /// The shards with their places, but for those that have ended.
+    /// The shards that are still running, with their indexes.
     fn shards(&self) -> impl Iterator<Item = (usize, Arc<ShardHandle>)> {
         let shards = self.served.get().into_iter().flat_map(|served| &served.shards).enumerate();
         shards.filter_map(|(at, shard)| Some((at, shard.upgrade()?)))
     }
 
-    /// What was committed since the last cut; `None`: nothing. One task may ask, and hands on what it gets in order.
+    /// Builds a proposal from the commits since the previous one, or returns `None` if there are
+    /// none. Only one task may call this, and it must propose the results in order.
     pub async fn cut(&self, executor: &dyn Executor, entry_len_max: usize) -> Option<Cut> {
         let served = self.served.get()?;
         let mut through = served.timestamps.last();
@@ -158,25 +165,25 @@ impl Entries {
         Some(Cut { entries, through, ends })
     }
 
-    /// A majority of copies has the cut that ended there.
+    /// Reports that a quorum of replicas has the proposal with these end positions.
     pub fn agreed(&self, ends: &[Lsn]) {
         self.shards().for_each(|(at, shard)| shard.made_durable(|core| core.agreed(ends[at])));
     }
 
-    /// So has this copy's own log: tables may have it.
+    /// Reports that this replica's own log has the proposal too, so it may be flushed to SSTables.
     pub fn kept(&self, ends: &[Lsn]) {
         self.shards().for_each(|(at, shard)| shard.made_durable(|core| core.kept(ends[at])));
     }
 
-    /// Every commit up to here is in tables, of those that came before the call.
+    /// Returns the timestamp up to which all commits made before this call are in SSTables.
     pub fn in_tables(&self) -> CommitTs {
         self.shards().map(|(_, shard)| shard.with_core(|core| core.in_tables())).min().unwrap_or(CommitTs::ZERO)
     }
 
-    /// Have the shards begin to write tables that have a commit up to this one only in memory.
+    /// Starts a memtable flush on each shard that has a commit up to `through` only in memory.
     pub fn save(&self, through: CommitTs) {
         for (_, shard) in self.shards().filter(|(_, shard)| shard.with_core(|core| core.in_tables()) < through) {
-            // One that fails is tried again by the shard.
+            // The shard retries a failed flush.
             let (reply, _) = pending(None);
             shard.with_core(|core| core.execute(Request::Checkpoint { reply }));
         }
@@ -196,7 +203,8 @@ impl Entries {
         self.damage.get().cloned().or_else(|| self.shards().find_map(of_shard))
     }
 
-    /// This copy leads no more. Whoever waits is told that nobody knows yet whether it happened.
+    /// Steps down after the loss of leadership. Waiting writers get an error saying that the
+    /// outcome of their commit is unknown.
     pub fn give_up(&self, why: &str) {
         let unconfirmed = self.unconfirmed.lock().take();
         unconfirmed.into_iter().flatten().for_each(|answer| answer.complete(Err(Error::Closed)));

@@ -1,8 +1,11 @@
-//! Ephemeral keys of a shard: whose each is, kept in step with the records that say so (docs/watch.md).
+//! A shard's ephemeral keys: an index of their owner sessions, kept consistent with the log records
+//! (docs/watch.md).
 //!
-//! Guards: a key and the entry that names its session are written by one record; whoever writes such a key otherwise, in whatever
-//! way, takes the entry away in the same record; the end of a session removes what is still its own and nothing else.
-//! Crash leaves: entries of sessions that are gone; they are removed before the shard serves.
+//! Guards: a key and its owner entry are written in one record. Any other write of such a key
+//! removes the owner entry in the same record. The end of a session removes only the keys that it
+//! still owns.
+//! Crash leaves: owner entries of sessions that have ended. They are removed before the shard
+//! serves.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -20,12 +23,12 @@ use crate::lock::LockError;
 use crate::options::{Durability, KEY_LEN_MAX};
 use crate::ring::Ring;
 
-/// Keys removed by one record at the end of a session.
+/// Keys that one record removes at the end of a session.
 const REMOVED_AT_ONCE: usize = 64;
-/// What such a record may take in the log, beyond its first key.
+/// Limit on the size of such a record, beyond its first key.
 const REMOVED_BYTES: usize = 64 << 10;
 
-/// Digits of the number of a sequential key.
+/// Digits in the suffix of a sequential key.
 pub const SEQUENCE_DIGITS: usize = 20;
 
 type EphemeralKey = (Keyspace, Box<[u8]>);
@@ -78,7 +81,8 @@ impl Ephemerals {
         }
     }
 
-    /// Entries that a record of these ops must delete: of keys that it writes without saying whose they are now.
+    /// Returns the owner entries that a record with these ops must delete: those of keys that it
+    /// writes without setting an owner.
     pub(super) fn released_by<'a>(&self, ops: impl Iterator<Item = OpRef<'a>> + Clone) -> Vec<Vec<u8>> {
         if self.is_empty() {
             return Vec::new();
@@ -88,13 +92,13 @@ impl Ephemerals {
         owned.map(|op| entry_key(op.keyspace, op.key)).filter(|entry| !said.contains(entry.as_slice())).collect()
     }
 
-    /// A record of these ops was written.
+    /// Updates the index after a record with these ops was written.
     pub(super) fn follow<'a>(&mut self, ops: impl Iterator<Item = OpRef<'a>>) {
         for op in ops.filter(|op| op.keyspace == EPHEMERALS) {
-            let (keyspace, key) = parse_entry_key(op.key).expect("the shard writes only entries here");
+            let (keyspace, key) = parse_entry_key(op.key).expect("the shard writes only owner entries to this keyspace");
             match op.change {
                 Op::Put { value, .. } => {
-                    self.set(keyspace, key, decode_entry(value).expect("the shard writes only entries here"))
+                    self.set(keyspace, key, decode_entry(value).expect("the shard writes only owner entries to this keyspace"))
                 }
                 Op::Delete => self.clear(keyspace, key),
             }
@@ -102,7 +106,7 @@ impl Ephemerals {
     }
 }
 
-/// Whether a record says something of whose keys are.
+/// Whether a record sets or clears the owner of any key.
 pub(super) fn names_owners<'a>(mut ops: impl Iterator<Item = OpRef<'a>>) -> bool {
     ops.any(|op| op.keyspace == EPHEMERALS)
 }
@@ -112,7 +116,7 @@ impl ShardCore {
         &self.ephemerals
     }
 
-    /// Remove the keys of a session that has ended. False if the log has no room for more.
+    /// Removes the keys of an ended session. Returns `false` if the log has no space for more.
     pub(super) fn remove_keys_of(&mut self, session: SessionId) -> bool {
         if planted(Canary::KeepKeysOfSession) {
             return true;
@@ -130,7 +134,7 @@ impl ShardCore {
             }
             let ops = keys.iter().map(|(keyspace, key)| OpRef { keyspace: *keyspace, key, change: Op::Delete });
             match self.write(ops, Durability::None) {
-                // Nobody asked for it, so that nobody is told.
+                // No client requested this, so there is no reply.
                 Ok((commit, need)) => self.wait(need, Some(commit), Reply::new(drop)),
                 Err(Unwritten::Later(_) | Unwritten::Never(_)) => {
                     self.outbox.kick_flusher = true;
@@ -143,7 +147,7 @@ impl ShardCore {
 }
 
 impl Offline {
-    /// The shard's ephemeral keys, also those of sessions that are gone.
+    /// Loads the shard's ephemeral keys, including those of ended sessions.
     pub fn ephemerals(&self, ring: &Ring) -> Result<Ephemerals> {
         let mut ephemerals = Ephemerals::default();
         for (entry, value) in self.entries(EPHEMERALS, ring)? {
@@ -156,7 +160,8 @@ impl Offline {
 }
 
 impl Tx<'_> {
-    /// As [`Tx::put`]; the key is the session's, or nobody's. Refused if the session is not live.
+    /// Like [`Tx::put`], and makes `owner` the key's owner, or clears the owner. Fails if the
+    /// session is not live.
     pub fn put_as(
         &mut self,
         keyspace: Keyspace,
@@ -181,20 +186,22 @@ impl Tx<'_> {
         Ok(())
     }
 
-    /// As [`Tx::put`]; the key stays whose it is.
+    /// Like [`Tx::put`], but the key keeps its owner.
     pub fn update(&mut self, keyspace: Keyspace, key: &[u8], value: &[u8], kind: Kind, expiry: Expiry) -> Result<()> {
-        // Most shards have no ephemeral keys: then the key's own need not be found twice.
+        // Most shards have no ephemeral keys. This check then saves a second lookup of the key's
+        // shard.
         let may_be_owned = self.says_owners() || self.parts.iter().any(|part| !part.ephemerals.is_empty());
         let owner = if may_be_owned { self.owner(keyspace, key)? } else { None };
         self.put(keyspace, key, value, kind, expiry)?;
         if let Some(id) = owner {
-            // Also of one that has ended by now: its keys go with it.
+            // This also applies if the session has just ended: its keys are removed with it.
             self.say_owner(keyspace, key, id)?;
         }
         Ok(())
     }
 
-    /// Put under a key that no other put is ever given: the prefix and a number that grows (docs/watch.md).
+    /// Puts a value under a unique key: the prefix followed by an increasing number
+    /// (docs/watch.md).
     pub fn put_sequential(
         &mut self,
         keyspace: Keyspace,
@@ -222,7 +229,8 @@ impl Tx<'_> {
         Ok(key)
     }
 
-    /// The session that an ephemeral key is of, this step's own writes included.
+    /// Returns the session that owns an ephemeral key, taking this operation's own writes into
+    /// account.
     pub fn owner(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<SessionId>> {
         let part = self.part(key)?;
         if part.ephemerals.is_empty() && !self.says_owners() {
@@ -231,7 +239,7 @@ impl Tx<'_> {
         if let Some(said) = self.said_owner(keyspace, key) {
             return Ok(said);
         }
-        // What has expired is nobody's.
+        // An expired key has no owner.
         let owner = part.ephemerals.owner(keyspace, key);
         Ok(if owner.is_some() && self.stored(keyspace, key)?.is_none() { None } else { owner })
     }

@@ -1,7 +1,9 @@
-//! A shard of a copy that follows: it was read back, and goes on taking what is agreed until this copy leads.
+//! A shard on a Raft follower. After recovery it keeps applying committed proposals until this
+//! replica becomes the leader.
 //!
-//! Guards: what it has is a state that there was, at the end of a cut. So it can serve at once, by the same steps as after a crash.
-//! Crash leaves: tables, up to a commit that the manifest names. Entries of the group's log have the rest.
+//! Guards: its state is always the state at the end of some proposal. It can therefore start
+//! serving at once, by the same path as after a crash.
+//! Crash leaves: SSTables up to a commit that the manifest records. The Raft log has the rest.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +41,8 @@ pub fn is_table_damage(error: &Error) -> bool {
 }
 
 impl Offline {
-    /// The next cuts. Says up to which commit everything is in tables then: at least up to `overdue`, unless the disk is full.
+    /// Applies the next proposals. Returns the timestamp up to which all commits are in SSTables:
+    /// at least `overdue`, unless the disk is full.
     pub async fn take(&mut self, cuts: &[Vec<u8>], overdue: Option<CommitTs>) -> Result<CommitTs> {
         for cut in cuts {
             let cut = CutRef::decode(cut).map_err(|damage| self.damaged(damage))?;
@@ -54,12 +57,14 @@ impl Offline {
         Ok(in_tables(self.replay.memtables()))
     }
 
-    /// Compacts all tables if more than one part in `garbage_parts` is garbage. Gives the first damage that is known.
+    /// Compacts all tables if more than `1 / garbage_parts` of their bytes is garbage. Returns the
+    /// first known corruption.
     pub(crate) async fn maintain(&mut self, garbage_parts: Option<u64>) -> Result<Option<Error>> {
         if let Some(parts) = garbage_parts
             && self.has_garbage(parts).await
         {
-            // A compaction drops the pages of collections that the tables do not name, so nothing may be left in memory.
+            // Compaction drops collection pages that no SSTable references, so the memtables must
+            // be flushed first.
             if self.replay.memtables().any(|memtable| !memtable.is_empty()) {
                 self.write_tables().await?;
             }
@@ -79,7 +84,8 @@ impl Offline {
         worth.is_ok_and(|worth| worth.hidden > worth.bytes / parts)
     }
 
-    /// Write all that is in memory, and keep the tables few. On a full disk the memtables stay, and a later call tries again.
+    /// Flushes all memtables and compacts. On a full disk the memtables stay, and a later call
+    /// retries.
     async fn write_tables(&mut self) -> Result<()> {
         if self.flush_retry_ns.is_some_and(|at| self.clock.monotonic_ns() < at) {
             return Ok(());
@@ -101,12 +107,12 @@ impl Offline {
         drop(newest_first);
         self.replay.full.clear();
         self.flush_retry_ns = None;
-        // Tables have it now.
+        // The SSTables now contain these keys.
         self.replay.set_aside = Default::default();
         self.compact(Limits::default()).await
     }
 
-    /// Compacts once by `limits`, and then until the tables are few.
+    /// Compacts once with `limits`, and then until the default limits are met.
     async fn compact(&mut self, mut limits: Limits) -> Result<()> {
         let (clock, ring) = (Arc::clone(&self.clock), Arc::clone(&self.ring));
         self.keeper.serve(None, Arc::new(Snapshots::new(Arc::default())), clock, ring, self.ring_version);
@@ -124,7 +130,7 @@ impl Offline {
     }
 }
 
-/// A full disk is waited for. A failed sync is final, whatever its cause.
+/// Whether the error is transient. A full disk is. A failed sync is fatal, whatever its cause.
 fn may_pass(error: &Error) -> bool {
     error.is_no_space() && !matches!(error, Error::Io { op: "sync", .. })
 }

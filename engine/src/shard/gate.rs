@@ -1,11 +1,13 @@
-//! Where a commit over several shards becomes visible on all of them in one moment (docs/internals/commits.md).
+//! The commit gate: a barrier that makes a cross-shard commit visible on all its shards atomically
+//! (docs/internals/commits.md).
 //!
-//! Guards: a reader that has seen the commit on one shard sees it on each; nothing that stands behind it on any of its shards is
-//! visible before it is.
+//! Guards: a reader that has seen the commit on one shard sees it on all. No later commit on any of
+//! its shards becomes visible before it.
 //!
-//! The commit stands in the line of every shard it concerns. Each shard comes to the gate when the commit is the first in its line
-//! and its part is durable, tells its readers to look at the gate, and waits. The last to come opens it: one store, which all readers see
-//! at once. Then each shard moves its own mark past the commit.
+//! The commit waits in the commit queue of every participating shard. A shard arrives at the gate
+//! when the commit is at the head of its queue and its part is durable. It then points its readers
+//! at the gate and waits. The last shard to arrive opens the gate with one store, which all readers
+//! see at once. Each shard then advances its own watermark past the commit.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,9 +23,10 @@ use crate::ids::CommitTs;
 
 pub struct Gate {
     threshold: Threshold,
-    /// Taken by whoever tells them: a shard that stopped keeps the gate for its readers, and must not keep itself by it.
+    /// Taken by the thread that notifies them. A stopped shard keeps the gate for its readers,
+    /// which must not form a reference cycle.
     shards: Mutex<Vec<Arc<ShardHandle>>>,
-    /// Taken by whoever opens it, or by the first shard that will never come.
+    /// Taken by the thread that opens the gate, or by the first shard that fails before it arrives.
     reply: Mutex<Option<Reply>>,
 }
 
@@ -36,12 +39,15 @@ impl Gate {
         }
     }
 
-    /// For a step that wrote nothing, but read what is not visible yet: it holds back what comes behind it, and shows nothing itself.
+    /// A gate for a read-only operation that read data that is not visible yet. It holds back later
+    /// commits and makes nothing visible itself.
     pub fn of_reads(shards: Vec<Arc<ShardHandle>>, reply: Reply) -> Gate {
         Gate::new(CommitTs::ZERO, shards, reply)
     }
 
-    /// A shard will never come. Nobody is told what was read, so that nothing rests on it, and what stands behind may go on.
+    /// Opens a read-only gate at which a shard will never arrive. The read result is never
+    /// returned, so nothing depends on it and later commits may proceed. Returns whether the gate
+    /// is read-only.
     pub fn give_up_reads(&self) -> bool {
         let gives_up = self.commit() == CommitTs::ZERO;
         if gives_up {
@@ -58,7 +64,7 @@ impl Gate {
         self.threshold.is_open()
     }
 
-    /// A shard came. True for the last one, which has opened it.
+    /// Records a shard's arrival. Returns `true` for the last shard, which opens the gate.
     pub fn arrive(&self) -> bool {
         self.threshold.arrive()
     }
@@ -81,11 +87,12 @@ impl HasThreshold for Gate {
     }
 }
 
-/// What became of gates in one step of a shard, to be told to their other shards once this one is free.
+/// Gates that opened or failed while a shard was locked. Their other shards are notified after the
+/// lock is released.
 #[derive(Default)]
 pub struct GateNews {
     pub opened: Vec<Arc<Gate>>,
-    /// This shard stopped before it came to them.
+    /// Gates that this shard did not reach before it stopped.
     pub failed: Vec<(Arc<Gate>, Error)>,
 }
 
@@ -99,7 +106,8 @@ impl GateNews {
         self.failed.append(&mut more.failed);
     }
 
-    /// Answer those who waited, and let the other shards go on, or stop; and whatever follows from that.
+    /// Replies to the waiters and resumes or stops the other shards. Repeats for the gate events
+    /// that this causes.
     pub fn tell(mut self) {
         while !self.is_empty() {
             if let Some(gate) = self.opened.pop() {
@@ -110,7 +118,7 @@ impl GateNews {
                 for shard in shards {
                     self.append(shard.step(|core| core.pass_gates()));
                 }
-                // Who follows has heard of it from each shard.
+                // By now each shard has notified the change listener.
                 gate.answer(Ok(gate.commit()));
             }
             if let Some((gate, error)) = self.failed.pop() {

@@ -1,43 +1,51 @@
-//! Whether a record of the journal waits a little for those who are about to ask for one.
+//! Adaptive group commit: decides whether a journal record waits briefly for writers that are about
+//! to arrive.
 //!
-//! Clients that were answered together come back one after the other. A record that leaves with the first of them has all others wait
-//! for the next one, which does not leave before this is written.
-//! Guards: who did not come back in time the last times is seldom waited for; a record waits for no longer than three take.
+//! Clients that were acknowledged together return one after another. If a record is written for the
+//! first of them, all others must wait for the next record, which cannot start before this one
+//! completes.
+//! Guards: a record rarely waits for clients that recently failed to return in time. It waits at
+//! most as long as three writes take.
 
-/// Records that wait in vain before others leave at once: clients whose answers went out at two times are apart for a while.
+/// Unsuccessful waits in a row before records start to skip the wait. Clients that were
+/// acknowledged at different times stay out of phase for a while.
 const PATIENCE: u32 = 8;
-/// Doublings of the records that leave at once between two that wait in vain.
+/// Limit on the exponential backoff: the number of records that skip the wait doubles at most this
+/// often.
 const SKIPPED_MAX: u32 = 8;
 
-/// A write that takes longer counts as this long: how soon clients come back does not depend on the disk, and the thread is busy meanwhile.
+/// Cap on the measured write time. How soon clients return does not depend on the disk, and the
+/// thread is busy while it waits.
 const WRITE_NS_MAX: u64 = 500_000;
 
-/// For the one thread that waits for most writes, and makes them durable.
+/// Group commit state of the one thread that waits for most writes and makes them durable.
 #[derive(Default)]
 pub struct Gather {
-    /// So many waited when the last record was written, for it or for the next: they are expected again.
+    /// Writers expected for the next record: those that waited for the last record or its successor
+    /// when it completed.
     due: usize,
-    /// How long that took, up to [`WRITE_NS_MAX`].
+    /// Duration of the last write, capped at [`WRITE_NS_MAX`].
     write_ns: u64,
     hold: Option<Hold>,
-    /// Records in a row that waited in vain.
+    /// Consecutive records whose wait was unsuccessful.
     in_vain: u32,
-    /// Records that leave at once.
+    /// Remaining records that skip the wait.
     skipped: u32,
 }
 
-/// A record that waits.
+/// The state of a delayed record.
 struct Hold {
     since_ns: u64,
-    /// How many there were then.
+    /// Number of waiters when the delay began.
     first: usize,
     most: usize,
-    /// When the last one came.
+    /// Arrival time of the latest waiter.
     came_ns: u64,
 }
 
 impl Gather {
-    /// Whether the next record, for which so many wait, had better wait for more. Asked again until it says no.
+    /// Whether the next record, which has `waiting` waiters, should wait for more. The caller polls
+    /// until this returns `false`.
     pub fn waits(&mut self, waiting: usize, now_ns: u64) -> bool {
         if self.hold.is_none() {
             if waiting >= self.due {
@@ -66,12 +74,13 @@ impl Gather {
         false
     }
 
-    /// Whether nobody else is expected, when so many wait.
+    /// Whether `waiting` includes all expected writers.
     pub fn is_complete(&self, waiting: usize) -> bool {
         waiting >= self.due
     }
 
-    /// A record was written in so much time, and so many wait now, with those whom it serves.
+    /// Records a completed write that took `took_ns`. `waiting` includes the writers that it
+    /// served.
     pub fn written(&mut self, waiting: usize, took_ns: u64) {
         (self.due, self.write_ns) = (waiting, took_ns.min(WRITE_NS_MAX));
     }
@@ -83,7 +92,8 @@ mod tests {
 
     const WRITE: u64 = 100_000;
 
-    /// How long a record waits for `due` when `first` are there and another comes each `gap_ns`.
+    /// Returns how long a record waits for `expected` writers if `first` are present and another
+    /// arrives every `gap_ns`.
     fn held(gather: &mut Gather, due: usize, first: usize, gap_ns: u64) -> u64 {
         gather.written(due, WRITE);
         let mut now = 1000;
@@ -96,7 +106,7 @@ mod tests {
     #[test]
     fn those_who_come_back_are_waited_for() {
         let mut gather = Gather::default();
-        assert_eq!(held(&mut gather, 1, 1, 1000), 0, "who is alone");
+        assert_eq!(held(&mut gather, 1, 1, 1000), 0, "a single writer does not wait");
         for _ in 0..100 {
             assert_eq!(held(&mut gather, 50, 10, 5000), 200_000);
         }
@@ -119,6 +129,6 @@ mod tests {
         assert!(held.iter().all(|ns| *ns <= WRITE / 2 + 1000));
         let in_vain = held.iter().filter(|ns| **ns > 0).count();
         assert!((10..60).contains(&in_vain), "{in_vain}");
-        assert_eq!(held.iter().rposition(|ns| *ns > 0).map(|last| last > 9000), Some(true), "now and then they are");
+        assert_eq!(held.iter().rposition(|ns| *ns > 0).map(|last| last > 9000), Some(true), "the wait is retried occasionally");
     }
 }

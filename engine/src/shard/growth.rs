@@ -1,8 +1,9 @@
-//! The stage and the journal begin small, and grow with the log (docs/internals/recovery.md).
+//! Growth of the log buffer and the journal, which start small and grow with the log
+//! (docs/internals/recovery.md).
 //!
-//! Guards: both files grow at their end, so nothing that an opening needs is moved or written over.
-//! Where the disk has no room, writers go on with the small ones.
-//! Crash leaves: files of either length. An opening looks through all that is there.
+//! Guards: both files grow at the end, so nothing that recovery needs is moved or overwritten. If
+//! the disk has no space, writers continue with the small files.
+//! Crash leaves: files of either length. Recovery scans the whole file.
 
 use std::sync::Arc;
 
@@ -13,14 +14,15 @@ use crate::runtime::off_core;
 use crate::wal::journal_file;
 use crate::wal::stage::{SLOTS, stage_bytes};
 
-/// A file grows only if the disk has room for it so many times: data needs a small disk more.
+/// A file grows only if the free space is this many times its new size. On a small disk the data
+/// needs the space more.
 const ROOM_TIMES: u64 = 16;
 
 impl ShardTasks {
-    /// Gives stage and journal the sizes that suit the segment which the log writes now.
+    /// Grows the log buffer and the journal to suit the active log segment.
     pub async fn grow_files(&self) {
         if let Err(error) = self.grow_journal().await.and(self.grow_stage().await) {
-            tracing::debug!(shard = self.handle.view.id.0, %error, "a file stays small until the next segment");
+            tracing::debug!(shard = self.handle.view.id.0, %error, "cannot grow the journal or log buffer; will retry with the next segment");
         }
     }
 
@@ -52,7 +54,7 @@ impl ShardTasks {
         let path = ShardPaths::of(self.handle.view.id).stage;
         let map = move || {
             let region = dir.fs.shared_region_at(&path, now as u64, whole);
-            region.map_err(|e| Error::io("map the stage", dir.shown(&path), e))
+            region.map_err(|e| Error::io("map the log buffer", dir.shown(&path), e))
         };
         let region = off_core(&*self.executor, map).await?;
         self.handle.with_core(|core| core.log_mut().use_slots(region.take_slots(SLOTS)));

@@ -1,10 +1,12 @@
-//! A shard as the rest of the process sees it: its view for reads, its inbox, and its core for whoever may run it.
+//! The handle through which other threads use a shard: its read view, its inbox, and the lock
+//! around its core.
 //!
-//! Guards: requests of one thread are executed in the order in which they were submitted; a request that was taken is
-//! answered; nobody sleeps while there is something to do for it.
+//! Guards: a thread's requests are executed in submission order. Every accepted request gets a
+//! reply. No thread sleeps while there is work pending for it.
 //!
-//! A submitter tries to take the core and run the shard itself (after whatever waits in the inbox); if somebody else
-//! runs it, the request goes into the inbox, and whoever runs the shard, or its own core's pump, executes it.
+//! A submitter tries to lock the core and run the shard itself, after the requests already in the
+//! inbox. If another thread holds the lock, the request goes into the inbox. The lock holder or the
+//! shard's pump then executes it.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -32,7 +34,7 @@ use crate::runtime::Clock;
 use crate::wal::flush::{FlushError, perform_blocking};
 use crate::wal::{FlushPlan, Next};
 
-/// Requests of others that a thread executes before its own.
+/// Maximum number of queued requests that a thread executes before its own.
 const BEFORE_OWN: usize = 32;
 
 pub struct ShardHandle {
@@ -40,28 +42,28 @@ pub struct ShardHandle {
     core: Mutex<ShardCore>,
     inbox: Inbox<Request>,
     clock: Arc<dyn Clock>,
-    /// The log wants looking at.
+    /// The log may need a flush.
     pub flush: Event,
-    /// A checkpoint may be due.
+    /// A memtable flush may be due.
     pub checkpoint: Event,
-    /// A segment may be missing.
+    /// A segment may need to be preallocated.
     pub spare: Event,
-    /// Tables may want merging.
+    /// A compaction may be due.
     pub merge: Event,
-    /// What scans paid for a merge.
+    /// The scan overhead that counts towards the next compaction.
     pub toll: Toll,
-    /// Tables were merged, and may be removed.
+    /// A compaction left obsolete SSTables to remove.
     pub removal: Event,
-    /// Something of the locks is due earlier than before.
+    /// The earliest lock deadline has moved forward.
     pub locks: Event,
-    /// The engine wants this shard to end.
+    /// The engine is closing this shard.
     pub close: Event,
-    /// A flush has something to do and nobody does it.
+    /// The log has data to flush and no flush is in progress.
     flush_wanted: AtomicBool,
     pub journal: Arc<SharedJournal>,
-    /// The journal has something to do, and nobody may be at it.
+    /// The journal has data to write and may have no writer.
     pub journal_wanted: Event,
-    /// How many wait for what the journal can make durable, at least.
+    /// Lower bound on the number of waiters that a journal write would serve.
     waiting_for_journal: AtomicUsize,
 }
 
@@ -87,7 +89,7 @@ impl ShardHandle {
         }
     }
 
-    /// Run `step` on the core and see to what it leaves to do.
+    /// Runs `f` on the locked core, and then processes the outbox.
     pub fn with_core<T>(&self, step: impl FnOnce(&mut ShardCore) -> T) -> T {
         let mut core = self.lock();
         let result = step(&mut core);
@@ -95,7 +97,7 @@ impl ShardHandle {
         result
     }
 
-    /// Take the core. A panic while it is held stops the shard: nobody knows what state it left.
+    /// Locks the core. A panic under the lock poisons the shard, because its state is then unknown.
     fn lock(&self) -> Held<'_> {
         Held { core: self.core.lock(), shard: self }
     }
@@ -113,23 +115,25 @@ impl ShardHandle {
         }
     }
 
-    /// Free the core. What it leaves to do is the caller's.
+    /// Unlocks the core. The caller must process the returned outbox.
     fn let_go(&self, mut core: Held<'_>) -> Outbox {
         self.show_wants(&mut core);
         core.take_outbox()
     }
 
-    /// Tell those who do not hold the core what its log wants.
+    /// Publishes the log's pending work to threads that do not hold the lock.
     fn show_wants(&self, core: &mut ShardCore) {
         let wants = core.wants();
         self.flush_wanted.store(wants.log, Ordering::Release);
         let waiting = if wants.journal { core.waiting().max(1) } else { 0 };
         let waited = self.waiting_for_journal.swap(waiting, Ordering::AcqRel);
-        // It became too much for the journal. Those who wait have called for that alone, and may not come again.
+        // The data has outgrown the journal. The waiters requested only a journal write, and may
+        // not ask again.
         core.outbox.kick_flusher |= waited > 0 && waiting == 0 && wants.log;
     }
 
-    /// Run `step` on the core. What it leaves to do is for the caller to [`ShardHandle::serve`].
+    /// Runs `f` on the locked core. The caller must pass the outbox to
+    /// [`ShardHandle::process_outbox`].
     pub(super) fn hold<T>(&self, step: impl FnOnce(&mut ShardCore) -> T) -> (T, Outbox) {
         let mut core = self.lock();
         let result = step(&mut core);
@@ -142,7 +146,7 @@ impl ShardHandle {
         news.tell();
     }
 
-    /// As [`ShardHandle::with_core`]; what it means for other shards is left to the caller.
+    /// Like [`ShardHandle::with_core`], but returns the events for other shards to the caller.
     pub(super) fn step(&self, step: impl FnOnce(&mut ShardCore)) -> GateNews {
         let mut core = self.lock();
         step(&mut core);
@@ -175,10 +179,10 @@ impl ShardHandle {
         outbox.deliver();
     }
 
-    /// Run `step` on several cores at once, each with what waits in its inbox executed before. They are given in the order of
-    /// their shards, the order in which everybody takes them.
+    /// Runs `f` with several cores locked, after draining their inboxes. `shards` must be in
+    /// ascending order, which is the global lock order.
     pub fn with_cores<T>(shards: &[&Arc<ShardHandle>], step: impl FnOnce(&mut [&mut ShardCore]) -> T) -> T {
-        assert!(shards.is_sorted_by_key(|shard| shard.view.id), "shards are taken in their order");
+        assert!(shards.is_sorted_by_key(|shard| shard.view.id), "shards are locked in ascending order");
         let mut held: Vec<Held<'_>> = shards.iter().map(|shard| shard.lock()).collect();
         for (shard, core) in shards.iter().zip(&mut held) {
             while core.accepts()
@@ -189,7 +193,7 @@ impl ShardHandle {
         }
         let mut cores: Vec<&mut ShardCore> = held.iter_mut().map(|held| &mut **held).collect();
         let result = step(&mut cores);
-        // All are free before anybody is told: who is told may come back for them.
+        // Unlock all shards before any notification, because a callback may lock them again.
         let outboxes: Vec<Outbox> = shards.iter().zip(held).map(|(shard, core)| shard.let_go(core)).collect();
         for (shard, outbox) in shards.iter().zip(outboxes) {
             shard.serve(outbox);
@@ -197,7 +201,8 @@ impl ShardHandle {
         result
     }
 
-    /// Hand over a request; it is answered through itself.
+    /// Submits a request, which carries its own reply channel. Returns the request if the inbox is
+    /// full.
     pub fn submit(&self, request: Request) -> std::result::Result<(), Request> {
         let run = |request| {
             let Some(mut core) = self.try_lock() else { return Err(request) };
@@ -217,13 +222,14 @@ impl ShardHandle {
         self.inbox.capacity() as u64
     }
 
-    /// Requests wait in the inbox, or room for them appeared.
+    /// Set when the inbox has requests, or when the shard has capacity for them again.
     pub fn pump(&self) -> &Event {
         &self.inbox.pump
     }
 
-    /// Write borrowed ops if the shard is free; `None` if it is not, and the caller should submit a request. The commit is given if it
-    /// need not wait; else the reply is called with it.
+    /// Writes borrowed ops if the shard is free. Returns `None` if it is not, and the caller should
+    /// then submit a request. The commit timestamp is returned if the write need not wait, and is
+    /// otherwise passed to the reply.
     pub fn write_now<'a>(
         &self,
         ops: impl Iterator<Item = OpRef<'a>> + Clone,
@@ -240,7 +246,8 @@ impl ShardHandle {
         }
     }
 
-    /// Run a step if the shard is free, as [`ShardCore::run_now`] does; it is given back if the shard is not.
+    /// Runs an operation like [`ShardCore::run_now`] if the shard is free, and otherwise returns
+    /// `f`.
     pub fn run_now<T, F: FnOnce(&mut Tx<'_>) -> Result<T>>(
         &self,
         f: F,
@@ -253,7 +260,8 @@ impl ShardHandle {
         Ok(done)
     }
 
-    /// Try a step on the core in this thread, if the shard is free and nobody came before.
+    /// Runs `f` on the core in the calling thread, if the shard is free and no earlier request is
+    /// waiting.
     pub fn in_place<T>(&self, step: impl FnOnce(&mut ShardCore) -> T) -> Option<T> {
         let mut core = self.take_turn()?;
         let done = step(&mut core);
@@ -261,8 +269,9 @@ impl ShardHandle {
         Some(done)
     }
 
-    /// The core, if nobody runs the shard and it has room, once what waits in the inbox was executed: a little of that is done here sooner than
-    /// its own thread wakes up, which whoever comes next would have to wait for, too.
+    /// Locks the core if it is free and accepts requests, after executing the queued requests.
+    /// Executing a few of them here is faster than waking the shard's thread, which the next caller
+    /// would also have to wait for.
     fn take_turn(&self) -> Option<Held<'_>> {
         let mut core = self.try_lock()?;
         if !self.inbox.is_empty() {
@@ -275,7 +284,7 @@ impl ShardHandle {
         None
     }
 
-    /// Execute requests of the inbox, as far as the shard takes them. Says how many.
+    /// Executes queued requests while the shard accepts them. Returns their number.
     fn execute_waiting(&self, core: &mut ShardCore, at_most: usize) -> usize {
         let mut executed = 0;
         let now_ns = self.clock.monotonic_ns();
@@ -288,7 +297,7 @@ impl ShardHandle {
         executed
     }
 
-    /// Execute what waits in the inbox, as far as the shard takes it.
+    /// Locks the core and executes queued requests while the shard accepts them.
     pub fn drain_inbox(&self, at_most: usize) -> usize {
         let mut core = self.lock();
         let executed = self.execute_waiting(&mut core, at_most);
@@ -297,29 +306,30 @@ impl ShardHandle {
         executed
     }
 
-    /// A scan ended that saw so many rows here.
+    /// Records a finished scan that read `rows` rows of this shard.
     pub fn was_scanned(&self, rows: u64) {
         if self.toll.pay(rows, self.view.runs()) {
             self.merge.set();
         }
     }
 
-    /// Whether a flush has something to do and nobody does it.
+    /// Whether the log has data to flush and no flush is in progress.
     pub fn wants_flush(&self) -> bool {
         self.flush_wanted.load(Ordering::Acquire)
     }
 
-    /// Whether somebody waits for what the journal can make durable.
+    /// Whether any waiter needs a journal write.
     pub fn wants_journal(&self) -> bool {
         self.waiting_for_journal() > 0
     }
 
-    /// How many do, at least.
+    /// Lower bound on the number of such waiters.
     pub fn waiting_for_journal(&self) -> usize {
         self.waiting_for_journal.load(Ordering::Acquire)
     }
 
-    /// Answered once everything before `end` is seen, and durable in the log itself, not in the journal alone.
+    /// Completes once everything before `end` is visible and durable in the shard's own log, not
+    /// only in the journal.
     pub fn logged(&self, end: Lsn) -> Pending<CommitTs> {
         let (completer, logged) = pending(None);
         self.with_core(|core| core.when_durable(Place::Log, end, completer.into()));
@@ -336,21 +346,22 @@ impl ShardHandle {
         self.look_for_room();
     }
 
-    /// As [`ShardHandle::finish_flush`], at a copy of a group.
+    /// Like [`ShardHandle::finish_flush`], on a Raft replica.
     pub(super) fn made_durable(&self, step: impl FnOnce(&mut ShardCore)) {
         self.with_core(step);
         self.look_for_room();
     }
 
     fn look_for_room(&self) {
-        // Room may have appeared for who waits.
+        // The shard may now have capacity for the queued requests.
         if !self.inbox.is_empty() {
             self.inbox.pump.set();
         }
     }
 
-    /// As [`ShardHandle::finish_flush`], by a thread that goes its way then: one that the next flush serves is called to perform it. It
-    /// wakes up while others are answered. False if nobody was.
+    /// Like [`ShardHandle::finish_flush`], for a caller thread that is about to return. It wakes a
+    /// waiter of the next flush to perform that flush, and the wake-up overlaps with the replies.
+    /// Returns `false` if no waiter was woken.
     fn finish_and_hand_over(&self, outcome: std::result::Result<FlushPlan, FlushError>) -> bool {
         let mut core = self.lock();
         core.finish_flush(outcome);
@@ -363,7 +374,7 @@ impl ShardHandle {
         is_called
     }
 
-    /// From now on everything is refused.
+    /// Closes the inbox. All further requests are refused.
     pub fn close_inbox(&self) {
         self.inbox.close(refuse_closed);
     }
@@ -377,7 +388,7 @@ fn refuse_closed(request: Request) {
     request.refuse(Error::Closed);
 }
 
-/// The core, held.
+/// A guard for the locked core.
 struct Held<'a> {
     core: MutexGuard<'a, ShardCore>,
     shard: &'a ShardHandle,
@@ -399,17 +410,17 @@ impl DerefMut for Held<'_> {
 impl Drop for Held<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let cause = "an assertion failed while the shard was at work; please report it".to_owned();
+            let cause = "an assertion failed while the shard was executing a request; please report this bug".to_owned();
             let view = &self.shard.view;
             view.poison(Arc::new(Poisoned { shard: view.id, stage: error::Stage::Assertion, cause }));
-            // They tell those who wait, in line and in the inbox.
+            // These tasks fail the waiters in the commit queue and in the inbox.
             self.shard.flush.set();
             self.shard.inbox.pump.set();
         }
     }
 }
 
-/// A flush that is performed by a caller's thread.
+/// A guard for a log flush that a caller's thread performs.
 struct Lent<'a>(&'a ShardHandle);
 
 impl Lent<'_> {
@@ -421,14 +432,16 @@ impl Lent<'_> {
 }
 
 impl Drop for Lent<'_> {
-    /// It panicked. Nobody else will say how it ended, and a close would wait for that.
+    /// The flush panicked. Record the failure, because a close would otherwise wait for its outcome
+    /// forever.
     fn drop(&mut self) {
         self.0.with_core(|core| core.log_mut().failed());
     }
 }
 
 impl ShardHandle {
-    /// Write the journal in the calling thread as long as its answer is missing and nobody else does.
+    /// Writes the journal in the calling thread until its reply is ready, unless another thread is
+    /// writing it.
     fn help_journal(&self, ready: &dyn Fn() -> bool) {
         let mut is_seen_to = true;
         while !ready() && self.wants_journal() {
@@ -441,12 +454,13 @@ impl ShardHandle {
         }
     }
 
-    /// Flush the log in the calling thread as long as its answer is missing and nobody else does.
+    /// Flushes the log in the calling thread until its reply is ready, unless another thread is
+    /// flushing it.
     fn help_log(&self, ready: &dyn Fn() -> bool) {
         let mut is_called = false;
         while !ready() && self.wants_flush() {
             let Some(mut core) = self.try_lock() else {
-                // Whoever holds it may leave without flushing.
+                // The lock holder may return without flushing.
                 self.flush.set();
                 return;
             };
@@ -465,7 +479,8 @@ impl ShardHandle {
                 }
             }
         }
-        // Its answer is there, by its own work or by that of another shard; what others wait for is left to them, or to the core.
+        // The reply is ready, through this thread's work or another shard's. The other waiters or
+        // the shard's thread flush the rest.
         if !is_called {
             self.kick();
         }
@@ -477,7 +492,7 @@ impl Helper for ShardHandle {
         if self.wants_journal() {
             self.help_journal(ready);
         }
-        // Where the journal has no room, or not for so much.
+        // The journal is full, or the data is too large for it.
         if !ready() && !self.wants_journal() {
             self.help_log(ready);
         }

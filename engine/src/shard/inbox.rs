@@ -1,8 +1,10 @@
-//! Requests of other threads that wait for a shard, and the bell of the task that takes them.
+//! A shard's inbox: the bounded queue of requests from other threads, and the event that wakes the
+//! pump.
 //!
-//! Guards: requests of one thread are executed in the order in which they were submitted; a request that was taken is executed or,
-//! once the shard has closed, refused, and once; nobody sleeps while one waits.
-//! Does not: run the shard. Whoever holds its core does, and empties this first.
+//! Guards: a thread's requests are executed in submission order. An accepted request is executed
+//! exactly once, or refused exactly once after the shard has closed. The pump never sleeps while a
+//! request is waiting.
+//! Does not: run the shard. The thread that locks the core does, and drains the inbox first.
 
 use std::sync::atomic::Ordering;
 
@@ -11,10 +13,10 @@ use super::queue::Queue;
 use super::sync::AtomicBool;
 
 pub struct Inbox<R> {
-    /// With the time at which each came.
+    /// Requests with their arrival times.
     queue: Queue<(R, u64)>,
     closed: AtomicBool,
-    /// Requests wait, or room for them appeared.
+    /// Set when requests are waiting, or when the shard has capacity for them again.
     pub pump: Event,
 }
 
@@ -23,8 +25,8 @@ impl<R> Inbox<R> {
         Inbox { queue: Queue::new(len), closed: AtomicBool::new(false), pump: Event::default() }
     }
 
-    /// Hand over a request: `run` executes it at once if it can, which is asked for only while nothing waits before it. What is
-    /// found waiting in a shard that has closed, goes to `refuse`. A full inbox gives the request back.
+    /// Submits a request. If the queue is empty, `run` first tries to execute it at once. Requests
+    /// found in the queue of a closed shard go to `refuse`. A full inbox returns the request.
     pub fn submit(
         &self,
         request: R,
@@ -42,13 +44,13 @@ impl<R> Inbox<R> {
         self.queue.push((request, now_ns())).map_err(|(request, _)| request)?;
         self.pump.set();
         if self.is_closed() {
-            // The pump may have gone: nobody else would answer.
+            // The pump may have exited, and then no other thread would reply.
             self.refuse_all(refuse);
         }
         Ok(())
     }
 
-    /// The oldest, and when it came; for whoever holds the core.
+    /// Pops the oldest request with its arrival time. The caller must hold the core's lock.
     pub fn pop(&self) -> Option<(R, u64)> {
         self.queue.pop()
     }
@@ -61,7 +63,7 @@ impl<R> Inbox<R> {
         self.queue.capacity()
     }
 
-    /// From now on everything is refused.
+    /// Closes the inbox. All queued and further requests are refused.
     pub fn close(&self, refuse: impl Fn(R)) {
         self.closed.store(true, Ordering::SeqCst);
         self.refuse_all(refuse);

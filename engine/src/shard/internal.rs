@@ -1,5 +1,6 @@
-//! What the engine keeps for itself among a shard's keys (sessions, holds of locks, whose ephemeral keys are), read back at the opening without asking
-//! memory to be in order: the replay sets it aside, the tables are scanned for the rest.
+//! Recovery of a shard's internal keys: sessions, lock holds and the owners of ephemeral keys. It
+//! does not need sorted memtables: log replay collects these keys separately, and the rest comes
+//! from a scan of the SSTables.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -25,15 +26,15 @@ use crate::table::range::Range;
 use crate::table::read_state::ReadState;
 use crate::table::{MemWriter, Order};
 
-/// The last change of each internal key that the log had.
+/// The last change of each internal key in the log.
 #[derive(Default)]
 pub struct SetAside {
     last: BTreeMap<(Keyspace, Vec<u8>), Option<Entry>>,
-    /// Edits of collections are many: only their numbers are kept.
+    /// Collection edits are numerous, so only their numbers are kept.
     edits: EditNumbers,
 }
 
-/// For each collection, by what the keys of its edits have in common: the first and the last of their numbers.
+/// The range of edit numbers of each collection, by the common prefix of its edit keys.
 #[derive(Clone, Default)]
 struct EditNumbers(BTreeMap<Vec<u8>, RangeInclusive<u64>>);
 
@@ -74,7 +75,7 @@ impl SetAside {
 }
 
 impl Offline {
-    /// The sessions that this shard keeps, with the commits that made them.
+    /// Loads the sessions that this shard stores, with the commits that created them.
     pub fn sessions(&self, ring: &Ring) -> Result<Vec<(SessionId, CommitTs, StoredSession)>> {
         let mut sessions = Vec::new();
         for (key, entry) in self.entries(SESSIONS, ring)? {
@@ -85,7 +86,8 @@ impl Offline {
         Ok(sessions)
     }
 
-    /// The shard's locks as they were held. Until `closed_until_ms` others may be held of which nothing is on disk.
+    /// Loads the shard's lock holds. Until `closed_until_ms`, other holds may exist that were never
+    /// persisted.
     pub fn locks(&self, ring: &Ring, sessions: &Arc<Sessions>, closed_until_ms: u64) -> Result<Locks> {
         let now_ms = self.clock.monotonic_ms();
         let mut locks = Locks::new(Arc::clone(sessions), closed_until_ms, self.hash_seed);
@@ -101,7 +103,8 @@ impl Offline {
         damage.in_file(&self.fs.root().join(&self.paths.dir), 0)
     }
 
-    /// The edits of collections that the log or tables have as keys, and that are this shard's by `ring`.
+    /// Returns the collection edits that the log or the SSTables store as keys, and that `ring`
+    /// assigns to this shard.
     pub(crate) fn edits_left(&self, ring: &Ring) -> Result<Vec<Left>> {
         let (mut found, mut scan) = (self.replay.set_aside.edits.clone(), self.scan_tables(EDITS)?);
         while let Some((key, _)) = scan.next()? {
@@ -124,7 +127,7 @@ impl Offline {
         MergedScan::of(&state, Range::all(keyspace, Direction::Forward), CommitTs::MAX)
     }
 
-    /// All that stands in an internal keyspace and is this shard's by `ring`.
+    /// Returns all entries of an internal keyspace that `ring` assigns to this shard.
     pub(super) fn entries(&self, keyspace: Keyspace, ring: &Ring) -> Result<BTreeMap<Vec<u8>, Entry>> {
         let (mut found, mut scan) = (BTreeMap::new(), self.scan_tables(keyspace)?);
         while let Some((key, value)) = scan.next()? {

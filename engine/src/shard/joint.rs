@@ -1,10 +1,13 @@
-//! One atomic step over several shards: reads, checks and writes, all at one moment (docs/internals/commits.md).
+//! Cross-shard commit: one atomic operation that reads, validates and writes on several shards
+//! (docs/internals/commits.md).
 //!
-//! Guards: it is executed with all its shards held, so that nothing comes between its reads and its writes; its parts are in all logs or
-//! it did nothing; it becomes visible everywhere at once, and nothing that comes after it on any of its shards before it.
-//! Does not: hold anything across I/O. What it waits for is waited for in each shard's line.
+//! Guards: the operation runs with all its shards locked, so nothing comes between its reads and
+//! its writes. Either all its parts are appended to the logs, or none. It becomes visible on all
+//! shards at once, and before any later commit on any of them.
+//! Does not: hold a lock across I/O. It waits in each shard's commit queue.
 //!
-//! All parts of a short commit go into one record of the journal; where there is none, each shard flushes its own log.
+//! All parts of a small commit go into one journal record. Without a journal, each shard flushes
+//! its own log.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -31,39 +34,42 @@ use crate::txn::timestamps::draw_over;
 use crate::wal::Room;
 use crate::write_batch::Bound;
 
-/// What a step does.
+/// The body of a cross-shard operation.
 pub trait JointProgram: Send {
-    /// Reads and writes. Run again, from the start, if the log had no room for what it wrote.
+    /// Performs the reads and writes. It runs again from the start if the log had no space for its
+    /// writes.
     fn run(&mut self, tx: &mut Tx<'_>) -> Result<()>;
-    /// Called once: what it wrote is durable and visible, or what it read is; or nothing was done.
+    /// Called once: when the writes are durable and visible, when the data that was read is, or
+    /// when the operation failed without effect.
     fn done(self: Box<Self>, result: Result<CommitTs>);
 }
 
-/// See the module.
+/// A cross-shard operation. See the module documentation.
 pub struct Joint {
-    /// Whose keys the program may use, ascending.
+    /// The shards whose keys the program may use, in ascending order.
     pub places: Vec<ShardId>,
-    /// What must hold, and where its lock lies.
+    /// Lock guards that must be valid, each with the shard of its lock.
     pub guards: Vec<(ShardId, Guard)>,
     pub program: Box<dyn JointProgram>,
-    /// Counts if one shard alone has something to write; a commit over several is always durable.
+    /// Applies if only one shard has writes. A commit on several shards is always synced.
     pub level: Durability,
-    /// The program rests on nothing that is not visible yet.
+    /// Whether the program may depend on data that is not visible yet.
     pub reads: Reads,
-    /// The transaction whose key locks end with it.
+    /// The transaction whose key locks are released with this operation.
     pub ends: Option<TxNumber>,
 }
 
-/// What a program may have seen of shards to which it writes nothing.
+/// What a program may have read on shards that it does not write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reads {
-    /// Their latest state, durable or not: it must not outlive what it saw.
+    /// The latest state, durable or not. The commit must not survive a crash that loses what it
+    /// read.
     Latest,
-    /// Only what is visible, or nothing.
+    /// Only visible data, or nothing.
     Visible,
 }
 
-/// The shards of a step's keys and of its guards, ascending.
+/// Returns the shards of an operation's keys and guards, in ascending order.
 pub fn shards_of(places: &[ShardId], guards: &[(ShardId, Guard)]) -> Vec<ShardId> {
     let mut shards: Vec<ShardId> = guards.iter().map(|(shard, _)| *shard).collect();
     shards.extend(places);
@@ -73,13 +79,13 @@ pub fn shards_of(places: &[ShardId], guards: &[(ShardId, Guard)]) -> Vec<ShardId
 }
 
 impl Joint {
-    /// All shards that must be held, ascending.
+    /// All shards that must be locked, in ascending order.
     pub fn shards(&self) -> Vec<ShardId> {
         shards_of(&self.places, &self.guards)
     }
 
-    /// Execute it. Gives it back with the shard that has no room for it now; asked for something that comes behind that, the shard
-    /// answers when it may have.
+    /// Executes the operation. If a shard has no capacity, returns the operation with that shard. A
+    /// later request to that shard completes when a retry may succeed.
     pub fn attempt(self, shards: &[&Arc<ShardHandle>]) -> std::result::Result<(), (Joint, ShardId)> {
         let mut refused = None;
         let outcome = ShardHandle::with_cores(shards, |cores| {
@@ -94,7 +100,7 @@ impl Joint {
                 }
             }
         });
-        // Told once the shards are free.
+        // Report the error after the shards are unlocked.
         if let Some((program, error)) = refused {
             program.done(Err(error));
         }
@@ -102,7 +108,7 @@ impl Joint {
     }
 }
 
-/// A step that does nothing.
+/// A placeholder for a program that was moved out.
 struct Spent;
 
 impl JointProgram for Spent {
@@ -119,7 +125,7 @@ struct JointStep<'a, 'c> {
     joint: Joint,
 }
 
-/// One shard's share of the writes.
+/// The writes for one shard.
 struct Share {
     at: usize,
     writes: WriteSet,
@@ -147,7 +153,7 @@ impl JointStep<'_, '_> {
             return Ok(());
         }
         let mut shares = self.share(writes);
-        // A commit of one shard names none.
+        // A single-shard commit lists no participants.
         let named: Vec<ShardId> = match &shares[..] {
             [_] => ALONE.to_vec(),
             several => several.iter().map(|share| self.cores[share.at].view.id).collect(),
@@ -162,10 +168,10 @@ impl JointStep<'_, '_> {
     fn place(&self, shard: ShardId) -> usize {
         self.cores
             .binary_search_by_key(&shard, |core| core.view.id)
-            .expect("the shards of a step are those that are held")
+            .expect("all shards of the operation are locked")
     }
 
-    /// What it wrote to each shard; nothing if it failed.
+    /// Runs the program and returns its write set for each shard. There are none if it failed.
     fn run(&mut self) -> (Result<()>, Vec<WriteSet>, Option<Behind>) {
         let states: Vec<_> = self.cores.iter().map(|core| core.view.latest().0).collect();
         let parts: Vec<TxPart<'_>> = self.cores.iter().zip(&states).map(|(core, state)| core.tx_part(state)).collect();
@@ -181,12 +187,14 @@ impl JointStep<'_, '_> {
         }
     }
 
-    /// Nothing was written: the answer comes once all that may have been read is visible, or what is named of it.
+    /// Replies to a read-only operation once everything that it may have read is visible, or only
+    /// the commits in `wait_for`.
     fn answer_in_line(&mut self, ran: Result<()>, behind: Option<Behind>) {
         let program = std::mem::replace(&mut self.joint.program, Box::new(Spent));
         let unseen = self.joint.reads == Reads::Latest && self.cores.iter().any(|core| core.has_unseen());
         if unseen && self.cores.len() > 1 {
-            // What comes later on a shard where all is visible must not be seen before what was read here on another.
+            // A later commit on a fully visible shard must not become visible before the data that
+            // was read on another shard.
             let reply = Reply::new(move |done| program.done(done.and(ran.map(|()| CommitTs::ZERO))));
             let shards = self.shards.iter().map(|shard| Arc::clone(shard)).collect();
             let gate = Arc::new(Gate::of_reads(shards, reply));
@@ -218,10 +226,10 @@ impl JointStep<'_, '_> {
         }
     }
 
-    /// What each shard has to log.
+    /// Splits the writes into the part that each shard must log.
     fn share(&self, mut writes: Vec<WriteSet>) -> Vec<Share> {
         for (core, writes) in self.cores.iter().zip(&mut writes) {
-            // Ephemeral keys that are written without a word of whose they are now are nobody's.
+            // An ephemeral key that is written without an owner loses its owner.
             for entry in core.ephemerals().released_by(writes.ops()) {
                 writes.write(OpRef { keyspace: EPHEMERALS, key: &entry, change: Op::Delete });
             }
@@ -261,7 +269,8 @@ impl JointStep<'_, '_> {
         Ok(())
     }
 
-    /// Into the logs, into memory, and in line. There is room for all of it.
+    /// Appends the parts to the logs, applies them to the memtables and enqueues the commit.
+    /// Capacity has been checked.
     fn commit(&mut self, shares: &[Share], named: &[ShardId]) {
         let commit = {
             let announced: Vec<_> = shares.iter().map(|share| &self.cores[share.at].view.in_flight).collect();

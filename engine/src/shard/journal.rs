@@ -1,8 +1,10 @@
-//! Who writes the journal: whoever waits for it and finds nobody else at it, for all shards at once.
+//! Group commit through the shared journal: any waiter that finds the journal idle writes one
+//! record for all shards.
 //!
-//! Guards: one record is under way at a time, and what it has of a shard counts as durable once its write has returned. After a write
-//! that failed nothing is written here any more: every log is on its own, and has in memory what the record had.
-//! Does not: say what goes in (`wal/log/`) or where (`wal/journal.rs`).
+//! Guards: one record is in flight at a time, and a shard's data in it is durable once the write
+//! has returned. After a failed write the journal is disabled. Each shard's log then makes its own
+//! writes durable, and still has the record's data in memory.
+//! Does not: choose a record's contents or its position in the file (`corering_wal`).
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -23,45 +25,46 @@ use crate::wal::flush::FlushError;
 use crate::wal::journal::{Journal, Room};
 use crate::wal::journal_file::{JournalFile, extend};
 
-/// See the module.
+/// The journal that all shards share. See the module documentation.
 pub struct SharedJournal {
-    /// `None`: there is none, or none any more.
+    /// `None` if there is no journal, or it was disabled.
     journal: Turn<Option<(JournalFile, Journal)>>,
     shards: OnceLock<Vec<Weak<ShardHandle>>>,
-    /// The shard whose thread writes it for all who do not write it themselves; [`EACH`]: that of the key does.
+    /// The shard whose thread writes the journal for waiters that do not write it themselves.
+    /// [`ANY_SHARD`] selects the shard of the key.
     writer: AtomicUsize,
-    /// Is told of all that is written.
+    /// The copy detector, which is notified of every write.
     pulse: Option<Arc<Pulse>>,
-    /// Of a copy of a group: makes durable what the journal would.
+    /// On a Raft replica, proposals provide durability in place of the journal.
     entries: Option<Arc<Entries>>,
-    /// The file as far as it was written. It is taken out while it is extended.
+    /// The file with its initialized length. It is taken out while it is being extended.
     to_extend: Mutex<Option<JournalFile>>,
-    /// Bytes that it was extended to. The next record makes them durable.
+    /// The length to which the file was extended. The next record makes it durable.
     extended: AtomicU64,
 }
 
 const EACH: usize = usize::MAX;
 
-/// One record on its way.
+/// A journal record in flight.
 pub struct Flight<'a> {
     of: &'a SharedJournal,
     journal: Taken<'a, Option<(JournalFile, Journal)>>,
     load: Load,
 }
 
-/// A record and whom it serves.
+/// A journal record and the waiters that it serves.
 struct Load {
-    /// Taken by whoever writes it.
+    /// Taken by the writing thread.
     plan: Option<FlushPlan>,
-    /// The shards of which it has something.
+    /// The shards that have data in the record.
     shards: Vec<Arc<ShardHandle>>,
     waiting: usize,
-    /// The file has so many bytes once the plan is performed.
+    /// The length of the file after the plan is performed.
     grows_to: Option<u64>,
 }
 
 impl SharedJournal {
-    /// `salt` is one that no record in the file has.
+    /// `salt` must differ from that of every record in the file.
     pub fn new(file: Option<JournalFile>, salt: u64, shards: usize) -> SharedJournal {
         let (to_extend, extended) = (Mutex::new(file.clone()), AtomicU64::new(0));
         let journal = file.map(|file| {
@@ -76,7 +79,8 @@ impl SharedJournal {
         SharedJournal { pulse, ..self }
     }
 
-    /// There is none: what waits for it leaves in entries of a group's log.
+    /// Creates the variant for a Raft replica. It has no file, and writes become durable through
+    /// proposals.
     pub fn of_entries(entries: Arc<Entries>, shards: usize) -> SharedJournal {
         SharedJournal { entries: Some(entries), ..SharedJournal::new(None, 0, shards) }
     }
@@ -85,12 +89,12 @@ impl SharedJournal {
         self.entries.is_some()
     }
 
-    /// Whether its file has less than so many bytes, and nobody extends it.
+    /// Whether the file is shorter than `bytes` and is not being extended.
     pub fn is_shorter_than(&self, bytes: u64) -> bool {
         self.to_extend.lock().as_ref().is_some_and(|file| file.bytes < bytes)
     }
 
-    /// Extends the file to so many bytes, behind the records that are written meanwhile.
+    /// Extends the file to `bytes`. Records can be written to the existing part meanwhile.
     pub fn extend_blocking(&self, bytes: u64) -> crate::Result<()> {
         let Some(mut file) = self.to_extend.lock().take_if(|file| file.bytes < bytes) else { return Ok(()) };
         let outcome = extend(&*file.file, file.bytes, bytes).map(|_| file.bytes = bytes);
@@ -99,14 +103,14 @@ impl SharedJournal {
         outcome
     }
 
-    /// Something was written, here or to a log.
+    /// Notifies the copy detector of a write to the journal or to a log.
     pub fn touched(&self) {
         if let Some(pulse) = &self.pulse {
             pulse.touched.set();
         }
     }
 
-    /// From now on these shards, which are all there are, use it.
+    /// Attaches all shards of the database, which use the journal from now on.
     pub fn serve(&self, shards: &[Arc<ShardHandle>]) {
         if let Some(pulse) = &self.pulse {
             shards.iter().for_each(|shard| shard.with_core(|core| core.log_mut().use_beat(pulse.counter())));
@@ -122,24 +126,24 @@ impl SharedJournal {
         self.shards.get().into_iter().flatten().filter_map(Weak::upgrade)
     }
 
-    /// A shard that waits for the journal.
+    /// Returns a shard that waits for the journal.
     fn wanting(&self) -> Option<Arc<ShardHandle>> {
         self.shards().find(|shard| shard.wants_journal())
     }
 
-    /// Whether somebody writes it, and will look then who wants more.
+    /// Whether a thread is writing the journal. That thread checks for further waiters afterwards.
     pub fn is_busy(&self) -> bool {
         self.journal.is_taken()
     }
 
-    /// The next record, if somebody waits for it and nobody writes one.
+    /// Starts the next record, if it has waiters and no record is in flight.
     pub fn begin(&self) -> Option<Flight<'_>> {
         let (is_over, is_lost) = (Cell::new(false), Cell::new(false));
         let begin = |slot: &mut Option<(JournalFile, Journal)>| {
             let taken = slot.as_mut().map(|(file, journal)| (journal.take_buf(), file, journal));
             match taken {
                 Some((Some(buf), file, journal)) => return self.load(file, journal, buf),
-                // Whoever wrote the last record panicked, or was ended with its thread.
+                // The writer of the last record panicked, or its thread was stopped.
                 Some((None, ..)) => is_lost.set(slot.take().is_some()),
                 None => {}
             }
@@ -159,7 +163,7 @@ impl SharedJournal {
         Some(Flight { of: self, journal, load })
     }
 
-    /// Everything that waits for the journal now.
+    /// Builds a record from all data that waits for the journal.
     fn load(&self, file: &JournalFile, journal: &mut Journal, mut buf: AlignedBuf) -> Option<Load> {
         if journal.asks() {
             for shard in self.shards() {
@@ -179,7 +183,8 @@ impl SharedJournal {
         for shard in self.shards().filter(|shard| shard.wants_journal()) {
             let copied = shard.with_core(|core| {
                 journal.logged(shard.view.id, core.log().marks().durable());
-                // Its log may have taken, since it was looked at, what would have to be copied.
+                // Since the check above, the shard's log may have taken over the data that was to
+                // be copied.
                 if !core.wants().journal {
                     return None;
                 }
@@ -201,13 +206,13 @@ impl SharedJournal {
         }
         let (offset, len) = journal.plan(record, load.shards.iter().map(|shard| shard.view.id).zip(ends));
         let write = FlushPlan::durable_write(Arc::clone(&file.file), offset, IoBuf::heap(buf, len));
-        // Only the writer of a record syncs the file, so no failed sync goes unnoticed by a record.
+        // Only the writer of a record syncs the file, so a record notices every failed sync.
         load.grows_to = Some(self.extended.load(Ordering::Acquire)).filter(|bytes| *bytes > file.bytes);
         load.plan = Some(FlushPlan { sync: load.grows_to.map(|_| Arc::clone(&file.file)), ..write });
         Some(load)
     }
 
-    /// Nothing is written here from now on. False while a record is under way.
+    /// Disables the journal. Returns `false` while a record is in flight.
     pub fn end(&self) -> bool {
         let Some(mut journal) = self.journal.try_take() else { return false };
         let was_there = journal.tools().take().is_some();
@@ -219,19 +224,20 @@ impl SharedJournal {
         true
     }
 
-    /// Every log is on its own.
+    /// Detaches all shards. Each log then makes its own writes durable.
     fn leave(&self) {
         self.shards().for_each(|shard| shard.with_core(ShardCore::without_journal));
     }
 
-    /// Have somebody write the next record, if somebody waits for one.
+    /// Wakes a writer for the next record, if it has waiters.
     pub fn pass_on(&self) {
         if let Some(shard) = self.wanting() {
             self.rouse(&shard);
         }
     }
 
-    /// Have a shard's thread write the next record, unless somebody writes one: `shard` has something for it.
+    /// Wakes a shard's thread to write the next record, unless one is in flight. `shard` has data
+    /// for it.
     pub fn rouse(&self, shard: &ShardHandle) {
         if self.is_busy() {
             return;
@@ -246,49 +252,50 @@ impl SharedJournal {
         writer.as_deref().unwrap_or(shard).journal_wanted.set();
     }
 
-    /// From now on this shard's thread is roused to write it, since most who wait are its tasks; `None`: that of the shard which has something for it.
+    /// Selects the shard whose thread writes the journal, because most waiters are its tasks.
+    /// `None` selects the shard that has the data.
     pub fn write_from(&self, shard: Option<ShardId>) {
         self.writer.store(shard.map_or(EACH, ShardId::index), Ordering::Relaxed);
     }
 
-    /// Whether most who wait are tasks of this shard's thread.
+    /// Whether this shard's thread is the selected writer.
     pub fn is_written_from(&self, shard: ShardId) -> bool {
         self.writer.load(Ordering::Relaxed) == shard.index()
     }
 
-    /// How many wait for the record under way and the next one.
+    /// Number of waiters for the record in flight and the next one.
     pub fn waiting(&self) -> usize {
         self.shards().map(|shard| shard.waiting_for_journal()).sum()
     }
 }
 
 impl Flight<'_> {
-    /// To be performed once.
+    /// Takes the I/O plan. Call this only once.
     pub fn take_plan(&mut self) -> FlushPlan {
         self.load.plan.take().expect("a record is written once")
     }
 
-    /// How many wait for it.
+    /// Number of waiters for this record.
     pub fn waiting(&self) -> usize {
         self.load.waiting
     }
 
-    /// Answers those whom the record served, and calls one who sleeps until the next to write that. False if others wait and nobody sees
-    /// to them.
+    /// Acknowledges the record's waiters, and wakes a sleeping waiter of the next record to write
+    /// it. Returns `false` if waiters remain and no thread will write for them.
     pub fn finish(self, outcome: Result<FlushPlan, FlushError>) -> bool {
         let Flight { of, mut journal, load } = self;
         of.touched();
         let written = match outcome {
-            Ok(plan) => plan.write.expect("it was written"),
+            Ok(plan) => plan.write.expect("the plan has a write"),
             Err(error) => {
-                tracing::warn!(%error, "the journal is not used any more: each log makes its own writes durable");
+                tracing::warn!(%error, "journal write failed; the journal is disabled and each shard syncs its own log");
                 *journal.tools() = None;
                 drop(journal);
                 of.leave();
                 return true;
             }
         };
-        let (file, records) = journal.tools().as_mut().expect("it is there while it is written");
+        let (file, records) = journal.tools().as_mut().expect("the journal exists while a record is in flight");
         records.finish(written.buf.into_heap());
         if let Some(bytes) = load.grows_to {
             file.bytes = bytes;
@@ -306,7 +313,7 @@ impl Flight<'_> {
             outboxes.push(outbox);
         }
         drop(journal);
-        // It wakes up while others are answered.
+        // The next writer's wake-up overlaps with the replies.
         let next = next.or_else(|| of.wanting()?.with_core(|core| core.next_flusher()));
         let is_called = next.is_some_and(|next| next.call());
         for (shard, outbox) in load.shards.iter().zip(outboxes) {

@@ -1,8 +1,8 @@
-//! Who waits for a shard's log, in the order of their records.
+//! A shard's commit queue: the requests that wait for its write-ahead log, in log order.
 //!
-//! Guards: who is answered is durable at the level it asked for, and so is everything before it; a commit over several shards passes
-//! when all of its shards have it.
-//! Does not: call replies; they are handed out with the [`super::core::Outbox`].
+//! Guards: an acknowledged write is durable at the level that it requested, and so is everything
+//! before it. A cross-shard commit leaves the queue once it is durable on all its shards.
+//! Does not: invoke replies. They are returned in the [`super::core::Outbox`].
 
 use std::sync::Arc;
 
@@ -19,10 +19,10 @@ use crate::pending::Sleeper;
 use crate::watch::feed::Feed;
 use crate::watch::follow::Report;
 
-/// Among so many at the front of the line is looked for a thread that can flush.
+/// Number of waiters at the head of the queue that are searched for a thread that can flush.
 const ASKED: usize = 8;
 
-/// What a waiter still needs of the log.
+/// The log position that a waiter needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Need {
     Nothing,
@@ -34,48 +34,50 @@ pub(super) struct Waiter {
     need: Need,
     /// The commit that becomes visible with it.
     wrote: Option<CommitTs>,
-    /// When it began to wait, if that is counted.
+    /// When the wait began, if this write is sampled.
     since_ns: Option<u64>,
     answer: Answer,
 }
 
-/// Whoever waits for the disk to have what others wrote: it stands beside the line, for nobody has to wait behind it.
+/// A waiter for the durability of other requests' writes. It is kept outside the commit queue, so
+/// that it blocks no other request.
 pub(super) struct Bystander {
     place: Place,
     end: Lsn,
-    /// The newest commit that was to be shown when it came.
+    /// The newest commit that was waiting to become visible when this waiter arrived.
     behind: CommitTs,
     reply: Reply,
 }
 
-/// Where records are to be durable.
+/// Where records must be durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Place {
     Log,
     LogOrJournal,
 }
 
-/// What happens when a waiter's turn comes.
+/// What happens when a waiter reaches the head of the queue.
 enum Answer {
     Reply(Reply),
-    /// It has to wait for the other shards of its commit; `came` once it does.
+    /// The waiter must wait for the other shards of its commit. `arrived` is set once it has
+    /// reached the gate.
     Gate {
         gate: Arc<Gate>,
         came: bool,
     },
 }
 
-/// Threads that will have what they wait for with the next flush.
+/// The threads that the next flush will wake.
 pub(super) enum Sleepers {
     None,
-    /// It may be called to perform that flush, and so sleeps for itself.
+    /// The first thread may be woken to perform that flush, so it sleeps on its own.
     One,
-    /// Those behind it.
+    /// The later threads, which are woken together.
     More(Arc<Crowd>),
 }
 
 impl Sleepers {
-    /// Whoever sleeps until this reply is given.
+    /// Adds the thread, if any, that sleeps until this reply is sent.
     fn add(&mut self, reply: &Reply) {
         let Some(sleeper) = reply.sleeper() else { return };
         match self {
@@ -91,7 +93,8 @@ impl Sleepers {
 }
 
 impl ShardCore {
-    /// Stand in line; whoever is in front and has what it needs is answered.
+    /// Enqueues a waiter, and acknowledges the waiters at the head whose log position has been
+    /// reached.
     pub(super) fn wait(&mut self, need: Need, wrote: Option<CommitTs>, reply: Reply) {
         if need == Need::Nothing && self.waiters.is_empty() {
             if let Some(commit) = wrote {
@@ -106,7 +109,7 @@ impl ShardCore {
         self.release();
     }
 
-    /// Be answered as soon as `commit` is visible here.
+    /// Sends `reply` as soon as `commit` is visible on this shard.
     pub(super) fn wait_behind(&mut self, commit: CommitTs, reply: Reply) {
         let stands = |waiter: &Waiter| waiter.wrote.is_some_and(|wrote| wrote <= commit);
         let at = if commit <= self.view.visible() { None } else { self.waiters.iter().rposition(stands) };
@@ -119,8 +122,8 @@ impl ShardCore {
         }
     }
 
-    /// Stand in line with a commit of several shards. The caller holds them all, and calls [`ShardCore::pass_gates`] on each once all
-    /// stand.
+    /// Enqueues a cross-shard commit. The caller holds all its shards, and calls
+    /// [`ShardCore::pass_gates`] on each after enqueuing on all.
     pub(super) fn wait_at(&mut self, need: Need, wrote: Option<CommitTs>, gate: Arc<Gate>) {
         self.waiters.push_back(Waiter { need, wrote, since_ns: None, answer: Answer::Gate { gate, came: false } });
     }
@@ -129,8 +132,9 @@ impl ShardCore {
         self.release();
     }
 
-    /// Another shard of a commit stopped before its part was durable: nobody knows what became of it, so that nothing behind it can
-    /// be shown. The next opening decides.
+    /// Handles the failure of another shard before its part of a commit was durable. The outcome is
+    /// unknown, so no later commit can become visible. Recovery decides the outcome at the next
+    /// open.
     pub(super) fn gate_failed(&mut self, failed: &Arc<Gate>) {
         if failed.give_up_reads() {
             return self.release();
@@ -175,7 +179,7 @@ impl ShardCore {
                     break;
                 }
             }
-            let Waiter { wrote, since_ns, answer, .. } = self.waiters.pop_front().expect("seen above");
+            let Waiter { wrote, since_ns, answer, .. } = self.waiters.pop_front().expect("the front was checked above");
             if let Some(since_ns) = since_ns {
                 self.stages.answered(since_ns, self.clock.monotonic_ns());
             }
@@ -189,7 +193,7 @@ impl ShardCore {
             show(&mut self.feed, &self.view, &mut self.outbox.report, at);
         }
         if moved {
-            // Every part of what is visible is durable.
+            // All parts of a visible commit are durable.
             self.log.settle(self.view.visible());
             let oldest = self.waiters.iter().find_map(|waiter| waiter.wrote);
             self.view.in_flight.set_oldest(oldest.unwrap_or(CommitTs::MAX));
@@ -200,13 +204,13 @@ impl ShardCore {
         }
     }
 
-    /// The shard stopped: whoever waits is told.
+    /// Fails all waiters after the shard has stopped.
     pub(super) fn refuse_waiters(&mut self) {
         let Some(error) = self.view.poisoned() else { return };
         for waiter in self.waiters.drain(..) {
             match waiter.answer {
                 Answer::Reply(reply) => self.outbox.replies.push((reply, Err(error.clone()))),
-                // Its part is durable here: what becomes of it, the others decide.
+                // This shard's part is durable, so the other shards decide the outcome.
                 Answer::Gate { came: true, .. } => {}
                 Answer::Gate { gate, came: false } => self.outbox.gates.failed.push((gate, error.clone())),
             }
@@ -224,7 +228,7 @@ impl ShardCore {
         self.stir_watches();
     }
 
-    /// Call `reply` once everything before `end` is durable there and seen.
+    /// Sends `reply` once everything before `end` is visible and durable in `target`.
     pub fn when_durable(&mut self, place: Place, end: Lsn, reply: Reply) {
         if let Some(error) = self.view.poisoned() {
             return self.outbox.replies.push((reply, Err(error)));
@@ -252,7 +256,7 @@ impl ShardCore {
         }
     }
 
-    /// Whether something was applied that readers do not see yet.
+    /// Whether an applied commit is not visible to readers yet.
     pub fn has_unseen(&self) -> bool {
         self.waiters.iter().any(|waiter| waiter.wrote.is_some())
     }
@@ -261,7 +265,7 @@ impl ShardCore {
         self.waiters.is_empty()
     }
 
-    /// A thread that sleeps until the next flush has served it: it may as well perform that.
+    /// Returns a thread that sleeps until the next flush, and so can perform that flush itself.
     pub fn next_flusher(&self) -> Option<Arc<dyn Sleeper>> {
         let in_line = self.waiters.iter().take(ASKED).filter_map(|waiter| match &waiter.answer {
             Answer::Reply(reply) => Some(reply),
@@ -276,7 +280,7 @@ impl ShardCore {
         self.waiters.len() + self.bystanders.len()
     }
 
-    /// A commit becomes visible that waits for nothing, and for nobody before it.
+    /// Makes a commit visible that needs no I/O and has no waiter ahead of it.
     pub(super) fn show_now(&mut self, commit: CommitTs) {
         show(&mut self.feed, &self.view, &mut self.outbox.report, commit);
         self.view.in_flight.set_oldest(CommitTs::MAX);
@@ -291,7 +295,8 @@ impl ShardCore {
     }
 }
 
-/// Everything up to a commit is visible now, to readers and to watches, and then to who follows.
+/// Makes all commits up to `at` visible to watches and readers, and then queues the change
+/// listener's notification.
 fn show(feed: &mut Option<Box<Feed>>, view: &ShardView, report: &mut Option<Box<Report>>, at: CommitTs) {
     if let Some(feed) = feed {
         feed.show(at);

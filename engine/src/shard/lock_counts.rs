@@ -1,4 +1,4 @@
-//! What became of a shard's locks since the opening, counted in the step in which it happens.
+//! A shard's lock statistics since the database was opened. Each event is counted when it happens.
 
 macro_rules! counts {
     ($($(#[$doc:meta])* $name:ident,)*) => {
@@ -6,12 +6,12 @@ macro_rules! counts {
         pub struct LockCounts { $($(#[$doc])* pub $name: u64,)* }
 
         impl LockCounts {
-            /// Those of several shards together.
+            /// Adds the counts of another shard.
             pub fn add(&mut self, other: &LockCounts) {
                 $(self.$name += other.$name;)*
             }
 
-            /// What was added since.
+            /// Returns the increase since `base`.
             pub fn since(&self, base: &LockCounts) -> LockCounts {
                 LockCounts { $($name: self.$name.saturating_sub(base.$name),)* }
             }
@@ -20,20 +20,21 @@ macro_rules! counts {
 }
 
 counts! {
-    /// Grants, those included by which a session took once more what it held.
+    /// Grants, including reentrant ones.
     grants,
-    /// Tries that were refused because others held the lock, or none is granted yet.
+    /// Non-waiting attempts that were refused because the lock was held, or because grants had not
+    /// resumed yet.
     refused,
-    /// Waits that ended with their time.
+    /// Waits that timed out.
     timeouts,
-    /// Waits that were taken back.
+    /// Waits that were cancelled.
     cancelled,
-    /// Requests that gave way because sessions waited for each other in a circle.
+    /// Requests that were aborted to break a deadlock.
     deadlocks,
-    /// Holds whose lease ran out.
+    /// Holds whose lease expired.
     expired,
     /// Holds that ended with their session.
     orphaned,
-    /// Writes that were refused because a guard had lost its lock.
+    /// Guarded writes that were fenced because the lock was lost.
     fenced,
 }

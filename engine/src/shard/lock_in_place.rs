@@ -1,7 +1,9 @@
-//! Locks taken and let go in the calling thread, where nobody is in the way: no request, no line, no allocation.
+//! The fast path for uncontended locks: acquire and release in the calling thread, without a
+//! request, a wait queue or an allocation.
 //!
-//! Guards: the same rules and records as by a request (`locking/`); what is not answered at once is left to that, untouched. Nobody is
-//! overtaken: whoever stands in line for the name, or waits for an answer of the shard, comes first.
+//! Guards: the rules and log records are those of the request path (`locking/`). An attempt that
+//! cannot be decided at once changes nothing and falls back to that path. Waiters for the lock or
+//! in the commit queue are never overtaken.
 
 use super::core::ShardCore;
 use super::line::Need;
@@ -13,22 +15,22 @@ use crate::lock::table::{Ask, Decision, Release};
 use crate::options::Durability;
 use crate::pending::Completer;
 
-/// What became of an attempt.
+/// The outcome of a fast-path attempt.
 pub enum InPlace<T> {
     Done(T),
-    /// It was done, and is answered when it has outlived what it has to.
+    /// The change was made, and is acknowledged once it has the requested durability.
     Later,
-    /// Nothing was done: ask by a request.
+    /// Nothing changed. The caller must submit a request.
     Not,
 }
 
 impl ShardCore {
-    /// Whether an answer could be given at once.
+    /// Whether a lock request could be completed at once.
     fn is_idle_for_locks(&mut self) -> bool {
         self.refusal().is_none() && self.has_no_waiters() && self.has_room_for_lock()
     }
 
-    /// Take a lock that is free, or is the session's own.
+    /// Acquires a lock that is free or already held by the session.
     pub fn acquire_in_place(
         &mut self,
         name: &[u8],
@@ -36,7 +38,8 @@ impl ShardCore {
         level: Durability,
         later: impl FnOnce() -> Completer<Grant>,
     ) -> InPlace<Grant> {
-        // Both looked at while the shard is held: the session's end comes to the shard behind its mark.
+        // Both are checked under the shard's lock. A session is marked as ended before its end
+        // reaches the shard.
         let now_ms = self.now_ms();
         if !self.is_idle_for_locks() || !self.locks.sessions().is_live(ask.session, now_ms) {
             return InPlace::Not;
@@ -71,7 +74,7 @@ impl ShardCore {
         InPlace::Later
     }
 
-    /// Let go of a lock, or of one of the times that it was taken, if nobody waits for it.
+    /// Releases a lock, or one level of a reentrant hold, if it has no waiters.
     pub fn release_in_place(
         &mut self,
         name: &[u8],

@@ -1,4 +1,4 @@
-//! What a shard is asked to do with its locks.
+//! Lock requests to a shard.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,10 +12,10 @@ use crate::lock::{AskId, Grant};
 use crate::options::Durability;
 use crate::pending::Completer;
 
-/// Which names are meant.
+/// A predicate on lock names.
 pub type NameFilter = Arc<dyn Fn(&[u8]) -> bool + Send + Sync>;
 
-/// How long somebody waits.
+/// How long a request waits for a lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Wait {
     No,
@@ -23,16 +23,16 @@ pub enum Wait {
     AsLongAsTheSession,
 }
 
-/// What became of a release.
+/// The result of a release.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Released {
-    /// How often the session still holds it.
+    /// The session's remaining hold count.
     pub count: u32,
-    /// The lease had run out before.
+    /// The lease had already expired.
     pub expired: bool,
 }
 
-/// What a shard is asked to do with its locks.
+/// A lock request to a shard.
 pub enum LockRequest {
     Acquire {
         name: Box<[u8]>,
@@ -42,7 +42,7 @@ pub enum LockRequest {
         id: Option<AskId>,
         reply: Completer<Grant>,
     },
-    /// Leave the line, because whoever asked no longer wants it. Says whether it stood there.
+    /// Cancels a waiting request. The reply says whether it was in the wait queue.
     Cancel {
         name: Box<[u8]>,
         session: SessionId,
@@ -69,17 +69,17 @@ pub enum LockRequest {
         token: Option<FencingToken>,
         reply: Completer<FencingToken>,
     },
-    /// All holds and waits of a session end.
+    /// Ends all holds and waits of a session.
     EndSession {
         session: SessionId,
         reply: Completer<()>,
     },
-    /// Waits of a session end, some at least.
+    /// Ends a session's waits, or at least one batch of them.
     LeaveLines {
         session: SessionId,
         reply: Completer<()>,
     },
-    /// Leave the line, being part of a circle. Tells for which name.
+    /// Aborts a wait to break a deadlock. The reply has the lock's name.
     GiveWay {
         part: PartId,
         cycle: Vec<SessionId>,
@@ -90,7 +90,7 @@ pub enum LockRequest {
         shown_max: usize,
         reply: Completer<Option<LockInfo>>,
     },
-    /// Some of the names that match, from a place on.
+    /// Lists a page of the matching locks, starting at slot `from`.
     List {
         from: u32,
         at_most: usize,
@@ -98,12 +98,12 @@ pub enum LockRequest {
         matches: NameFilter,
         reply: Completer<Page<LockInfo>>,
     },
-    /// Sessions that may be part of a circle, from a place on.
+    /// Lists the sessions that may be in a deadlock, starting at slot `from`.
     Entangled {
         from: u32,
         reply: Completer<Page<SessionId>>,
     },
-    /// What such sessions wait for.
+    /// Lists the waits of these sessions, for the waits-for graph.
     Blocked {
         entangled: Arc<BTreeSet<SessionId>>,
         reply: Completer<Vec<Blocked>>,

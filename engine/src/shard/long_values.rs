@@ -1,7 +1,7 @@
-//! A step changes a part of a value, at the cost of that part.
+//! Partial updates of large values, at a cost proportional to the part that changes.
 //!
-//! Guards: whether a value lies in pieces changes no answer. Where pieces cannot be written, because
-//! the key or the record would be too long, the value is written whole.
+//! Guards: storing a value in pieces changes no result. If the key or the record would be too long
+//! for pieces, the value is written in full.
 
 use std::cell::OnceCell;
 
@@ -18,26 +18,26 @@ use crate::options::KEY_LEN_MAX;
 use crate::table::range::Range;
 use crate::value::{Value, ValueRef};
 
-/// A shorter value is written whole, for little more than a piece and the pages above it take.
+/// Shorter values are written in full, which costs little more than one piece and its parent pages.
 const LONG: usize = 8 * PIECE;
-/// Bytes that a piece takes beside its own and its key, with its share of the pages above, at most.
+/// Maximum overhead of a piece beyond its data and key, including its share of the parent pages.
 const BESIDE_A_PIECE: usize = 256;
-/// The pages from the top down to a piece are fewer than this, also when each is divided.
+/// Upper bound on the pages from the top page down to a piece, even if each of them splits.
 const PAGES_ABOVE_MAX: usize = 16;
 
-/// Values that a step has put together. It is made when there is the first.
+/// Values that an operation has assembled from pieces. The map is allocated on first use.
 pub(super) type Joined = OnceCell<Box<FrozenBTreeMap<(Keyspace, Vec<u8>), Box<Value>>>>;
 
 impl Tx<'_> {
-    /// Writes each part over a key's plain bytes from its place on, and gives their length then. A value
-    /// that is shorter or not there is filled up with zeros. It keeps its expiry, and stays whose it is.
+    /// Overwrites a key's plain bytes with each part at its offset, and returns the new length. A
+    /// shorter or missing value is padded with zeros. The key keeps its expiry and its owner.
     pub fn patch(&mut self, keyspace: Keyspace, key: &[u8], parts: &[(usize, &[u8])]) -> Result<usize> {
         let (old, kind, expiry) = match self.stored(keyspace, key)? {
             None => (Bytes::default(), Kind::BYTES, Expiry::NEVER),
             Some(stored @ ValueRef { kind: kind @ (Kind::BYTES | Kind::PIECES), expiry, .. }) => {
                 (Bytes::of(self, keyspace, key, stored)?, kind, expiry)
             }
-            Some(_) => return Err(Error::invalid("only plain bytes can be changed in part")),
+            Some(_) => return Err(Error::invalid("only plain byte values can be updated in part")),
         };
         let len = parts.iter().map(|(at, bytes)| at.saturating_add(bytes.len())).fold(old.len(), usize::max);
         check_sizes(key, len)?;
@@ -61,7 +61,7 @@ impl Tx<'_> {
         Ok(len)
     }
 
-    /// Whether so many bytes may be written as pieces under this key.
+    /// Whether `bytes` bytes can be written as pieces under this key.
     fn takes_pieces(&self, key: &[u8], bytes: usize) -> bool {
         let pages = bytes / PIECE + PAGES_ABOVE_MAX;
         !self.world.keeps_history
@@ -69,7 +69,7 @@ impl Tx<'_> {
             && self.has_room(pages * (PIECE + BESIDE_A_PIECE + 2 * key.len()))
     }
 
-    /// Gives `to` the value that `from` has in pieces.
+    /// Copies a value that is stored in pieces.
     pub(super) fn copy_pieces(&mut self, from: (Keyspace, &[u8]), to: (Keyspace, &[u8]), stored: &Value) -> Result<()> {
         match self.copy_collection(from, to, stored) {
             Err(Error::BatchTooLarge { .. }) => {
@@ -89,7 +89,7 @@ impl Tx<'_> {
         })
     }
 
-    /// As [`Tx::scan_stored`], with each value whole.
+    /// Like [`Tx::scan_stored`], but assembles values that are stored in pieces.
     pub fn scan(&self, range: impl Into<Range>, mut f: impl FnMut(&[u8], ValueRef<'_>) -> bool) -> Result<()> {
         let range = range.into();
         let (keyspace, mut outcome) = (range.keyspace, Ok(true));

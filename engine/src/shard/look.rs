@@ -1,4 +1,4 @@
-//! A shard as a reader sees it at one moment.
+//! A reader's view of one shard at one commit timestamp.
 
 use crate::collection::View;
 use crate::error::Result;
@@ -9,7 +9,7 @@ use crate::table::Lookup;
 use crate::table::read_state::ReadState;
 use crate::value::ValueRef;
 
-/// What a reader may see of what was looked up.
+/// Returns the value of a lookup, unless it is deleted, missing or expired.
 pub(crate) fn live(found: Lookup<'_>, now: impl FnOnce() -> Now) -> Option<ValueRef<'_>> {
     match found {
         // The clock is read only for values that can expire.
@@ -18,7 +18,7 @@ pub(crate) fn live(found: Lookup<'_>, now: impl FnOnce() -> Now) -> Option<Value
     }
 }
 
-/// What is visible of a shard.
+/// A read view of a shard's visible data.
 pub struct Look<'a> {
     pub(crate) shard: ShardId,
     pub(crate) state: &'a ReadState,

@@ -1,7 +1,8 @@
-//! Up to which commit readers see a shard, and the threshold at which the marks of several shards move in one moment.
+//! A shard's visibility watermark: the commit up to which readers see it. A latch advances the
+//! watermarks of several shards atomically.
 //!
-//! Guards: a mark never goes back; a reader that finds a commit over several shards below one shard's mark finds it below each;
-//! nothing behind a commit that waits at its threshold is below a mark.
+//! Guards: a watermark never decreases. A reader that finds a cross-shard commit below one shard's
+//! watermark finds it below each. No commit after one that waits at its latch is below a watermark.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,14 +11,15 @@ use super::sync::{ArcSwapOption, AtomicBool, AtomicU64, AtomicUsize};
 use crate::canary::{Canary, planted};
 use crate::ids::CommitTs;
 
-/// Set beside the mark while the next commit of the shard waits at its threshold: whether it is visible, that says.
+/// Flag in the watermark: the shard's next commit waits at its latch, and the latch decides whether
+/// it is visible.
 const AT_THRESHOLD: u64 = 1 << 63;
 
-/// Opens when the last of a commit's shards has come.
+/// A countdown latch that opens when the last shard of a commit arrives.
 pub struct Threshold {
     commit: CommitTs,
     open: AtomicBool,
-    /// Shards that have not come yet.
+    /// Shards that have not arrived yet.
     missing: AtomicUsize,
 }
 
@@ -34,7 +36,8 @@ impl Threshold {
         self.open.load(Ordering::SeqCst)
     }
 
-    /// A shard came, and its readers look here. True for the last one, which has opened it.
+    /// Records the arrival of a shard whose readers now check this latch. Returns `true` for the
+    /// last shard, which opens it.
     pub fn arrive(&self) -> bool {
         let last = self.missing.fetch_sub(1, Ordering::SeqCst) == 1 || planted(Canary::ShowCommitInPart);
         if last {
@@ -43,18 +46,18 @@ impl Threshold {
         last
     }
 
-    /// Nobody waits for those who will not come.
+    /// Opens the latch without waiting for the remaining shards.
     pub fn give_up(&self) {
         self.open.store(true, Ordering::SeqCst);
     }
 }
 
-/// What a commit's shards have in common.
+/// State that the shards of a commit share, and that contains its latch.
 pub trait HasThreshold {
     fn threshold(&self) -> &Threshold;
 }
 
-/// See the module. Moved by its shard alone, read by all.
+/// A shard's visibility watermark. Only the shard advances it, and any thread reads it.
 pub struct Mark<G> {
     visible: AtomicU64,
     gate: ArcSwapOption<G>,
@@ -77,7 +80,7 @@ impl<G: HasThreshold> Mark<G> {
             let gate = self.gate.load();
             let now = self.visible.load(Ordering::SeqCst);
             if now == mark {
-                // The mark never comes back to a value it had, so that this is the gate it speaks of.
+                // The watermark never repeats a value, so this is the gate that its flag refers to.
                 let open = gate.as_ref().map(|gate| gate.threshold()).filter(|threshold| threshold.is_open());
                 return open.map_or(CommitTs(mark & !AT_THRESHOLD), Threshold::commit);
             }
@@ -86,13 +89,14 @@ impl<G: HasThreshold> Mark<G> {
         CommitTs(mark)
     }
 
-    /// Called by the shard alone: its next commit is visible once the threshold of `gate` is open.
+    /// Makes the shard's next commit visible as soon as the latch of `gate` opens. Only the shard
+    /// calls this.
     pub fn stand_at(&self, gate: &Arc<G>) {
         self.gate.store(Some(Arc::clone(gate)));
         self.visible.fetch_or(AT_THRESHOLD, Ordering::SeqCst);
     }
 
-    /// Called by the shard alone, with ever larger numbers.
+    /// Advances the watermark. Only the shard calls this, with increasing timestamps.
     pub fn set(&self, at: CommitTs) {
         let before = self.visible.swap(at.0, Ordering::SeqCst);
         if before & AT_THRESHOLD != 0 {

@@ -1,7 +1,9 @@
-//! A shard's memtables: the active one, those that wait for their checkpoint, and what writers do when there are too many.
+//! A shard's memtables: the active one, the sealed ones that wait for a flush, and backpressure on
+//! writers when there are too many.
 //!
-//! Guards: a memtable is gone from memory, and its records from the log, only once a manifest names its tables.
-//! Does not: write tables; [`super::background`] does, and says so here.
+//! Guards: a memtable is dropped, and its log records are trimmed, only after a manifest lists its
+//! SSTables.
+//! Does not: write SSTables. [`super::background`] does, and reports back here.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,32 +18,35 @@ use crate::table::table_set::TableSet;
 use crate::table::{ChunkPool, Memtable, Order, Progress};
 use crate::wal::{Room, Segment};
 
-/// Sealed memtables that may wait for their checkpoint before writers do.
+/// Number of sealed memtables that may wait for a flush before writers stall.
 pub(super) const SEALED_MAX: usize = 4;
-/// What the background weighs, the foreground being 1000, with so many memtables waiting: the more, the slower are those that fill them, so
-/// that nobody has to stop until there is room.
+/// Scheduling weight of background tasks by the number of sealed memtables, where the foreground
+/// has 1000. A higher weight slows writers down gradually, so that they need not stall.
 const WEIGHTS: [u32; SEALED_MAX + 1] = [BACKGROUND_WEIGHT, BACKGROUND_WEIGHT, 500, 1500, 4000];
-/// So far ahead of a checkpoint memory may be filled, in its [`Progress::WHOLE`] parts.
+/// How far the active memtable may fill ahead of the running flush, in parts of
+/// [`Progress::COMPLETE`].
 const ROOM_AHEAD: u32 = Progress::WHOLE / 8;
-/// The log may be so many segments long, however small the memtables are.
+/// The log may always grow to this many segments, however small the memtables are.
 const LOG_SEGMENTS: u64 = 4;
 
-/// A memtable that waits for its checkpoint.
+/// An immutable memtable that waits for its flush.
 #[derive(Clone)]
 pub struct SealedMemtable {
     pub memtable: Arc<Memtable>,
-    /// All its records lie before this position of the log, and all later ones behind it.
+    /// Its records lie before this log position, and all later records after it.
     pub end: Lsn,
 }
 
-/// Up to where tables have every commit, if all others are in these memtables.
+/// Returns the timestamp up to which all commits are in SSTables, given the memtables that hold the
+/// rest.
 pub(super) fn in_tables<'a>(in_memory: impl Iterator<Item = &'a Arc<Memtable>>) -> CommitTs {
     let oldest = in_memory.map(|memtable| memtable.min_ts()).min().unwrap_or(CommitTs::MAX);
     if oldest == CommitTs::MAX { oldest } else { CommitTs(oldest.0 - 1) }
 }
 
-/// How many bytes the active memtable may have, of a whole one's, of which the first key takes some for others to come. When the most that
-/// may wait already do, it is filled at the pace of the checkpoint under way: writers wait often and briefly, not once for all of it.
+/// Returns the size limit of the active memtable. `first_bytes` is the memory that its first key
+/// preallocates. When the maximum number of memtables is sealed, the limit grows with the progress
+/// of the running flush. Writers then stall often and briefly, instead of once for the whole flush.
 fn room(memtable_bytes: u64, first_bytes: u64, sealed: usize, checkpoint_parts: u32) -> u64 {
     if sealed < SEALED_MAX {
         return memtable_bytes;
@@ -52,7 +57,8 @@ fn room(memtable_bytes: u64, first_bytes: u64, sealed: usize, checkpoint_parts: 
 }
 
 impl ShardCore {
-    /// Large values fill more than memtables should have. As long as a checkpoint can make room, nothing more is taken then.
+    /// Whether large values have pushed the memtables past their total budget. Writes then stall as
+    /// long as a flush can free memory.
     fn holds_too_much(&self) -> bool {
         let most = self.memtable_bytes.saturating_add(self.memory.first_bytes()).saturating_mul(SEALED_MAX as u64 + 2);
         !self.sealed.is_empty() && self.memory_bytes() >= most
@@ -80,30 +86,32 @@ impl ShardCore {
         full
     }
 
-    /// The checkpoint under way has done so many of its parts.
+    /// Records the progress of the running memtable flush.
     pub fn checkpoint_came_to(&mut self, parts: u32) {
-        // One that is tried again does not take room back.
+        // A retried flush does not lower the limit again.
         self.checkpoint_parts = self.checkpoint_parts.max(parts);
         self.outbox.kick_pump |= self.sealed.len() >= SEALED_MAX;
     }
 
-    /// Somebody waits for the checkpoint under way, or soon will.
+    /// Whether a request waits for the running memtable flush, or soon will.
     pub fn checkpoint_is_urgent(&self) -> bool {
         self.sealed.len() > 1 || self.log_bytes() >= self.log_bytes_max() / 4 || !self.checkpoint_waiters.is_empty()
     }
 
-    /// So much of the log has the active memtable's records.
+    /// Bytes of log that hold the active memtable's records.
     fn log_bytes(&self) -> u64 {
         self.log.marks().appended().bytes_since(self.memory_from)
     }
 
-    /// With so much of it a memtable is written, however few bytes it has: a durable write of a hundred bytes alone takes a block. So the log
-    /// does not outgrow what memory may hold, and its files go round rather than be made anew.
+    /// The log size at which the active memtable is flushed, however small it is: a lone durable
+    /// write of a hundred bytes takes a whole block. This keeps the log within the memory budget,
+    /// so its segments are recycled instead of created anew.
     pub fn log_bytes_max(&self) -> u64 {
         self.memtable_bytes.max(LOG_SEGMENTS * self.log.dir().segment_bytes)
     }
 
-    /// Whether memory takes a write while tables cannot be written. Deletes may use twice what is set, because they make room.
+    /// Checks whether the memtable can take a write while flushes are failing. Deletes may use
+    /// twice the configured size, because they free space.
     pub(super) fn check_memory(&self, room: Room) -> std::result::Result<(), Unwritten> {
         let Some(why) = &self.no_tables else { return Ok(()) };
         let bytes_max = match room {
@@ -117,7 +125,7 @@ impl ShardCore {
         Err(Unwritten::Never(self.shown_to_writers(why)))
     }
 
-    /// A failure of the background as the answer to a write: nothing was done.
+    /// Converts a background failure into the error for a write that had no effect.
     pub(super) fn shown_to_writers(&self, why: &Error) -> Error {
         if why.is_no_space() && !matches!(why, Error::NoSpace { .. }) {
             Error::NoSpace { path: self.log.dir().shown(&self.log.dir().path) }
@@ -140,7 +148,8 @@ impl ShardCore {
         self.view.publish(self.read_state());
     }
 
-    /// End the active memtable and begin another. The log's batch ends with it, so that replay can start behind it.
+    /// Seals the active memtable and starts a new one. The log batch ends here too, so that replay
+    /// can start after it.
     pub fn seal_memtable(&mut self) {
         let next = self.memory.next(self.order);
         let full = std::mem::replace(&mut self.memory, next);
@@ -155,7 +164,8 @@ impl ShardCore {
         self.outbox.kick_background = true;
     }
 
-    /// What is sealed can be read in key order. If the order `lasts`, so can the next memtables, where a new key then costs more.
+    /// Seals the active memtable if needed, so that its data can be read in key order. With
+    /// `is_permanent`, later memtables stay sorted too, which makes new keys more expensive.
     pub(super) fn put_in_order(&mut self, lasts: bool) {
         if self.order == Order::Kept {
             return;
@@ -165,7 +175,8 @@ impl ShardCore {
         }
         tracing::debug!(shard = self.view.id.0, "memory is kept in key order from now on, for scans");
         self.order = Order::Kept;
-        // Whoever scans waits for nothing more, but is faster once all is in tables: they are written without rests.
+        // Scans need not wait for this flush, but are faster after it. The waiter makes it run
+        // unthrottled.
         self.checkpoint(Reply::new(|_| {}));
     }
 
@@ -177,16 +188,17 @@ impl ShardCore {
         }
     }
 
-    /// The next memtables to be written together, oldest first: half of those that wait, so that there is room again before all are
-    /// written.
+    /// Returns the next memtables to flush together, oldest first. These are half of the sealed
+    /// ones, so that memory is freed before all are flushed.
     pub fn checkpoint_candidates(&self) -> Vec<SealedMemtable> {
-        // Those that an opening filled end together, where the log did: it may only be trimmed there when all of them are written.
+        // Memtables that recovery filled share one end position. The log may only be trimmed there
+        // once all of them are flushed.
         let half = self.sealed.len().div_ceil(2);
         let end = half.checked_sub(1).map(|last| self.sealed[last].end);
         self.sealed.iter().take_while(|sealed| Some(sealed.end) <= end).cloned().collect()
     }
 
-    /// Call `reply` once no sealed memtable up to `end` waits for its checkpoint.
+    /// Sends `reply` once all sealed memtables up to `end` are flushed.
     pub fn when_checkpointed(&mut self, end: Lsn, reply: Reply) {
         match self.view.poisoned() {
             Some(error) => self.outbox.replies.push((reply, Err(error))),
@@ -198,7 +210,8 @@ impl ShardCore {
         }
     }
 
-    /// A checkpoint's tables are named by the manifest: drop its memtables and trim the log. Gives the segments to recycle.
+    /// Completes a flush whose SSTables are in the manifest: drops its memtables and trims the log.
+    /// Returns the segments to recycle.
     pub fn checkpointed(&mut self, count: usize, end: Lsn, tables: Arc<TableSet>) -> Vec<Segment> {
         self.sealed.drain(..count);
         self.tables = tables;
@@ -214,39 +227,43 @@ impl ShardCore {
         self.log.trim(end)
     }
 
-    /// A checkpoint failed and will be tried again; who waits for one is told now.
+    /// Reports a failed memtable flush to its waiters. The flush will be retried.
     pub fn checkpoint_failed(&mut self, error: &Error) {
         for (_, reply) in self.checkpoint_waiters.drain(..) {
             self.outbox.replies.push((reply, Err(error.clone())));
         }
     }
 
-    /// Checkpoints do not succeed any more: until one does, who needs room in memory is refused instead of waiting for it.
+    /// Records that flushes keep failing. Until one succeeds, writes that need memory are refused
+    /// instead of stalled.
     pub fn cannot_write_tables(&mut self, why: Error) {
         self.no_tables = Some(why);
     }
 
-    /// Every commit of this shard up to here is in tables.
+    /// Returns the timestamp up to which all commits of this shard are in SSTables.
     pub fn in_tables(&self) -> CommitTs {
         let in_memory = self.sealed.iter().map(|sealed| &sealed.memtable).chain([self.memory.table()]);
         in_tables(in_memory)
     }
 
-    /// A reader at this moment has come to many deleted keys; see [`crate::table::voids`]. `None` if the shard has commits that it does not see.
+    /// Starts recording a deleted range for a reader at `at` that has met many tombstones; see
+    /// [`crate::table::deleted_ranges`]. Returns `None` if the shard has commits that the reader
+    /// does not see.
     pub fn begin_void(&self, at: CommitTs, keyspace: Keyspace, key: &[u8]) -> Option<u64> {
         let in_memory = self.sealed.iter().map(|sealed| &sealed.memtable).chain([self.memory.table()]);
-        // Of a memtable that has some which it does see, it comes to the others, too.
+        // If the reader sees some commits of a memtable, it also passes over the others.
         let is_seen = |memtable: &Arc<Memtable>| memtable.is_empty() || memtable.min_ts() <= at;
         let all_seen = self.tables.max_ts() <= at && in_memory.into_iter().all(is_seen);
         all_seen.then(|| self.view.voids.begin(at, keyspace, key))
     }
 
-    /// How many wait for a merge of all tables.
+    /// Number of waiters for a full compaction.
     pub fn merge_waiters(&self) -> usize {
         self.merge_waiters.len()
     }
 
-    /// A merge ended, for which the first `waiters` waited: it replaced some tables, found none to merge, or failed.
+    /// Completes a compaction, and replies to the first `waiters` waiters. It replaced some tables,
+    /// found nothing to compact, or failed.
     pub fn merge_ended(&mut self, merged: &Result<Option<Arc<TableSet>>>, waiters: usize) {
         if let Ok(Some(tables)) = merged {
             self.tables = Arc::clone(tables);
@@ -254,18 +271,19 @@ impl ShardCore {
             self.publish();
         }
         let answer = || merged.as_ref().map(|_| CommitTs::ZERO).map_err(Error::clone);
-        // Those that were refused meanwhile are gone, and no others came.
+        // Waiters that were refused in the meantime are gone, and no new ones can have arrived
+        // after that.
         let waiters = waiters.min(self.merge_waiters.len());
         self.outbox.replies.extend(self.merge_waiters.drain(..waiters).map(|reply| (reply, answer())));
     }
 
-    /// The same tables, with fewer unpacked blocks.
+    /// Installs the same SSTables after eviction from the block cache.
     pub fn reshelved(&mut self, tables: Arc<TableSet>) {
         self.tables = tables;
         self.publish();
     }
 
-    /// Memory of memtables that are gone.
+    /// The pool that reuses the memory of dropped memtables.
     pub fn memory_kept(&self) -> Arc<ChunkPool> {
         Arc::clone(self.memory.pool())
     }
@@ -293,7 +311,7 @@ mod tests {
         assert_eq!(room(whole, 0, SEALED_MAX - 1, 0), whole);
         let rooms: Vec<u64> = (0..=Progress::WHOLE).map(|parts| room(whole, 0, SEALED_MAX, parts)).collect();
         assert_eq!((rooms[0], *rooms.last().unwrap()), (whole / 8, whole + whole / 8));
-        // What the first key takes is there from the beginning.
+        // The memory that the first key preallocates is available from the start.
         assert_eq!(room(whole, whole / 2, SEALED_MAX, 0), whole / 2 + whole / 16);
         let step = whole / u64::from(Progress::WHOLE);
         assert!(rooms.windows(2).all(|two| two[0] <= two[1] && two[1] - two[0] <= step));

@@ -1,8 +1,9 @@
-//! Keeps a shard's tables few, and small beside what they have that anybody can still see.
+//! The compaction task. It limits the number of a shard's SSTables and their space amplification.
 //!
-//! Guards: once more than half of the tables' bytes were replaced, were deleted or have expired, everything is merged, also when nobody writes. So a
-//! merge writes less than it frees, and the disk space stays within a small multiple of what is there. On a full disk much less is enough.
-//! Does not: look at all of the tables to find that out; it takes samples.
+//! Guards: a full compaction runs once more than half of the tables' bytes are overwritten, deleted
+//! or expired, even without writes. Such a compaction writes less than it frees, and disk usage
+//! stays within a small multiple of the live data. On a full disk the threshold is much lower.
+//! Does not: read all tables to measure garbage. It takes samples.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -17,15 +18,16 @@ use crate::runtime::off_core;
 use crate::table::compaction::Limits;
 use crate::table::worth::{Worth, worth_of};
 
-/// How often samples are taken.
+/// Interval between garbage samples.
 const LOOK: Duration = Duration::from_secs(10);
-/// The same on a full disk.
+/// The sampling interval on a full disk.
 const LOOK_WHEN_FULL: Duration = Duration::from_secs(1);
-/// Less is not worth a merge.
+/// Less garbage than this is not worth a compaction.
 const HIDDEN_MIN: u64 = 8 << 20;
-/// So is one part in so many of all tables, on a full disk.
+/// On a full disk, compact once garbage exceeds the tables' size divided by this.
 const PARTS_WHEN_FULL: u64 = 16;
-/// So long a merge part waits until readers let go of what the last one replaced.
+/// How long one part of a compaction waits for readers to release the tables that the previous part
+/// replaced.
 const REMOVAL_MAX: Duration = Duration::from_secs(2);
 
 pub async fn merger(tasks: Rc<ShardTasks>) {
@@ -33,7 +35,7 @@ pub async fn merger(tasks: Rc<ShardTasks>) {
     let weak = Arc::downgrade(handle);
     tasks.keeper.when_disk_full(move || weak.upgrade().iter().for_each(|handle| handle.merge.set()));
     let mut limits = Limits::default();
-    // How many wait for the merge under way.
+    // Number of waiters for the running compaction.
     let mut waiters = 0;
     let mut failures = 0;
     let mut looked_ns = tasks.clock.monotonic_ns();
@@ -46,7 +48,7 @@ pub async fn merger(tasks: Rc<ShardTasks>) {
         }
         let limits_now = if waiters > 0 { Limits::WHOLE } else { limits };
         let pace = Pace::new(tasks.clock.monotonic_ns());
-        // Scans pay for this one, whoever wanted it.
+        // Scan overhead counts towards this compaction, whatever triggered it.
         handle.toll.ask(tasks.keeper.bytes_to_merge(limits_now));
         let urgency = || match handle.with_core(|core| core.merge_waiters()) {
             0 if !tasks.keeper.is_disk_full() => {
@@ -74,7 +76,7 @@ pub async fn merger(tasks: Rc<ShardTasks>) {
                 stop_if_final(handle, &error);
                 if failures == 0 {
                     let shard = handle.view.id.0;
-                    tracing::warn!(shard, %error, "a merge of tables failed; will try again until it succeeds");
+                    tracing::warn!(shard, %error, "a compaction failed; will try again until it succeeds");
                 }
                 failures += 1;
                 or(handle.merge.wait(), tasks.executor.sleep(RETRY)).await;
@@ -84,8 +86,8 @@ pub async fn merger(tasks: Rc<ShardTasks>) {
     }
 }
 
-/// Until tables may be beyond the limits again: after the next checkpoint, when scans have paid for fewer runs than others need, or when much
-/// of the tables is hidden.
+/// Waits until a compaction may be due, and returns its limits. Triggers are a memtable flush, scan
+/// overhead that justifies fewer runs than the default, and a high share of garbage.
 async fn next_limits(tasks: &ShardTasks, looked_ns: &mut u64) -> Limits {
     let handle = &tasks.handle;
     if handle.toll.ask(tasks.keeper.bytes_to_merge(Limits::SCANNED)) {
@@ -105,7 +107,7 @@ async fn next_limits(tasks: &ShardTasks, looked_ns: &mut u64) -> Limits {
         return Limits::default();
     }
     *looked_ns = tasks.clock.monotonic_ns();
-    // What was deleted in memory hides nothing yet for a merge of tables.
+    // Flush first: compaction cannot use tombstones that are still in memtables.
     if tasks.is_much_hidden(is_full).await && tasks.write_memory().await.is_ok() {
         Limits::WHOLE
     } else {
@@ -122,7 +124,7 @@ impl ShardTasks {
         if is_full { hidden > bytes / PARTS_WHEN_FULL } else { hidden > bytes / 2 && hidden >= HIDDEN_MIN }
     }
 
-    /// The next part needs the room.
+    /// Waits for obsolete tables to be removed, because the next part needs their space.
     async fn await_removal(&self) {
         let until_ns = self.clock.monotonic_ns() + REMOVAL_MAX.as_nanos() as u64;
         while self.keeper.has_retired() && self.clock.monotonic_ns() < until_ns {

@@ -1,4 +1,5 @@
-//! The owner of one core's log, memtable and tables: inbox, dispatch, life cycle, background work.
+//! A shard: one core's write-ahead log, memtables and SSTables, with its inbox, request dispatch,
+//! life cycle and background tasks.
 
 pub mod background;
 mod collections;
@@ -53,5 +54,5 @@ pub use stages::{StageTimes, Stages};
 pub use tx::{Draft, Tx};
 pub use view::ShardView;
 
-// For the files that stand on loom's in `corering-models`.
+// For the files that `corering-models` compiles against loom's primitives.
 use crate::{event, queue, sync};

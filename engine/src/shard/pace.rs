@@ -1,31 +1,32 @@
-//! Spreads work that nobody waits for over time: done at one go, it would take the processors and the disk from those who write meanwhile.
+//! Rate limiting of background work. Run without pauses, it would take CPU and disk bandwidth from
+//! writers.
 //!
-//! Guards: work that somebody waits for, or soon will, does not rest.
+//! Guards: work that a request waits for, or soon will, is not throttled.
 
 use std::cell::Cell;
 use std::time::Duration;
 
-/// So long it works before it rests: each rest and each waking costs something, too.
+/// Length of a work slice before a pause. Each pause and wake-up has a cost too.
 const WORK: Duration = Duration::from_millis(1);
-/// What nobody waits for rests so many times as long as it worked.
+/// Work without urgency pauses for this many times as long as it ran.
 const REST: u32 = 3;
-/// How much of that is left out by what somebody waits for.
+/// The highest urgency. Urgency is subtracted from the pause factor, so this removes the pause.
 pub const URGENT: u32 = REST;
-/// A step that took long did not work all the time, but waited for the disk or for its turn.
+/// Longest pause. A slow step spent part of its time waiting for the disk or the scheduler.
 const REST_MAX: Duration = Duration::from_millis(4);
 
-/// A merge becomes more urgent with each so many runs that come while it is under way.
+/// A compaction's urgency rises by one for this many runs that are added while it is running.
 const RUNS_BEHIND: usize = 2;
 
-/// The less merges keep up with checkpoints, the more urgent they are.
+/// Returns the urgency of a compaction, which rises as compactions fall behind memtable flushes.
 pub fn merge_urgency(runs_behind: usize) -> u32 {
     (runs_behind / RUNS_BEHIND).min(URGENT as usize) as u32
 }
 
-/// The pace of one work.
+/// The throttle of one background job.
 pub struct Pace {
     work: Duration,
-    /// When it began to work after its last rest.
+    /// When the job resumed after its last pause.
     began_ns: Cell<u64>,
 }
 
@@ -34,12 +35,13 @@ impl Pace {
         Pace::in_stretches(now_ns, WORK)
     }
 
-    /// One that works only so long before it rests.
+    /// Creates a throttle whose work slices last `work`.
     pub fn in_stretches(now_ns: u64, work: Duration) -> Pace {
         Pace { work, began_ns: Cell::new(now_ns) }
     }
 
-    /// How long it is to rest now, before it goes on. How urgent it is, from zero to [`URGENT`], is asked only when a rest is due.
+    /// Returns how long the job should pause now. `urgency`, from zero to [`URGENT`], is called
+    /// only when a pause is due.
     pub fn rest(&self, now_ns: u64, urgency: impl FnOnce() -> u32) -> Duration {
         let worked = Duration::from_nanos(now_ns.saturating_sub(self.began_ns.get()));
         if worked < self.work {
@@ -58,9 +60,9 @@ mod tests {
     #[test]
     fn what_is_not_urgent_works_a_quarter_of_the_time() {
         let pace = Pace::new(1_000_000);
-        assert_eq!(pace.rest(1_900_000, || unreachable!("no rest is due")), Duration::ZERO);
+        assert_eq!(pace.rest(1_900_000, || unreachable!("no pause is due")), Duration::ZERO);
         assert_eq!(pace.rest(2_000_000, || 0), Duration::from_millis(3));
-        assert_eq!(pace.rest(6_000_000, || 0), Duration::from_millis(3), "its rest does not count as work");
+        assert_eq!(pace.rest(6_000_000, || 0), Duration::from_millis(3), "a pause does not count as work");
         assert_eq!(pace.rest(12_000_000, || URGENT), Duration::ZERO);
         assert_eq!(pace.rest(13_000_000, || 1), Duration::from_millis(2));
         assert_eq!(pace.rest(900_000_000, || 0), REST_MAX);

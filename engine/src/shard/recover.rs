@@ -1,7 +1,7 @@
-//! One shard from its files: manifest, tables, log, stage.
+//! Crash recovery of one shard from its files: manifest, SSTables, write-ahead log and log buffer.
 //!
-//! Guards: a shard serves only after everything it should have was found whole; what a crash left half done (tables that
-//! no manifest names, an interrupted move of keys) is removed first.
+//! Guards: a shard serves only after all its expected data was found intact. Leftovers of a crash
+//! (SSTables that no manifest lists, an interrupted move of keys) are removed first.
 
 use std::path::Path;
 use std::rc::Rc;
@@ -24,7 +24,7 @@ use crate::wal::journal_file::Journaled;
 use crate::wal::stage::{find_slots, open_stage};
 use crate::wal::{Known, LogIdentity, LogReport, Recovered, SegmentDir, recover};
 
-/// What opening one shard found and did.
+/// What recovery found and did on one shard.
 #[derive(Clone, Debug, Default)]
 pub struct ShardReport {
     pub log: LogReport,
@@ -32,7 +32,7 @@ pub struct ShardReport {
     pub table_bytes: u64,
 }
 
-/// A shard that was read back and does not serve yet.
+/// A shard that was recovered and is not serving yet.
 pub struct Offline {
     pub shard: ShardId,
     pub paths: ShardPaths,
@@ -45,7 +45,7 @@ pub struct Offline {
     pub keeper: Keeper,
     pub log_dir: SegmentDir,
     pub recovered: Recovered,
-    /// What the log held. Its memory takes what comes next.
+    /// The replayed contents of the log. Its active memtable takes the next writes.
     pub replay: Replay,
     pub report: ShardReport,
     /// At a follower whose last flush found the disk full: when to try again, by the monotonic clock.
@@ -53,20 +53,21 @@ pub struct Offline {
 }
 
 impl Offline {
-    /// What is not known of commits over several shards is known now. It is durable before this returns: commits to come would make the
-    /// other shards look as if they had settled what is void here.
+    /// Applies the outcome of in-doubt cross-shard commits. The abort record is durable before this
+    /// returns. Otherwise later commits would make the other shards appear to have settled a commit
+    /// that was aborted here.
     pub async fn decide(&mut self, void_from: VoidFrom, life: Life) -> Result<()> {
         let settled = self.replay.undecided.settled_up_to();
         self.replay.decide(void_from);
         let Some(first) = void_from else { return Ok(()) };
-        tracing::info!(shard = self.shard.0, %first, "dropping the end of the log, which rests on a commit that other shards do not have");
+        tracing::info!(shard = self.shard.0, %first, "discarding the log tail, which depends on a cross-shard commit that other shards do not have");
         let mut record = [0; VOID_LEN];
         encode_void(&mut record, first);
         self.recovered.append(&self.executor, &self.log_dir, life, settled, &record).await
     }
 }
 
-/// What all shards of a database share when they are read back.
+/// The environment that all shards of a database share during recovery.
 #[derive(Clone)]
 pub struct Home {
     pub fs: Arc<dyn Fs>,
@@ -75,13 +76,13 @@ pub struct Home {
     pub ring_version: u64,
     pub shards: u16,
     pub vnodes: u16,
-    /// Drawn at each opening, so that nobody can choose keys that collide in memory.
+    /// Chosen at random at each open, so that clients cannot pick keys that collide in hash tables.
     pub hash_seed: u64,
-    /// Each log has a note of the segment that it began last.
+    /// Each log has a marker file that names its most recently started segment.
     pub is_noted: bool,
-    /// The files are a copy of those of a database that was not closed.
+    /// Set if the files are a copy of a database that was not closed.
     pub copied: Option<CopiedAt>,
-    /// What all shards together need of the disk.
+    /// The disk space that all shards need together.
     pub room: Arc<DiskRoom>,
     pub clock: Arc<dyn Clock>,
     pub options: Options,
@@ -99,7 +100,7 @@ impl Home {
     }
 }
 
-/// Make the files of an empty shard, durably. What stood there before is removed.
+/// Durably creates the files of an empty shard, after removing any previous ones.
 pub fn create_shard(home: &Home, shard: ShardId) -> Result<()> {
     let fs = &home.fs;
     let paths = ShardPaths::of(shard);
@@ -116,7 +117,7 @@ pub fn sync_dir(fs: &Arc<dyn Fs>, dir: &Path) -> Result<()> {
     fs.sync_dir(dir).map_err(|e| Error::io("sync", fs.root().join(dir), e))
 }
 
-/// Remove a shard's directory and all in it, if it is there.
+/// Removes a shard's directory with its contents, if it exists.
 pub fn remove_shard(fs: &Arc<dyn Fs>, shard: ShardId) -> Result<()> {
     let paths = ShardPaths::of(shard);
     let shown = |path: &Path| fs.root().join(path);
@@ -124,7 +125,7 @@ pub fn remove_shard(fs: &Arc<dyn Fs>, shard: ShardId) -> Result<()> {
     if !present(&paths.dir)? {
         return Ok(());
     }
-    // The manifest goes first: without it the rest is nothing.
+    // Remove the manifest first: without it the other files have no meaning.
     for file in [&paths.manifest, &paths.stage, &paths.begun, &paths.pulse] {
         if present(file)? {
             fs.remove_file(file).map_err(|e| Error::io("remove", shown(file), e))?;
@@ -143,17 +144,18 @@ pub fn remove_shard(fs: &Arc<dyn Fs>, shard: ShardId) -> Result<()> {
     sync_dir(fs, Path::new(""))
 }
 
-/// The note of the last segment must be there if one was made: a copy that broke off may lack both.
+/// Checks that the last-segment marker exists if one was written. An interrupted copy may lack both
+/// the marker and the segment.
 fn check_note(home: &Home, paths: &ShardPaths) -> Result<()> {
     let shown = home.fs.root().join(&paths.begun);
     let is_expected = home.is_noted && home.life > Life(1);
     if is_expected && !home.fs.exists(&paths.begun).map_err(|e| Error::io("look for", &shown, e))? {
-        return Err(Error::corrupt(shown, 0, "the file is missing, and segments of the log may be, too"));
+        return Err(Error::corrupt(shown, 0, "the file is missing, and log segments may be missing too"));
     }
     Ok(())
 }
 
-/// Refuses a log that is of another moment than the rest of the copy.
+/// Refuses a log that was copied at a different time than the other files.
 fn check_copy(home: &Home, copied: &CopiedAt, shard: ShardId, recovered: &Recovered) -> Result<()> {
     let (life, beat) = recovered.report.beat;
     let is_later = life == home.life && beat > copied.beat;
@@ -164,7 +166,7 @@ fn check_copy(home: &Home, copied: &CopiedAt, shard: ShardId, recovered: &Recove
     Ok(())
 }
 
-/// Read a shard back.
+/// Recovers a shard from its files.
 pub async fn recover_shard(
     home: &Home,
     journaled: Pending<Arc<Journaled>>,
@@ -185,7 +187,8 @@ pub async fn recover_shard(
         let bytes_staged: u64 = slots.iter().map(|slot| slot.payload.len() as u64).sum();
         let batches = journaled.join(shard, end, slots);
         let bytes: u64 = batches.iter().map(|batch| batch.payload.len() as u64).sum();
-        // Where there is a stage, a killed process has all on it that its journal has, and more.
+        // After a process is killed, its log buffer, if there is one, holds at least everything
+        // that its journal does.
         let is_journal_later = !stage.is_empty() && bytes > bytes_staged;
         if home.copied.is_some() && is_journal_later {
             return Err(pulse::refusal(home.fs.root().join(&paths.stage)));

@@ -1,7 +1,8 @@
-//! Puts the records of a log back into memory, as far as their fate is known.
+//! Write-ahead log replay: inserts log records into memtables once their outcome is known.
 //!
-//! Guards: records go in in the order of the log, each once. A part of a commit over several shards goes in once it is known that
-//! every shard has its own; until then it and all that stands behind it wait, because what is behind it may rest on it.
+//! Guards: records are applied in log order, each once. A part of a cross-shard commit is applied
+//! once every shard is known to have its own part. Until then it waits with all later records,
+//! because they may depend on it.
 
 use std::sync::Arc;
 
@@ -18,21 +19,22 @@ use crate::table::{Inserts, MemWriter, Memtable, NewVersion, Order};
 use crate::txn::fate::VoidFrom;
 use crate::txn::undecided::{Next, Undecided, Waiting};
 
-/// A long replay tells how far it is each time it has taken so many records.
+/// A long replay logs its progress after this many records.
 const PROGRESS_RECORDS: u64 = 1 << 20;
 
-/// From so many keys on, the log tells well enough how many are to come, for an index that is made for all of them.
+/// With this many keys, the log gives a usable estimate of the keys to come, for presizing the
+/// index.
 const KEYS_TELLING: u64 = 1 << 12;
 
-/// The memory of so many memtables is kept for those that follow: what a checkpoint gives back at a time.
+/// The pool keeps the memory of this many memtables for reuse, which is what one flush frees.
 const MEMTABLES_KEPT: u64 = SEALED_MAX as u64 / 2;
 
-/// See the module.
+/// The state of a log replay. See the module documentation.
 pub struct Replay {
     pub memory: MemWriter,
-    /// Memtables that were filled on the way, oldest first.
+    /// Memtables that filled up during the replay, oldest first.
     pub full: Vec<Arc<Memtable>>,
-    /// Changes of the engine's own keys.
+    /// Changes of the engine's internal keys.
     pub set_aside: SetAside,
     pub undecided: Undecided,
     memtable_bytes: u64,
@@ -41,7 +43,7 @@ pub struct Replay {
 }
 
 impl Replay {
-    /// `settled`: every commit up to it is in tables.
+    /// All commits up to `settled` are in SSTables.
     pub fn new(shard: ShardId, settled: CommitTs, memtable_bytes: u64, hash_seed: u64) -> Replay {
         Replay {
             memory: MemWriter::first(Order::Deferred, hash_seed, memtable_bytes.saturating_mul(MEMTABLES_KEPT)),
@@ -54,7 +56,7 @@ impl Replay {
         }
     }
 
-    /// The records of one batch; so many bytes of log may follow, at most.
+    /// Applies the records of one batch. At most `bytes_remaining` bytes of log follow it.
     pub fn apply(&mut self, frames: Frames<'_>, to_come: u64) -> Result<(), (Lsn, BadRecord)> {
         let before = self.records;
         let ready = self.undecided.settle(frames.settled());
@@ -86,7 +88,8 @@ impl Replay {
         Ok(())
     }
 
-    /// What a cut has of the commits behind `after`, as far as the keys are this shard's. All of it happened.
+    /// Applies this shard's keys from the commits of a Raft proposal that are newer than `after`.
+    /// All of them are committed.
     pub fn take(
         &mut self,
         cut: &CutRef<'_>,
@@ -110,17 +113,18 @@ impl Replay {
         Ok(())
     }
 
-    /// Whether memory has as much as a memtable should.
+    /// Whether at least one memtable's worth of data is in memory.
     pub fn is_full(&self) -> bool {
         !self.full.is_empty() || self.memory.bytes() >= self.memtable_bytes
     }
 
-    /// All that is in memory.
+    /// All memtables, oldest first.
     pub fn memtables(&self) -> impl Iterator<Item = &Arc<Memtable>> {
         self.full.iter().chain([self.memory.table()])
     }
 
-    /// Keys to come are likely to take as much memory, and about as much of the log, as those that came.
+    /// Presizes the index. The remaining keys probably need as much memory, and about as much log,
+    /// as the keys so far.
     fn expect_keys(&mut self, to_come: u64) {
         let keys = self.memory.table().keys();
         if keys >= KEYS_TELLING {
@@ -130,14 +134,14 @@ impl Replay {
         }
     }
 
-    /// Records that were read before, in order.
+    /// Inserts records that were decoded earlier, in order.
     fn insert_all(&mut self, ready: &[Waiting]) {
         let Some(newest) = ready.last() else { return };
         let mut inserts = Inserts::new(&mut self.memory);
         for next in ready {
             let inserted =
                 RecordRef::decode(&next.payload).and_then(|record| insert(&record, &mut inserts, &mut self.set_aside));
-            inserted.expect("it was read before");
+            inserted.expect("the record was validated earlier");
         }
         inserts.finish();
         self.memory.note(newest.commit);
@@ -149,12 +153,13 @@ impl Replay {
         self.full.push(full.seal());
     }
 
-    /// What waits happened, up to the first that did not, from which on nothing did.
+    /// Applies the in-doubt records before `abort_from`, and discards the rest.
     pub fn decide(&mut self, void_from: VoidFrom) {
         let ready = self.undecided.decide(void_from);
         self.insert_all(&ready);
         if !self.full.is_empty() {
-            // One memtable was not enough: all of them end where the log does, so that a checkpoint of them may trim it there.
+            // The replay filled several memtables. Seal the last one too, so that all end where the
+            // log does and their flush can trim it there.
             self.seal_full();
         }
     }
@@ -172,7 +177,7 @@ fn insert<'a>(
     })
 }
 
-/// What [`Canary::ForgetExpiry`] makes of a change.
+/// The change as [`Canary::ForgetExpiry`] corrupts it.
 fn without_expiry(change: Op<'_>) -> Op<'_> {
     match change {
         Op::Put { value, kind, .. } => Op::Put { value, kind, expiry: Expiry::NEVER },
@@ -199,13 +204,14 @@ mod tests {
         bytes
     }
 
-    /// A short batch that settles a long one brings many keys at once, which says nothing of the rest of the log.
+    /// A small batch that settles a large one releases many keys at once. That must not inflate the
+    /// estimate for the rest of the log.
     #[test]
     fn an_index_is_made_for_no_more_keys_than_a_memtable_holds() {
         let mut replay = Replay::new(ShardId(0), CommitTs::ZERO, MEMTABLE, 1);
         let long = framed(1, &[ShardId(0), ShardId(1)], 0..10_000);
         replay.apply(Frames::of_right_bytes(Lsn(64), &long, CommitTs::ZERO), 1 << 40).unwrap();
-        assert_eq!(replay.memory.table().keys(), 0, "they wait");
+        assert_eq!(replay.memory.table().keys(), 0, "the keys are in doubt");
         let short = framed(2, ALONE, 10_000..10_001);
         replay.apply(Frames::of_right_bytes(Lsn(1 << 20), &short, CommitTs(1)), 1 << 40).unwrap();
         assert_eq!(replay.memory.table().keys(), 10_001);

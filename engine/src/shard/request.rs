@@ -1,4 +1,4 @@
-//! What a shard is asked to do.
+//! Requests to a shard, and their replies.
 
 use std::sync::Arc;
 
@@ -14,7 +14,8 @@ use crate::write_batch::WriteBatch;
 
 type Call = Box<dyn FnOnce(Result<CommitTs>, &mut Wakes) + Send>;
 
-/// Given once, when what the request did is durable at its level, the commit that did it (zero if nothing was written).
+/// A callback that is invoked once, when the request's writes are durable at their level. It gets
+/// the commit timestamp, or zero if nothing was written.
 pub struct Reply {
     call: Call,
     sleeper: Option<Arc<dyn Sleeper>>,
@@ -25,7 +26,7 @@ impl Reply {
         Reply { call: Box::new(|done, _| call(done)), sleeper: None }
     }
 
-    /// Completes what somebody waits for with the answer that `f` makes.
+    /// Creates a reply that completes `completer` with the result mapped by `f`.
     pub fn to<T: Send + 'static>(
         completer: Completer<T>,
         f: impl FnOnce(Result<CommitTs>) -> Result<T> + Send + 'static,
@@ -34,7 +35,7 @@ impl Reply {
         Reply { call: Box::new(move |done, wakes| completer.complete_with(f(done), wakes)), sleeper }
     }
 
-    /// The thread that may sleep until it has this.
+    /// The thread that may be sleeping until this reply.
     pub fn sleeper(&self) -> Option<&Arc<dyn Sleeper>> {
         self.sleeper.as_ref()
     }
@@ -50,37 +51,40 @@ impl From<Completer<CommitTs>> for Reply {
     }
 }
 
-/// Runs on the shard in one step.
+/// The body of an atomic operation on one shard.
 pub trait Program: Send {
-    /// Gives back what to call when its writes are durable at their level.
+    /// Runs the program. Returns the reply to send once its writes are durable at their level.
     fn run(self: Box<Self>, tx: &mut Tx<'_>) -> Reply;
-    /// It will not run.
+    /// Called instead of `run` if the program is refused.
     fn refuse(self: Box<Self>, error: Error);
 }
 
 pub enum Request {
-    /// Unconditional writes, atomically; each key once.
+    /// Unconditional writes, applied atomically. Each key occurs once.
     Write { batch: WriteBatch, level: Durability, reply: Completer<CommitTs> },
-    /// Reads and writes in one step.
+    /// Reads and writes in one atomic operation.
     Run { program: Box<dyn Program>, level: Durability },
-    /// Answered when everything before it is visible.
+    /// Completes when all earlier writes are visible.
     Fence { reply: Completer<()> },
-    /// Answered when everything before it is durable.
+    /// Completes when all earlier writes are durable.
     Sync { reply: Completer<()> },
-    /// Have what is in memory readable in key order, for scans; if that `lasts`, all that comes later, too.
+    /// Makes the memtables readable in key order, for scans. With `is_permanent`, this also applies
+    /// to later writes.
     Order { lasts: bool, reply: Completer<()> },
-    /// Write what is in memory as tables and trim the log; answered when that is done.
+    /// Flushes the memtables to SSTables and trims the log. Completes when that is done.
     Checkpoint { reply: Completer<()> },
-    /// Merge all tables, and leave out what nobody can see any more; answered when that is done.
+    /// Compacts all SSTables, dropping versions that no reader can see. Completes when that is
+    /// done.
     Merge { reply: Completer<()> },
-    /// Something about locks.
+    /// A lock request.
     Lock(LockRequest),
-    /// Keep a key for a transaction; answered when it is its own, and everything before is visible.
+    /// Acquires a key lock for a transaction. Completes when it is granted and the earlier writes
+    /// are visible.
     KeepKey { keyspace: Keyspace, key: Box<[u8]>, life: Arc<TxLife>, reply: Completer<()> },
 }
 
 impl Request {
-    /// Answer a request that will not be executed.
+    /// Fails a request without executing it.
     pub fn refuse(self, error: Error) {
         match self {
             Request::Write { reply, .. } => reply.complete(Err(error)),

@@ -1,6 +1,7 @@
-//! A shard that was read back begins to serve, serves, and ends.
+//! A shard's life cycle after recovery: start, serve and shut down.
 //!
-//! Guards: a shard ends only after everything it answered is durable (unless it was poisoned), and says how it ended.
+//! Guards: a shard shuts down only after all acknowledged writes are durable (unless it was
+//! poisoned), and reports the result.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -32,7 +33,7 @@ use crate::txn::timestamps::Timestamps;
 use crate::wal::Log;
 use crate::wal::stage::{SLOTS, first_stage_bytes, stage_bytes};
 
-/// What a shard needs to serve.
+/// What a shard needs to start serving.
 pub struct ServeOrder {
     pub life: Life,
     pub ring: Arc<Ring>,
@@ -48,7 +49,7 @@ pub struct ServeOrder {
 /// A task for a shard's thread.
 pub type SpawnTask = Box<dyn FnOnce(Rc<dyn Executor>) -> LocalFuture<'static, ()> + Send>;
 
-/// Run the tasks of a shard until it is closed.
+/// Runs a shard's tasks until it is closed.
 pub async fn serve(handle: Arc<ShardHandle>, tasks: Rc<ShardTasks>, spawns: Arc<Mailbox<SpawnTask>>) -> Result<()> {
     let executor = Rc::clone(&tasks.executor);
     executor.weigh_background(Arc::clone(&handle.view.background_weight));
@@ -84,18 +85,19 @@ pub async fn serve(handle: Arc<ShardHandle>, tasks: Rc<ShardTasks>, spawns: Arc<
     ended
 }
 
-/// How often is looked whether a log is still.
+/// Polling interval while waiting for log I/O to finish.
 const LOOK: Duration = Duration::from_millis(1);
 
-/// Until no write of this opening can reach the log any more, so that another may begin in this process (what was given away off the core is
-/// waited for besides): of a shard that stopped, nobody waits for the write that was under way then.
+/// Waits until no write of this epoch can reach the log, so that the database can be reopened in
+/// this process. Nothing else waits for the write that was in flight when a shard stopped. The
+/// caller waits for off-core work separately.
 async fn still(handle: &Arc<ShardHandle>, executor: &Rc<dyn Executor>) {
     while !handle.with_core(|core| core.log_mut().end()) || !handle.journal.end() {
         executor.sleep(LOOK).await;
     }
 }
 
-/// Make everything durable, then write it as tables, so that the next opening has little to replay.
+/// Makes all writes durable and flushes the memtables, so that the next open has little to replay.
 async fn end(handle: &Arc<ShardHandle>) -> Result<()> {
     let end = handle.with_core(|core| {
         core.begin_closing();
@@ -103,7 +105,7 @@ async fn end(handle: &Arc<ShardHandle>) -> Result<()> {
         core.log().marks().appended()
     });
     handle.close_inbox();
-    // The journal is of this opening only.
+    // The journal is valid for this epoch only.
     handle.logged(end).await?;
     let (completer, written) = pending(None);
     handle.with_core(|core| core.when_checkpointed(end, completer.into()));
@@ -112,15 +114,16 @@ async fn end(handle: &Arc<ShardHandle>) -> Result<()> {
         Ok(_) => Ok(()),
         Err(error @ Error::Poisoned(_)) => Err(error),
         Err(error) => {
-            // A full disk, for one. Everything answered is durable in the log, and the next opening replays it.
-            tracing::warn!(shard = handle.view.id.0, %error, "closed without writing the log as tables");
+            // For example a full disk. All acknowledged writes are durable in the log, and the next
+            // open replays them.
+            tracing::warn!(shard = handle.view.id.0, %error, "closed without flushing memtables; the next open replays the log");
             Ok(())
         }
     }
 }
 
 impl Offline {
-    /// Turn into the tasks of a serving shard.
+    /// Converts the recovered shard into the handle and task state of a serving shard.
     pub fn into_tasks(self, home: &Home, order: ServeOrder) -> Result<(Arc<ShardHandle>, Rc<ShardTasks>)> {
         let ServeOrder { life, ring, ring_version, timestamps, snapshots, sessions, root, visible, journal } = order;
         let clock: Arc<dyn Clock> = root.clock();
@@ -129,11 +132,11 @@ impl Offline {
         ephemerals.sessions().for_each(|session| locks.end_first(session));
         let reserve = Reserve { root, timestamps: Arc::clone(&timestamps) };
         let region = if journal.is_of_entries() {
-            // The next opening must find nothing of it: it may not have been agreed.
+            // The next open must not find this data, because Raft may not have committed it.
             SharedRegion::in_memory(stage_bytes(home.options.segment_bytes))
         } else {
             let shown = home.fs.root().join(&self.paths.stage);
-            self.map_stage(home.options.segment_bytes).map_err(|e| Error::io("map the stage", &shown, e))?
+            self.map_stage(home.options.segment_bytes).map_err(|e| Error::io("map the log buffer", &shown, e))?
         };
         let slots = region.take_slots(SLOTS);
         let applied = self.keeper.replay_from();
@@ -180,8 +183,8 @@ impl Offline {
         Ok((handle, tasks))
     }
 
-    /// The stage as far as it has grown, so that an opening needs no room on a full disk. One of
-    /// other options is replaced; what it held is in the log by now.
+    /// Maps the log buffer at its current size, so that opening needs no space on a full disk. A
+    /// buffer that was sized for other options is replaced. Its contents are already in the log.
     fn map_stage(&self, segment_bytes: u64) -> std::io::Result<Arc<SharedRegion>> {
         let path = &self.paths.stage;
         let first = first_stage_bytes(segment_bytes);
@@ -205,7 +208,7 @@ impl Offline {
     }
 }
 
-/// For messages about a shard's thread that is gone.
+/// The error for a shard whose thread has exited.
 pub fn thread_is_gone(shard: ShardId) -> Error {
     Error::Poisoned(Arc::new(crate::error::Poisoned {
         shard,

@@ -1,8 +1,9 @@
-//! Has the log's next segment ready before it is needed, refuses puts when the disk has no room for more, and gives files back when nobody
-//! writes.
+//! Preallocation of write-ahead log segments. This task prepares the next segment before it is
+//! needed, refuses puts when the disk is full, and frees log files when the shard is idle.
 //!
-//! Guards: a segment is made only if everything in memory, and what the segment may hold, can still be written as tables.
-//! Does not: free what was deleted; `merging.rs` does.
+//! Guards: a segment is created only if there remains space to flush all memtables, plus the data
+//! that the segment may hold.
+//! Does not: reclaim the space of deleted data (`compactor.rs`).
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -19,34 +20,39 @@ use crate::runtime::{BLOCK, off_core};
 use crate::table::worth::seen_in_memory;
 use crate::wal::{Segment, Spare};
 
-/// Files are given back after so long without much being written.
+/// Log files are freed after this long with few writes.
 const REST: Duration = Duration::from_secs(10);
-/// Files of more than so many of the smallest segments are large.
+/// A file is large if it exceeds this many minimum-size segments.
 const LARGE: u64 = 4;
-/// Memory is read faster than tables. It stays at a rest while its values are one part in so many of the log's files, or more.
+/// Memtables are faster to read than SSTables. An idle shard keeps them while their live data is at
+/// least the size of the log files divided by this.
 const PARTS_TO_STAY: u64 = 4;
-/// Puts are taken again when so many more of the smallest segments would fit than are needed: else they would soon be refused again.
+/// Puts resume once this many minimum-size segments fit. With less they would soon be refused
+/// again.
 const ROOM_TO_GO_ON: u64 = 4;
-/// But no more is asked than one part in so many of the disk: a small one may not have it when all was deleted.
+/// That requirement is capped at the disk size divided by this. A small disk may lack the space
+/// even after everything is deleted.
 const PARTS_TO_GO_ON: u64 = 32;
 
-/// Steps that shrinking takes at most: replace the spare, write a batch into an empty segment, leave that segment.
+/// Maximum steps to shrink the log: replace the preallocated segment, write a batch into an empty
+/// segment, and roll over from that segment.
 const SHRINK_STEPS: usize = 3;
 
-/// What the keeper of spares knows from one step to the next.
+/// The state of the preallocation task.
 struct Course {
     failures: u32,
-    /// Segments grow up to this: after a rest they begin small again.
+    /// Current size limit for new segments. It is reset to the minimum after an idle period.
     most: u64,
-    /// Where the log was when all in memory was last written for want of room.
+    /// The log position at which all memtables were last flushed for lack of space.
     written_at: Option<Lsn>,
-    /// Where the log was at the last look whether anybody writes.
+    /// The log position at the last idle check.
     seen_at: Lsn,
-    /// Large files were left at the last rest, since memory stayed. The log may have gone on in small ones.
+    /// The last idle cleanup kept large files because it kept the memtables. The log may have
+    /// continued in small files.
     has_left_files: bool,
 }
 
-/// The only one by whose order segment files are made, renamed or removed while the shard serves.
+/// The only task that creates, renames or removes segment files while the shard is serving.
 pub async fn spare_keeper(tasks: Rc<ShardTasks>) {
     let mut course =
         Course { failures: 0, most: u64::MAX, written_at: None, seen_at: Lsn::ZERO, has_left_files: false };
@@ -58,7 +64,7 @@ pub async fn spare_keeper(tasks: Rc<ShardTasks>) {
         }
         let (wanted, kept, is_full) = tasks.handle.with_core(|core| {
             let log = core.log();
-            // What the next checkpoint gives back, and one more.
+            // The segments that the next memtable flush frees, plus one.
             let kept = core.memtable_bytes / log.dir().segment_bytes + 1;
             (log.spare_wanted(), kept, log.refuses_puts())
         });
@@ -84,7 +90,8 @@ pub async fn spare_keeper(tasks: Rc<ShardTasks>) {
                     tracing::warn!(shard, %error, "cannot prepare a log segment; will try again until it succeeds");
                 }
                 course.failures += 1;
-                // Deletes alone wait for more attempts: a merge may be about to give its room back.
+                // Once only deletes are accepted, they wait for more attempts: a compaction may be
+                // about to free space.
                 let takes_puts = tasks.handle.with_core(|core| !core.log().refuses_puts());
                 if (error.is_no_space() && takes_puts) || course.failures >= ATTEMPTS {
                     tasks.handle.with_core(|core| core.log_mut().cannot_make_spare(error));
@@ -97,7 +104,7 @@ pub async fn spare_keeper(tasks: Rc<ShardTasks>) {
 }
 
 impl Course {
-    /// A spare with this number, or what has to come before it.
+    /// Preallocates segment `sequence`, or frees space for a later attempt.
     async fn make(&mut self, tasks: &ShardTasks, sequence: u64, batch_bytes: u64) -> Result<()> {
         let dir = tasks.handle.with_core(|core| core.log().dir().clone());
         let least = dir.bytes_wanted(sequence, batch_bytes, dir.bytes_min());
@@ -109,12 +116,13 @@ impl Course {
             let at = tasks.handle.with_core(|core| core.log().marks().appended());
             if self.written_at != Some(at) {
                 self.written_at = Some(at);
-                // As tables it needs no room twice. That it cannot be written says that the disk is full.
+                // After a flush the data no longer needs space twice. A failed flush means that the
+                // disk is full.
                 let _ = tasks.write_memory().await;
                 return Ok(());
             }
             tasks.refuse_puts(true);
-            // For what makes room.
+            // A minimal segment for deletes, which free space.
             let spare = dir.make_spare_of(&tasks.executor, sequence, least).await?;
             tasks.install(spare);
             return Ok(());
@@ -124,7 +132,7 @@ impl Course {
             Some(old) => off_core(&*tasks.executor, move || dir.recycle(old, Some((sequence, bytes)))).await?,
             None => Some(dir.make_spare_of(&tasks.executor, sequence, bytes).await?),
         };
-        // None: the file was of no use, and is gone.
+        // `None`: the old file was unusable and has been removed.
         if let Some(spare) = made {
             self.most = self.most.max(bytes.saturating_mul(2));
             tasks.install(spare);
@@ -133,7 +141,7 @@ impl Course {
         Ok(())
     }
 
-    /// Until a segment may be missing. When nobody writes for some time, large files are given back.
+    /// Waits until a segment may be needed. Frees large files if the shard is idle for a while.
     async fn wait(&mut self, tasks: &ShardTasks) {
         if !self.has_left_files && !tasks.has_large_files() {
             return tasks.handle.spare.wait().await;
@@ -154,12 +162,12 @@ impl Course {
         if at.0 - before.0 < small {
             self.most = small;
             if let Err(error) = self.rest(tasks).await {
-                tracing::debug!(shard = tasks.handle.view.id.0, %error, "log files are kept for now");
+                tracing::debug!(shard = tasks.handle.view.id.0, %error, "cannot free idle log files yet");
             }
         }
     }
 
-    /// Replaces large files by small ones now. A segment stays if it holds writes that tables lack.
+    /// Replaces large files with small ones now. A segment stays if it holds unflushed writes.
     async fn shrink(&mut self, tasks: &ShardTasks) -> Result<()> {
         while tasks.remove_oldest().await? {}
         for _ in 0..SHRINK_STEPS {
@@ -175,7 +183,8 @@ impl Course {
         Ok(())
     }
 
-    /// Nobody writes: files go that are not needed, and those that only a memory of little worth needs.
+    /// Idle cleanup: removes unneeded files, and flushes memtables that are too small to justify
+    /// their log files.
     async fn rest(&mut self, tasks: &ShardTasks) -> Result<()> {
         while tasks.remove_oldest().await? {}
         if !self.has_left_files && !tasks.has_large_files() {
@@ -190,13 +199,14 @@ impl Course {
     }
 }
 
-/// Nothing is in memory that tables lack.
+/// Whether all data has been flushed to SSTables.
 fn is_all_in_tables(core: &ShardCore) -> bool {
     core.sealed.is_empty() && core.memory.table().is_empty()
 }
 
 impl ShardTasks {
-    /// Frees the log's spare and oversized files, after a checkpoint. A failure only leaves them in place.
+    /// Frees the log's preallocated and oversized files after a memtable flush. A failure only
+    /// leaves them in place.
     pub async fn shrink_log(&self) {
         if !self.has_large_files() {
             return;
@@ -205,14 +215,14 @@ impl ShardTasks {
         self.shrink_waiters.borrow_mut().push(waiter);
         self.handle.spare.set();
         if let Err(error) = shrunk.await {
-            tracing::debug!(shard = self.handle.view.id.0, %error, "log files are kept for now");
+            tracing::debug!(shard = self.handle.view.id.0, %error, "cannot free idle log files yet");
         }
     }
 
-    /// As large a segment as there is room for, from `full` bytes down to `least`.
+    /// Returns the largest segment size that fits on the disk, from `full` down to `min_bytes`.
     fn fitting(&self, full: u64, least: u64) -> Option<u64> {
         let Some(left) = self.keeper.room_left() else { return Some(full) };
-        // Its file can be used again.
+        // The oldest trimmed segment's file can be recycled.
         let left = left + self.retired.borrow().front().map_or(0, |old| old.file.size().unwrap_or(0));
         let in_log = self.handle.with_core(|core| core.log().bytes_to_apply());
         let mut bytes = full;
@@ -225,7 +235,7 @@ impl ShardTasks {
         Some(bytes)
     }
 
-    /// Tells the other shards what this one needs to write its memory as tables.
+    /// Publishes to the other shards how much space this shard needs to flush its memtables.
     pub fn tell_need(&self) {
         let in_log = self.handle.with_core(|core| core.log().bytes_to_apply());
         self.keeper.tell_need(as_tables(in_log));
@@ -241,13 +251,13 @@ impl ShardTasks {
         self.handle.pump().set();
         self.handle.merge.set();
         if is_first && refuses {
-            tracing::error!("the disk is full: writes are refused until there is room; deletes and reads go on");
+            tracing::error!("the disk is full: writes are refused until space is freed; deletes and reads continue");
         } else if is_first {
-            tracing::info!("there is room on the disk again: writes go on");
+            tracing::info!("disk space is available again: writes resume");
         }
     }
 
-    /// Takes puts again if there is room for them.
+    /// Accepts puts again if there is enough free space.
     fn look_for_room(&self) {
         let dir = self.handle.with_core(|core| core.log().dir().clone());
         let (small, whole) = (dir.bytes_min(), dir.fs.space().map_or(u64::MAX, |space| space.whole));
@@ -271,11 +281,11 @@ impl ShardTasks {
     fn discard(&self, spare: Spare) {
         let path = spare.file.path().to_path_buf();
         if let Err(error) = self.handle.with_core(|core| core.log().dir().discard(spare)) {
-            tracing::warn!(path = %path.display(), %error, "cannot remove a segment that was never used");
+            tracing::warn!(path = %path.display(), %error, "cannot remove an unused log segment");
         }
     }
 
-    /// Removes the oldest trimmed file. False if there is none.
+    /// Removes the oldest trimmed file. Returns `false` if there is none.
     async fn remove_oldest(&self) -> Result<bool> {
         let Some(old) = self.retired.borrow_mut().pop_front() else { return Ok(false) };
         let dir = self.handle.with_core(|core| core.log().dir().clone());
@@ -301,7 +311,7 @@ impl ShardTasks {
         seen * PARTS_TO_STAY >= self.handle.with_core(|core| core.log().used_file_bytes())
     }
 
-    /// The log goes on in small files, and the large ones go that memory does not need.
+    /// Continues the log in small files, and removes the large files that no memtable needs.
     async fn give_back(&self) -> Result<()> {
         let large = self.handle.with_core(|core| {
             let bytes = LARGE * core.log().dir().bytes_min();
@@ -309,7 +319,7 @@ impl ShardTasks {
         });
         if let Some(large) = large {
             self.discard(large);
-            // A small one is made first.
+            // A small segment must be preallocated first.
             return Ok(());
         }
         let left_at = self.handle.with_core(|core| {

@@ -1,27 +1,29 @@
-//! How long writes spend in each stage, always counted.
+//! Write latency histograms by stage. They are always enabled.
 //!
-//! Guards: it costs next to nothing: the clock is read for every flush and every hop, which take microseconds, and for one in
-//! [`SAMPLED`] of the writes that are executed, whose distribution is that of all.
+//! Guards: the overhead is negligible. The clock is read for every flush and every inbox hop, which
+//! take microseconds, and for one in [`SAMPLED`] executed writes, which is a representative sample.
 
 use hdrhistogram::Histogram;
 
-/// One write in so many has its own times taken.
+/// One in this many writes is timed.
 pub const SAMPLED: u64 = 32;
-/// Longer is counted as this long.
+/// Longer times are clamped to this.
 const MAX_NS: u64 = 100_000_000_000;
 
-/// Where a write's time goes.
+/// A stage of a write's latency.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Stage {
-    /// From the inbox to the shard's core; only writes that could not be executed by their caller.
+    /// From the inbox to the shard's core. Only for writes that their caller could not execute.
     Hopped,
-    /// Execution: into the log's batch and the memtable.
+    /// Execution: the append to the log batch and the insert into the memtable.
     Appended,
-    /// From there to the start of the flush that makes it durable; only writes that wait for that.
+    /// From execution to the start of the flush that makes the write durable. Only for writes that
+    /// wait for it.
     Queued,
-    /// One flush: written and synced.
+    /// One log flush: write and sync.
     Durable,
-    /// From the end of the execution to being visible and answered; only writes that wait for the disk.
+    /// From the end of execution until the write is visible and acknowledged. Only for writes that
+    /// wait for the disk.
     Applied,
 }
 
@@ -39,17 +41,17 @@ impl Stage {
     }
 }
 
-/// Nanoseconds by stage.
+/// Latency histograms in nanoseconds, one for each stage.
 #[derive(Clone, Debug)]
 pub struct Stages {
     each: [Histogram<u64>; 5],
-    /// When what is under way by each of the ways began.
+    /// Start time of the flush in progress, for the log and for the journal.
     began_ns: [u64; 2],
-    /// When the flush began that was last to end.
+    /// Start time of the flush that finished last.
     last_began_ns: u64,
 }
 
-/// The ways in which writes become durable.
+/// The paths by which writes become durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum By {
     Log,
@@ -58,12 +60,12 @@ pub enum By {
 
 impl Default for Stages {
     fn default() -> Stages {
-        let new = || Histogram::new_with_bounds(1, MAX_NS, 2).expect("the bounds are in order");
+        let new = || Histogram::new_with_bounds(1, MAX_NS, 2).expect("the histogram bounds are valid");
         Stages { each: std::array::from_fn(|_| new()), began_ns: [0; 2], last_began_ns: 0 }
     }
 }
 
-/// What is told of one stage.
+/// The latency summary of one stage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StageTimes {
     pub count: u64,
@@ -82,13 +84,14 @@ impl Stages {
         self.began_ns[by as usize] = now_ns;
     }
 
-    /// Those whom it served are [`Stages::answered`] next.
+    /// Records the end of a flush. [`Stages::answered`] is called next for the writes that it
+    /// served.
     pub fn flush_ends(&mut self, by: By, now_ns: u64) {
         self.last_began_ns = self.began_ns[by as usize];
         self.record(Stage::Durable, now_ns.saturating_sub(self.last_began_ns));
     }
 
-    /// A write that stood in line since `since_ns` is answered.
+    /// Records the acknowledgement of a write that has been queued since `since_ns`.
     pub fn answered(&mut self, since_ns: u64, now_ns: u64) {
         self.record(Stage::Queued, self.last_began_ns.saturating_sub(since_ns));
         self.record(Stage::Applied, now_ns.saturating_sub(since_ns));
@@ -96,11 +99,12 @@ impl Stages {
 
     pub fn add(&mut self, other: &Stages) {
         for (each, other) in self.each.iter_mut().zip(&other.each) {
-            each.add(other).expect("histograms of one shape");
+            each.add(other).expect("the histograms have the same bounds");
         }
     }
 
-    /// How many took no longer than each of these bounds, which ascend; how many there are, and the nanoseconds that all took together.
+    /// Returns the cumulative count for each of the ascending bounds, the total count, and the sum
+    /// in nanoseconds.
     pub fn up_to(&self, stage: Stage, bounds_ns: &[u64]) -> (Vec<u64>, u64, f64) {
         let each = &self.each[stage as usize];
         let counts = bounds_ns.iter().map(|bound| each.count_between(0, *bound)).collect();
@@ -124,7 +128,8 @@ mod tests {
         stages.flush_begins(By::Journal, 1_000_000);
         stages.flush_begins(By::Log, 1_020_000);
         stages.flush_ends(By::Journal, 1_030_000);
-        // One came before the flush began, one while it was under way: that one waits for the next.
+        // One write arrived before the flush started. The other arrived during it, and waits for
+        // the next.
         stages.answered(990_000, 1_030_000);
         stages.answered(1_010_000, 1_060_000);
         let near = |stage, ns: u64| {

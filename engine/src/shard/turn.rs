@@ -1,7 +1,8 @@
-//! Work that is done by whoever wants it and finds nobody at it, for all who want it.
+//! A combining lock: the thread that finds it free does the pending work for all threads.
 //!
-//! Guards: whoever says that it wants something, and then finds somebody at it, may go: that one looks behind itself. What is wanted is said
-//! by flags of the users' own, set before [`Turn::take`] and looked at by `is_wanted`.
+//! Guards: a thread that has published its request and finds the lock taken may leave, because the
+//! holder checks for requests again after it unlocks. Requests are the users' own flags. They are
+//! set before [`Combiner::take`] and read by `is_wanted`.
 
 use std::sync::atomic::Ordering;
 
@@ -9,11 +10,11 @@ use super::sync::{AtomicBool, Mutex, MutexGuard, fence};
 
 pub struct Turn<T> {
     is_taken: AtomicBool,
-    /// Locked by whoever has the turn, and so at once.
+    /// Only the holder locks this, so it is never contended.
     tools: Mutex<T>,
 }
 
-/// The turn, until it is dropped. Whoever drops it looks then whether anybody wants more.
+/// Holds the lock until it is dropped. The holder must then check for further requests.
 pub struct Taken<'a, T> {
     turn: &'a Turn<T>,
     tools: Option<MutexGuard<'a, T>>,
@@ -24,7 +25,8 @@ impl<T> Turn<T> {
         Turn { is_taken: AtomicBool::new(false), tools: Mutex::new(tools) }
     }
 
-    /// Take the turn and begin what is wanted. `None`: somebody has it, or nothing is wanted.
+    /// Takes the lock and starts the pending work. Returns `None` if the lock is taken or there is
+    /// no work.
     pub fn take<W>(
         &self,
         mut begin: impl FnMut(&mut T) -> Option<W>,
@@ -48,7 +50,7 @@ impl<T> Turn<T> {
         Some(Taken { turn: self, tools: Some(self.tools.lock()) })
     }
 
-    /// Whether somebody has the turn, who will look behind itself.
+    /// Whether a thread holds the lock. That thread will check for requests after it unlocks.
     pub fn is_taken(&self) -> bool {
         fence(Ordering::SeqCst);
         self.is_taken.load(Ordering::Acquire)
@@ -57,7 +59,7 @@ impl<T> Turn<T> {
 
 impl<T> Taken<'_, T> {
     pub fn tools(&mut self) -> &mut T {
-        self.tools.as_mut().expect("until it is dropped")
+        self.tools.as_mut().expect("present until the guard is dropped")
     }
 }
 

@@ -1,4 +1,5 @@
-//! One step of a shard: reads of its latest state, and writes that take effect together when the step ends.
+//! An atomic operation on one or more shards: it reads their latest state, and its writes commit
+//! together when it ends.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -33,52 +34,55 @@ use crate::txn::timestamps::Timestamps;
 use crate::value::{Value, ValueRef};
 use crate::write_batch::{Goes, WriteBatch};
 
-/// What a program sees and changes.
+/// The context in which a program reads and writes atomically.
 pub struct Tx<'a> {
-    /// The shards it holds, ascending.
+    /// The locked shards, in ascending order.
     pub(super) parts: &'a [TxPart<'a>],
     pub(super) world: TxWorld<'a>,
-    /// By which it judges expiries: read when it is needed first.
+    /// The time for expiry checks, read on first use.
     now: OnceCell<Now>,
-    /// Some of the writes say whose keys are.
+    /// Some of the writes set the owner of a key.
     names_owners: bool,
-    /// To each of its shards.
+    /// One write set for each shard.
     pub(super) writes: Vec<WriteSet>,
-    /// Some of them may be pages.
+    /// Some of the writes may be collection pages.
     pub(super) wrote_pages: bool,
-    /// Of the last write of each key.
+    /// Total size of the last write of each key.
     bytes: usize,
-    /// The limit of `bytes`: [`BATCH_BYTES_MAX`], unless the step writes a large collection whole.
+    /// The limit of `bytes`: [`BATCH_BYTES_MAX`], unless the operation writes a large collection in
+    /// full.
     pub(super) bytes_max: usize,
-    /// Of its edits of collections.
+    /// Total size of its collection edits.
     pub(super) edit_bytes: usize,
-    /// Of the client that writes.
+    /// The mark of the writing client, for the change listener.
     mark: u64,
-    /// How often it wrote, those writes too that others replaced.
+    /// Number of writes, including those that were overwritten.
     written: u32,
-    /// What must be visible on each shard before the step's refusal is told; none: all that stands in line.
+    /// The commit that must be visible on each shard before a refusal is reported. `None` waits for
+    /// the whole commit queue.
     pub(super) behind: Option<Behind>,
-    /// The collection that it changed last. An edit of it may be under way, whose pages are not written yet.
+    /// The most recently changed collection. It may have an open edit whose pages are not written
+    /// yet.
     pub(super) opened: Option<Opened>,
-    /// Values in pieces that it has read whole since it wrote last.
+    /// Values that were assembled from pieces since the last write.
     pub(super) joined: Joined,
 }
 
-/// A commit on each of some shards.
+/// A commit timestamp for each of some shards.
 pub(super) type Behind = BTreeMap<ShardId, CommitTs>;
 
-/// One of the shards that a step holds.
+/// One of the shards that an operation has locked.
 pub struct TxPart<'a> {
     pub shard: ShardId,
     pub state: &'a ReadState,
     pub locks: &'a KeyLocks,
     pub ephemerals: &'a Ephemerals,
     pub recent: &'a RefCell<Recent>,
-    /// How many keys it has, if that is known.
+    /// Its key counts, if they are known.
     pub tally: Option<&'a Tally>,
 }
 
-/// What a step sees beside its shards.
+/// Engine-wide state that an operation uses.
 #[derive(Clone, Copy)]
 pub struct TxWorld<'a> {
     pub ring: &'a Ring,
@@ -86,13 +90,14 @@ pub struct TxWorld<'a> {
     pub sessions: &'a Sessions,
     pub timestamps: &'a Timestamps,
     pub read_only: bool,
-    /// Watches are read back from the log, which has to have whole values for them.
+    /// Watches catch up from the log, which must therefore contain full values.
     pub keeps_history: bool,
-    /// Changes of large collections are logged as edits. In a group they are not: a copy that follows makes no pages.
+    /// Changes of large collections are logged as edits. This is off in a Raft group, because
+    /// followers do not build pages.
     pub logs_edits: bool,
 }
 
-/// The last write of a key in a step.
+/// The last write of a key in an operation.
 #[derive(Clone, Debug)]
 pub enum TxWrite {
     Put { value: Vec<u8>, kind: Kind, expiry: Expiry, owner: Option<SessionId> },
@@ -100,7 +105,7 @@ pub enum TxWrite {
 }
 
 impl TxWrite {
-    /// Bytes it takes under a key.
+    /// The size of this write together with its key.
     pub fn bytes(&self, key: &[u8]) -> usize {
         key.len() + self.op().value_len()
     }
@@ -118,7 +123,7 @@ impl TxWrite {
     }
 }
 
-/// What a step reads of what it wrote itself.
+/// Converts a buffered write into the value that its own operation reads.
 fn own_value(op: Op<'_>) -> Option<ValueRef<'_>> {
     match op {
         Op::Put { value, kind, expiry } => Some(ValueRef { bytes: value, kind, expiry, version: CommitTs::MAX }),
@@ -126,8 +131,8 @@ fn own_value(op: Op<'_>) -> Option<ValueRef<'_>> {
     }
 }
 
-/// What a step has written, kept to go on with in another: a program that asks for one thing after the other runs in many steps, and
-/// only the last of them leaves anything behind.
+/// An operation's write set, saved so that another operation can resume it. A program that issues
+/// its commands one by one runs as many operations, and only the last one commits.
 #[derive(Clone, Debug, Default)]
 pub struct Draft {
     writes: Vec<(ShardId, WriteSet)>,
@@ -138,17 +143,17 @@ pub struct Draft {
     names_owners: bool,
 }
 
-/// What became of a key that was thought to be over.
+/// The result of trying to remove a key that was believed to have expired.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Overdue {
     Removed,
-    /// It is not over, or not there; with an expiry it will be.
+    /// The key has not expired or does not exist. `until` is its expiry, if it has one.
     Not {
         until: Option<Expiry>,
     },
 }
 
-/// Refuse what no shard stores.
+/// Checks the size limits of a key and a value.
 pub fn check_sizes(key: &[u8], value_len: usize) -> Result<()> {
     if key.len() > KEY_LEN_MAX {
         return Err(Error::KeyTooLarge { len: key.len() as u64, max: KEY_LEN_MAX as u64 });
@@ -180,8 +185,8 @@ impl<'a> Tx<'a> {
         }
     }
 
-    /// The value as it is now, this step's own writes included. What is read here may not be durable yet; the answer of
-    /// the step waits for it.
+    /// Returns the latest value, including this operation's own writes. The value may not be
+    /// durable yet, and the operation's reply waits until it is.
     pub fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<ValueRef<'_>>> {
         match self.stored(keyspace, key)? {
             Some(stored) if stored.kind == Kind::PIECES => self.whole(keyspace, key, stored).map(Some),
@@ -189,7 +194,7 @@ impl<'a> Tx<'a> {
         }
     }
 
-    /// As [`Tx::get`], with the value as it is stored: see [`Kind::PIECES`].
+    /// Like [`Tx::get`], but returns the value as it is stored: see [`Kind::PIECES`].
     pub fn stored(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<ValueRef<'_>>> {
         if keyspace == PAGES
             && let Some(page) = self.held_page(key)
@@ -206,7 +211,8 @@ impl<'a> Tx<'a> {
         })
     }
 
-    /// Whether the key is there. One that cannot be read, because its block is damaged, counts as there: so it can be deleted.
+    /// Whether the key exists. A key in a corrupt block counts as existing, so that it can be
+    /// deleted.
     pub fn has(&self, keyspace: Keyspace, key: &[u8]) -> Result<bool> {
         match self.stored(keyspace, key) {
             Err(Error::Corrupt { .. }) => Ok(true),
@@ -214,16 +220,17 @@ impl<'a> Tx<'a> {
         }
     }
 
-    /// The keys of `range` on the shards that the step holds, in key order and as they are now, own writes included, as long as `f` wants
-    /// more of them. Memory must be in order ([`Client::in_order`](crate::Client::in_order)). It takes as long as there are keys, and all
-    /// these shards are held up so long.
-    /// Values come as they are stored: see [`Kind::PIECES`].
+    /// Calls `f` for each key of `range` on the locked shards, in key order, until it returns
+    /// `false`. It sees the latest state, including this operation's writes. The memtables must be
+    /// ordered ([`Client::in_order`](crate::Client::in_order)). The time is proportional to the
+    /// number of keys, and blocks all these shards.
+    /// Values are passed as they are stored: see [`Kind::PIECES`].
     pub fn scan_stored(&self, range: impl Into<Range>, mut f: impl FnMut(&[u8], ValueRef<'_>) -> bool) -> Result<()> {
         let range = range.into();
         let ring = self.world.ring;
         let parts = self.parts.iter().map(|part| {
             let shard = part.shard;
-            // What moved away may still lie in tables.
+            // SSTables may still contain keys that moved to another shard.
             let owns: Owns<'_> = Arc::new(move |key: &[u8]| ring.owner_of_key(key) == shard);
             ScanPart { state: part.state, at: CommitTs::MAX, owns: Some(owns) }
         });
@@ -254,7 +261,8 @@ impl<'a> Tx<'a> {
         Ok(())
     }
 
-    /// How many keys a keyspace has, own writes included. `None` if that is not known, or the step does not hold all shards.
+    /// Returns the number of keys in a keyspace, including this operation's writes. Returns `None`
+    /// if the count is unknown, or if the operation does not hold all shards.
     pub fn key_count(&self, keyspace: Keyspace) -> Result<Option<u64>> {
         if self.parts.len() != usize::from(self.world.ring.shards()) {
             return Ok(None);
@@ -276,7 +284,8 @@ impl<'a> Tx<'a> {
         Ok(Some(keys))
     }
 
-    /// Whether `f` wants more, having been given what this step wrote, if that is a value.
+    /// Passes one of this operation's writes to `f` if it is a live value. Returns whether the scan
+    /// continues.
     fn gives(&self, key: &[u8], value: Option<&Value>, f: &mut impl FnMut(&[u8], ValueRef<'_>) -> bool) -> bool {
         match value.filter(|value| !self.now().is_past(value.expiry, value.version)) {
             Some(value) => f(key, value.lend()),
@@ -294,9 +303,9 @@ impl<'a> Tx<'a> {
         self.write(OpRef { keyspace, key, change: Op::Delete })
     }
 
-    /// All writes of a batch; the keys that it puts are `owner`'s.
+    /// Applies all writes of a batch. `owner` owns the keys that it puts.
     pub fn write_all(&mut self, batch: &WriteBatch, owner: Option<SessionId>) -> Result<()> {
-        // Most are spread evenly.
+        // Most batches are spread evenly over the shards.
         let (writes, bytes) = (batch.len().div_ceil(self.writes.len()), batch.byte_len().div_ceil(self.writes.len()));
         self.writes.iter_mut().for_each(|own| own.reserve(writes, bytes));
         for OpRef { keyspace, key, change } in batch.ops() {
@@ -308,7 +317,7 @@ impl<'a> Tx<'a> {
         Ok(())
     }
 
-    /// Write that a key is gone whose expiry has passed, if so it is.
+    /// Deletes a key if it has expired.
     pub(crate) fn remove_overdue(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<Overdue> {
         match self.part(key)?.state.get(keyspace, key, CommitTs::MAX)? {
             Lookup::Found(value) if self.now().is_past(value.expiry, value.version) => {
@@ -320,7 +329,7 @@ impl<'a> Tx<'a> {
         }
     }
 
-    /// A write that a transaction kept until now.
+    /// Applies a write that a transaction has buffered until its commit.
     pub(crate) fn write_own(&mut self, keyspace: Keyspace, key: &[u8], write: &TxWrite) -> Result<()> {
         match write {
             TxWrite::Put { value, kind, expiry, owner: owner @ Some(_) } => {
@@ -336,7 +345,8 @@ impl<'a> Tx<'a> {
         self.world.ring.owner_of_key(key)
     }
 
-    /// Different for each that this step makes of a key's collection, and from all that were made before.
+    /// Returns a generation that differs from all earlier ones of a key's collection, including
+    /// those of this operation.
     pub(super) fn fresh_generation(&self) -> Generation {
         Generation { after: self.world.timestamps.last(), nth: self.written }
     }
@@ -345,12 +355,13 @@ impl<'a> Tx<'a> {
         self.now.get_or_init(|| self.world.clock.now())
     }
 
-    /// Wall-clock milliseconds since 1970 that this step judges expiries by.
+    /// The time of this operation's expiry checks, in wall-clock milliseconds since 1970.
     pub fn now_ms(&self) -> u64 {
         self.now().unix_ms
     }
 
-    /// Gives `f` each key that this step has written for the first time since `seen`, which is moved on. A step that begins has no `seen`.
+    /// Calls `f` for each key that this operation has first written since `seen`, and advances
+    /// `seen`. Pass an empty `seen` for a new operation.
     pub fn each_written(&self, seen: &mut Vec<usize>, mut f: impl FnMut(Keyspace, &[u8])) {
         seen.resize(self.writes.len(), 0);
         for (writes, seen) in self.writes.iter().zip(seen) {
@@ -369,7 +380,8 @@ impl<'a> Tx<'a> {
         if self.opened.as_ref().is_some_and(|opened| opened.is(op.keyspace, op.key)) {
             self.close_collection();
         }
-        // Was the clock set back, the commit must come behind that: the expiry may have been reckoned from it.
+        // If the clock was set back, the commit must be ordered after that event, because the
+        // expiry may be based on the new time.
         if op.change.expires() {
             self.now();
         }
@@ -378,7 +390,7 @@ impl<'a> Tx<'a> {
         if self.names_owners {
             let entry = entry_key(op.keyspace, op.key);
             if self.writes[at].get(EPHEMERALS, &entry).is_some() {
-                // What was said of it before no longer holds.
+                // The owner that was set earlier no longer applies.
                 self.writes[at].write(OpRef { keyspace: EPHEMERALS, key: &entry, change: Op::Delete });
             }
         }
@@ -386,7 +398,7 @@ impl<'a> Tx<'a> {
         Ok(())
     }
 
-    /// Write to one of its shards what there is room for.
+    /// Adds a write to one shard's write set. The caller has checked the size limit.
     pub(super) fn write_to(&mut self, at: usize, op: OpRef<'_>, goes: Goes) {
         self.joined.take();
         let replaced = self.writes[at].write_to(op, goes);
@@ -394,23 +406,24 @@ impl<'a> Tx<'a> {
         self.written = self.written.wrapping_add(1);
     }
 
-    /// Write an edit of a collection. Its bytes are counted apart, since its pages have them, too.
+    /// Writes a collection edit. Its size is counted separately, because its pages contain the same
+    /// bytes.
     pub(super) fn write_log_only(&mut self, at: usize, op: OpRef<'_>) {
         self.writes[at].write_to(op, Goes::ToLog);
         self.edit_bytes += op.byte_len();
     }
 
-    /// Whether keys of this keyspace may be changed.
+    /// Checks that keys of this keyspace may be changed.
     pub(super) fn check_writable(&self, keyspace: Keyspace) -> Result<()> {
         if self.world.read_only && keyspace < Keyspace::FIRST_INTERNAL { Err(Error::read_only()) } else { Ok(()) }
     }
 
-    /// Whether the step may write so many more bytes, whatever they replace.
+    /// Whether the operation can write `bytes` more bytes, even if they overwrite nothing.
     pub(super) fn has_room(&self, bytes: usize) -> bool {
         self.bytes + bytes <= self.bytes_max
     }
 
-    /// Whether the step may write values of these lengths to these keys, in any order.
+    /// Checks that the operation can write values of these lengths to these keys, in any order.
     pub(super) fn check_room<'k>(
         &self,
         writes: impl IntoIterator<Item = (Keyspace, &'k [u8], usize), IntoIter: Clone>,
@@ -422,7 +435,8 @@ impl<'a> Tx<'a> {
         let (mut bytes, mut keys) = (self.bytes, self.writes.iter().map(WriteSet::len).sum::<usize>());
         for (keyspace, key, value_len) in writes {
             let replaced = self.writes[self.place(placed_by(keyspace, key))?].get(keyspace, key);
-            // What one write makes free may come after what another needs.
+            // A write that frees capacity may come after one that needs it, so ignore shrinking
+            // values.
             bytes += match replaced {
                 Some(old) => value_len.saturating_sub(old.value_len()),
                 None => {
@@ -437,7 +451,7 @@ impl<'a> Tx<'a> {
         Ok(())
     }
 
-    /// Which of its shards a key lies on.
+    /// Returns the index of a key's shard among the locked shards.
     pub(super) fn place(&self, key: &[u8]) -> Result<usize> {
         let owner = self.world.ring.owner_of_key(key);
         self.parts
@@ -450,17 +464,19 @@ impl<'a> Tx<'a> {
         Ok(&self.parts[self.place(key)?])
     }
 
-    /// The last change of a key, be it a delete; own writes do not count.
+    /// Returns the timestamp of a key's last change, which may be a delete. This operation's writes
+    /// do not count.
     pub fn last_change(&self, keyspace: Keyspace, key: &[u8]) -> Result<CommitTs> {
         let last = self.part(key)?.state.get(keyspace, key, CommitTs::MAX)?;
         Ok(last.version().unwrap_or(CommitTs::ZERO))
     }
 
-    /// The step is refused: it is answered as soon as readers see the last changes of these keys, and does not wait for more.
+    /// Marks the operation as refused. Its reply waits only until the last changes of these keys
+    /// are visible.
     pub(crate) fn refused_for<'k>(&mut self, keys: impl Iterator<Item = (Keyspace, &'k [u8])>) {
         let mut behind = Behind::new();
         for (keyspace, key) in keys {
-            // What lies on a shard that the step does not hold was not in its way.
+            // A key on a shard that the operation does not hold did not cause the conflict.
             let Ok(part) = self.part(key) else { continue };
             let upto = behind.entry(part.shard).or_default();
             *upto = (*upto).max(part.state.changed_in_memory(keyspace, key));
@@ -468,7 +484,7 @@ impl<'a> Tx<'a> {
         self.behind = Some(behind);
     }
 
-    /// Whether a key of `range` was changed after the marks given, one for each shard of the database.
+    /// Whether a key of `range` changed after the timestamp that `since` returns for its shard.
     pub(crate) fn has_changed(&self, range: &Range, since: impl Fn(ShardId) -> CommitTs) -> Result<bool> {
         for part in self.parts {
             if part.state.changed_since(range, since(part.shard))? {
@@ -478,23 +494,24 @@ impl<'a> Tx<'a> {
         Ok(false)
     }
 
-    /// The last commit of the database. On the shards that the step holds, all that comes after it has a later one.
+    /// Returns the database's last commit timestamp. All later commits on the locked shards have a
+    /// larger one.
     pub fn last_commit(&self) -> CommitTs {
         self.world.timestamps.last()
     }
 
-    /// Whether a key of `range` was changed after a commit, on the shards that the step holds. Memory must be in order, as for
-    /// [`Tx::scan`].
+    /// Whether a key of `range` changed after commit `since`, on the locked shards. The memtables
+    /// must be ordered, as for [`Tx::scan`].
     pub fn has_changed_after(&self, range: impl Into<Range>, since: CommitTs) -> Result<bool> {
         self.has_changed(&range.into(), |_| since)
     }
 
-    /// Whether another transaction keeps the key for itself.
+    /// Whether another transaction holds a key lock on this key.
     pub(crate) fn is_kept_by_other(&self, keyspace: Keyspace, key: &[u8], number: TxNumber) -> Result<bool> {
         Ok(self.part(key)?.locks.is_held_by_other(keyspace, key, number))
     }
 
-    /// A key that this step writes is this session's.
+    /// Makes `session` the owner of a key that this operation writes.
     pub(super) fn say_owner(&mut self, keyspace: Keyspace, key: &[u8], session: SessionId) -> Result<()> {
         let at = self.place(key)?;
         let change = Op::Put { value: &encode_entry(session), kind: Kind::BYTES, expiry: Expiry::NEVER };
@@ -503,12 +520,12 @@ impl<'a> Tx<'a> {
         Ok(())
     }
 
-    /// Whether it makes any key a session's.
+    /// Whether this operation sets the owner of any key.
     pub(super) fn says_owners(&self) -> bool {
         self.names_owners
     }
 
-    /// Whose this step makes a key; `None` if it does not write it.
+    /// Returns the owner that this operation gives a key, or `None` if it does not write the key.
     pub(super) fn said_owner(&self, keyspace: Keyspace, key: &[u8]) -> Option<Option<SessionId>> {
         let writes = &self.writes[self.place(key).ok()?];
         writes.get(keyspace, key)?;
@@ -519,7 +536,7 @@ impl<'a> Tx<'a> {
         })
     }
 
-    /// Take out what was written so far; the step leaves nothing of it behind.
+    /// Takes the writes so far. The operation then commits none of them.
     pub fn take_draft(&mut self) -> Draft {
         self.close_collection();
         let edit_bytes = std::mem::take(&mut self.edit_bytes);
@@ -529,13 +546,14 @@ impl<'a> Tx<'a> {
         Draft { writes: writes.collect(), bytes, bytes_max, edit_bytes, written, names_owners }
     }
 
-    /// Go on from what another step wrote, before this one writes anything. Its keys are this step's, too.
+    /// Resumes another operation's writes. Call this before any write. This operation must hold the
+    /// shards of the draft's keys.
     pub fn resume(&mut self, draft: Draft) {
         let Draft { writes, bytes, bytes_max, edit_bytes, written, names_owners } = draft;
         self.bytes_max = self.bytes_max.max(bytes_max);
         for (shard, writes) in writes.into_iter().filter(|(_, writes)| !writes.is_empty()) {
             let at = self.parts.iter().position(|part| part.shard == shard);
-            self.writes[at.expect("the shards of a draft's keys are held")] = writes;
+            self.writes[at.expect("the shards of a draft's keys are locked")] = writes;
         }
         self.opened = None;
         self.joined.take();
@@ -544,19 +562,19 @@ impl<'a> Tx<'a> {
         self.names_owners = names_owners;
     }
 
-    /// Whose it is, for who follows.
+    /// Sets the mark of the writing client, for the change listener.
     pub(crate) fn set_mark(&mut self, mark: u64) {
         self.mark = mark;
     }
 
-    /// Forget the writes so far.
+    /// Discards the writes so far.
     pub(crate) fn discard(&mut self) {
         self.opened = None;
         drop(self.take_writes());
         (self.bytes, self.edit_bytes) = (0, 0);
     }
 
-    /// What it writes to each of its shards, which is forgotten here.
+    /// Takes the write set of each shard.
     pub(super) fn take_writes(&mut self) -> Vec<WriteSet> {
         let opened = self.close_last_collection();
         self.joined.take();
@@ -570,7 +588,7 @@ impl<'a> Tx<'a> {
     }
 }
 
-/// Own writes of a range, in its direction, whatever order they are given in.
+/// Returns the operation's own writes within a range, sorted in the range's direction.
 fn own_in<'w>(writes: impl Iterator<Item = OpRef<'w>>, range: &Range) -> Vec<(Vec<u8>, Option<Value>)> {
     let bounds = (range.lower.as_ref().map(Vec::as_slice), range.upper.as_ref().map(Vec::as_slice));
     let mut own: Vec<(Vec<u8>, Option<Value>)> = writes

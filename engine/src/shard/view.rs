@@ -1,7 +1,8 @@
-//! What every thread may read of a shard, without a hop and without a lock.
+//! A shard's read view, which any thread can use without a lock and without going through the
+//! inbox.
 //!
-//! Guards: a reader sees only what is visible, which is what was (or may now be) acknowledged: durable at its level, and
-//! everything before it in the shard's order.
+//! Guards: a reader sees only visible commits. These were, or may now be, acknowledged: each is
+//! durable at its level, and so is everything before it on the shard.
 
 use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::sync::{Arc, OnceLock};
@@ -24,12 +25,13 @@ pub struct ShardView {
     state: ArcSwap<ReadState>,
     visible: Mark<Gate>,
     pub in_flight: InFlight,
-    /// Somebody is told of changes before their writers are answered.
+    /// A change listener is notified of changes before their writers are acknowledged.
     pub is_followed: AtomicBool,
     poisoned: OnceLock<Arc<Poisoned>>,
-    /// Where scans need not look.
+    /// Deleted ranges that scans can skip.
     pub voids: Voids,
-    /// What the shard's background weighs on its core; see [`Executor::weigh_background`](crate::runtime::Executor::weigh_background).
+    /// The scheduling weight of the shard's background tasks; see
+    /// [`Executor::weigh_background`](crate::runtime::Executor::weigh_background).
     pub background_weight: Arc<AtomicU32>,
 }
 
@@ -47,8 +49,8 @@ impl ShardView {
         }
     }
 
-    /// The sources to read and the newest commit to see in them. The sources are taken first: versions that a checkpoint
-    /// drops later are then still there.
+    /// Returns the memtables and SSTables to read, and the newest visible commit. They are loaded
+    /// first, so they still contain any version that a later flush drops.
     #[inline(always)]
     pub fn latest(&self) -> (Guard<Arc<ReadState>>, CommitTs) {
         let state = self.state.load();
@@ -56,26 +58,27 @@ impl ShardView {
         (state, at)
     }
 
-    /// The sources for a view at `at`, which the caller has registered and found settled.
+    /// Returns the read state for a snapshot at `at`, which the caller has registered and found
+    /// settled.
     pub fn at(&self, at: CommitTs) -> (Arc<ReadState>, CommitTs) {
         let state = self.state.load_full();
-        // A shard that stopped keeps commits that never became visible; they must not be seen.
+        // A stopped shard keeps commits that never became visible. Readers must not see them.
         let at = if self.poisoned.get().is_some() { at.min(self.visible()) } else { at };
         (state, at)
     }
 
-    /// Whether what is in memory can be read in key order.
+    /// Whether the memtables can be read in key order.
     pub fn is_ordered(&self) -> bool {
         self.state.load().active.order() == Order::Kept
     }
 
-    /// The same of the commits up to this one.
+    /// Whether the commits up to `at` can be read in key order.
     pub fn is_ordered_up_to(&self, at: CommitTs) -> bool {
         let active = &self.state.load().active;
         active.order() == Order::Kept || active.min_ts() > at
     }
 
-    /// Of its tables.
+    /// The number of sorted runs of SSTables.
     pub fn runs(&self) -> usize {
         self.state.load().tables.runs().len()
     }
@@ -85,27 +88,27 @@ impl ShardView {
         self.visible.get()
     }
 
-    /// Called by the shard alone: its next commit is visible once `gate` is open.
+    /// Makes the shard's next commit visible as soon as `gate` opens. Only the shard calls this.
     pub fn stand_at(&self, gate: &Arc<Gate>) {
         self.visible.stand_at(gate);
     }
 
-    /// Whether a view at `at` may be read now.
+    /// Whether a snapshot at `at` can be read now.
     pub fn is_settled(&self, at: CommitTs) -> bool {
         self.poisoned.get().is_some() || self.in_flight.is_settled(at)
     }
 
-    /// Called by the shard alone.
+    /// Publishes a new read state. Only the shard calls this.
     pub fn publish(&self, state: Arc<ReadState>) {
         self.state.store(state);
     }
 
-    /// Called by the shard alone, with ever larger numbers.
+    /// Advances the watermark. Only the shard calls this, with increasing timestamps.
     pub fn set_visible(&self, at: CommitTs) {
         self.visible.set(at);
     }
 
-    /// Keep the first cause; later ones are its consequences.
+    /// Poisons the shard. The first cause is kept, because later ones are its consequences.
     pub fn poison(&self, cause: Arc<Poisoned>) {
         let _ = self.poisoned.set(cause);
     }

@@ -1,6 +1,6 @@
-//! How long those waited in line who wait no more: granted, timed out or sent away.
+//! A histogram of finished lock waits, whether granted, timed out or refused.
 
-/// Classes of waits: up to 1, 2, 4 … ms; the last has no end.
+/// Number of buckets: up to 1, 2, 4 … ms. The last one is unbounded.
 const CLASSES: usize = 32;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -20,7 +20,7 @@ impl Waits {
         self.classes[class.min(CLASSES - 1)] += 1;
     }
 
-    /// Those of several shards together.
+    /// Adds the waits of another shard.
     pub fn add(&mut self, other: &Waits) {
         self.count += other.count;
         self.sum_ms = self.sum_ms.saturating_add(other.sum_ms);
@@ -28,7 +28,8 @@ impl Waits {
         self.classes.iter_mut().zip(other.classes).for_each(|(own, other)| *own += other);
     }
 
-    /// A time within which `part` of all waits ended: the end of their class, at most twice too much.
+    /// Returns the quantile `part` of the wait times. This is the upper bound of its bucket, so it
+    /// is at most twice the exact value.
     pub fn within_ms(&self, part: f64) -> u64 {
         let wanted = (self.count as f64 * part).ceil() as u64;
         let mut seen = 0;

@@ -1,7 +1,8 @@
-//! What a step has written to one shard so far.
+//! An operation's write set for one shard.
 //!
-//! Guards: each key stands there once, with its last write. Most steps write a few keys: those are looked through, and kept as the log takes
-//! them, so that a write costs no memory of its own.
+//! Guards: each key occurs once, with its last write. Most operations write few keys. These are
+//! searched linearly and stored in the form that the log takes, so a write needs no allocation of
+//! its own.
 
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
@@ -12,17 +13,17 @@ use crate::format::record::OpRef;
 use crate::ids::Keyspace;
 use crate::write_batch::{Bound, Goes, WriteBatch};
 
-/// Of so many writes a key's is found by looking at them all.
+/// Up to this many writes, a key is found by linear search.
 const LOOKED_THROUGH: usize = 12;
-/// The index begins with room for so many: each time that it grows, all keys are hashed again.
+/// Initial capacity of the index. Each time it grows, all keys are rehashed.
 const INDEXED_FIRST: usize = 4 * LOOKED_THROUGH;
 
 #[derive(Clone, Debug)]
 pub(super) struct WriteSet {
     batch: WriteBatch,
-    /// Once there are more: the place of each key's write.
+    /// The position of each key's write, once there are too many for linear search.
     index: HashTable<usize>,
-    /// One that nobody knows keeps others from choosing keys that collide.
+    /// A secret hash seed, so that clients cannot pick keys that collide.
     seed: u64,
 }
 
@@ -39,7 +40,7 @@ impl WriteSet {
         self.batch.len()
     }
 
-    /// The key written as the nth one.
+    /// Returns the `nth` key that was written.
     pub fn key_at(&self, nth: usize) -> (Keyspace, &[u8]) {
         self.batch.key_at(nth)
     }
@@ -48,7 +49,7 @@ impl WriteSet {
         self.find(keyspace, key).map(|at| self.batch.at(at).change)
     }
 
-    /// Make room for so many more writes, whose keys and values have so many bytes together.
+    /// Reserves capacity for `writes` more writes whose keys and values total `bytes` bytes.
     pub fn reserve(&mut self, writes: usize, bytes: usize) {
         let WriteSet { batch, index, seed } = self;
         batch.reserve(writes, bytes);
@@ -57,7 +58,8 @@ impl WriteSet {
         }
     }
 
-    /// Put or delete a key, whatever was written to it before; gives the bytes of that.
+    /// Puts or deletes a key, replacing any earlier write to it. Returns the size of the replaced
+    /// write.
     pub fn write(&mut self, op: OpRef<'_>) -> usize {
         self.write_to(op, Goes::Everywhere)
     }
@@ -68,23 +70,24 @@ impl WriteSet {
         replaced
     }
 
-    /// One of the last writes, to a key that has no other. Nobody looks for it.
+    /// Appends one of the final writes, without indexing it. Its key must have no other write, and
+    /// is never looked up.
     pub fn append(&mut self, op: OpRef<'_>, goes: Goes) {
         self.batch.push(op);
         self.batch.send(self.batch.len() - 1, goes);
     }
 
-    /// Make room for so many of the last writes, whose keys and values have so many bytes together.
+    /// Reserves capacity for `writes` final writes whose keys and values total `bytes` bytes.
     pub fn reserve_last(&mut self, writes: usize, bytes: usize) {
         self.batch.reserve(writes, bytes);
     }
 
-    /// Where the last write of a key goes.
+    /// Returns the destination of a key's last write.
     pub fn goes(&self, keyspace: Keyspace, key: &[u8]) -> Option<Goes> {
         self.find(keyspace, key).map(|at| self.batch.goes(at))
     }
 
-    /// Gives its place, and the bytes of what it replaced.
+    /// Stores a write. Returns its position and the size of the write that it replaced.
     fn store(&mut self, op: OpRef<'_>) -> (usize, usize) {
         let WriteSet { batch, index, seed } = self;
         let (keyspace, key) = (op.keyspace, op.key);
@@ -132,7 +135,7 @@ impl WriteSet {
         self.batch
     }
 
-    /// What was written, which is forgotten here, with the mark of its writer.
+    /// Takes the writes, and tags them with the mark of their client.
     pub fn take(&mut self, mark: u64) -> WriteSet {
         let mut taken = std::mem::replace(self, WriteSet::new(self.seed));
         taken.batch.mark = mark;
@@ -143,7 +146,7 @@ impl WriteSet {
         self.batch.mark
     }
 
-    /// They leave a collection for the steps that follow.
+    /// Attaches the ticket of a collection that is cached for later operations.
     pub fn leave(&mut self, recent: Ticket) {
         self.batch.recent = recent;
     }
@@ -153,7 +156,7 @@ impl WriteSet {
     }
 }
 
-/// Of the key of a batch's write.
+/// Hashes the key of one of a batch's writes.
 fn hash_at(batch: &WriteBatch, at: usize, seed: u64) -> u64 {
     let (keyspace, key) = batch.key_at(at);
     keyspace.hash(key, seed)
@@ -169,7 +172,7 @@ mod tests {
     use crate::ids::{Expiry, Kind};
 
     proptest! {
-        /// Enough keys to be looked through, and to be found by the index.
+        /// Uses enough keys to cover both linear search and the index.
         #[test]
         fn each_key_has_its_last_write(
             writes in prop::collection::vec((0u8..40, 0u16..2, any::<bool>()), 0..80),

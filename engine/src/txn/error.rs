@@ -1,39 +1,39 @@
-//! Why a transaction did not go on.
+//! Transaction errors.
 
 use std::fmt;
 
-/// A refusal. Nothing of the transaction was done, and it has ended, but for those that say otherwise.
+/// Why a transaction failed. It had no effect and has ended, unless the variant says otherwise.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum TxError {
-    /// A key that it read was changed before it could commit.
+    /// A key in its read set changed before it could commit.
     Changed { key: Box<[u8]> },
-    /// A range that it scanned would now answer otherwise.
+    /// A range that it scanned has changed.
     RangeChanged,
-    /// Another transaction keeps a key that it would write.
+    /// Another transaction holds a key lock on a key that it writes.
     Kept { key: Box<[u8]> },
-    /// An older transaction took a key away from it that both wanted to keep.
+    /// An older transaction took one of its key locks (wound-wait).
     Wounded,
-    /// It had ended before.
+    /// It had already ended.
     Ended { how: &'static str },
-    /// It was open for longer than it may.
+    /// It exceeded its timeout.
     TooOld { age_ms: u64, max_ms: u64 },
-    /// More than a transaction may hold; it is still open, without the last call.
+    /// It would exceed a size limit. It is still open, and the last call had no effect.
     TooLarge { what: &'static str, used: u64, max: u64 },
-    /// No such savepoint, or no more; it is still open.
+    /// The savepoint does not exist, or no longer does. The transaction is still open.
     NoSavepoint { number: u64 },
-    /// A write in a transaction that only reads; it is still open.
+    /// A write in a read-only transaction. The transaction is still open.
     ReadOnly,
-    /// Its fate was to be told for a time that is over. Nobody knows whether it committed.
+    /// The retention time of its commit outcome has passed. Whether it committed is unknown.
     Forgotten { past_ms: u64 },
 }
 
 impl TxError {
-    /// The same transaction, begun again, may succeed.
+    /// Whether a retry of the transaction may succeed.
     pub fn is_retryable(&self) -> bool {
         matches!(self, TxError::Changed { .. } | TxError::RangeChanged | TxError::Kept { .. } | TxError::Wounded)
     }
 
-    /// One word for metrics.
+    /// The label value for metrics.
     pub fn word(&self) -> &'static str {
         match self {
             TxError::Changed { .. } => "changed",
@@ -60,27 +60,27 @@ impl fmt::Display for TxError {
             TxError::Kept { key } => {
                 write!(
                     f,
-                    "another transaction keeps the key \"{}\" until it ends; run this one again",
+                    "another transaction has locked the key \"{}\" until it ends; run this one again",
                     key.escape_ascii()
                 )
             }
             TxError::Wounded => f.write_str(
-                "an older transaction needed a key that this one kept, which would have been a deadlock; run it again",
+                "an older transaction took a key lock from this one to avoid a deadlock; run it again",
             ),
             TxError::Ended { how } => write!(f, "the transaction has ended: {how}; begin another"),
             TxError::TooOld { age_ms, max_ms } => {
-                write!(f, "the transaction was open for {age_ms} ms; at most {max_ms} are allowed; nothing was done")
+                write!(f, "the transaction was open for {age_ms} ms; at most {max_ms} are allowed; it had no effect")
             }
             TxError::TooLarge { what, used, max } => {
                 write!(f, "the transaction has {used} {what}; at most {max} are allowed; split it")
             }
             TxError::NoSavepoint { number } => {
-                write!(f, "savepoint {number} is not in this transaction, or was rolled back beyond")
+                write!(f, "savepoint {number} is not in this transaction, or was discarded by a rollback")
             }
-            TxError::ReadOnly => f.write_str("the transaction was begun to read only"),
+            TxError::ReadOnly => f.write_str("the transaction is read only"),
             TxError::Forgotten { past_ms } => write!(
                 f,
-                "the fate of this transaction could be asked until {past_ms} ms ago; whether it committed is not known any more"
+                "the outcome of this transaction expired {past_ms} ms ago; whether it committed is no longer known"
             ),
         }
     }

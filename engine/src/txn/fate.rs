@@ -1,7 +1,8 @@
-//! What became of commits over several shards whose parts a crash left, by the rule of docs/internals/commits.md.
+//! Resolves the outcome of in-doubt cross-shard commits after a crash, by the rule in
+//! docs/internals/commits.md.
 //!
-//! Guards: a commit is kept on all its shards or on none; what is kept of each shard is a prefix of its order; whatever was
-//! visible to anybody before the crash is kept.
+//! Guards: a commit survives on all its shards or on none. Each shard keeps a prefix of its commit
+//! order. Every commit that was visible before the crash survives.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -9,40 +10,43 @@ use std::fmt;
 use super::owed::{Missing, Owed, find_missing};
 use crate::ids::{CommitTs, ShardId};
 
-/// One shard's part of a commit, as it was found in its log.
+/// One shard's part of a cross-shard commit, as found in its log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Part {
     pub commit: CommitTs,
-    /// All shards that must have one.
+    /// All participants, each of which must have a part.
     pub shards: Vec<ShardId>,
 }
 
-/// What one shard does not know by itself.
+/// The state of one shard whose log tail it cannot resolve alone.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Unsettled {
     pub shard: ShardId,
-    /// Of every commit of this shard up to here it is known that it happened; its part need not be in the log any more.
+    /// All commits of this shard up to here are known to be committed. Their parts may have been
+    /// trimmed from the log.
     pub settled: CommitTs,
-    /// The last commit that its log or its tables hold, whatever becomes of it.
+    /// The last commit in its log or SSTables, whatever its outcome.
     pub last: CommitTs,
-    /// Parts behind what is settled, in the order of the log.
+    /// The parts after `settled`, in log order.
     pub parts: Vec<Part>,
 }
 
-/// What becomes of the end of one shard's log: from this commit on it is void; none: all of it stands.
+/// The outcome for one shard's log tail: all records from this commit on are aborted. `None` keeps
+/// them all.
 pub type VoidFrom = Option<CommitTs>;
 
-/// Logs that cannot all be what their shards wrote.
+/// An inconsistency between the logs that a crash cannot explain.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Contradiction {
-    /// A log names a shard which does not exist, or tells otherwise of a commit than another.
+    /// A log names a shard that does not exist, or disagrees with another log about a commit's
+    /// participants.
     Differs { shard: ShardId, commit: CommitTs },
-    /// What a shard lost takes along a commit of which another shard knows that it happened.
+    /// A shard has lost data, which would abort a commit that another shard knows to be committed.
     Missing(Missing),
 }
 
 impl Contradiction {
-    /// Whose log it is.
+    /// The shard whose log is at fault.
     pub fn shard(&self) -> ShardId {
         match self {
             Contradiction::Differs { shard, .. } | Contradiction::Missing(Missing { shard, .. }) => *shard,
@@ -54,19 +58,19 @@ impl fmt::Display for Contradiction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Contradiction::Differs { commit, .. } => {
-                write!(f, "the log tells of commit {commit} otherwise than those of its other shards")
+                write!(f, "the log disagrees with the other shards' logs about the participants of commit {commit}")
             }
             Contradiction::Missing(missing) => missing.fmt(f),
         }
     }
 }
 
-/// Commits over several shards that an opening had to decide about.
+/// Counts of the in-doubt cross-shard commits that recovery resolved.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Decided {
-    /// All their parts were there.
+    /// Committed, because all their parts were present.
     pub stood: u64,
-    /// They lacked a part, or stood behind one that did: they never happened.
+    /// Aborted, because they lacked a part or followed a commit that did.
     pub fell: u64,
 }
 
@@ -83,8 +87,9 @@ impl Decided {
     }
 }
 
-/// As [`decide`], if the logs agree on what happened: what each knows the others to have had is there. Given of each shard: the last
-/// commit that it has, what its log says of the others, and its end; those that could be read.
+/// Like [`resolve`], but first checks that each shard has the commits that the others know it had.
+/// The arguments give each shard's last commit, what its log expects of the others, and its log
+/// tail, as far as they could be read.
 pub fn agree(
     known: &[(Option<CommitTs>, &Owed)],
     unsettled: Option<&[Unsettled]>,
@@ -95,11 +100,12 @@ pub fn agree(
     }
 }
 
-/// What becomes of the ends of all logs.
+/// Decides the outcome of all log tails.
 ///
-/// A part stands if every shard it names has its own part standing, or had settled it. What stands behind a part that falls falls with it, and
-/// may take parts of other shards along; the search ends because each round takes something away. Nothing that any shard had settled falls
-/// after an honest crash: then all before it was durable everywhere.
+/// A part survives if each participant has a surviving part of that commit, or had settled it. An
+/// aborted part aborts everything after it on its shard, which may cascade to other shards. The
+/// loop terminates because each round aborts more. After a crash without data loss no settled
+/// commit is aborted, because everything before it was durable on all shards.
 pub fn decide(shards: &[Unsettled]) -> Result<Vec<VoidFrom>, Contradiction> {
     let found: Vec<BTreeMap<CommitTs, &Part>> =
         shards.iter().map(|shard| shard.parts.iter().map(|part| (part.commit, part)).collect()).collect();
@@ -142,7 +148,7 @@ pub fn decide(shards: &[Unsettled]) -> Result<Vec<VoidFrom>, Contradiction> {
     }
 }
 
-/// What was lost if something falls of which a shard knows that it happened.
+/// Returns the lost data if an aborted commit is one that some shard had settled.
 fn find_known(shards: &[Unsettled], found: &[BTreeMap<CommitTs, &Part>], void: &[Option<CommitTs>]) -> Option<Missing> {
     let falls = |at: usize, commit: CommitTs| void[at].is_some_and(|first| first <= commit);
     let known = shards.iter().enumerate().find_map(|(at, shard)| {
@@ -153,9 +159,10 @@ fn find_known(shards: &[Unsettled], found: &[BTreeMap<CommitTs, &Part>], void: &
         })
     });
     let (mut at, known_by) = known?;
-    // The first that falls on a shard lacks a part, or rests on what fell on another before.
+    // The first aborted commit on a shard lacks a part, or depends on an earlier abort on another
+    // shard.
     loop {
-        let commit = void[at].expect("something falls there");
+        let commit = void[at].expect("this shard has an aborted commit");
         let others = || found[at][&commit].shards.iter().map(|on| on.index());
         let lacks = |on: &usize| !found[*on].contains_key(&commit) && commit > shards[*on].settled;
         let fell_before = |on: &usize| falls(*on, CommitTs(commit.0 - 1));
@@ -163,7 +170,7 @@ fn find_known(shards: &[Unsettled], found: &[BTreeMap<CommitTs, &Part>], void: &
             let Unsettled { shard, last, .. } = shards[on];
             return Some(Missing { shard, reached: last, commit, known_by });
         }
-        at = others().find(fell_before).expect("else it would stand");
+        at = others().find(fell_before).expect("otherwise the commit would survive");
     }
 }
 
@@ -202,7 +209,7 @@ mod tests {
 
     #[test]
     fn what_falls_takes_along_what_stands_behind_it_anywhere() {
-        // 5 lacks a part on 1, so that 7 falls on 0 and with it on 2, and 9 with that.
+        // 5 lacks a part on shard 1. That aborts 7 on shard 0, hence on shard 2, and then 9.
         let shards = [
             shard(0, 0, &[(4, &[0, 2]), (5, &[0, 1]), (7, &[0, 2])]),
             shard(1, 0, &[(9, &[1, 2])]),
@@ -213,7 +220,8 @@ mod tests {
         assert_eq!(counted, Decided { stood: 1, fell: 3 });
     }
 
-    /// The shard that lost something, the first commit that falls for it, and who knows of one that falls.
+    /// Returns the shard that lost data, the first commit that this aborts, and the shard that had
+    /// settled an aborted commit.
     fn missing(shards: &[Unsettled]) -> Option<(u16, u64, u16)> {
         match decide(shards) {
             Err(Contradiction::Missing(Missing { shard, commit, known_by, .. })) => {
@@ -226,7 +234,7 @@ mod tests {
 
     #[test]
     fn nothing_falls_that_another_shard_had_settled() {
-        // 5 lacks a part on 1, so that 7 falls on 0, which 2 had settled.
+        // 5 lacks a part on shard 1. That would abort 7 on shard 0, which shard 2 had settled.
         let parts: [(u64, &[u16]); 2] = [(5, &[0, 1]), (7, &[0, 2])];
         let lost = |settled| [shard(0, 0, &parts), shard(1, 0, &[]), shard(2, settled, &[])];
         assert_eq!(missing(&lost(7)), Some((1, 5, 2)));
@@ -235,7 +243,8 @@ mod tests {
 
     #[test]
     fn what_was_lost_is_named_at_the_root_of_what_falls() {
-        // 3 lacks a part on 3; with it 5 falls on 1, 7 on 0, and 8, which 4 had settled.
+        // 3 lacks a part on shard 3. That would abort 5 on shard 1, 7 on shard 0, and 8, which
+        // shard 4 had settled.
         let shards = [
             shard(0, 0, &[(5, &[0, 1]), (7, &[0, 2]), (8, &[0, 4])]),
             shard(1, 0, &[(3, &[1, 3]), (5, &[0, 1])]),

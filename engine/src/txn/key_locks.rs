@@ -1,10 +1,13 @@
-//! Keys that transactions hold until they end (`get_for_update`), on the shard that owns them.
+//! Key locks that transactions hold until they end (`get_for_update`), kept on the shard that owns
+//! the key.
 //!
-//! Guards: a key has at most one holder; nobody waits in a circle, and nobody for a transaction that has ended.
+//! Guards: a key has at most one holder. There are no deadlocks, and no transaction waits for one
+//! that has ended.
 //!
-//! The rule is wound-wait (Rosenkrantz, Stearns, Lewis 1978): the older transaction never waits for a younger one, it takes the key
-//! away from it, and the younger one is told at its next step that it has to begin again, keeping its age. So whoever waits, waits for
-//! an older one, and the oldest of all always gets on.
+//! The rule is wound-wait (Rosenkrantz, Stearns, Lewis 1978). An older transaction never waits for
+//! a younger one, but takes the lock from it. The younger one learns at its next operation that it
+//! must restart, and keeps its age. A transaction therefore waits only for older ones, and the
+//! oldest always makes progress.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -15,44 +18,45 @@ use parking_lot::Mutex;
 use crate::ids::Keyspace;
 use crate::pending::Completer;
 
-/// The age of a transaction: smaller is older. Unique within an opening of the database.
+/// The age of a transaction: smaller is older. It is unique within an epoch of the database.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct TxNumber(pub u64);
 
-/// What a transaction and those who stand in its way share.
+/// The state that a transaction shares with those that conflict with it.
 #[derive(Debug)]
 pub struct TxLife {
     pub number: TxNumber,
-    /// When it is ended, whatever its client does.
+    /// When it is aborted, whatever its client does.
     pub deadline_ms: u64,
-    /// An older transaction took a key away from it, or its time was over while others waited.
+    /// An older transaction took a key lock from it, or its deadline passed while others were
+    /// waiting.
     wounded: AtomicBool,
-    /// It wants no key any more.
+    /// It has ended and needs no more key locks.
     ended: AtomicBool,
     lost: Mutex<Lost>,
 }
 
-/// Keys at which a transaction lost to others, and those of the same number before it.
+/// The keys on which a transaction, or an earlier attempt with the same number, lost a conflict.
 #[derive(Clone, Debug, Default)]
 pub struct Lost {
     pub keys: BTreeSet<Key>,
-    /// The last of them lost at a key, so that the next has a turn to wait for.
+    /// The latest attempt lost a conflict, so the retry has key locks to wait for.
     pub just_now: bool,
 }
 
-/// A transaction that is run again waits for so many keys at the most, of so many bytes.
+/// Limits on the number and total size of the keys that a retry waits for.
 const LOST_MAX: usize = 64;
 const LOST_BYTES_MAX: usize = 16 << 10;
 
 impl TxLife {
-    /// `before`: the keys of the one before it, of the same number.
+    /// `before` has the conflict keys of the previous attempt with the same number.
     pub fn new(number: TxNumber, deadline_ms: u64, before: BTreeSet<Key>) -> Arc<TxLife> {
         let (wounded, ended) = (AtomicBool::new(false), AtomicBool::new(false));
         let lost = Mutex::new(Lost { keys: before, just_now: false });
         Arc::new(TxLife { number, deadline_ms, wounded, ended, lost })
     }
 
-    /// Others were faster at a key.
+    /// Records a lost conflict on a key.
     pub fn lose(&self, keyspace: Keyspace, key: &[u8]) {
         if key.len() > LOST_BYTES_MAX {
             return;
@@ -64,7 +68,7 @@ impl TxLife {
             keys.len() > LOST_MAX || keys.iter().map(|(_, key)| key.len()).sum::<usize>() > LOST_BYTES_MAX
         };
         while too_many(&lost.keys) {
-            // The newest is the one that is wanted; of the others, any.
+            // Keep the newest key, and evict any other.
             let other = lost.keys.iter().find(|(of, name)| (*of, &name[..]) != (keyspace, key)).cloned();
             let Some(other) = other else { return };
             lost.keys.remove(&other);
@@ -79,13 +83,14 @@ impl TxLife {
         self.wounded.load(Ordering::SeqCst)
     }
 
-    /// An older one takes this key, or its time is over.
+    /// Marks the transaction as wounded: an older one takes this key, or its deadline has passed.
     fn wound(&self, (keyspace, key): &Key) {
         self.lose(*keyspace, key);
         self.wounded.store(true, Ordering::SeqCst);
     }
 
-    /// Keys that it asked for and was not given yet are not given to it any more.
+    /// Marks the transaction as ended. Key locks that it has requested but not yet received are no
+    /// longer granted.
     pub fn end(&self) {
         self.ended.store(true, Ordering::SeqCst);
     }
@@ -94,7 +99,7 @@ impl TxLife {
         self.ended.load(Ordering::SeqCst)
     }
 
-    /// What it was given is still its own.
+    /// Whether its key locks are still valid.
     fn holds(&self) -> bool {
         !self.is_wounded() && !self.has_ended()
     }
@@ -104,25 +109,25 @@ pub type Key = (Keyspace, Box<[u8]>);
 
 struct Held {
     by: Arc<TxLife>,
-    /// The oldest is served first.
+    /// The wait queue, oldest first.
     waiting: BTreeMap<TxNumber, (Arc<TxLife>, Completer<()>)>,
 }
 
-/// See the module.
+/// A shard's key locks. See the module documentation.
 #[derive(Default)]
 pub struct KeyLocks {
     held: HashMap<Key, Held>,
     of: HashMap<TxNumber, Vec<Key>>,
 }
 
-/// Who is to be told that a key is theirs.
+/// A granted key lock whose reply must be sent.
 pub struct Grant {
     pub key: Key,
     pub reply: Completer<()>,
 }
 
 impl KeyLocks {
-    /// Take a key, or wait for it. Gives back whom to tell.
+    /// Acquires a key lock or waits for it. Returns the grants to reply to.
     pub fn acquire(&mut self, keyspace: Keyspace, key: &[u8], life: &Arc<TxLife>, reply: Completer<()>) -> Vec<Grant> {
         let full: Key = (keyspace, key.into());
         let Some(held) = self.held.get_mut(&full) else {
@@ -130,7 +135,7 @@ impl KeyLocks {
             return vec![Grant { key: full, reply }];
         };
         if held.by.number == life.number {
-            // Of an attempt before, perhaps.
+            // The holder may be an earlier attempt.
             held.by = Arc::clone(life);
             return vec![Grant { key: full, reply }];
         }
@@ -139,7 +144,8 @@ impl KeyLocks {
         if held.by.number < life.number && !held.by.has_ended() {
             return Vec::new();
         }
-        // The younger holder gives way, and one that has ended. Its other keys go when it hears of it, or when they are wanted.
+        // Preempt a younger or ended holder. Its other locks are released when it notices, or when
+        // they are requested.
         self.take_away(&full)
     }
 
@@ -153,13 +159,13 @@ impl KeyLocks {
         self.pass_on(key)
     }
 
-    /// When the first holder that others wait for has to end.
+    /// The earliest deadline of a holder that has waiters.
     pub fn next_due_ms(&self) -> Option<u64> {
         let awaited = self.held.values().filter(|held| !held.waiting.is_empty());
         awaited.map(|held| held.by.deadline_ms).min()
     }
 
-    /// Holders whose time is over give way to those who wait.
+    /// Passes the locks of holders past their deadline to their waiters.
     pub fn expire(&mut self, now_ms: u64) -> Vec<Grant> {
         let is_over = |held: &Held| held.by.deadline_ms <= now_ms || held.by.has_ended();
         let is_due = |held: &Held| is_over(held) && !held.waiting.is_empty();
@@ -172,7 +178,7 @@ impl KeyLocks {
         self.held.insert(key, Held { by: Arc::clone(life), waiting: BTreeMap::new() });
     }
 
-    /// The key has no holder any more: the oldest of those who wait gets it.
+    /// Grants a released lock to its oldest waiter.
     fn pass_on(&mut self, key: &Key) -> Vec<Grant> {
         let Some(held) = self.held.get_mut(key) else { return Vec::new() };
         match held.waiting.pop_first() {
@@ -187,7 +193,7 @@ impl KeyLocks {
         }
     }
 
-    /// A transaction has ended: what it held is passed on, what it waited for is not waited for any more.
+    /// Releases the locks of an ended transaction and cancels its waits.
     pub fn end(&mut self, number: TxNumber) -> Vec<Grant> {
         let mut granted = Vec::new();
         for key in self.of.remove(&number).unwrap_or_default() {
@@ -201,13 +207,13 @@ impl KeyLocks {
         granted
     }
 
-    /// Those who wait, who do so no more.
+    /// Removes all waiters and returns their replies.
     pub fn take_waits(&mut self) -> Vec<Completer<()>> {
         let waiting = self.held.values_mut().map(|held| std::mem::take(&mut held.waiting));
         waiting.flat_map(BTreeMap::into_values).map(|(_, reply)| reply).collect()
     }
 
-    /// Whether somebody else holds the key.
+    /// Whether another transaction holds the key's lock.
     pub fn is_held_by_other(&self, keyspace: Keyspace, key: &[u8], number: TxNumber) -> bool {
         if self.held.is_empty() {
             return false;
@@ -269,7 +275,7 @@ mod tests {
         assert!(ask(&mut locks, b"k", &young).is_ready());
         assert!(ask(&mut locks, b"k", &old).is_ready());
         assert!(young.is_wounded() && !old.is_wounded());
-        // The end of the loser takes nothing from the winner.
+        // Ending the wounded transaction does not release the winner's lock.
         end(&mut locks, &young);
         assert!(locks.is_held_by_other(KS, b"k", young.number));
         end(&mut locks, &old);
@@ -286,7 +292,7 @@ mod tests {
         assert!(ask(&mut locks, b"b", &old).is_ready());
         assert!(young.is_wounded());
         end(&mut locks, &young);
-        // Its wait was given up with it.
+        // Its wait was cancelled when it ended.
         end(&mut locks, &old);
         assert!(locks.is_empty());
         assert!(young_waits.wait().is_err());
@@ -311,11 +317,11 @@ mod tests {
         let waits = ask(&mut locks, b"k", &young);
         old.end();
         assert!(!locks.is_held_by_other(KS, b"k", young.number));
-        // Those who asked before come first if they are older.
+        // Earlier waiters come first only if they are older.
         assert!(ask(&mut locks, b"k", &middle).is_ready() && !waits.is_ready());
         end(&mut locks, &middle);
         assert!(waits.is_ready());
-        // Run again, it is wounded as any other.
+        // A retry can be wounded like any other transaction.
         let again = TxLife::new(young.number, 3000, BTreeSet::new());
         assert!(ask(&mut locks, b"k", &again).is_ready());
         assert!(ask(&mut locks, b"k", &TxLife::new(TxNumber(0), 3000, BTreeSet::new())).is_ready());

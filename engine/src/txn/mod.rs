@@ -1,4 +1,5 @@
-//! The order of commits, and views of it.
+//! Transactions: commit timestamps, snapshots, key locks, and the outcome of cross-shard commits
+//! after a crash.
 
 pub mod error;
 pub mod fate;

@@ -1,28 +1,30 @@
-//! What the logs of a database say of each other: a commit over several shards that happened has its part on each of them.
+//! Cross-checks the logs of a database: a committed cross-shard commit must have a part on each of
+//! its shards.
 //!
-//! Guards: a log whose end was lost, though it was durable, is found out by the others' parts of the commits that stood there; nothing
-//! is found that a crash may have left.
+//! Guards: if a log has lost a durable tail, the other shards' parts of the lost commits reveal it.
+//! No state that a crash can leave is reported.
 
 use std::collections::BTreeMap;
 
 use crate::ids::{CommitTs, ShardId};
 
-/// Of commits that one shard's log knows to have happened: up to which each shard must have come.
+/// For each shard, the commit that it must have reached according to the settled commits in one
+/// shard's log.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Owed {
     settled: CommitTs,
-    /// Parts of which it does not say so yet.
+    /// Parts that the log has not declared settled yet.
     waiting: Vec<(CommitTs, Vec<ShardId>)>,
     by: BTreeMap<ShardId, CommitTs>,
 }
 
-/// A shard that does not have what another knows it to have had.
+/// A shard that lacks a commit which another shard knows it had.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Missing {
     pub shard: ShardId,
     pub reached: CommitTs,
     pub commit: CommitTs,
-    /// Who has its own part.
+    /// The shard that has its own part of the commit.
     pub known_by: ShardId,
 }
 
@@ -31,14 +33,14 @@ impl std::fmt::Display for Missing {
         let Missing { reached, commit, known_by, .. } = self;
         write!(
             f,
-            "the log ends with commit {reached}, and shard {} knows that commit {commit} was durable here",
+            "the log ends with commit {reached}, but the log of shard {} shows that commit {commit} was durable here",
             known_by.0
         )
     }
 }
 
 impl Owed {
-    /// Every commit up to here happened.
+    /// Records that all commits up to `commit` are settled.
     pub fn settle(&mut self, commit: CommitTs) {
         self.settled = self.settled.max(commit);
         let settled = self.settled;
@@ -48,7 +50,7 @@ impl Owed {
         happened.into_iter().for_each(|(commit, shards)| self.note(commit, shards));
     }
 
-    /// The log has its part of a commit of these shards.
+    /// Records the log's part of a commit on these shards.
     pub fn part(&mut self, commit: CommitTs, shards: impl Iterator<Item = ShardId>) {
         if commit <= self.settled {
             self.note(commit, shards);
@@ -57,7 +59,7 @@ impl Owed {
         }
     }
 
-    /// What stands in the log so far, from this commit on, never happened.
+    /// Records that the commits logged so far are aborted, starting with `from`.
     pub fn void(&mut self, from: CommitTs) {
         self.waiting.retain(|(commit, _)| *commit < from);
     }
@@ -70,7 +72,8 @@ impl Owed {
     }
 }
 
-/// The first shard that lacks something. Given of each: the last commit that it has, if that could be read, and what its log says.
+/// Returns the first shard that lacks a commit. Each shard comes with its last commit, if that was
+/// readable, and what its log expects of the others.
 pub fn find_missing(shards: &[(Option<CommitTs>, &Owed)]) -> Option<Missing> {
     shards.iter().zip(0..).find_map(|((_, owed), known_by)| {
         owed.by.iter().find_map(|(shard, commit)| {

@@ -1,7 +1,8 @@
-//! Which views are in use, so that a checkpoint or a merge keeps the versions they need.
+//! The registry of open snapshots, so that flushes and compactions keep the versions that they
+//! need.
 //!
-//! Guards: a version that a registered view may read is there as long as the view is registered, also after it
-//! has expired: a view judges expiry by the time of its registration.
+//! Guards: a version that a registered snapshot can read exists as long as the snapshot is
+//! registered, even after it expires. A snapshot evaluates expiry at the time of its registration.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -13,42 +14,42 @@ use crate::ids::{CommitTs, ShardId};
 use crate::now::Now;
 use crate::runtime::Clock;
 
-/// Up to which commit a view sees each shard.
+/// The commit up to which a snapshot sees each shard.
 #[derive(Clone, Debug)]
 enum Marks {
-    /// The same on all.
+    /// The same timestamp on all shards.
     One(CommitTs),
-    /// What was visible on each of them at one moment.
+    /// The watermark of each shard at one instant.
     Each(Arc<[CommitTs]>),
 }
 
 #[derive(Default)]
 struct InUse {
-    /// The views that see every shard up to this number.
+    /// Snapshots with one timestamp for all shards.
     one: BTreeMap<CommitTs, SameCommit>,
-    /// Each with its time, in milliseconds since 1970.
+    /// Snapshots with per-shard timestamps, each with its time in milliseconds since 1970.
     each: HashMap<u64, (Arc<[CommitTs]>, u64)>,
     next: u64,
 }
 
 struct SameCommit {
     views: u64,
-    /// No later than the time of any of these views.
+    /// No later than the time of any of these snapshots.
     earliest_ms: u64,
 }
 
-/// All views of one engine.
+/// All snapshots of one engine.
 pub struct Snapshots {
     timestamps: Arc<Timestamps>,
     in_use: Mutex<InUse>,
 }
 
-/// A view in use; dropping it lets old versions go.
+/// A registered snapshot. Dropping it allows old versions to be discarded.
 pub struct Registered {
     marks: Marks,
-    /// Its place among the views with marks of their own.
+    /// Its key among the snapshots with per-shard timestamps.
     place: u64,
-    /// The time by which the view judges expiry.
+    /// The time at which the snapshot evaluates expiry.
     now: Now,
     registry: Arc<Snapshots>,
 }
@@ -58,27 +59,29 @@ impl Snapshots {
         Snapshots { timestamps, in_use: Mutex::new(InUse::default()) }
     }
 
-    /// Register a view of everything committed so far.
+    /// Registers a snapshot of all commits so far.
     pub fn register(self: &Arc<Self>, clock: &dyn Clock) -> Registered {
         let mut in_use = self.in_use.lock();
-        // Drawn under the lock: whoever lists the views later sees this one, whoever listed before kept up to this number and time.
+        // Read under the lock: a later listing includes this snapshot, and an earlier one preserved
+        // everything up to this timestamp and time.
         let at = self.timestamps.last();
         self.insert(&mut in_use, Marks::One(at), clock.now())
     }
 
-    /// Register a view of what is visible now. `marks` reads it off, of all shards at one moment, if it can.
+    /// Registers a snapshot of the currently visible data. `read_ts` returns the watermarks of all
+    /// shards at one instant, if it can.
     pub fn register_visible(
         self: &Arc<Self>,
         clock: &dyn Clock,
         marks: impl FnOnce() -> Option<Arc<[CommitTs]>>,
     ) -> Option<Registered> {
         let mut in_use = self.in_use.lock();
-        // Under the lock, for the same reason.
+        // Read under the lock, for the same reason.
         let marks = marks()?;
         Some(self.insert(&mut in_use, Marks::Each(marks), clock.now()))
     }
 
-    /// Register once more what `held` keeps.
+    /// Registers another snapshot at the same timestamps as `existing`.
     pub fn register_at(self: &Arc<Self>, held: &Registered) -> Registered {
         self.insert(&mut self.in_use.lock(), held.marks.clone(), held.now)
     }
@@ -99,8 +102,8 @@ impl Snapshots {
         Registered { marks, place, now, registry: Arc::clone(self) }
     }
 
-    /// The views in use of a shard, ascending. A view registered after this call is at or above every commit that is visible there
-    /// now.
+    /// Returns the timestamps of the open snapshots on a shard, in ascending order. A snapshot
+    /// registered after this call is at or above every commit that is visible there now.
     pub fn list(&self, shard: ShardId) -> Vec<CommitTs> {
         let in_use = self.in_use.lock();
         let mut all: Vec<CommitTs> = in_use.one.keys().copied().collect();
@@ -110,12 +113,13 @@ impl Snapshots {
         all
     }
 
-    /// The time by which compaction may drop expired values: what has expired by then has expired for every view. `now` was read
-    /// before this call, so it is no later than the time of a view that is registered afterwards.
+    /// The time by which compaction may drop expired values: what has expired by then has expired
+    /// for every snapshot. `now` was read before this call, so it is no later than the time of a
+    /// snapshot that is registered afterwards.
     pub fn expiry_horizon(&self, now: Now) -> Now {
         let in_use = self.in_use.lock();
         let times = in_use.one.values().map(|same| same.earliest_ms).chain(in_use.each.values().map(|(_, ms)| *ms));
-        // Without the clock's set-backs: a view that is older than one of them does not know it.
+        // Ignore backward clock jumps: a snapshot that is older than a jump does not know of it.
         times.min().map_or(now, |earliest_ms| Now::at_ms(earliest_ms.min(now.unix_ms)))
     }
 
@@ -126,12 +130,12 @@ impl Snapshots {
 }
 
 impl Registered {
-    /// The time by which the view judges expiry.
+    /// The time at which the snapshot evaluates expiry.
     pub fn now(&self) -> Now {
         self.now
     }
 
-    /// Up to which commit the view sees `shard`.
+    /// The commit up to which the snapshot sees `shard`.
     pub fn at(&self, shard: ShardId) -> CommitTs {
         match &self.marks {
             Marks::One(at) => *at,
@@ -139,7 +143,7 @@ impl Registered {
         }
     }
 
-    /// The highest commit that it may see.
+    /// The newest commit that it may see.
     pub fn newest(&self) -> CommitTs {
         match &self.marks {
             Marks::One(at) => *at,

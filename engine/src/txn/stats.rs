@@ -1,4 +1,4 @@
-//! Transactions that are open, and what became of the others.
+//! The registry of open transactions, and transaction statistics.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,24 +27,25 @@ pub struct Transactions {
     too_old: AtomicU64,
     failed: AtomicU64,
     waits: AtomicU64,
-    /// Milliseconds for which those were open that ended: of all together, and the longest.
+    /// Total and maximum duration of ended transactions, in milliseconds.
     ages_ms: AtomicU64,
     age_ms_max: AtomicU64,
-    /// What the opening decided about.
+    /// The in-doubt commits that recovery resolved.
     decided: Decided,
 }
 
-/// What is known of transactions by their age.
+/// Open and recently aborted transactions, by number.
 #[derive(Default)]
 struct Numbers {
-    /// With when they began.
+    /// Open transactions with their start times.
     open: BTreeMap<TxNumber, (Arc<TxLife>, u64)>,
-    /// Where those lost that ended, for when they are run again, each with its place among the others.
+    /// The conflict keys of aborted transactions, for their retries. Each has a sequence number for
+    /// eviction.
     lost: BTreeMap<TxNumber, (u64, Lost)>,
     losers: u64,
 }
 
-/// So many losers are remembered, the last ones. Whoever is run again is so soon.
+/// Number of recent aborted transactions whose conflict keys are kept. Retries come soon.
 const LOSERS_MAX: usize = 1024;
 
 impl Numbers {
@@ -62,33 +63,33 @@ impl Numbers {
     }
 }
 
-/// Counts since the opening, and what is open now.
+/// Transaction counts since the database was opened, and the currently open transactions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TxStats {
     pub begun: u64,
-    /// Of these, those that ran again what was aborted before.
+    /// Begun transactions that were retries of aborted ones.
     pub retried: u64,
     pub committed: u64,
     pub rolled_back: u64,
-    /// Aborted because what they read was changed.
+    /// Aborted because their read set changed.
     pub aborted_changed: u64,
-    /// Aborted because another transaction kept a key that they would write.
+    /// Aborted because another transaction had locked a key that they write.
     pub aborted_kept: u64,
-    /// Aborted because an older transaction took a key from them.
+    /// Aborted because an older transaction took a key lock from them.
     pub aborted_wounded: u64,
-    /// Aborted because they were open for too long.
+    /// Aborted because they exceeded their timeout.
     pub aborted_too_old: u64,
     /// Ended with any other error.
     pub failed: u64,
-    /// Waits for a key that another transaction kept.
+    /// Waits for a key lock.
     pub waits: u64,
     pub open: u64,
-    /// Milliseconds that the oldest open one is old.
+    /// Age of the oldest open transaction, in milliseconds.
     pub oldest_ms: u64,
-    /// Milliseconds for which those were open that ended: of all together, and the longest.
+    /// Total and maximum duration of ended transactions, in milliseconds.
     pub ages_ms: u64,
     pub age_ms_max: u64,
-    /// What the opening found of commits over several shards that nobody knew to be settled.
+    /// The in-doubt cross-shard commits that recovery resolved.
     pub decided: Decided,
 }
 
@@ -114,17 +115,17 @@ impl Transactions {
         }
     }
 
-    /// A transaction begins; `again` has the age of one that has to be run again.
+    /// Begins a transaction. For a retry, `retry_of` is the number of the previous attempt.
     pub fn begin(&self, again: Option<TxNumber>, now_ms: u64, deadline_ms: u64) -> Result<Arc<TxLife>, Error> {
         let mut numbers = self.numbers.lock();
         let number = match again {
             None => TxNumber(self.next.fetch_add(1, Ordering::Relaxed)),
-            // Two of one number would keep the same keys.
+            // Two transactions with the same number would share their key locks.
             Some(number) if numbers.open.contains_key(&number) => {
-                return Err(Error::invalid(format!("the transaction of the age {} is still open", number.0)));
+                return Err(Error::invalid(format!("the transaction with age {} is still open", number.0)));
             }
             Some(number) if number.0 >= self.next.load(Ordering::Relaxed) => {
-                return Err(Error::invalid(format!("no transaction had the age {}", number.0)));
+                return Err(Error::invalid(format!("no transaction had age {}", number.0)));
             }
             Some(number) => number,
         };
@@ -136,7 +137,7 @@ impl Transactions {
         Ok(life)
     }
 
-    /// It ended without being asked to commit.
+    /// Records a transaction that ended without a commit request.
     pub fn rolled_back(&self, number: TxNumber) {
         self.close(number, true);
         self.rolled_back.fetch_add(1, Ordering::Relaxed);
@@ -169,7 +170,7 @@ impl Transactions {
         }
     }
 
-    /// Whether one that ended lost at a key, so that it has a turn to wait for.
+    /// Whether an ended transaction lost a conflict, so that its retry has key locks to wait for.
     pub fn has_turn(&self, number: TxNumber) -> bool {
         self.numbers.lock().lost.get(&number).is_some_and(|(_, lost)| lost.just_now)
     }

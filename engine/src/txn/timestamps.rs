@@ -1,60 +1,64 @@
-//! The counter that orders commits over all shards, and the rule by which a view over all shards misses none.
+//! The commit timestamp counter that orders commits across shards, and the protocol by which a
+//! snapshot misses none of them.
 //!
-//! Guards: a snapshot taken at `S` holds exactly the commits up to `S`, on every shard, including all that were
-//! acknowledged before it was asked for.
+//! Guards: a snapshot taken at `S` contains exactly the commits up to `S` on every shard, including
+//! all that were acknowledged before it was requested.
 //!
-//! A shard announces, before it draws a number, that a commit *at or above what the counter shows* is under way
-//! (`InFlight::announce`), and takes the announcement back when everything it drew is visible. A reader draws `S` and
-//! then looks at each shard's announcement. If it is above `S`, or none, no commit up to `S` is under way there and none
-//! can come: whoever draws later draws above `S`. Else the reader waits for that shard, at most one flush. All accesses are
-//! sequentially consistent, so that either the shard sees the reader's draw or the reader the shard's announcement.
+//! Before a shard allocates a timestamp, it announces that a commit *at or above the counter's
+//! value* is in flight (`InFlight::announce`). It withdraws the announcement when all its commits
+//! are visible. A reader reads `S` and then checks each shard's announcement. If there is none, or
+//! it is above `S`, no commit up to `S` is in flight there. None can start either, because later
+//! timestamps are above `S`. Otherwise the reader waits for that shard, for at most one flush. All
+//! accesses are sequentially consistent, so either the shard sees the reader's access to the
+//! counter or the reader sees the announcement.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::ids::CommitTs;
 
-/// One per engine.
+/// The commit timestamp counter. There is one per engine.
 #[derive(Default)]
 pub struct Timestamps {
     last: AtomicU64,
 }
 
 impl Timestamps {
-    /// Start behind everything that recovery found.
+    /// Starts after the last timestamp that recovery found.
     pub fn starting_after(last: CommitTs) -> Timestamps {
         Timestamps { last: AtomicU64::new(last.0) }
     }
 
-    /// The highest number given out.
+    /// The highest timestamp allocated so far.
     pub fn last(&self) -> CommitTs {
         CommitTs(self.last.load(Ordering::SeqCst))
     }
 
-    /// Recovery found a commit with this number.
+    /// Raises the counter to a timestamp that recovery found.
     pub fn raise_to(&self, seen: CommitTs) {
         self.last.fetch_max(seen.0, Ordering::SeqCst);
     }
 
-    /// The next number, for something that is no commit: nobody waits for it to become visible.
+    /// Allocates the next number for a use other than a commit. No reader waits for it to become
+    /// visible.
     pub fn draw_number(&self) -> u64 {
         self.last.fetch_add(1, Ordering::SeqCst) + 1
     }
 
-    /// The next number; `in_flight` announces it first.
+    /// Allocates the next commit timestamp, after announcing it in `in_flight`.
     pub fn draw(&self, in_flight: &InFlight) -> CommitTs {
         in_flight.announce(CommitTs(self.last.load(Ordering::SeqCst) + 1));
         CommitTs(self.last.fetch_add(1, Ordering::SeqCst) + 1)
     }
 }
 
-/// The next number, for a commit that all these shards announce first.
+/// Allocates the timestamp of a cross-shard commit, after announcing it on all its shards.
 pub fn draw_over(timestamps: &Timestamps, shards: &[&InFlight]) -> CommitTs {
     let at_least = CommitTs(timestamps.last.load(Ordering::SeqCst) + 1);
     shards.iter().for_each(|shard| shard.announce(at_least));
     CommitTs(timestamps.last.fetch_add(1, Ordering::SeqCst) + 1)
 }
 
-/// One shard's announcement: no commit below this number is under way there.
+/// One shard's announcement: no commit below this timestamp is in flight there.
 pub struct InFlight {
     floor: AtomicU64,
 }
@@ -66,24 +70,24 @@ impl Default for InFlight {
 }
 
 impl InFlight {
-    /// Called by the shard alone.
+    /// Only the shard calls this.
     fn announce(&self, at_least: CommitTs) {
         if self.floor.load(Ordering::SeqCst) == CommitTs::MAX.0 {
             self.floor.store(at_least.0, Ordering::SeqCst);
         }
     }
 
-    /// The oldest commit still under way, or `MAX`. Called by the shard alone.
+    /// Sets the oldest commit still in flight, or `MAX`. Only the shard calls this.
     pub fn set_oldest(&self, oldest: CommitTs) {
         self.floor.store(oldest.0, Ordering::SeqCst);
     }
 
-    /// The oldest commit that may be under way, or `MAX`.
+    /// The oldest commit that may be in flight, or `MAX`.
     pub fn oldest(&self) -> CommitTs {
         CommitTs(self.floor.load(Ordering::SeqCst))
     }
 
-    /// Whether every commit up to `at`, drawn before, is visible on this shard.
+    /// Whether every commit up to `at`, which was read earlier, is visible on this shard.
     pub fn is_settled(&self, at: CommitTs) -> bool {
         self.floor.load(Ordering::SeqCst) > at.0
     }

@@ -1,6 +1,7 @@
-//! The end of a log, as far as it does not say by itself what became of it.
+//! The in-doubt tail of a log: the records whose outcome the log alone does not determine.
 //!
-//! Guards: a record is known to have happened once every commit that it may rest on is; what a log declared void never waits.
+//! Guards: a record is known to be committed once every commit that it may depend on is. A record
+//! that the log declares aborted never stays in doubt.
 
 use std::collections::VecDeque;
 
@@ -9,37 +10,37 @@ use super::owed::Owed;
 use crate::format::record::{RecordKind, RecordRef};
 use crate::ids::{CommitTs, ShardId};
 
-/// Fed with the records of one log in their order.
+/// Tracks the in-doubt records of one log. It is fed the records in log order.
 pub struct Undecided {
     shard: ShardId,
-    /// The highest number found, of whatever became of it.
+    /// The highest timestamp found, whatever its outcome.
     pub max_commit: CommitTs,
-    /// What the log says of the other shards.
+    /// What the log expects of the other shards.
     pub owed: Owed,
-    /// The last commit that is in tables or is known to have happened.
+    /// The last commit that is in SSTables or known to be committed.
     last: CommitTs,
-    /// Every commit up to here happened.
+    /// All commits up to here are committed.
     settled: CommitTs,
-    /// From the first part on whose fate is not known.
+    /// All records from the first part with an unknown outcome.
     waiting: VecDeque<Waiting>,
 }
 
-/// A record whose fate is not known.
+/// A record whose outcome is unknown.
 pub struct Waiting {
     pub commit: CommitTs,
-    /// None: of this shard alone.
+    /// The participants. Empty if only this shard matters.
     shards: Vec<ShardId>,
     pub payload: Vec<u8>,
 }
 
-/// What is to be done with a record now.
+/// What to do with a record now.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Next {
-    /// It happened, and so did all before it.
+    /// It is committed, and so are all records before it.
     Happened,
-    /// It waits.
+    /// Its outcome is not known yet.
     Waits,
-    /// It says something of others, and changes nothing.
+    /// It is an abort record, which changes no data.
     Nothing,
 }
 
@@ -50,13 +51,14 @@ impl Waiting {
 }
 
 impl Undecided {
-    /// `settled`: every commit up to it is in tables.
+    /// All commits up to `settled` are in SSTables.
     pub fn new(shard: ShardId, settled: CommitTs) -> Undecided {
         let owed = Owed::default();
         Undecided { shard, max_commit: settled, owed, last: settled, settled, waiting: VecDeque::new() }
     }
 
-    /// Every commit up to `commit` happened: what need not wait any more, in order.
+    /// Records that all commits up to `commit` are committed. Returns the records that are no
+    /// longer in doubt, in order.
     #[must_use]
     pub fn settle(&mut self, commit: CommitTs) -> Vec<Waiting> {
         self.settled = self.settled.max(commit);
@@ -65,7 +67,7 @@ impl Undecided {
         self.take_while(|next| next.shards.is_empty() || next.commit <= settled)
     }
 
-    /// The next record of the log.
+    /// Processes the next record of the log.
     pub fn note(&mut self, record: &RecordRef<'_>, payload: &[u8]) -> Next {
         let commit = record.commit_ts;
         let shards: Vec<ShardId> = match record.kind {
@@ -91,7 +93,8 @@ impl Undecided {
         Next::Waits
     }
 
-    /// What waits happened, up to the first that did not, from which on nothing did. All that happened, in order.
+    /// Commits the in-doubt records before `abort_from` and discards the rest. Returns the
+    /// committed records in order.
     #[must_use]
     pub fn decide(&mut self, void_from: VoidFrom) -> Vec<Waiting> {
         let happened = self.take_while(|next| void_from.is_none_or(|first| next.commit < first));
@@ -106,13 +109,13 @@ impl Undecided {
         taken
     }
 
-    /// What the other shards must be asked about.
+    /// Returns the state that must be resolved together with the other shards.
     pub fn unsettled(&self) -> Unsettled {
         let parts = self.waiting.iter().filter(|next| !next.shards.is_empty()).map(Waiting::part).collect();
         Unsettled { shard: self.shard, settled: self.settled, last: self.last(), parts }
     }
 
-    /// The last commit that the log or the tables hold.
+    /// The last commit in the log or the SSTables.
     pub fn last(&self) -> CommitTs {
         self.waiting.back().map_or(self.last, |newest| newest.commit.max(self.last))
     }

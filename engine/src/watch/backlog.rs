@@ -1,7 +1,9 @@
-//! Brings a watch from further back up to where memory begins, by reading the shards' logs.
+//! Catch-up for a watch that starts before the in-memory history: reads the changes from the
+//! shards' write-ahead logs.
 //!
-//! Guards: everything after the watch's start is put into its queue in order, or it is told that it is no longer there; it joins
-//! the living at exactly the place it has read up to. It reads no faster than its watcher takes.
+//! Guards: all changes after the watch's start are queued in order, or the watch fails because they
+//! were trimmed. It becomes live at exactly the position that it has read up to. The watcher's
+//! queue applies backpressure to the reading.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -20,7 +22,7 @@ use crate::runtime::Executor;
 use crate::wal::LogIdentity;
 use crate::wal::reread::{Reread, Rereader, Stretch};
 
-/// After a shard had no room for what it was asked.
+/// Delay before a retry after a shard was busy.
 const RETRY: Duration = Duration::from_millis(20);
 
 pub async fn catch_up(client: Client, executor: Rc<dyn Executor>, hub: Arc<Hub>, backlog: Backlog) {
@@ -42,14 +44,15 @@ pub async fn catch_up(client: Client, executor: Rc<dyn Executor>, hub: Arc<Hub>,
     }
 }
 
-/// Put what the logs hold after `from` into the queue; says up to where. `None`: nobody takes it any more.
+/// Queues the logged changes after `from`, and returns the commit reached. Returns `None` if the
+/// watcher is gone.
 async fn read_on(
     client: &Client,
     executor: &Rc<dyn Executor>,
     queue: &Queue,
     from: CommitTs,
 ) -> Result<Option<CommitTs>> {
-    // Everything up to this number is in the logs once they are synced.
+    // After the sync, all commits up to this timestamp are in the logs.
     let upto = client.hub().last();
     client.sync().await?;
     if let Some(entries) = client.entries() {
@@ -90,20 +93,22 @@ async fn read_on(
     Ok(Some(upto))
 }
 
-/// One shard's log, commit by commit, as far as it concerns a watch.
+/// Reads a watch's changes from one shard's log, commit by commit.
 struct ShardLog<'a> {
     log: Rereader,
     queue: &'a Queue,
     from: CommitTs,
     upto: CommitTs,
     events: VecDeque<WatchEvent>,
-    /// Parts of commits over several shards whose fate what was read so far does not tell; what is not before the first waits.
+    /// Cross-shard parts whose outcome is unknown so far. Events from the first of them on are held
+    /// back.
     unsettled: VecDeque<CommitTs>,
     ended: bool,
 }
 
 impl<'a> ShardLog<'a> {
-    /// Opened where what comes after `from` begins, with the commit after which the log has everything.
+    /// Opens the log at the first change after `from`. Also returns the commit after which the log
+    /// is complete.
     async fn open(
         executor: &Rc<dyn Executor>,
         id: LogIdentity,
@@ -138,23 +143,23 @@ impl<'a> ShardLog<'a> {
         ))
     }
 
-    /// The commit that comes next.
+    /// Returns the timestamp of the next event.
     async fn peek(&mut self) -> Result<Option<CommitTs>> {
         while !self.is_ready() && !self.ended {
             match self.log.next().await? {
                 Reread::End => self.ended = true,
-                // All that is trimmed lies before what was asked to be readable.
+                // The data was trimmed. All trimmed commits lie before `upto`.
                 Reread::Gone => return Err(Error::Compacted { oldest: self.upto }),
                 Reread::Batch(frames) => {
                     while self.unsettled.front().is_some_and(|first| *first <= frames.settled()) {
                         self.unsettled.pop_front();
                     }
                     for (lsn, payload) in frames {
-                        let bad = |bad| Error::invalid(format!("the record at {lsn} cannot be read again: {bad}"));
+                        let bad = |bad| Error::invalid(format!("cannot reread the log record at {lsn}: {bad}"));
                         let record = RecordRef::decode(payload).map_err(bad)?;
                         let at = record.commit_ts;
                         if record.kind == RecordKind::Void {
-                            // An opening found that it and what came behind never happened.
+                            // Recovery aborted this commit and the later ones read so far.
                             self.events.retain(|event| event.at < at);
                             self.unsettled.retain(|part| *part < at);
                             continue;
@@ -179,7 +184,8 @@ impl<'a> ShardLog<'a> {
                             })
                             .map_err(bad)?;
                         if changes.iter().any(|change| change.is_in_pieces()) {
-                            // The log has only the piece that changed, and none is kept for watches.
+                            // The log has only the changed piece, and full values are not retained
+                            // for watches.
                             return Err(Error::Compacted { oldest: self.upto });
                         }
                         if !changes.is_empty() {
@@ -192,20 +198,21 @@ impl<'a> ShardLog<'a> {
         Ok(self.events.front().map(|event| event.at))
     }
 
-    /// Whether it is known that the next event happened. At the end of what was asked for all of it did: it was visible.
+    /// Whether the next event is known to be committed. At the end of the requested range all
+    /// events are, because they were visible.
     fn is_ready(&self) -> bool {
         let known = |event: &WatchEvent| self.unsettled.front().is_none_or(|part| event.at < *part);
         self.events.front().is_some_and(known)
     }
 
-    /// This shard's part of a commit.
+    /// Takes this shard's changes of a commit.
     fn take(&mut self, at: CommitTs) -> Option<Vec<Arc<super::Change>>> {
         self.events.front().filter(|event| event.at == at)?;
         self.events.pop_front().map(|event| event.changes)
     }
 }
 
-/// The first commit of a stretch; none if it is empty, or gone already.
+/// Returns the first commit of a log range, or `None` if it is empty or already trimmed.
 async fn first_commit(executor: &Rc<dyn Executor>, id: LogIdentity, stretch: &Stretch) -> Result<Option<CommitTs>> {
     let mut log = Rereader::new(Rc::clone(executor), id, VecDeque::from([stretch.clone()]));
     match log.next().await? {

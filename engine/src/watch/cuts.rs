@@ -1,6 +1,8 @@
-//! The past of a watch at a copy of a group: read from the group's log, which has the cuts of earlier leaders, too.
+//! Catch-up for a watch on a Raft replica: reads the changes from the Raft log, which also has the
+//! proposals of earlier leaders.
 //!
-//! Guards: as `backlog.rs`. Cuts are in the order of commits, and each has all of a commit.
+//! Guards: the same as `backlog.rs`. Proposals are in commit order, and no commit spans two of
+//! them.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -16,10 +18,10 @@ use crate::ids::CommitTs;
 use crate::runtime::Executor;
 use crate::shard::entries::OfGroup;
 
-/// So many entries are read rather than searched.
+/// Binary search stops at this many entries, which are read sequentially.
 const FEW: u64 = 64;
 
-/// Put what is agreed behind `from` and up to `upto` into the queue. False: nobody takes it any more.
+/// Queues the committed changes after `from`, up to `upto`. Returns `false` if the watcher is gone.
 pub async fn read_on(
     group: &dyn OfGroup,
     executor: &Rc<dyn Executor>,
@@ -28,7 +30,7 @@ pub async fn read_on(
     upto: CommitTs,
 ) -> Result<bool> {
     let gone = || Error::Compacted { oldest: upto };
-    let damaged = |damage: Damage| Error::invalid(format!("a cut cannot be read again: {}", damage.what));
+    let damaged = |damage: Damage| Error::invalid(format!("cannot reread a Raft proposal: {}", damage.what));
     let (mut after, mut is_whole) = find(group, executor, from).await;
     let (end, mut joiner) = (group.kept().end, Joiner::default());
     while after < end {
@@ -43,7 +45,8 @@ pub async fn read_on(
             }
             for (at, changes) in commits.into_iter().filter(|(at, _)| from < *at && *at <= upto) {
                 if changes.iter().any(|change| change.is_in_pieces()) {
-                    // The log has only the piece that changed, and none is kept for watches.
+                    // The log has only the changed piece, and full values are not retained for
+                    // watches.
                     return Err(gone());
                 }
                 if !queue.wait_for_room().await || !queue.push(WatchEvent { at, changes }) {
@@ -58,7 +61,8 @@ pub async fn read_on(
     if is_whole { Ok(true) } else { Err(gone()) }
 }
 
-/// An entry behind which to begin, and whether it is known that all commits behind `from` come later.
+/// Returns the index after which to start reading, and whether all commits after `from` are known
+/// to come later.
 async fn find(group: &dyn OfGroup, executor: &Rc<dyn Executor>, from: CommitTs) -> (u64, bool) {
     let (mut left, mut is_whole) = (group.kept(), false);
     while left.end.saturating_sub(left.start) > FEW {
@@ -75,7 +79,8 @@ async fn find(group: &dyn OfGroup, executor: &Rc<dyn Executor>, from: CommitTs) 
 
 type Commits = BTreeMap<CommitTs, Vec<Arc<Change>>>;
 
-/// A commit behind which no earlier cut has any, and what this one does to the keys of a watch.
+/// Returns an upper bound on the commits of earlier proposals, and this proposal's changes to the
+/// watched keys.
 fn changes_in(cut: &CutRef<'_>, queue: &Queue) -> std::result::Result<(CommitTs, Commits), Damage> {
     let (mut begins_after, mut commits) = (cut.head.through, Commits::new());
     cut.for_each(|record| {

@@ -1,4 +1,5 @@
-//! The task that carries what shards show to watches, and takes the feeds away when nobody has watched for a while.
+//! The dispatcher task: moves changes from the shards' feeds to the watches, and stops the feeds
+//! after a period without watches.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -12,10 +13,11 @@ use super::expiry::{end_due, look_through};
 use crate::client::Local;
 use crate::runtime::TaskClass;
 
-/// How long the feeds stand for nobody, so that who comes back finds memory.
+/// How long the feeds keep running without watches, so that a returning watcher can resume from
+/// memory.
 const LINGER: Duration = Duration::from_secs(10);
 
-/// The longest sleep while something watched will expire: the wall clock may be set.
+/// The longest sleep while a watched key has an expiry, because the wall clock may jump.
 const CLOCK_LOOK: Duration = Duration::from_secs(1);
 
 pub async fn dispatch(local: Local) {
@@ -23,7 +25,7 @@ pub async fn dispatch(local: Local) {
     let hub = Arc::clone(client.hub());
     let linger_ms = LINGER.as_millis() as u64;
     let mut idle_since_ms = None;
-    // Keys that are over are ended a few hundred at a time.
+    // Expired keys are deleted a few hundred at a time.
     let ending = Rc::new(Cell::new(false));
     loop {
         let touched = hub.dispatch(client.shards().iter().map(|handle| &*handle.view));

@@ -1,9 +1,10 @@
-//! Keys that are watched and end by their time: for them somebody has to write that they are gone, so that watches tell of it like
-//! of any other change.
+//! Active expiry of watched keys. An expired key gets an explicit delete, so that watches report it
+//! like any other change.
 //!
-//! Guards: a key whose put a watch was told of, or that stood there when the watch began, is looked at when its time has come; whether
-//! it is over then the key's shard says, in the step that deletes it. So what is kept here may be out of date, and is only never missing.
-//! Does not: say when a value ends for readers; that is its expiry, to the millisecond.
+//! Guards: a key is checked at its expiry if a watch saw its put, or if it existed when the watch
+//! started. The key's shard decides whether it has expired, in the operation that deletes it.
+//! Entries here may therefore be stale, but are never missing.
+//! Does not: decide when a value expires for readers. Its expiry does that, to the millisecond.
 
 use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
@@ -23,16 +24,16 @@ use crate::table::range::Range;
 use crate::table::read_state::ReadState;
 use crate::table::source::Source;
 
-/// Keys that one step asks their shards to end.
+/// Maximum number of keys in one batch of deletes.
 const STEP_MAX: usize = 256;
-/// Keys that a survey looks at before others have their turn.
+/// Keys that an expiry scan examines before it yields.
 const LOOK_MAX: usize = 512;
-/// After a shard had no room for the delete.
+/// Delay before a retry after a shard was too busy for the delete.
 const RETRY: Duration = Duration::from_millis(100);
 
 pub type Place = (Keyspace, Box<[u8]>);
 
-/// When watched keys end.
+/// The expiry times of watched keys.
 #[derive(Default)]
 pub struct Expiries {
     of: HashMap<Arc<Place>, u64>,
@@ -40,7 +41,7 @@ pub struct Expiries {
 }
 
 impl Expiries {
-    /// The latest change of a watched key.
+    /// Records the latest change of a watched key.
     pub fn see(&mut self, change: &Change) {
         match &change.what {
             What::Put { expiry, .. } if !expiry.is_never() => self.set(change.keyspace, &change.key, *expiry),
@@ -49,7 +50,7 @@ impl Expiries {
         }
     }
 
-    /// What stood there at some time, of a key of which nothing later is known.
+    /// Records an expiry that was found in storage, unless the key already has a newer entry.
     pub fn learn(&mut self, keyspace: Keyspace, key: &[u8], expiry: Expiry) {
         if !self.of.contains_key(&(keyspace, Box::from(key))) {
             self.set(keyspace, key, expiry);
@@ -75,14 +76,14 @@ impl Expiries {
         self.due.first().map(|(at_ms, _)| *at_ms)
     }
 
-    /// Some of those whose time has come.
+    /// Takes a batch of the keys that are due.
     pub fn take_due(&mut self, now_ms: u64) -> Vec<Arc<Place>> {
         let mut taken = Vec::new();
         while taken.len() < STEP_MAX
             && let Some((at_ms, _)) = self.due.first()
             && *at_ms <= now_ms
         {
-            let (_, place) = self.due.pop_first().expect("seen above");
+            let (_, place) = self.due.pop_first().expect("checked above");
             self.of.remove(&place);
             taken.push(place);
         }
@@ -96,12 +97,12 @@ impl Expiries {
     }
 }
 
-/// A watch that joined the living: what of its keys stands there already, and will end.
+/// A scan for the existing keys of a newly live watch that have an expiry.
 pub struct Survey {
     pub id: u64,
     pub keyspace: Keyspace,
     pub keys: WatchKeys,
-    /// What ended before is no news.
+    /// Keys that expired up to this time are not reported.
     pub after_ms: u64,
 }
 
@@ -120,7 +121,8 @@ impl Survey {
     }
 }
 
-/// Look through what is stored of a watch's keys. It reads beside writers and holds up nobody.
+/// Scans the stored keys of a watch for expiries. It runs concurrently with writers and blocks
+/// none.
 pub async fn look_through(client: Client, executor: Rc<dyn Executor>, hub: Arc<Hub>, survey: Survey) {
     for shard in client.shards() {
         let state = Arc::clone(&shard.view.latest().0);
@@ -129,8 +131,8 @@ pub async fn look_through(client: Client, executor: Rc<dyn Executor>, hub: Arc<H
             WatchKeys::Prefix(prefix) => look_below(&state, &executor, &hub, &survey, prefix).await,
         };
         if let Err(error) = looked {
-            // Readers are told the same, by name of the file.
-            tracing::warn!(%error, "keys that will expire could not be looked through for a watch");
+            // Readers get the same error, with the file's name.
+            tracing::warn!(%error, "expiry scan for a watch failed; some expirations will not be reported");
         }
     }
 }
@@ -151,7 +153,7 @@ async fn look_below(
     survey: &Survey,
     prefix: &[u8],
 ) -> Result<()> {
-    // Newest first: of several versions of a key, what is learnt first counts.
+    // Newest first: of several versions of a key, the first one recorded wins.
     for table in std::iter::once(&state.active).chain(&state.sealed).filter(|table| table.has_expiring()) {
         let mut entries = table.entries_so_far().peekable();
         while entries.peek().is_some() {
@@ -189,7 +191,7 @@ async fn look_below(
     Ok(())
 }
 
-/// Have the shards of these keys delete what is over.
+/// Asks the shards of these keys to delete those that have expired.
 pub async fn end_due(client: Client, executor: Rc<dyn Executor>, hub: Arc<Hub>, places: Vec<Arc<Place>>) {
     let ask = |place: &Arc<Place>| {
         let own = Arc::clone(place);
@@ -204,7 +206,7 @@ pub async fn end_due(client: Client, executor: Rc<dyn Executor>, hub: Arc<Hub>, 
                 Ok(Overdue::Removed | Overdue::Not { until: None }) => {}
                 Err(error) if error.is_retryable() => again.push(place),
                 Err(Error::Closed) => return,
-                Err(error) => tracing::warn!(%error, "a key that has expired could not be deleted for its watches"),
+                Err(error) => tracing::warn!(%error, "cannot delete an expired key; its watches are not notified"),
             }
         }
         if !again.is_empty() {

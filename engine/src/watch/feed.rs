@@ -1,7 +1,9 @@
-//! A shard's end of the watches: what it commits, kept until it is visible, then shown to the hub.
+//! A shard's change feed: buffers commits until they are visible, and then publishes them to the
+//! hub.
 //!
-//! Guards: what is shown is whole up to what the shard has announced as under way (`txn/timestamps.rs`): it is shown before the
-//! announcement is taken back. A feed that nobody empties loses what it holds and says so, rather than grow.
+//! Guards: the published changes are complete up to the shard's in-flight announcement
+//! (`timestamps.rs`), because they are published before it is withdrawn. A feed that is not drained
+//! drops its contents and reports the loss, instead of growing.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,7 +21,7 @@ use crate::ids::{CommitTs, Keyspace, ShardId};
 use crate::sync::Mutex;
 use crate::value::ValueRef;
 
-/// Bytes that may wait for the dispatcher.
+/// Maximum bytes that wait for the dispatcher.
 const SHOWN_MAX: u64 = 64 << 20;
 
 /// One shard's part of a commit.
@@ -30,7 +32,7 @@ pub struct Part {
 }
 
 impl Part {
-    /// The part that users see; `None` if all of it is the engine's own.
+    /// Builds the part that users see. Returns `None` if the commit has only internal keys.
     pub fn of<'a>(at: CommitTs, ops: impl Iterator<Item = OpRef<'a>>) -> Option<Part> {
         let changes: Vec<Arc<Change>> =
             ops.filter(|op| op.keyspace < Keyspace::FIRST_INTERNAL).map(|op| Arc::new(change(op))).collect();
@@ -50,7 +52,7 @@ pub fn change(op: OpRef<'_>) -> Change {
     Change { keyspace: op.keyspace, key: op.key.to_vec(), what }
 }
 
-/// What a shard shows to the hub.
+/// The changes that a shard has published to the hub.
 #[derive(Default)]
 pub struct Shown {
     parts: Mutex<(VecDeque<Part>, u64)>,
@@ -71,30 +73,30 @@ impl Shown {
         }
     }
 
-    /// Append to `out` what was shown up to `at`.
+    /// Moves the published parts up to `at` to `out`.
     pub fn take_up_to(&self, at: CommitTs, out: &mut Vec<Part>) {
         let (shown, bytes) = &mut *self.parts.lock();
         while shown.front().is_some_and(|part| part.at <= at) {
-            let part = shown.pop_front().expect("seen above");
+            let part = shown.pop_front().expect("checked above");
             *bytes -= part.bytes();
             out.push(part);
         }
     }
 
-    /// Whether something was lost since this was asked last.
+    /// Whether changes were dropped since the last call.
     pub fn take_lost(&self) -> bool {
         self.lost.swap(false, Ordering::SeqCst)
     }
 }
 
-/// Held by the shard's core while anybody watches or follows.
+/// A shard's change feed. The core has one while there is a watch or a change listener.
 pub struct Feed {
     hub: Arc<Hub>,
     shard: ShardId,
-    /// Somebody watches.
+    /// There is at least one watch.
     is_watched: bool,
     pub following: Option<Following>,
-    /// By whose wish it stands: who ends an older one leaves it alone.
+    /// The hub's round that requested this feed. Stopping an older round does not affect it.
     pub round: u64,
     unseen: VecDeque<Part>,
 }
@@ -104,7 +106,7 @@ impl Feed {
         Feed { hub, shard, is_watched: true, following: None, round, unseen: VecDeque::new() }
     }
 
-    /// For a follower alone.
+    /// Creates a feed for a change listener only.
     pub fn unwatched(hub: Arc<Hub>, shard: ShardId) -> Feed {
         Feed { is_watched: false, ..Feed::new(hub, shard, 0) }
     }
@@ -114,7 +116,7 @@ impl Feed {
         self.round = self.round.max(round);
     }
 
-    /// Nobody watches any more; says whether nobody follows either.
+    /// Stops publishing to the hub. Returns whether there is no change listener either.
     pub fn end_watch(&mut self) -> bool {
         self.is_watched = false;
         self.unseen.clear();
@@ -129,7 +131,7 @@ impl Feed {
         !self.is_watched && self.following.is_none()
     }
 
-    /// A commit that is not visible yet.
+    /// Records a commit that is not visible yet.
     pub fn note<'a>(&mut self, at: CommitTs, ops: impl Iterator<Item = OpRef<'a>> + Clone) {
         if let Some(following) = &mut self.following {
             following.note(at, ops.clone());
@@ -141,13 +143,14 @@ impl Feed {
         self.unseen.extend(Part::of(at, ops.filter(told)));
     }
 
-    /// Whether this commit, which was noted last, has values in pieces that watchers are to get whole.
+    /// Whether this commit, which was recorded last, has values in pieces that must be assembled
+    /// for watchers.
     pub fn has_pieces(&self, at: CommitTs) -> bool {
         self.unseen.back().is_some_and(|part| part.at == at && part.changes.iter().any(|change| change.is_in_pieces()))
     }
 
-    /// Puts them together, by the shard as that commit left it. Of one with a damaged piece watchers
-    /// learn that it changed, as of a collection.
+    /// Assembles those values from the shard's state at that commit. If a piece is corrupt,
+    /// watchers only learn that the key changed, as for a collection.
     #[cold]
     pub fn join_pieces(&mut self, view: &dyn View) {
         let Some(Part { at, changes }) = self.unseen.back_mut() else { return };
@@ -161,14 +164,15 @@ impl Feed {
         }
     }
 
-    /// Everything up to `at` is visible: who follows is told once the shard is free.
+    /// Queues the listener's notification for the commits up to `at`, which are visible. It is
+    /// delivered after the shard is unlocked.
     pub fn report(&mut self, at: CommitTs, report: &mut Option<Box<Report>>) {
         if let Some(following) = &mut self.following {
             following.show(at, report);
         }
     }
 
-    /// Everything up to `at` becomes visible now.
+    /// Publishes the commits up to `at`, which are becoming visible.
     pub fn show(&mut self, at: CommitTs) {
         if !self.is_watched {
             return;
@@ -177,7 +181,7 @@ impl Feed {
         self.hub.shown(self.shard).add(self.unseen.drain(..count));
     }
 
-    /// The shard's announcement has moved, or the shard has stopped.
+    /// Wakes the dispatcher: the shard's announcement has advanced, or the shard has stopped.
     pub fn stir(&self) {
         if self.is_watched {
             self.hub.stir.set();

@@ -1,9 +1,10 @@
-//! A follower: hears of a change as soon as readers see it, before whoever made it has an answer.
+//! The change listener ([`Follower`]), which is notified of a change as soon as it is visible and
+//! before its writer is acknowledged.
 //!
-//! Guards: the follower is called when the change is visible, so that a read which begins behind the call finds it; and before the
-//! answer of its writer, so that nobody who has that answer knows more than the follower. Watches have an order over all shards
-//! instead, and come later.
-//! Does not: tell of keys that end by their time.
+//! Guards: the listener is called once the change is visible, so a read that starts after the call
+//! sees it. It is called before the writer's reply, so no client with that reply knows more than
+//! the listener. Watches are notified later, but in a global order.
+//! Does not: report keys that expire.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,24 +13,25 @@ use crate::format::block::Op;
 use crate::format::record::OpRef;
 use crate::ids::{CommitTs, Expiry, Keyspace};
 
-/// A key that is another now, or gone.
+/// A key that was changed or deleted.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Touched {
     pub keyspace: Keyspace,
     pub key: Box<[u8]>,
-    /// When it ends; never, if it is gone.
+    /// Its expiry. A deleted key has none.
     pub expiry: Expiry,
-    /// The mark of the client that wrote it (`Client::marked`); zero for all others.
+    /// The mark of the client that wrote it (`Client::marked`), or zero for an unmarked client.
     pub mark: u64,
 }
 
-/// Called in the writers' threads, with no shard held: it must be quick and must not block.
+/// A change listener. It is called in the writers' threads with no shard locked, and must be quick
+/// and must not block.
 pub trait Follower: Send + Sync {
-    /// What one or more commits did to the keys of one shard.
+    /// Receives the keys that one or more commits changed on one shard.
     fn touched(&self, keys: &[Touched]);
 }
 
-/// What is to be told once the shard is free.
+/// A notification to deliver after the shard is unlocked.
 pub struct Report {
     follower: Arc<dyn Follower>,
     keys: Vec<Touched>,
@@ -41,11 +43,11 @@ impl Report {
     }
 }
 
-/// A shard's part: what it committed and nobody sees yet.
+/// A shard's listener state: the changes that are committed but not visible yet.
 pub struct Following {
     follower: Arc<dyn Follower>,
     unseen: VecDeque<(CommitTs, Touched)>,
-    /// Whose the next commit is.
+    /// The client mark of the next commit.
     pub mark: u64,
 }
 
@@ -65,7 +67,7 @@ impl Following {
         }
     }
 
-    /// Everything up to `at` is visible now.
+    /// Adds the changes up to `at`, which are now visible, to the notification.
     pub fn show(&mut self, at: CommitTs, report: &mut Option<Box<Report>>) {
         let count = self.unseen.partition_point(|(own, _)| *own <= at);
         if count == 0 {

@@ -1,7 +1,8 @@
-//! Where what the shards show becomes one order: merged by commit, kept for a while, and handed to the watches that it concerns.
+//! The watch hub: merges the shards' change feeds into commit order, keeps a short history, and
+//! delivers changes to the matching watches.
 //!
-//! Guards: a commit is handed out when every shard has shown everything up to it, so that nothing older can come; a watch joins
-//! at a place that memory holds everything after.
+//! Guards: a commit is delivered once every shard has published everything up to it, so no older
+//! commit can follow. A watch becomes live only at a position after which the history is complete.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -20,41 +21,42 @@ use crate::shard::ShardView;
 use crate::sync::Mutex;
 use crate::txn::timestamps::Timestamps;
 
-/// Bytes of past changes in memory.
+/// Maximum bytes of the in-memory history.
 const HISTORY_MAX: u64 = 16 << 20;
 
 pub struct Hub {
     timestamps: Arc<Timestamps>,
     shown: Vec<Shown>,
-    /// The dispatcher must look.
+    /// Wakes the dispatcher.
     pub stir: Event,
-    /// Everything up to here was handed to whom it concerns.
+    /// All commits up to here were delivered to the matching watches.
     frontier: AtomicU64,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    /// Counts the times at which the feeds were taken away.
+    /// Incremented each time the feeds are stopped.
     round: u64,
     on: bool,
     live: BTreeMap<u64, Arc<Queue>>,
     index: Index,
     next_id: u64,
-    /// Watches that read the log, and those of them whose reading has not begun.
+    /// Watches that are catching up from the log, and those of them whose catch-up has not started.
     catching_up: BTreeMap<u64, Arc<Queue>>,
     begun: Vec<Backlog>,
     history: VecDeque<WatchEvent>,
     history_bytes: u64,
-    /// The history holds everything after this.
+    /// The history is complete after this commit.
     since: CommitTs,
-    /// When watched keys end, and the watches that joined and whose keys were not looked through yet.
+    /// The expiry times of watched keys, and the newly live watches whose keys have not been
+    /// scanned yet.
     expiries: Expiries,
     surveys: Vec<Survey>,
     ended: Option<Error>,
 }
 
-/// A watch from further back than memory.
+/// A watch that starts before the in-memory history.
 pub struct Backlog {
     pub id: u64,
     pub queue: Arc<Queue>,
@@ -80,18 +82,19 @@ impl Hub {
         CommitTs(self.frontier.load(Ordering::Acquire))
     }
 
-    /// The last number given out.
+    /// The last allocated commit timestamp.
     pub fn last(&self) -> CommitTs {
         self.timestamps.last()
     }
 
-    /// For which round the feeds are to be put up before somebody enters.
+    /// The round for which the feeds must be started before a watch registers.
     pub fn round(&self) -> u64 {
         self.state.lock().round
     }
 
-    /// Let a watch in, once every shard has a feed of `round`: live if memory holds what it wants, else to read the log. `None`: the
-    /// feeds are gone meanwhile.
+    /// Registers a watch, once every shard has a feed of `round`. It is live if the history covers
+    /// `from`, and otherwise catches up from the log. Returns `None` if the feeds were stopped in
+    /// the meantime.
     pub fn enter(&self, round: u64, from: Option<CommitTs>, make: impl FnOnce(CommitTs) -> Queue) -> Option<Entered> {
         let mut state = self.state.lock();
         if state.round != round {
@@ -99,7 +102,7 @@ impl Hub {
         }
         let last = self.timestamps.last();
         if !state.on {
-            // Every commit drawn from here on is noted by its shard.
+            // Each shard's feed records every commit allocated from here on.
             state.on = true;
             state.since = last;
             self.frontier.store(last.0, Ordering::Release);
@@ -110,7 +113,7 @@ impl Hub {
         let from = from.unwrap_or(last);
         if from > last {
             return Some(Err(Error::invalid(format!(
-                "a watch from commit {from}, which is behind the last one, {last}"
+                "cannot watch from commit {from}: it is after the last commit, {last}"
             ))));
         }
         let queue = Arc::new(make(from));
@@ -125,7 +128,8 @@ impl Hub {
         Some(Ok((id, queue)))
     }
 
-    /// A watch has come as far as `at`. False: that is further back than memory.
+    /// Makes a watch live that has caught up to `at`. Returns `false` if that is before the
+    /// in-memory history.
     pub fn join(&self, id: u64, queue: &Arc<Queue>, at: CommitTs) -> bool {
         let mut state = self.state.lock();
         let joined = state.join(id, queue, at);
@@ -137,7 +141,7 @@ impl Hub {
         joined
     }
 
-    /// A watch failed to catch up.
+    /// Ends a watch that failed to catch up.
     pub fn give_up(&self, id: u64, queue: &Queue, error: Error) {
         self.state.lock().catching_up.remove(&id);
         queue.end(error);
@@ -148,7 +152,7 @@ impl Hub {
         std::mem::take(&mut self.state.lock().begun)
     }
 
-    /// Its watcher is gone.
+    /// Unregisters a watch whose watcher is gone.
     pub fn leave(&self, id: u64) {
         let mut state = self.state.lock();
         state.catching_up.remove(&id);
@@ -159,13 +163,13 @@ impl Hub {
         self.stir.set();
     }
 
-    /// Whether the feeds stand for nobody.
+    /// Whether the feeds are running without any watch.
     pub fn is_idle(&self) -> bool {
         let state = self.state.lock();
         state.on && state.live.is_empty() && state.catching_up.is_empty()
     }
 
-    /// Forget everything if nobody watches; gives the round whose feeds are to be taken away.
+    /// Clears the hub if there are no watches. Returns the round whose feeds must be stopped.
     pub fn turn_off(&self) -> Option<u64> {
         let mut state = self.state.lock();
         if !state.on || !state.live.is_empty() || !state.catching_up.is_empty() {
@@ -181,12 +185,12 @@ impl Hub {
         Some(round)
     }
 
-    /// Watches whose keys are to be looked through for such as will end.
+    /// Takes the pending expiry scans.
     pub fn take_surveys(&self) -> Vec<Survey> {
         std::mem::take(&mut self.state.lock().surveys)
     }
 
-    /// Keys that end, found for a watch. False: it is gone.
+    /// Records the expiring keys that a scan found. Returns `false` if its watch is gone.
     pub fn learn(&self, survey: &Survey, found: Vec<(Vec<u8>, Expiry)>) -> bool {
         let mut state = self.state.lock();
         if !state.live.contains_key(&survey.id) {
@@ -203,13 +207,13 @@ impl Hub {
         true
     }
 
-    /// A key that was thought to be over ends at another time.
+    /// Reschedules a key that turned out to expire at another time.
     pub fn look_again(&self, place: &Place, expiry: Expiry) {
         self.state.lock().expiries.learn(place.0, &place.1, expiry);
         self.stir.set();
     }
 
-    /// Some of the watched keys whose time has come.
+    /// Takes a batch of the watched keys that are due.
     pub fn take_due(&self, now_ms: u64) -> Vec<Arc<Place>> {
         let mut state = self.state.lock();
         let mut due = state.expiries.take_due(now_ms);
@@ -225,7 +229,7 @@ impl Hub {
         self.state.lock().expiries.next_ms()
     }
 
-    /// Hand out what all shards have shown. Gives those to signal.
+    /// Delivers the commits that all shards have published. Returns the queues to signal.
     pub fn dispatch<'a>(&self, views: impl Iterator<Item = &'a ShardView>) -> Vec<Arc<Queue>> {
         let mut state = self.state.lock();
         if !state.on {
@@ -234,7 +238,7 @@ impl Hub {
         }
         let mut touched = BTreeMap::new();
         let lost = self.shown.iter().fold(false, |lost, shown| shown.take_lost() | lost);
-        // Drawn first: whoever announces later draws a larger number.
+        // Read this first: a shard that announces later allocates a larger timestamp.
         let mut upto = self.timestamps.last();
         if lost {
             self.start_anew(&mut state, upto, &mut touched);
@@ -249,7 +253,7 @@ impl Hub {
         }
         let mut parts: Vec<Part> = Vec::new();
         self.shown.iter().for_each(|shown| shown.take_up_to(upto, &mut parts));
-        // From before the feeds stood everywhere, or before something was lost.
+        // Drop parts from before all feeds were running, or from before a loss.
         let before = self.frontier();
         parts.retain(|part| part.at > before);
         parts.sort_by_key(|part| part.at);
@@ -269,7 +273,7 @@ impl Hub {
         touched.into_values().collect()
     }
 
-    /// Something that the feeds held is gone: whoever is live is cut off.
+    /// Handles a feed overflow: all live watches end as lagged.
     fn start_anew(&self, state: &mut State, at: CommitTs, touched: &mut BTreeMap<u64, Arc<Queue>>) {
         let before = self.frontier();
         for (id, queue) in std::mem::take(&mut state.live) {
@@ -283,7 +287,7 @@ impl Hub {
         self.frontier.store(at.0, Ordering::Release);
     }
 
-    /// No more will come, ever.
+    /// Ends all watches permanently.
     pub fn end(&self, error: &Error) {
         let mut touched = BTreeMap::new();
         self.state.lock().end_all(error, &mut touched);

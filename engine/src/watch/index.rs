@@ -1,4 +1,5 @@
-//! Which watches a change concerns: exact keys by hash, prefixes by hash for each length that any of them has.
+//! The index from keys to watches: a hash table for exact keys, and one for each prefix length in
+//! use.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -48,7 +49,7 @@ impl Index {
         }
     }
 
-    /// Call `each` with every watch of this key.
+    /// Calls the closure with the ID of every watch that matches this key.
     pub fn each(&self, keyspace: Keyspace, key: &[u8], mut each: impl FnMut(u64)) {
         let Some(of) = self.keyspaces.get(&keyspace) else { return };
         of.one.get(key).into_iter().flatten().for_each(|id| each(*id));

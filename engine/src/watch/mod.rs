@@ -1,12 +1,15 @@
-//! Watches: every change of a key or of the keys with a prefix, in the order of commits over all shards (docs/watch.md).
+//! Watches: a change feed for one key or a key prefix, in commit order across all shards
+//! (docs/watch.md).
 //!
-//! Guards: nothing is delivered before a reader could see it, nothing twice, nothing out of order; whoever is behind is told from
-//! where to go on, and holds up nobody; while nobody watches, a write pays one branch.
-//! Crash leaves: nothing of its own; what was delivered is in the log.
+//! Guards: no change is delivered before it is visible to readers, twice, or out of order. A
+//! lagging watcher blocks no writer, and is told where to resume. Without watches, a write costs
+//! one extra branch.
+//! Crash leaves: no state of its own. Delivered changes are in the log.
 //!
-//! `feed.rs` is a shard's end, `hub.rs` merges what the shards show, `queue.rs` is a watcher's end, `backlog.rs` reads what lies
-//! further back than memory (at a copy of a group `cuts.rs`), `expiry.rs` has deleted what is over, `dispatch.rs` is the task that moves it all. `follow.rs` tells of changes at once,
-//! without an order.
+//! `feed.rs` is the shard's side, `hub.rs` merges the feeds, and `queue.rs` is the watcher's side.
+//! `backlog.rs` reads changes that are older than the in-memory history (`raft_backlog.rs` on a
+//! Raft replica). `expiry.rs` deletes expired keys, and `dispatch.rs` is the task that drives all
+//! this. `listener.rs` reports changes immediately, without a global order.
 
 mod backlog;
 mod cuts;
@@ -25,10 +28,10 @@ pub use queue::Watch;
 
 use crate::ids::{CommitTs, Expiry, Keyspace, Kind};
 
-/// Bytes of changes that may wait for a watcher, unless its options say otherwise.
+/// Default limit on the bytes of changes that are queued for a watcher.
 pub const WATCH_LIMIT_BYTES: u64 = 32 << 20;
 
-/// What happened to one key.
+/// A change of one key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Change {
     pub keyspace: Keyspace,
@@ -38,7 +41,7 @@ pub struct Change {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum What {
-    /// It has this value now; when its expiry has passed, that it is deleted.
+    /// The key now has this value. A deletion follows when its expiry passes.
     Put {
         value: Vec<u8>,
         kind: Kind,
@@ -48,12 +51,12 @@ pub enum What {
 }
 
 impl Change {
-    /// Its value is as a record has it: the top of its pieces.
+    /// Whether the value is in its logged form: only the top page of its pieces.
     fn is_in_pieces(&self) -> bool {
         matches!(self.what, What::Put { kind: Kind::PIECES, .. })
     }
 
-    /// Memory that it takes, about.
+    /// Approximate memory usage.
     fn bytes(&self) -> u64 {
         let value = match &self.what {
             What::Put { value, .. } => value.len(),
@@ -63,11 +66,11 @@ impl Change {
     }
 }
 
-/// What one commit did to the keys of a watch.
+/// The changes of one commit to the keys of a watch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WatchEvent {
     pub at: CommitTs,
-    /// In the order of the record; never empty.
+    /// In the order of the log record. Never empty.
     pub changes: Vec<Arc<Change>>,
 }
 
@@ -81,7 +84,7 @@ impl WatchEvent {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum WatchKeys {
     One(Vec<u8>),
-    /// All that begin so; with nothing, all there are.
+    /// All keys with this prefix. An empty prefix matches all keys.
     Prefix(Vec<u8>),
 }
 
@@ -100,12 +103,12 @@ impl WatchKeys {
     }
 }
 
-/// How a watch is made.
+/// Options for a watch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct WatchOptions {
-    /// Everything after this commit; `None`: after those given out so far.
+    /// Deliver the commits after this one. `None` starts after the last allocated timestamp.
     pub from: Option<CommitTs>,
-    /// Bytes of changes that may wait before the watch is cut off.
+    /// Bytes of changes that may be queued before the watch ends as lagged.
     pub limit_bytes: u64,
 }
 

@@ -1,7 +1,7 @@
-//! A watcher's end: events that wait to be taken, within a limit, and how it ended.
+//! The watcher's side: a bounded queue of events, and the reason why the watch ended.
 //!
-//! Guards: events are taken in order, each once; an end comes behind what waits, but for a watcher that is cut off: there what
-//! waits is dropped, and it is told from where to go on.
+//! Guards: events are taken in order, each once. The end is reported after the queued events. A
+//! lagging watcher is the exception: its queued events are dropped, and it is told where to resume.
 
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
@@ -21,19 +21,21 @@ type Notify = Arc<dyn Fn() + Send + Sync>;
 pub struct Queue {
     pub keyspace: Keyspace,
     pub keys: WatchKeys,
-    /// Of a watch that begins now, when that is: what ended before is no news. Zero for one from further back.
+    /// The start time of a watch that starts now: earlier expirations are not reported. Zero for a
+    /// watch that starts in the past.
     pub began_ms: u64,
     limit_bytes: u64,
     state: Mutex<State>,
     arrived: Condvar,
-    /// Some were taken, or nobody takes any more.
+    /// Set when events were taken, or the watcher is gone.
     room: Event,
 }
 
 struct State {
     waiting: VecDeque<WatchEvent>,
     bytes: u64,
-    /// Everything up to here was put in, or does not concern it; once it is live, the hub's frontier says more.
+    /// All matching commits up to here were queued. Once the watch is live, the hub's frontier is
+    /// more recent.
     reached: CommitTs,
     live: bool,
     end: Option<Error>,
@@ -78,13 +80,15 @@ impl Queue {
         }
     }
 
-    /// Add an event; a live watch that is too far behind is cut off. False: nothing more is wanted.
+    /// Queues an event. A live watch that exceeds its limit ends as lagged. Returns `false` if the
+    /// watch takes no more events.
     pub fn push(&self, event: WatchEvent) -> bool {
         let mut state = self.state.lock();
         if state.is_over() {
             return false;
         }
-        // Its number was given out before the watch began or joined: it was read from the log, or is not asked for.
+        // The timestamp was allocated before the watch started or became live. The event was read
+        // from the log, or was not requested.
         if state.live && event.at <= state.reached {
             return true;
         }
@@ -103,7 +107,8 @@ impl Queue {
         }
     }
 
-    /// What memory holds after `at` is in the queue: from now on it gets what comes. False if nobody wants it.
+    /// Makes the watch live, after the history after `at` has been queued. Returns `false` if it
+    /// has ended.
     pub fn go_live(&self, at: CommitTs) -> bool {
         let mut state = self.state.lock();
         state.live = true;
@@ -111,13 +116,13 @@ impl Queue {
         !state.is_over()
     }
 
-    /// It reads the log and has put in everything up to here.
+    /// Records that catch-up has queued everything up to `at`.
     pub fn reach_reading(&self, at: CommitTs) {
         let mut state = self.state.lock();
         state.reached = state.reached.max(at);
     }
 
-    /// No more will come.
+    /// Ends the watch with `error`.
     pub fn end(&self, error: Error) {
         let mut state = self.state.lock();
         if !state.is_over() {
@@ -125,7 +130,8 @@ impl Queue {
         }
     }
 
-    /// Something was lost behind `at`, up to which everything was handed out.
+    /// Ends the watch as lagged because changes after `at` were lost. Everything up to `at` was
+    /// delivered.
     pub fn cut_off(&self, at: CommitTs) {
         let mut state = self.state.lock();
         if !state.is_over() {
@@ -134,7 +140,7 @@ impl Queue {
         }
     }
 
-    /// Tell whoever waits. Called without any lock of the hub.
+    /// Wakes the watcher. The caller must hold no lock of the hub.
     pub fn signal(&self) {
         let mut state = self.state.lock();
         let (waker, notify) = (state.waker.take(), state.notify.clone());
@@ -148,7 +154,8 @@ impl Queue {
         }
     }
 
-    /// Wait until less than half the limit waits. False: nobody takes any more.
+    /// Backpressure: waits until the queue is at most half full. Returns `false` if the watch has
+    /// ended.
     pub async fn wait_for_room(&self) -> bool {
         loop {
             {
@@ -184,7 +191,7 @@ fn cut(state: &mut State, resume: CommitTs) {
     state.end = Some(Error::Lagged { resume });
 }
 
-/// A watch. Dropping it ends it. Threads that share one share what comes.
+/// A watch. Dropping it ends it. Threads that share a watch each receive a subset of its events.
 pub struct Watch {
     queue: Arc<Queue>,
     hub: Arc<Hub>,
@@ -196,12 +203,13 @@ impl Watch {
         Watch { queue, hub, id }
     }
 
-    /// The next event, if one waits; the error that ended the watch, once all before it were taken.
+    /// Returns the next event if one is queued. After the last event, returns the error that ended
+    /// the watch.
     pub fn try_next(&self) -> Result<Option<WatchEvent>> {
         self.queue.next(&mut self.queue.state.lock()).transpose()
     }
 
-    /// The next event. One task waits at a time.
+    /// Waits for the next event. Only one task may wait at a time.
     pub fn next(&self) -> impl Future<Output = Result<WatchEvent>> + '_ {
         poll_fn(|cx| {
             let mut state = self.queue.state.lock();
@@ -215,7 +223,8 @@ impl Watch {
         })
     }
 
-    /// Wait in this thread; `None`: nothing came in time. Not on a shard's own thread.
+    /// Blocks this thread until the next event, or returns `None` on timeout. Do not call this on a
+    /// shard's thread.
     pub fn wait(&self, at_most: Option<Duration>) -> Result<Option<WatchEvent>> {
         let mut state = self.queue.state.lock();
         let nothing = |state: &mut State| state.waiting.is_empty() && state.end.is_none();
@@ -226,9 +235,9 @@ impl Watch {
         self.queue.next(&mut state).transpose()
     }
 
-    /// Everything up to here was taken: a watch from here loses nothing.
+    /// The commit up to which all events were taken. A new watch from here misses nothing.
     pub fn progress(&self) -> CommitTs {
-        // First the frontier: what lies before it is in the queue.
+        // Read the frontier first: everything up to it has already been queued.
         let frontier = self.hub.frontier();
         let state = self.queue.state.lock();
         match state.waiting.front() {
@@ -238,8 +247,8 @@ impl Watch {
         }
     }
 
-    /// Have `notify` called when something is to be taken: now if it is so already, and whenever something came. It is called on
-    /// shards' threads, must be quick, and calls nothing of the engine.
+    /// Calls `notify` whenever there is something to take, including now. It runs on shard threads,
+    /// must be quick, and must not call the engine.
     pub fn on_ready(&self, notify: impl Fn() + Send + Sync + 'static) {
         let notify: Notify = Arc::new(notify);
         let mut state = self.queue.state.lock();
@@ -252,7 +261,7 @@ impl Watch {
         }
     }
 
-    /// End it: whoever waits is told [`Error::Closed`] behind what waits.
+    /// Ends the watch. Waiters get [`Error::Closed`] after the queued events.
     pub fn stop(&self) {
         self.hub.leave(self.id);
         self.queue.end(Error::Closed);
@@ -301,7 +310,7 @@ mod tests {
         let queue = Queue::new(Keyspace(0), WatchKeys::Prefix(Vec::new()), 1000, CommitTs(3), 0);
         assert!(queue.push(event(4)), "read from the log");
         assert!(queue.go_live(CommitTs(6)));
-        // Commit 5 was under way when the watch had read up to 6.
+        // Commit 5 was in flight when the watch had read up to 6.
         assert!(queue.push(event(5)) && queue.push(event(7)));
         let mut state = queue.state.lock();
         let told = std::iter::from_fn(|| state.take()).map(|event| event.at.0);

@@ -1,4 +1,4 @@
-//! When a lease or a wait is over.
+//! Timers for lease expiry and wait timeouts.
 
 use super::{Lock, LockId, LockTable, Ticket};
 use crate::ids::SessionId;
@@ -11,11 +11,12 @@ pub(super) enum Timer {
     Wait { waiter: WaiterId, ticket: Ticket },
 }
 
-/// What a timer was for, if it still stands.
+/// The event of a timer that is not stale.
 pub enum Due<R> {
-    /// Holds of this name are past their margin; see [`LockTable::gone`].
+    /// Holds on this lock are past their margin; see [`LockTable::expired_holders`].
     Name(LockId),
-    /// A waiter's time is up; it was taken out of the line. Who stood behind it may be served; [`LockTable::settle`] is due.
+    /// A waiter timed out and was dequeued. Later waiters may now be served, and the caller must
+    /// call [`LockTable::remove_if_idle`].
     TimedOut(LockId, Waiter<R>),
 }
 
@@ -24,7 +25,7 @@ impl<R> LockTable<R> {
         self.timers.add(at_ms, timer);
         let (names, waiters) = (&self.names, &self.waiters);
         self.timers.sweep(self.timed, |timer| match timer {
-            // One that is being entered is not there yet: it has the largest number.
+            // The hold that is being inserted is not in the table yet. It has the largest timer ID.
             Timer::Lease { lock, session, timer } => {
                 *timer + 1 == self.next_timer || timer_of(names, *lock, *session) == Some(*timer)
             }
@@ -32,12 +33,12 @@ impl<R> LockTable<R> {
         });
     }
 
-    /// When [`LockTable::due`] has something, at the earliest.
+    /// The earliest time at which [`LockTable::pop_due`] may return something.
     pub fn next_due_ms(&self) -> Option<u64> {
         self.timers.next_ms()
     }
 
-    /// One thing whose time has come.
+    /// Returns one event that is due.
     pub fn due(&mut self, now_ms: u64) -> Option<Due<R>> {
         while let Some(timer) = self.timers.pop_due(now_ms) {
             match timer {
@@ -45,10 +46,10 @@ impl<R> LockTable<R> {
                     if timer_of(&self.names, lock, session) != Some(timer) {
                         continue;
                     }
-                    let held = self.names.lock_mut(lock).holds.of_mut(session).expect("it has a timer");
+                    let held = self.names.lock_mut(lock).holds.of_mut(session).expect("the hold has a timer");
                     match held.hold.gone_ms() {
                         at if at <= now_ms => {
-                            // Should it stay for now, it is looked at by name.
+                            // If the hold cannot be removed now, its lock is revisited by name.
                             held.timer = 0;
                             self.timed -= 1;
                             return Some(Due::Name(lock));
@@ -57,7 +58,7 @@ impl<R> LockTable<R> {
                             held.timer = 0;
                             self.timed -= 1;
                         }
-                        // It was renewed meanwhile.
+                        // The lease was renewed in the meantime.
                         at => self.timers.add(at, Timer::Lease { lock, session, timer }),
                     }
                 }

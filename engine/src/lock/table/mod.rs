@@ -1,9 +1,11 @@
-//! The locks of one shard: holds, and those who wait in line.
+//! A shard's lock table: holds and wait queues.
 //!
-//! Guards: modes are compatible among the running holds of a name; a line is served from its front; each hold and each waiter
-//! has a deadline or lives by its session; nothing is left of a name that nobody holds or wants; no step's cost grows with how many
-//! hold or wait, but by a logarithm.
-//! Does not: log. A decision is asked for, logged by the caller, and then entered; in between nobody else may ask.
+//! Guards: the valid holds on a lock have compatible modes. A wait queue is served in FIFO order.
+//! Each hold and each waiter has a deadline or ends with its session. A lock without holders or
+//! waiters leaves no state. An operation's cost grows at most logarithmically with the number of
+//! holders and waiters.
+//! Does not: log. The caller gets a decision, logs it and then applies it. No other request may
+//! come in between.
 
 mod due;
 mod queue;
@@ -25,7 +27,7 @@ use super::{AskId, Guard, LockError, Mode};
 use crate::canary::{Canary, planted};
 use crate::ids::{FencingToken, SessionId};
 
-/// What somebody asks of a name.
+/// What a session requests of a lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Ask {
     pub session: SessionId,
@@ -33,12 +35,12 @@ pub struct Ask {
     pub lease_ms: Option<u64>,
 }
 
-/// How somebody stands in line.
+/// A request to be put in a wait queue.
 pub struct Wanted<R> {
     pub ask: Ask,
-    /// `u64::MAX`: as long as its session.
+    /// The deadline. `u64::MAX` waits as long as the session lives.
     pub until_ms: u64,
-    /// By what it can be taken back.
+    /// The ID by which the request can be cancelled.
     pub id: Option<AskId>,
     pub reply: R,
 }
@@ -46,25 +48,25 @@ pub struct Wanted<R> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Decision {
     Grant(NewHold),
-    /// Stand in line; an upgrade stands before the line.
+    /// The request must wait. An upgrade goes ahead of the wait queue.
     Wait,
 }
 
-/// What remains to be logged of a release.
+/// What must be logged for a release.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Release {
     Counted(NewHold),
     Gone,
-    /// Gone, but it had expired before.
+    /// The hold is removed, but it had already expired.
     Expired,
 }
 
 #[derive(Default)]
 pub(super) struct Lock {
     pub(super) holds: Holds,
-    /// No hold is past its margin before.
+    /// No hold passes its lease and margin before this time.
     gone_ms: Option<u64>,
-    /// The one shared holder that waits to be alone.
+    /// The one shared holder that waits to upgrade to exclusive.
     pub(super) upgrade: Option<WaiterId>,
     pub(super) line: Ends,
     pub(super) waiting: usize,
@@ -75,7 +77,7 @@ impl Lock {
         self.holds.is_empty() && self.waiting == 0
     }
 
-    /// Whether the others leave room for this mode.
+    /// Whether the requested mode is compatible with the other sessions' holds.
     fn admits(&self, ask: &Ask) -> bool {
         if planted(Canary::GrantBesideHolder) {
             return true;
@@ -99,13 +101,13 @@ impl Lock {
 }
 
 impl Mode {
-    /// Whether who holds `self` need not change to have `asked` as well.
+    /// Whether a hold in mode `self` already satisfies a request for `requested`.
     fn covers(self, asked: Mode) -> bool {
         self == asked || (self == Mode::Exclusive && asked == Mode::Shared)
     }
 }
 
-/// The hold of a session that has none.
+/// Returns the hold for a session that does not hold the lock yet.
 fn first_taken(ask: &Ask, unix_ms: u64) -> NewHold {
     NewHold {
         session: ask.session,
@@ -117,9 +119,10 @@ fn first_taken(ask: &Ask, unix_ms: u64) -> NewHold {
     }
 }
 
-/// What a session's hold becomes when it is taken again: counted up if its mode covers what is asked for, else in that mode and with a
-/// new token. Nothing shortens a lease that was promised, also not over a restart, after which the logged one runs anew; one that ends
-/// only with the session stays so.
+/// Returns a session's hold after a reentrant acquire. The count is incremented. If the current
+/// mode does not cover the request, the hold gets the requested mode and a new token. A granted
+/// lease is never shortened, even across a restart, which restarts the logged lease. A hold without
+/// a lease stays without one.
 fn taken_again(own: &Hold, ask: &Ask, since_unix_ms: u64) -> NewHold {
     let covers = own.mode.covers(ask.mode);
     NewHold {
@@ -132,23 +135,24 @@ fn taken_again(own: &Hold, ask: &Ask, since_unix_ms: u64) -> NewHold {
     }
 }
 
-/// What one session has here. It is kept until the session ends, so that who comes again finds it.
+/// One session's holds and waits on this shard. The entry stays until the session ends, so that
+/// later requests reuse it.
 #[derive(Default)]
 struct Member {
     holds: Option<LockId>,
     waits: Ends,
 }
 
-/// That a session waits for a name, with however many requests.
+/// A session's wait for one lock, which may consist of several requests.
 #[derive(Clone, Copy)]
 pub(super) struct Part {
-    /// The ticket with which it began.
+    /// The ticket of its first request.
     pub(super) began: Ticket,
     pub(super) since_ms: u64,
     waits: u32,
 }
 
-/// Numbers of sessions are drawn by chance: they need no more hashing than to spread small ones in tests.
+/// Session IDs are random, so hashing only needs to spread the small IDs that tests use.
 #[derive(Default)]
 pub struct SpreadHasher(u64);
 
@@ -172,13 +176,13 @@ pub struct LockTable<R> {
     pub(super) names: Names<Lock>,
     members: BySession<Member>,
     pub(super) waiters: Waiters<R>,
-    /// Who waits for what.
+    /// The waits, by session and lock.
     pub(super) parts: BTreeMap<(SessionId, LockId), Part>,
-    /// Names for which somebody waits.
+    /// Locks that have waiters.
     pub(super) contended: BTreeSet<LockId>,
     timers: Timers<Timer>,
     next_timer: u64,
-    /// Timers that stand for something at most.
+    /// Upper bound on the number of live timers.
     timed: usize,
     held: usize,
 }
@@ -204,12 +208,13 @@ impl<R> LockTable<R> {
         self.names.find(name)
     }
 
-    /// The place of a name; [`LockTable::settle`] is due when the step ends.
+    /// Returns a name's lock, creating it if needed. The operation must finish with
+    /// [`LockTable::remove_if_idle`].
     pub fn find_or_add(&mut self, name: &[u8]) -> LockId {
         self.names.find_or_add(name)
     }
 
-    /// Forget a name that nobody holds or wants. True: it is gone.
+    /// Removes a lock that has no holders or waiters. Returns `true` if it was removed.
     pub fn settle(&mut self, id: LockId) -> bool {
         let idle = self.names.lock(id).is_idle();
         if idle {
@@ -222,7 +227,7 @@ impl<R> LockTable<R> {
         self.names.name(id)
     }
 
-    /// Whether somebody waits for it.
+    /// Whether the lock has waiters.
     pub fn is_wanted(&self, id: LockId) -> bool {
         self.names.lock(id).waiting > 0
     }
@@ -231,14 +236,14 @@ impl<R> LockTable<R> {
         self.names.len()
     }
 
-    /// Holds of all names.
+    /// The number of holds on all locks.
     pub fn held(&self) -> usize {
         self.held
     }
 
-    // -- deciding: nothing changes
+    // -- decisions, which change nothing
 
-    /// What would come of asking now.
+    /// Decides an acquire request.
     pub fn decide(&self, id: LockId, ask: &Ask, now_ms: u64, unix_ms: u64) -> Result<Decision, LockError> {
         let lock = self.names.lock(id);
         if lock.is_idle() {
@@ -261,7 +266,7 @@ impl<R> LockTable<R> {
                 return Ok(Decision::Grant(taken_again(&own, ask, unix_ms)));
             }
             return match lock.upgrade.map(|other| self.waiters.get(other).ask.session) {
-                // Each keeps its share until it has the whole.
+                // Both would keep their shared hold until they get the exclusive one.
                 Some(other) => Err(LockError::Deadlock { cycle: vec![ask.session, other] }),
                 None => Ok(Decision::Wait),
             };
@@ -275,7 +280,7 @@ impl<R> LockTable<R> {
 
     fn other_permits(&self, lock: &Lock, mode: Mode) -> Option<u32> {
         let Mode::Semaphore { permits: asked, .. } = mode else { return None };
-        // Holders and the line's end agree with all others already.
+        // The holders and the last waiter already agree with all others.
         let last = self.waiters.last_of(&lock.line).map(|waiter| waiter.ask.mode);
         lock.holds.first().map(|hold| hold.mode).into_iter().chain(last).find_map(|mode| match mode {
             Mode::Semaphore { permits, .. } if permits != asked => Some(permits),
@@ -283,7 +288,7 @@ impl<R> LockTable<R> {
         })
     }
 
-    /// What a release would leave.
+    /// Decides a release.
     pub fn decide_release(
         &self,
         id: LockId,
@@ -301,7 +306,7 @@ impl<R> LockTable<R> {
         })
     }
 
-    /// An exclusive hold as a shared one, with its token.
+    /// Returns an exclusive hold as a shared one with the same token.
     pub fn decide_downgrade(
         &self,
         id: LockId,
@@ -325,7 +330,7 @@ impl<R> LockTable<R> {
         }
     }
 
-    /// Whether a guarded write may take effect now.
+    /// Checks the fencing token of a guarded write.
     pub fn check_guard(
         &self,
         guard: &Guard,
@@ -342,21 +347,21 @@ impl<R> LockTable<R> {
         Err(LockError::Fenced { token: guard.token, current })
     }
 
-    /// Sessions whose holds are past lease and margin.
+    /// Returns the sessions whose holds are past their lease and margin.
     pub fn gone(&mut self, id: LockId, now_ms: u64) -> Vec<SessionId> {
         let lock = self.names.lock_mut(id);
         if lock.gone_ms.is_none_or(|at| at > now_ms) {
             return Vec::new();
         }
         let gone = lock.holds.iter().filter(|hold| hold.gone_ms() <= now_ms).map(|hold| hold.session).collect();
-        // What cannot be removed now is looked at again.
+        // Holds that cannot be removed now are checked again later.
         lock.gone_ms = lock.holds.iter().map(Hold::gone_ms).min().filter(|at| *at != u64::MAX);
         gone
     }
 
-    // -- entering what was decided and logged
+    // -- applying decisions that were logged
 
-    /// A hold that was logged with `token`. Its lease begins now.
+    /// Inserts a hold that was logged with `token`. Its lease starts now.
     pub fn enter(&mut self, id: LockId, new: NewHold, token: FencingToken, now_ms: u64) {
         let hold = Hold {
             session: new.session,
@@ -369,14 +374,14 @@ impl<R> LockTable<R> {
         };
         let own = self.names.lock(id).holds.of(new.session).copied();
         let mut held = match own {
-            // Nothing shortens what was promised.
+            // A granted lease is never shortened.
             Some(own) => Held { hold: Hold { until_ms: hold.until_ms.max(own.hold.until_ms), ..hold }, ..own },
             None => {
                 self.held += 1;
                 Held { hold, timer: 0, prev: None, next: self.link(id, new.session) }
             }
         };
-        // A hold that had no end keeps none.
+        // A hold without a lease needs no timer.
         if held.hold.gone_ms() != u64::MAX && held.timer == 0 {
             held.timer = self.next_timer;
             self.next_timer += 1;
@@ -392,7 +397,7 @@ impl<R> LockTable<R> {
         lock.holds.put(held);
     }
 
-    /// Put a lock in front of those that a session holds; says which is next.
+    /// Pushes a lock onto the front of a session's list of holds. Returns the previous front.
     fn link(&mut self, id: LockId, session: SessionId) -> Option<LockId> {
         let next = self.members.entry(session).or_default().holds.replace(id);
         if let Some(held) = next.and_then(|next| self.names.lock_mut(next).holds.of_mut(session)) {
@@ -401,7 +406,7 @@ impl<R> LockTable<R> {
         next
     }
 
-    /// The mode of a hold that was logged anew.
+    /// Updates the mode and count of a hold that was logged again.
     pub fn enter_mode(&mut self, id: LockId, session: SessionId, mode: Mode, count: u32) {
         let lock = self.names.lock_mut(id);
         if let Some(own) = lock.holds.of(session).copied() {
@@ -409,7 +414,8 @@ impl<R> LockTable<R> {
         }
     }
 
-    /// A hold's removal was logged. [`LockTable::settle`] is due.
+    /// Removes a hold whose removal was logged. The caller must then call
+    /// [`LockTable::remove_if_idle`].
     pub fn remove(&mut self, id: LockId, session: SessionId) {
         let lock = self.names.lock_mut(id);
         let Some(held) = lock.holds.take(session) else { return };
@@ -432,7 +438,7 @@ impl<R> LockTable<R> {
         }
     }
 
-    /// The lease begins anew. Not logged: after a restart it would run for its whole length anyway.
+    /// Restarts the lease. This is not logged, because a restart grants the full lease anyway.
     pub fn renew(
         &mut self,
         id: LockId,
@@ -451,21 +457,21 @@ impl<R> LockTable<R> {
         Ok(own.token)
     }
 
-    /// One name that a session holds.
+    /// Returns one of the locks that a session holds.
     pub fn held_by(&self, session: SessionId) -> Option<LockId> {
         self.members.get(&session)?.holds
     }
 
-    /// One name for which a session waits, and its place there.
+    /// Returns one of the locks that a session waits for, with its waiter.
     pub fn waited_by(&self, session: SessionId) -> Option<(LockId, WaiterId)> {
         let first = self.members.get(&session)?.waits.first?;
         Some((self.waiters.lock_of(first), first))
     }
 
-    /// A session that has ended, and has nothing here any more.
+    /// Removes the entry of an ended session, which must have no holds or waits left.
     pub fn forget_session(&mut self, session: SessionId) {
         if let Some(member) = self.members.remove(&session) {
-            assert!(member.holds.is_none() && member.waits.first.is_none(), "a session that ended holds nothing");
+            assert!(member.holds.is_none() && member.waits.first.is_none(), "an ended session has no holds or waits");
         }
     }
 

@@ -1,4 +1,4 @@
-//! Those who wait for a lock, in their order.
+//! The wait queue operations of the lock table.
 
 use super::due::Timer;
 use super::{LockId, LockTable, NewHold, Part, Wanted, first_taken, taken_again};
@@ -11,12 +11,13 @@ impl<R> LockTable<R> {
         self.waiters.count()
     }
 
-    /// Stand in line, as [`super::Decision::Wait`] said.
+    /// Enqueues a request after [`super::Decision::Wait`].
     pub fn stand_in_line(&mut self, id: LockId, wanted: Wanted<R>, now_ms: u64) {
         let Wanted { ask, until_ms, id: asked, reply } = wanted;
         let waiter = Waiter { ask, since_ms: now_ms, until_ms, id: asked, reply };
         let lock = self.names.lock_mut(id);
-        // A second upgrade of the same session, while the first waits for room in the log, stands in line like any other.
+        // If a session's first upgrade waits for log space, its second one is queued like any other
+        // request.
         let upgrade = ask.mode == Mode::Exclusive && lock.holds.of(ask.session).is_some() && lock.upgrade.is_none();
         let member = self.members.entry(ask.session).or_default();
         let line = (!upgrade).then_some(&mut lock.line);
@@ -36,7 +37,8 @@ impl<R> LockTable<R> {
         }
     }
 
-    /// Take somebody out of the line, wherever it stands. [`LockTable::settle`] is due.
+    /// Removes a waiter from any position in the queue. The caller must then call
+    /// [`LockTable::remove_if_idle`].
     pub fn leave_line(&mut self, at: WaiterId) -> Waiter<R> {
         let id = self.waiters.lock_of(at);
         let session = self.waiters.get(at).ask.session;
@@ -51,10 +53,10 @@ impl<R> LockTable<R> {
         if lock.waiting == 0 {
             self.contended.remove(&id);
         }
-        let member = self.members.get_mut(&session).expect("who waits is known");
+        let member = self.members.get_mut(&session).expect("a waiter's session has an entry");
         let waiter = self.waiters.remove(at, line, &mut member.waits);
         self.timed -= usize::from(waiter.until_ms != u64::MAX);
-        let part = self.parts.get_mut(&(session, id)).expect("who waits is known");
+        let part = self.parts.get_mut(&(session, id)).expect("a waiter's session has a wait for the lock");
         part.waits -= 1;
         if part.waits == 0 {
             self.parts.remove(&(session, id));
@@ -62,18 +64,18 @@ impl<R> LockTable<R> {
         waiter
     }
 
-    /// Whose wait can be taken back by this name.
+    /// Finds a waiter for this lock by its request ID.
     pub fn asked(&self, id: LockId, session: SessionId, ask: AskId) -> Option<WaiterId> {
         self.waiters.asked(session, ask).filter(|at| self.waiters.lock_of(*at) == id)
     }
 
-    /// One of those who wait for anything.
+    /// Returns any one waiter.
     pub fn any_waiter(&self) -> Option<(LockId, WaiterId)> {
         let id = *self.contended.first()?;
         self.names.lock(id).front().map(|at| (id, at))
     }
 
-    /// Who is to be served next of those who wait, if it can be now: granted what it asks for, or refused.
+    /// Returns the next waiter if it can be served now, with its grant or its refusal.
     pub fn next_to_serve(
         &self,
         id: LockId,
@@ -83,7 +85,7 @@ impl<R> LockTable<R> {
         let lock = self.names.lock(id);
         let front = lock.front()?;
         let ask = self.waiters.get(front).ask;
-        // A waiter whose session holds the lock by now counts up.
+        // If the waiter's session holds the lock by now, the hold count is incremented.
         let own = lock.holds.of(ask.session).map(|held| held.hold);
         if own.is_some_and(|own| !own.is_running(now_ms)) {
             return Some((front, Err(LockError::Expired)));

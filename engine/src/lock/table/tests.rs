@@ -1,4 +1,4 @@
-//! The table driven as a shard drives it, beside a model that knows only what docs/locks.md promises.
+//! Drives the lock table as a shard does, and checks it against the guarantees of docs/locks.md.
 
 use super::*;
 use proptest::prelude::*;
@@ -32,7 +32,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..60)
 }
 
-/// As a shard keeps it: each waiter's reply is its place in the order of coming.
+/// A model shard. Each waiter's reply is its position in arrival order.
 struct Shard {
     table: LockTable<u64>,
     now_ms: u64,
@@ -148,15 +148,15 @@ impl Shard {
         assert!(units <= 3, "{info:?}");
         assert!(alone <= 1 && (alone == 0 || info.holds.len() == 1), "{info:?}");
         assert!(shared == 0 || units == 0, "{info:?}");
-        assert!(self.served.is_sorted(), "served in another order than they came: {:?}", self.served);
+        assert!(self.served.is_sorted(), "waiters were not served in arrival order: {:?}", self.served);
         assert!(
             self.table.next_to_serve(id, self.now_ms, 0).is_none(),
-            "somebody could be served and was not: {info:?}"
+            "a waiter could be served but was not: {info:?}"
         );
         assert_eq!(info.waiting.len(), self.table.waiting());
         let mut tokens: Vec<u64> = info.holds.iter().map(|hold| hold.token.0).collect();
         tokens.sort_unstable();
-        assert!(tokens.windows(2).all(|pair| pair[0] < pair[1]), "a token twice: {info:?}");
+        assert!(tokens.windows(2).all(|pair| pair[0] < pair[1]), "duplicate fencing token: {info:?}");
     }
 }
 
@@ -202,7 +202,7 @@ fn an_expired_hold_is_not_revived_by_anything() {
     assert_eq!(table.gone(id, 150), [session]);
 }
 
-/// Take and release locks by turns, as a shard would.
+/// Acquires a free lock, as a shard would.
 fn take(table: &mut LockTable<u64>, name: &[u8], ask: Ask, token: u64, now_ms: u64) -> LockId {
     let id = table.find_or_add(name);
     let Ok(Decision::Grant(hold)) = table.decide(id, &ask, now_ms, 0) else {
@@ -223,7 +223,7 @@ fn timers_of_what_is_gone_take_no_room() {
         table.settle(id);
         assert!(table.timers.len() <= 1100, "{} timers for two locks", table.timers.len());
     }
-    // The one that stays has its timer still.
+    // The remaining hold still has its timer.
     let mut due = 0;
     while let Some(Due::Name(id)) = table.due(2_000_000) {
         assert_eq!(table.name(id), b"stays");
@@ -244,7 +244,7 @@ fn pages_find_each_name_that_stays_once() {
         assert!(page.found.len() <= 7);
         found.extend(page.found.iter().map(|id| table.name(*id).to_vec()));
         from = page.next;
-        // What comes and goes meanwhile changes nothing for the others.
+        // Locks that are added or removed meanwhile do not affect the others.
         let gone = ids[answers];
         if !table.name(gone).ends_with(b"3") {
             table.remove(gone, ask.session);

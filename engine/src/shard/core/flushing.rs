@@ -1,4 +1,5 @@
-//! The shard's log as it becomes durable, in its own files or in the journal: who is answered, and what a failure ends.
+//! Durability of a shard's log, in its own segments or in the journal: acknowledges waiters and
+//! handles failures.
 
 use super::ShardCore;
 use crate::format::cut::CutWriter;
@@ -10,13 +11,13 @@ use crate::wal::flush::FlushError;
 use crate::wal::{FlushPlan, Next};
 
 impl ShardCore {
-    /// The next flush, if there is something to write or sync.
+    /// Plans the next log flush, if there is something to write or sync.
     pub fn begin_flush(&mut self) -> Next {
         if self.view.poisoned().is_some() {
             self.refuse_waiters();
             return Next::Idle { until_ns: None };
         }
-        // Without a deadline the time does not matter, and reading it costs.
+        // Without a deadline the time is irrelevant, so avoid the cost of reading the clock.
         let now = if self.log.has_deadline() { self.clock.monotonic_ns() } else { 0 };
         let next = self.log.begin(now);
         self.outbox.kick_journal |= self.wants().journal;
@@ -27,7 +28,7 @@ impl ShardCore {
         next
     }
 
-    /// A flush ended; answers those it served. Ends the shard for good if it failed.
+    /// Completes a log flush and acknowledges its waiters. A failure stops the shard permanently.
     pub fn finish_flush(&mut self, outcome: std::result::Result<FlushPlan, FlushError>) {
         match outcome {
             Ok(plan) => {
@@ -46,7 +47,8 @@ impl ShardCore {
         }
     }
 
-    /// More is durable: answers those who waited for that. A slot or room in a segment may be what others waited for; nobody else would look.
+    /// Acknowledges waiters after the durable position has advanced. Also retries requests that
+    /// waited for a buffer slot or segment space, because nothing else would.
     fn room_appeared(&mut self) {
         self.release();
         self.retry_stalled();
@@ -54,7 +56,8 @@ impl ShardCore {
         self.tick_missed();
     }
 
-    /// Put what has to be durable into a record of the journal. Says up to where the record has the log then; `None`: it has no room.
+    /// Copies the data that must become durable into a journal record. Returns the log position
+    /// that the record covers, or `None` if it has no space.
     pub fn copy_to_journal(&mut self, record: &mut RecordWriter<'_>) -> Option<Lsn> {
         let room = record.room();
         let copied = self.log.copy_to(record)?;
@@ -64,19 +67,20 @@ impl ShardCore {
         Some(copied)
     }
 
-    /// The journal has no room for what waits: this log makes it durable.
+    /// Makes the pending data durable through this log, because the journal has no space for it.
     pub fn log_instead(&mut self) {
         self.log.log_instead();
         self.outbox.kick_flusher = true;
     }
 
-    /// The journal asks this log to have what it holds of it.
+    /// Asks this log to persist the data that only the journal holds.
     pub fn leave_journal(&mut self) {
         self.log.leave_journal();
         self.outbox.kick_flusher |= self.log.wants().log;
     }
 
-    /// The record is durable: answers those whom it served. One of its shards counts the write.
+    /// Acknowledges the waiters of a durable journal record. Only one of its shards counts the
+    /// write.
     pub fn journaled(&mut self, counts: bool) {
         self.counters.flushes += u64::from(counts);
         self.stages.flush_ends(By::Journal, self.clock.monotonic_ns());
@@ -85,25 +89,27 @@ impl ShardCore {
         self.outbox.kick_flusher |= self.log.wants().log;
     }
 
-    /// Put what was committed since the last entry, up to a commit, into the next one. Says up to where the log is in entries then.
+    /// Copies the commits since the previous proposal, up to `up_to`, into the next one. Returns
+    /// the log position that it covers.
     pub fn copy_to_entry(&mut self, up_to: CommitTs, cut: &mut CutWriter) -> Lsn {
         self.sleepers = Sleepers::None;
         self.log.copy_to_entry(up_to, cut)
     }
 
-    /// A majority of copies has everything before this: answers those who waited for that.
+    /// Acknowledges the waiters up to `end`, which a quorum of replicas now has.
     pub fn agreed(&mut self, end: Lsn) {
         self.log.agreed(end);
         self.room_appeared();
     }
 
-    /// This copy has it, too, so that it may go into tables.
+    /// Records that this replica has persisted the log up to `end` too, so that it may be flushed
+    /// to SSTables.
     pub fn kept(&mut self, end: Lsn) {
         self.log.kept(end);
         self.room_appeared();
     }
 
-    /// There is no journal any more: the log makes durable what waits for it.
+    /// Detaches the journal. The log then makes its pending data durable itself.
     pub fn without_journal(&mut self) {
         self.log.use_journal(0);
         self.outbox.kick_flusher = true;

@@ -1,9 +1,12 @@
-//! One shard's state: log, memtable, and those who wait. Whoever holds it runs the shard: its own core's tasks, or a
-//! calling thread while it is idle. It is `Send` and leans on no thread-local.
+//! A shard's core state: write-ahead log, memtables and waiters. The thread that locks it runs the
+//! shard. That is one of the shard's own tasks, or a calling thread while the shard is idle. The
+//! state is `Send` and uses no thread-locals.
 //!
-//! Guards: records are appended, applied and answered in one order; what is answered is visible, and what is visible is
-//! durable at the level its writer asked for, as is everything before it.
-//! Does not: perform I/O, or call replies (they are handed out, to be called without the lock).
+//! Guards: records are appended, applied and acknowledged in the same order. An acknowledged write
+//! is visible. A visible write is durable at the level that its writer requested, and so is
+//! everything before it.
+//! Does not: perform I/O or invoke replies. Replies are returned, to be invoked after the lock is
+//! released.
 
 mod flushing;
 mod writing;
@@ -46,57 +49,57 @@ use crate::watch::follow::{Follower, Report};
 use crate::watch::hub::Hub;
 use crate::write_batch::WriteBatch;
 
-/// A record written without durability is handed to the kernel at the latest after this time.
+/// A record written without durability is passed to the kernel after at most this time.
 const IDLE_WRITE_NS: u64 = 1_000_000_000;
 
-/// Writes that were decided upon, each key once.
+/// A write set that is ready to commit. Each key occurs once.
 pub(super) struct Step {
     writes: WriteBatch,
     level: Durability,
     reply: Reply,
 }
 
-/// Why a write was not done.
+/// Why a write was not performed.
 pub(super) enum Unwritten {
-    /// It has to wait for a flush, a segment or a checkpoint of this shard.
+    /// It must wait for a log flush, a new segment or a memtable flush on this shard.
     Later(ShardId),
     Never(Error),
 }
 
-/// What waits for room in the log; nothing else is executed before it.
+/// A request that waits for log space. No other request is executed before it.
 pub(super) enum Stalled {
     Commit(Step),
     Lock(LockRequest),
-    /// Nobody: the room is for a step over several shards, which comes back for it.
+    /// Space for a cross-shard operation, which retries by itself.
     Room {
         len: usize,
         room: Room,
     },
 }
 
-/// What one step of the shard wants done once its lock is free.
+/// Actions to perform after the shard's lock is released.
 #[derive(Default)]
 pub struct Outbox {
     pub replies: Vec<(Reply, Result<CommitTs>)>,
-    /// The flusher must look again: a deadline was set.
+    /// The log flusher must check again, because a deadline was set.
     pub kick_flusher: bool,
-    /// Somebody waits for what the journal can make durable.
+    /// A waiter needs a journal write.
     pub kick_journal: bool,
-    /// The shard stopped: what waits in its inbox is refused.
+    /// The shard stopped, so the requests in its inbox must be refused.
     pub kick_pump: bool,
-    /// Background work appeared: a memtable to write, a segment to make.
+    /// There is background work: a memtable to flush or a segment to preallocate.
     pub kick_background: bool,
-    /// Somebody waits for a merge.
+    /// A request waits for a compaction.
     pub kick_merger: bool,
-    /// Something of the locks is due earlier than before.
+    /// The earliest lock deadline has moved forward.
     pub kick_locks: bool,
     pub gates: GateNews,
-    /// For who follows, before anybody is answered.
+    /// The change listener's notification, which is delivered before any reply.
     pub report: Option<Box<Report>>,
 }
 
 impl Outbox {
-    /// Whether there is nothing to do, as after most steps that wait for no disk.
+    /// Whether there is nothing to do, as after most operations that do not wait for the disk.
     pub fn is_empty(&self) -> bool {
         let kicks = self.kick_flusher
             | self.kick_journal
@@ -107,7 +110,7 @@ impl Outbox {
         !kicks && self.replies.is_empty() && self.gates.is_empty() && self.report.is_none()
     }
 
-    /// Call everyone who was answered.
+    /// Notifies the change listener and sends the replies.
     pub fn deliver(self) {
         if let Some(report) = self.report {
             report.tell();
@@ -123,7 +126,7 @@ pub struct ShardCore {
     pub(super) view: Arc<ShardView>,
     pub(super) log: Log,
     pub(super) memory: MemWriter,
-    /// Where the log had come to when it was begun.
+    /// The log position at which the active memtable started.
     pub(super) memory_from: Lsn,
     pub(super) sealed: VecDeque<SealedMemtable>,
     pub(super) tables: Arc<TableSet>,
@@ -131,24 +134,24 @@ pub struct ShardCore {
     /// Threads that wait for the next flush.
     pub(super) sleepers: Sleepers,
     pub(super) bystanders: Vec<Bystander>,
-    /// How far the checkpoint under way has come; see [`Progress`].
+    /// Progress of the running memtable flush; see [`Progress`].
     pub(super) checkpoint_parts: u32,
     pub(super) stalled: Option<Stalled>,
     pub(super) checkpoint_waiters: Vec<(Lsn, Reply)>,
-    /// They wait for a merge of all tables.
+    /// Waiters for a full compaction.
     pub(super) merge_waiters: Vec<Reply>,
-    /// Why the last checkpoints failed; none once one succeeds.
+    /// Why memtable flushes are failing. Cleared when one succeeds.
     pub(super) no_tables: Option<Error>,
     pub(super) outbox: Outbox,
     pub(super) locks: Locks,
     key_locks: KeyLocks,
     pub(super) ephemerals: Ephemerals,
     recent: RefCell<Recent>,
-    /// While somebody wants to know how many keys there are.
+    /// The key counts, once they have been requested.
     pub(super) tally: Option<Box<Tally>>,
-    /// Those that tallies have seen expire.
+    /// Number of expired keys that key counting has observed.
     pub(crate) expired_keys: u64,
-    /// While anybody watches.
+    /// The change feed, while there is a watch or a change listener.
     pub(super) feed: Option<Box<Feed>>,
     pub(super) order: Order,
     closing: bool,
@@ -163,7 +166,7 @@ pub struct ShardCore {
     pub stages: Stages,
 }
 
-/// What a shard did, for `stat` and metrics.
+/// A shard's counters, for `stat` and metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
     pub writes: u64,
@@ -175,7 +178,7 @@ pub struct Counters {
     pub stalls: u64,
 }
 
-/// What a core is made of.
+/// The parts from which a core is built.
 pub struct CoreParts {
     pub view: Arc<ShardView>,
     pub log: Log,
@@ -234,7 +237,7 @@ impl ShardCore {
             stages: Stages::default(),
         };
         core.publish();
-        // What the opening found is settled.
+        // All recovered commits are settled.
         core.log.settle(core.view.visible());
         core
     }
@@ -243,13 +246,13 @@ impl ShardCore {
         &self.timestamps
     }
 
-    /// What a step sees of this shard.
+    /// This shard as an operation sees it.
     pub(super) fn tx_part<'a>(&'a self, state: &'a ReadState) -> TxPart<'a> {
         let ShardCore { key_locks: locks, ephemerals, recent, tally, .. } = self;
         TxPart { shard: self.view.id, state, locks, ephemerals, recent, tally: tally.as_deref() }
     }
 
-    /// What a step sees beside its shards.
+    /// The engine-wide state for an operation.
     pub(super) fn tx_world(&self) -> TxWorld<'_> {
         TxWorld {
             ring: &self.ring,
@@ -262,20 +265,20 @@ impl ShardCore {
         }
     }
 
-    /// A transaction ended: whoever waits for its keys is told.
+    /// Releases the key locks of an ended transaction and grants them to waiters.
     pub(crate) fn end_key_locks(&mut self, number: TxNumber) {
         let granted = self.key_locks.end(number);
         self.grant_keys(granted);
     }
 
-    /// Holders of keys whose time is over give way; says when the next is due.
+    /// Takes key locks from holders past their deadline. Returns the next deadline.
     pub(super) fn tick_key_locks(&mut self, now_ms: u64) -> Option<u64> {
         let granted = self.key_locks.expire(now_ms);
         self.grant_keys(granted);
         self.key_locks.next_due_ms()
     }
 
-    /// Nobody's turn comes any more.
+    /// Fails all waiters for key locks.
     pub(super) fn refuse_key_waits(&mut self, error: &Error) {
         for reply in self.key_locks.take_waits() {
             self.outbox.replies.push((plain_reply(reply), Err(error.clone())));
@@ -284,7 +287,7 @@ impl ShardCore {
 
     fn grant_keys(&mut self, granted: Vec<Grant>) {
         for Grant { key: (keyspace, key), reply } in granted {
-            // What they are about to read must be what came before.
+            // The new holder must see the key's last change, so wait until it is visible.
             let changed = self.view.latest().0.changed_in_memory(keyspace, &key);
             self.wait_behind(changed, plain_reply(reply));
         }
@@ -298,25 +301,25 @@ impl ShardCore {
         &mut self.log
     }
 
-    /// What is to be done after the lock is released.
+    /// Takes the actions to perform after the lock is released.
     pub fn take_outbox(&mut self) -> Outbox {
         std::mem::take(&mut self.outbox)
     }
 
-    /// Whether the next request may be executed, or refused for good. If not, it stays in the inbox until a flush or a checkpoint
-    /// ends; a shard that stopped has none to come.
+    /// Whether the next request can be executed or refused now. If not, it stays in the inbox until
+    /// a log flush or memtable flush finishes. A stopped shard has no further flushes.
     pub fn accepts(&mut self) -> bool {
         if self.stalled.is_some() {
             self.retry_stalled();
         }
-        // While tables cannot be written, or once the shard has stopped, waiting would have no end: each request is executed, and
-        // refused if it needs room.
+        // While memtable flushes fail, or once the shard has stopped, a wait would never end. Each
+        // request is then executed, and refused if it needs space.
         self.stalled.is_none() && (!self.memory_is_full() || self.no_tables.is_some() || self.has_ended())
     }
 
-    /// Execute one request. The only place that tells kinds of requests apart.
+    /// Executes one request. This is the only place that dispatches on the request type.
     pub fn execute(&mut self, request: Request) {
-        // Reads go on at a shard that has stopped, its first scan among them.
+        // A stopped shard still serves reads, including its first scan.
         if let Some(error) = self.refusal()
             && (self.closing || !matches!(request, Request::Order { .. }))
         {
@@ -342,12 +345,12 @@ impl ShardCore {
             }
             Request::Lock(request) => self.lock(request),
             Request::KeepKey { life, reply, .. } if life.has_ended() => {
-                let ended = Error::Tx(TxError::Ended { how: "it ended while it waited for a key" });
+                let ended = Error::Tx(TxError::Ended { how: "it ended while waiting for a key lock" });
                 self.outbox.replies.push((plain_reply(reply), Err(ended)));
             }
             Request::KeepKey { keyspace, key, life, reply } => {
                 let granted = self.key_locks.acquire(keyspace, &key, &life, reply);
-                // Who waits must be looked after when the holder's time is over.
+                // The lock timer must serve the waiter when the holder's deadline passes.
                 self.outbox.kick_locks |= granted.is_empty();
                 self.grant_keys(granted);
             }
@@ -370,14 +373,14 @@ impl ShardCore {
     fn run(&mut self, program: Box<dyn Program>, level: Durability) {
         let (reply, writes) = self.look(|tx| program.run(tx));
         if writes.is_empty() {
-            // It may have read what is not durable yet: its answer comes after theirs.
+            // It may have read writes that are not durable yet, so its reply follows theirs.
             self.wait(Need::Nothing, None, reply);
         } else {
             self.commit(Step { writes, level, reply });
         }
     }
 
-    /// What a step makes of the latest state, and what it would write.
+    /// Runs an operation against the latest state. Returns its result and its uncommitted writes.
     fn look<T>(&self, f: impl FnOnce(&mut Tx<'_>) -> T) -> (T, WriteBatch) {
         let (state, _) = self.view.latest();
         let parts = [self.tx_part(&state)];
@@ -386,8 +389,9 @@ impl ShardCore {
         (made, tx.take_writes().into_iter().map(WriteSet::into_batch).next().unwrap_or_default())
     }
 
-    /// Run a step at once, for a caller that holds the shard and found that it [`ShardCore::accepts`]. Gives what came of it and its commit
-    /// if that is all; else the reply that is made of the former is called when it is.
+    /// Runs an operation at once. The caller holds the shard and has checked
+    /// [`ShardCore::accepts`]. Returns the result and commit timestamp if no wait is needed.
+    /// Otherwise it builds a reply from the result and sends it after the wait.
     pub fn run_now<T>(
         &mut self,
         f: impl FnOnce(&mut Tx<'_>) -> Result<T>,
@@ -420,7 +424,8 @@ impl ShardCore {
         None
     }
 
-    /// Append, apply, and answer when due; or keep for later if the log has no room now.
+    /// Appends and applies the writes and enqueues the reply. Stalls the commit if the log has no
+    /// space now.
     fn commit(&mut self, step: Step) {
         match self.write_marked(&step.writes, step.level) {
             Ok((commit, need)) => self.wait(need, Some(commit), step.reply),
@@ -432,7 +437,7 @@ impl ShardCore {
         }
     }
 
-    /// Keep something until the log has room.
+    /// Stalls a request until the log has space.
     pub(super) fn stall(&mut self, what: Stalled) {
         self.counters.stalls += 1;
         self.stalled = Some(what);
@@ -465,20 +470,20 @@ impl ShardCore {
         self.outbox.replies.push((reply, Err(error)));
     }
 
-    /// [Stop](Self::stop_for_good) after a failure.
+    /// [Stops](Self::stop) the shard after a failure.
     pub fn poison(&mut self, stage: Stage, cause: String) {
         tracing::error!(shard = self.view.id.0, %stage, cause, "the shard stops");
         self.stop_for_good(stage, cause);
     }
 
-    /// Nobody who waits is acknowledged, nothing is written any more.
+    /// Stops the shard permanently. No waiter is acknowledged, and nothing more is written.
     pub fn stop_for_good(&mut self, stage: Stage, cause: String) {
         self.view.poison(Arc::new(Poisoned { shard: self.view.id, stage, cause }));
         self.outbox.kick_pump = true;
         self.refuse_waiters();
     }
 
-    /// From now on what is committed is shown to the hub.
+    /// Starts publishing commits to the watch hub.
     pub fn begin_feed(&mut self, hub: &Arc<Hub>, round: u64) {
         match &mut self.feed {
             Some(feed) => feed.begin_watch(round),
@@ -486,12 +491,12 @@ impl ShardCore {
         }
     }
 
-    /// Nobody watches who entered in this round or before.
+    /// Stops publishing to the hub, because no watch of this round or an earlier one remains.
     pub fn end_feed(&mut self, round: u64) {
         self.feed.take_if(|feed| feed.round <= round && feed.end_watch());
     }
 
-    /// From now on `follower` is told of what is committed; `None`: nobody is.
+    /// Sets the change listener that is notified of commits. `None` removes it.
     pub fn follow(&mut self, follower: Option<&Arc<dyn Follower>>, hub: &Arc<Hub>) {
         self.view.is_followed.store(follower.is_some(), Ordering::Relaxed);
         if let Some(follower) = follower {
@@ -503,7 +508,7 @@ impl ShardCore {
         }
     }
 
-    /// Whose the next write is, for who follows.
+    /// Sets the client mark of the next write, for the change listener.
     pub(super) fn mark(&mut self, mark: u64) {
         if let Some(following) = self.feed.as_mut().and_then(|feed| feed.following.as_mut()) {
             following.mark = mark;
@@ -517,7 +522,7 @@ impl ShardCore {
     ) -> std::result::Result<(CommitTs, Need), Unwritten> {
         self.mark(writes.mark);
         let written = self.write_bound(writes.bound(), level);
-        // It may not have come to be written.
+        // The write may have been refused before it consumed the mark.
         self.mark(0);
         if let Ok((commit, _)) = written {
             self.keep_recent(writes.recent, commit);
@@ -525,20 +530,21 @@ impl ShardCore {
         written
     }
 
-    /// Forget the collections that were changed last. Their memory is free once what this gives is dropped.
+    /// Clears the cache of recently changed collections. Their memory is freed when the result is
+    /// dropped.
     pub fn take_recent(&mut self) -> impl Sized + use<> {
         self.recent.get_mut().take_all()
     }
 
-    /// What a step left is as this commit says.
+    /// Records the commit of a collection that an operation has cached.
     pub(super) fn keep_recent(&mut self, recent: Ticket, commit: CommitTs) {
         if recent != Ticket::default() {
             self.recent.get_mut().committed(recent, commit);
         }
     }
 
-    /// Refuse all further requests, those who wait for a lock or a merge, and the one that still waits for room: nobody will look whether
-    /// there is some.
+    /// Refuses all further requests, the waiters for locks and compactions, and the stalled
+    /// request, which would never be retried.
     pub fn begin_closing(&mut self) {
         self.closing = true;
         self.refuse_line(&Error::Closed);
@@ -549,7 +555,7 @@ impl ShardCore {
         }
     }
 
-    /// What a waiting thread would find to do.
+    /// The I/O that a waiting thread could perform.
     #[inline]
     pub fn wants(&self) -> Wants {
         let mut wants = self.log.wants();
@@ -560,7 +566,8 @@ impl ShardCore {
     }
 }
 
-/// What a write may use: deletes, with the trace of their transaction, make room, and are taken when nothing else is.
+/// Returns the class of log space that a write may use. Deletes, with their transaction's outcome
+/// record, free space and are accepted when nothing else is.
 pub(super) fn room_of<'a>(mut ops: impl Iterator<Item = OpRef<'a>>) -> Room {
     let frees = ops.all(|op| matches!(op.change, Op::Delete) || op.keyspace == FATES);
     if frees { Room::Reserve } else { Room::Ordinary }

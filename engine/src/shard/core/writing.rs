@@ -1,4 +1,5 @@
-//! Writes: into a record of the log, into memory, and into the line of those who wait for the disk.
+//! The write path: append to the write-ahead log, insert into the memtable, and wait in the commit
+//! queue.
 
 use super::{IDLE_WRITE_NS, ShardCore, Unwritten, room_of};
 use crate::error::Error;
@@ -16,7 +17,7 @@ use crate::table::{NewVersion, insert_all};
 use crate::wal::{Appended, Refused, Room};
 use crate::write_batch::{Bound, Goes};
 
-/// A record that is in the log.
+/// A record that was appended to the log.
 struct Logged {
     commit: CommitTs,
     len: usize,
@@ -24,8 +25,9 @@ struct Logged {
 }
 
 impl ShardCore {
-    /// Write borrowed ops at once, for a caller that holds the shard and found that it [`ShardCore::accepts`]. Gives the commit if
-    /// that is all; else the reply is called when it is. `Err` gives nothing back because nothing was taken.
+    /// Writes borrowed ops at once. The caller holds the shard and has checked
+    /// [`ShardCore::accepts`]. Returns the commit timestamp if no wait is needed, and otherwise
+    /// passes it to the reply later. `Err` returns no ops, because they were only borrowed.
     pub fn write_now<'a>(
         &mut self,
         ops: impl Iterator<Item = OpRef<'a>> + Clone,
@@ -36,7 +38,7 @@ impl ShardCore {
             return Err(self.refusal());
         }
         match self.write(ops, level) {
-            // Nobody stands in line before it, and it waits for nothing.
+            // The commit queue is empty, and the write needs no I/O.
             Ok((commit, Need::Nothing)) if self.waiters.is_empty() => {
                 self.show_now(commit);
                 Ok(Some(commit))
@@ -57,7 +59,8 @@ impl ShardCore {
         }
     }
 
-    /// One record into the log and into memory. What it takes from sessions is in it.
+    /// Appends one record to the log and applies it to the memtable. The record also removes the
+    /// owner entries of the ephemeral keys that it overwrites.
     pub(in crate::shard) fn write<'a>(
         &mut self,
         ops: impl Iterator<Item = OpRef<'a>> + Clone,
@@ -66,7 +69,8 @@ impl ShardCore {
         self.write_bound(ops.map(|op| (op, Goes::Everywhere)), level)
     }
 
-    /// As [`ShardCore::write`], for writes of which some go to the log or to memory alone.
+    /// Like [`ShardCore::write`], for writes of which some go only to the log or only to the
+    /// memtable.
     #[inline(always)]
     pub(super) fn write_bound<'a>(
         &mut self,
@@ -96,7 +100,7 @@ impl ShardCore {
         Ok((commit, need))
     }
 
-    /// This shard's part of a commit, for which there is room.
+    /// Writes this shard's part of a commit. Capacity has been checked.
     pub(in crate::shard) fn write_part<'a>(
         &mut self,
         commit: CommitTs,
@@ -107,19 +111,20 @@ impl ShardCore {
         len: usize,
     ) -> Need {
         let appended = self.log.append(len, room, |out| record::encode(out, commit, shards, ops.clone().logged()));
-        let appended = appended.expect("room was found, and nobody came between");
-        // It may leave no version, and yet the log is trimmed behind it.
+        let appended = appended.expect("capacity was checked under the same lock");
+        // The part may insert no version, but the memtable's flush still trims the log past it.
         self.memory.note(commit);
         self.apply(commit, len, ops.kept());
         self.need(appended, level)
     }
 
-    /// A record with the next commit into the log. Nobody sees it before it is applied, and nothing comes between the two.
+    /// Appends a record with the next commit timestamp. It is invisible until it is applied, which
+    /// happens before any other write.
     #[inline(always)]
     fn append<'a>(&mut self, ops: impl Iterator<Item = OpRef<'a>> + Clone) -> std::result::Result<Logged, Unwritten> {
         let room = room_of(ops.clone());
         self.check_memory(room)?;
-        // Memory brings what the insertion touches while the log takes the record.
+        // Prefetch the memory for the insert while the record is appended.
         if let Some(first) = ops.clone().next() {
             self.memory.expect(first.keyspace, first.key);
         }
@@ -134,7 +139,8 @@ impl ShardCore {
         Ok(Logged { commit, len, appended })
     }
 
-    /// What a record of `len` bytes in the log says, into memory, and to those who follow it. Records are applied in the order of the log.
+    /// Applies a log record of `len` bytes to the memtable and the change feed. Records are applied
+    /// in log order.
     fn apply<'a>(&mut self, commit: CommitTs, len: usize, ops: impl Iterator<Item = OpRef<'a>> + Clone) {
         if let Some(feed) = &mut self.feed {
             feed.note(commit, ops.clone());
@@ -178,12 +184,14 @@ impl ShardCore {
                 Need::Nothing
             }
         };
-        // A full batch leaves at once, though nobody waits for it: else there would be no room after a few of them.
+        // Flush a full batch at once, even without waiters. Otherwise the log buffer would fill
+        // after a few batches.
         self.outbox.kick_flusher |= self.log.has_full_batch();
         if appended.staged {
             return need;
         }
-        // Off the stage only a completed write outlives the process. A leader answers alone, while the write leaves for the other copies.
+        // Outside the log buffer, only a completed write survives the process. A leader
+        // acknowledges at once and replicates in the background.
         self.log.write_by(0);
         self.outbox.kick_flusher = true;
         if self.log.leaves_in_entries() { need } else { Need::Written(appended.end) }
@@ -196,14 +204,14 @@ impl ShardCore {
         }
     }
 
-    /// Whether a record of `len` bytes would be written now.
+    /// Checks that a record of `len` bytes could be written now.
     pub(in crate::shard) fn check_room(&mut self, len: usize, room: Room) -> std::result::Result<(), Unwritten> {
         self.check_memory(room)?;
         self.log.can_append(len, room).map_err(|refused| self.unwritten(refused))
     }
 }
 
-/// An op lent for a shorter time, beside others that live no longer.
+/// Shortens an op's lifetime, so that it can be chained with shorter-lived ops.
 fn lent<'b, 'a: 'b>(op: (OpRef<'a>, Goes)) -> (OpRef<'b>, Goes) {
     op
 }

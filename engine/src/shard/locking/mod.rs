@@ -1,7 +1,8 @@
-//! A shard's locks at work: what the table decides is logged, entered, and answered when it is durable.
+//! A shard's lock manager. It logs each decision of the lock table, applies it, and replies once it
+//! is durable.
 //!
-//! Guards: nobody hears of a grant that is not durable at its level; who is next in line is served as soon as the log has
-//! room; nobody is served whose session has ended.
+//! Guards: no grant is reported before it is durable at its level. The next waiter is served as
+//! soon as the log has space. No lock is granted to a session that has ended.
 
 mod turns;
 
@@ -29,37 +30,38 @@ use crate::options::Durability;
 use crate::pending::Completer;
 use crate::wal::Room;
 
-/// The largest record that one step on a lock logs.
+/// The largest record that one lock operation logs.
 const RECORD_MAX: usize = 256 + LOCK_NAME_MAX;
-/// Holds and waits whose time is over, or whose session has ended, that one step removes, and waiters that it serves; others have
-/// their turn in between.
+/// Maximum number of expired or orphaned holds and waits that one pass removes, and of waiters that
+/// it serves. Other requests run between passes.
 const STEP_MAX: usize = 1024;
 
-const NO_ROOM: Error = Error::Busy { queue: "log of the shard", limit: 1 };
+const NO_ROOM: Error = Error::Busy { queue: "shard log", limit: 1 };
 
-/// Somebody in line.
+/// The reply and durability level of a waiting lock request.
 pub struct Parked {
     reply: Completer<Grant>,
     level: Durability,
 }
 
-/// A shard's locks and what is left to do for them.
+/// A shard's lock table and its deferred work.
 pub struct Locks {
     table: LockTable<Parked>,
     sessions: Arc<Sessions>,
-    /// Names to look at again once the log has room.
+    /// Locks to revisit once the log has space.
     unserved: BTreeSet<Box<[u8]>>,
-    /// Names to look at once grants are given at all.
+    /// Locks to revisit once the grace period ends.
     unopened: BTreeSet<Box<[u8]>>,
-    /// Sessions whose end is not complete: it waits for room in the log, or for its turn.
+    /// Sessions whose cleanup is incomplete. It waits for log space or for the next pass.
     ending: VecDeque<SessionId>,
-    /// Until then a lock may be held of which nothing is on disk: nobody is granted what it does not hold already.
+    /// End of the grace period after a crash. Until then holds may exist that were never persisted,
+    /// so only existing holds are granted again.
     closed_until_ms: u64,
     waits: Waits,
     pub(super) counts: LockCounts,
-    /// What was due could not be done while the shard waited for room.
+    /// A timer tick was skipped while the shard waited for space.
     missed: bool,
-    /// The key of the hold that is being logged; its memory is used again.
+    /// A reusable buffer for the key of the hold that is being logged.
     key: Vec<u8>,
 }
 
@@ -79,7 +81,8 @@ impl Locks {
         }
     }
 
-    /// A hold that was read back. Its lease begins anew; the hold of a session that is gone is ended first of all.
+    /// Restores a recovered hold and restarts its lease. If its session no longer exists, the hold
+    /// is queued for cleanup.
     pub fn restore(&mut self, name: &[u8], session: SessionId, hold: StoredHold, version: CommitTs, now_ms: u64) {
         if planted(Canary::ForgetHold) {
             return;
@@ -112,19 +115,19 @@ impl Locks {
         &mut self.table
     }
 
-    /// Whether a new hold may be given at all.
+    /// Whether the grace period allows this hold to be granted.
     pub(super) fn is_open(&self, now_ms: u64, hold: &NewHold) -> bool {
         hold.token.is_some() || now_ms >= self.closed_until_ms
     }
 
-    /// What is left of a session that ended before this opening is ended first of all.
+    /// Queues the cleanup of a session that ended before the database was opened.
     pub fn end_first(&mut self, session: SessionId) {
         if !self.sessions.contains(session) && !self.ending.contains(&session) {
             self.ending.push_back(session);
         }
     }
 
-    /// Sessions that have ended and have something left here.
+    /// Ended sessions whose cleanup on this shard is incomplete.
     pub fn ending(&self) -> Vec<SessionId> {
         self.ending.iter().copied().collect()
     }
@@ -141,7 +144,7 @@ impl Locks {
         self.table.names()
     }
 
-    /// Holds of all names.
+    /// The number of holds on all locks.
     pub fn held(&self) -> usize {
         self.table.held()
     }
@@ -150,7 +153,7 @@ impl Locks {
         &self.counts
     }
 
-    /// How long those waited who wait no more.
+    /// The histogram of finished waits.
     pub fn waits(&self) -> &Waits {
         &self.waits
     }
@@ -165,7 +168,7 @@ impl ShardCore {
         self.clock.monotonic_ms()
     }
 
-    /// Execute a request; keep it for later if the log has no room for what it may log.
+    /// Executes a lock request, or stalls it if the log has no space for its record.
     pub(super) fn lock(&mut self, request: LockRequest) {
         let room = match &request {
             LockRequest::Info { .. } | LockRequest::List { .. } => Ok(()),
@@ -195,7 +198,7 @@ impl ShardCore {
                 let place = self.locks.table.find(&name);
                 let place = place.and_then(|place| self.locks.table.asked(place, session, id).map(|at| (place, at)));
                 if let Some((place, at)) = place {
-                    // Its time was cut short by whoever asked.
+                    // The requester cut the wait short, so it is reported as a timeout.
                     self.locks.counts.cancelled += 1;
                     let parked = self.leave_line(at);
                     self.refuse_waiter(parked, LockError::TimedOut);
@@ -224,10 +227,11 @@ impl ShardCore {
                 }
                 self.end_sessions();
                 if self.locks.ending.contains(&session) {
-                    // There is more of it than the log has room for now.
+                    // The cleanup needs more log space than is available now.
                     return self.stall(Stalled::Lock(LockRequest::EndSession { session, reply }));
                 }
-                // Behind what was logged for it, durably: whoever hears of the end relies on it.
+                // Reply once the cleanup records are durable, because the caller relies on the
+                // session's end.
                 let end = self.log.marks().appended();
                 self.when_durable(Place::LogOrJournal, end, Reply::to(reply, move |done| done.map(drop)));
             }
@@ -237,7 +241,8 @@ impl ShardCore {
             }
             LockRequest::GiveWay { part, cycle, reply } => {
                 let mut name = None;
-                // All its requests for the name, or none: each of them keeps the circle closed.
+                // Abort all of the session's requests for this lock: each of them keeps the cycle
+                // closed.
                 while let Some(at) = self.locks.table.waiter_of(&part) {
                     let parked = self.leave_line(at);
                     self.refuse_waiter(parked, LockError::Deadlock { cycle: cycle.clone() });
@@ -283,7 +288,7 @@ impl ShardCore {
         let place = self.locks.table.find_or_add(name);
         self.serve_line(place);
         match self.locks.table.decide(place, &ask, now_ms, self.clock.wall_ms()) {
-            // What came before it may have taken the room.
+            // Serving earlier waiters may have used up the log space.
             Ok(Decision::Grant(hold))
                 if self.locks.is_open(now_ms, &hold) && self.check_room(RECORD_MAX, Room::Ordinary).is_ok() =>
             {
@@ -301,7 +306,7 @@ impl ShardCore {
                 }
             }
             Ok(_) if self.locks.table.waiting() >= WAITERS_MAX => {
-                let full = Error::Busy { queue: "line of waiters", limit: WAITERS_MAX as u64 };
+                let full = Error::Busy { queue: "lock wait queue", limit: WAITERS_MAX as u64 };
                 self.answer(move || parked.reply.complete(Err(full)));
             }
             Ok(_) => {
@@ -320,7 +325,7 @@ impl ShardCore {
         self.look_at(place);
     }
 
-    /// Log a hold and enter it; the log was found to have room.
+    /// Logs a hold and inserts it into the table. Log space has been checked.
     fn grant(&mut self, place: LockId, hold: NewHold, parked: Parked) {
         let Parked { reply, level } = parked;
         match self.log_hold(place, hold, level) {
@@ -336,7 +341,7 @@ impl ShardCore {
         }
     }
 
-    /// Take somebody out of the line.
+    /// Removes a waiter from its wait queue.
     fn leave_line(&mut self, at: WaiterId) -> Parked {
         let waiter = self.locks.table.leave_line(at);
         self.left(waiter.ask.session, waiter.since_ms);
@@ -349,7 +354,7 @@ impl ShardCore {
         self.locks.waits.note(waited_ms);
     }
 
-    /// Whether a step on a lock could be logged now.
+    /// Whether a lock operation could be logged now.
     pub(super) fn has_room_for_lock(&mut self) -> bool {
         self.check_room(RECORD_MAX, Room::Ordinary).is_ok()
     }
@@ -388,7 +393,7 @@ impl ShardCore {
         change: Op<'_>,
         level: Durability,
     ) -> std::result::Result<(CommitTs, Need), Unwritten> {
-        // The next leader could not wait for a lock of which it knows nothing.
+        // A new leader could not wait out a lock that was never replicated to it.
         let level = if self.log.leaves_in_entries() { Durability::Sync } else { level };
         let mut key = std::mem::take(&mut self.locks.key);
         hold_key(self.locks.table.name(place), session, &mut key);
@@ -455,7 +460,7 @@ impl ShardCore {
         match self.log_hold(place, hold, level) {
             Ok((commit, need)) => {
                 self.locks.table.enter_mode(place, session, hold.mode, hold.count);
-                let token = hold.token.expect("it is held");
+                let token = hold.token.expect("an existing hold has a token");
                 let grant = Grant { token, count: hold.count };
                 self.wait(need, Some(commit), Reply::to(reply, move |done| done.map(|_| grant)));
                 self.look_at(place);
@@ -465,7 +470,8 @@ impl ShardCore {
     }
 
     fn refuse_waiter(&mut self, parked: Parked, refusal: LockError) {
-        // In line with the others: what it was refused for may not be durable yet.
+        // Reply through the commit queue, because the state that caused the refusal may not be
+        // durable yet.
         self.wait(Need::Nothing, None, Reply::to(parked.reply, move |done| done.and(Err(Error::Lock(refusal)))));
     }
 
@@ -478,12 +484,12 @@ impl ShardCore {
         self.answer(move || tell(error));
     }
 
-    /// Answer once the shard's lock is free.
+    /// Runs `notify` after the shard's lock is released.
     fn answer(&mut self, tell: impl FnOnce() + Send + 'static) {
         self.outbox.replies.push((Reply::new(move |_| tell()), Ok(CommitTs::ZERO)));
     }
 
-    /// Whether a guarded write may take effect now; it is refused if not.
+    /// Checks the fencing token of a guarded write, which is refused if this fails.
     pub fn check_guard(&mut self, guard: &Guard) -> Result<()> {
         let now_ms = self.now_ms();
         let is_live = |session| self.locks.sessions.is_live(session, now_ms);
@@ -492,7 +498,7 @@ impl ShardCore {
         checked.map_err(Error::Lock)
     }
 
-    /// Nobody in line is served any more.
+    /// Fails all lock waiters.
     pub(super) fn refuse_line(&mut self, error: &Error) {
         while let Some((place, at)) = self.locks.table.any_waiter() {
             let (parked, error) = (self.leave_line(at), error.clone());
@@ -503,7 +509,7 @@ impl ShardCore {
 }
 
 impl Mode {
-    /// How it is written for people and in commands.
+    /// The mode's name in output and in commands.
     pub fn word(self) -> &'static str {
         match self {
             Mode::Exclusive => "exclusive",

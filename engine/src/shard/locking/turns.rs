@@ -1,4 +1,5 @@
-//! Whose turn it is: lines are served as locks become free, leases and waits end at their times, and sessions leave what they had.
+//! Lock scheduling: serves wait queues as locks become free, expires leases and waits, and cleans
+//! up after ended sessions.
 
 use std::sync::Arc;
 
@@ -24,7 +25,7 @@ impl ShardCore {
         let mut left = STEP_MAX;
         while let Some((at, served)) = self.locks.table.next_to_serve(place, now_ms, self.clock.wall_ms()) {
             if left == 0 {
-                // Many may share it; others have their turn in between.
+                // A shared lock may have many waiters. Let other requests run in between.
                 self.locks.unserved.insert(self.locks.table.name(place).into());
                 self.outbox.kick_locks = true;
                 return;
@@ -60,8 +61,8 @@ impl ShardCore {
         }
     }
 
-    /// Remove holds whose time is over, and serve the line as far as it goes. Ends a step on this name: true if nobody holds or
-    /// wants it any more.
+    /// Removes expired holds and serves the wait queue as far as possible. This finishes an
+    /// operation on the lock. Returns `true` if it has no holders or waiters left.
     pub(super) fn look_at(&mut self, place: LockId) -> bool {
         self.serve_line(place);
         self.locks.table.settle(place)
@@ -73,7 +74,7 @@ impl ShardCore {
         self.outbox.kick_background = true;
     }
 
-    /// End so many waits of a session at most. True: none is left.
+    /// Cancels up to `budget` waits of a session. Returns `true` if none remain.
     pub(super) fn leave_lines(&mut self, session: SessionId, left: &mut usize) -> bool {
         while let Some((place, at)) = self.locks.table.waited_by(session) {
             if *left == 0 {
@@ -87,7 +88,7 @@ impl ShardCore {
         true
     }
 
-    /// End what is left of sessions that ended, as much as one step may.
+    /// Cleans up after ended sessions, up to the limit of one pass.
     pub(super) fn end_sessions(&mut self) {
         let mut left = STEP_MAX;
         while let Some(session) = self.locks.ending.front().copied() {
@@ -115,7 +116,8 @@ impl ShardCore {
         }
     }
 
-    /// What waited for room in the log, as far as there is some, or for the time from which on grants are given.
+    /// Resumes the work that waited for log space or for the end of the grace period, as far as
+    /// space allows.
     pub(in crate::shard) fn serve_unserved(&mut self) {
         if !self.locks.unopened.is_empty() && self.now_ms() >= self.locks.closed_until_ms {
             let unopened = std::mem::take(&mut self.locks.unopened);
@@ -131,18 +133,19 @@ impl ShardCore {
         self.end_sessions();
     }
 
-    /// There may be room by now for what was due when there was none.
+    /// Wakes the lock timer if it skipped a tick for lack of space.
     pub fn tick_missed(&mut self) {
         self.outbox.kick_locks |= std::mem::take(&mut self.locks.missed);
     }
 
-    /// Do what is due by the time; says when to come again.
+    /// Handles expired leases and waits. Returns the next deadline.
     pub fn tick_locks(&mut self) -> Option<u64> {
         if self.view.poisoned().is_some() {
             return None;
         }
         if !self.accepts() {
-            // No deadline to come is earlier than those that have passed: nobody else would say when to come again.
+            // No new deadline is earlier than those that have passed, so only this flag will wake
+            // the timer again.
             self.locks.missed = true;
             return None;
         }
@@ -171,7 +174,8 @@ impl ShardCore {
         [self.locks.next_due_ms(), keys].into_iter().flatten().filter(|at| *at > now_ms).min()
     }
 
-    /// Nobody asked for it, so that nobody is told. False if the log has no room.
+    /// Removes a hold without a client request, so there is no reply. Returns `false` if the log
+    /// has no space.
     fn remove_hold(&mut self, place: LockId, session: SessionId) -> bool {
         let logged = match self.check_room(RECORD_MAX, Room::Reserve) {
             Ok(()) => self.log_removal(place, session, Durability::None).ok(),
