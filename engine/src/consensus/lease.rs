@@ -1,16 +1,17 @@
-//! A leader's lease, for all threads that answer.
+//! The leader lease, readable without a lock by all threads that serve requests.
 //!
-//! Guards: who finds that a lease runs had it when it looked. One that is given up ends here before any message says so.
+//! Guards: a thread that finds the lease valid held it at the time of the check. A lease that is
+//! given up ends here before any message reveals that.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::Term;
 
-/// Changed by one thread at a time.
+/// Only one thread at a time may update it.
 #[derive(Default)]
 pub struct Lease {
     term: AtomicU64,
-    /// By the boot clock; zero: there is none.
+    /// Expiry by the boot clock. Zero: no lease.
     until_ns: AtomicU64,
 }
 
@@ -23,7 +24,7 @@ impl Lease {
         self.until_ns.store(until_ns, Ordering::SeqCst);
     }
 
-    /// The clock is read last: what was read before the call is older than that.
+    /// Reads the clock last, so that everything read before this call is older than that reading.
     pub fn runs(&self, term: Term, now_ns: impl FnOnce() -> u64) -> bool {
         let until_ns = self.until_ns.load(Ordering::SeqCst);
         let is_same = self.term.load(Ordering::SeqCst) == term.0 && self.until_ns.load(Ordering::SeqCst) == until_ns;

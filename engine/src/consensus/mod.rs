@@ -1,22 +1,27 @@
-//! Agreement of several copies on one order of entries, of which this room knows only the bytes.
+//! Raft consensus: the replicas of a group agree on one log of opaque entries.
 //!
-//! Guards: an entry that is *agreed* is durable on a majority of the copies that vote, and stays: every later leader has it, at the same place.
-//! Crash leaves: any part of what was not agreed. It is kept, and shown only once a leader has agreed on it.
-//! Leaves to `copy/`: what an entry holds, how a leader makes entries of its shards' work, and how a copy applies them.
+//! Guards: a *committed* entry is durable on a quorum of the voters and is never lost. Every later
+//! leader has it at the same log index.
+//! Crash leaves: any part of the uncommitted entries. They stay in the log, and are delivered only
+//! once a leader has committed them.
+//! Leaves to `replication/`: what an entry contains, how the leader builds entries from its shards'
+//! commits, and how a replica applies them.
 //!
-//! [`Group`] is the contract. The words:
+//! [`RaftGroup`] is the interface. Terms:
 //!
-//! - **copy**: all data of a group on one node. **Group**: the copies that share one log of entries.
-//! - **term**: the number of a lead. It only grows, and each term has one leader at most.
-//! - **index**: an entry's place in the log. Term and index together are a [`Place`], and equal places hold equal bytes.
-//! - **agreed**: durable on a majority. What is agreed is answered to clients, and nothing else is.
-//! - **fell**: a leader lost its lead before its entry was agreed, and another entry was agreed on in its place.
+//! - **replica**: all data of a group on one node. **Group**: the replicas that share one Raft log.
+//! - **term**: the number of an election. It only grows, and each term has at most one leader.
+//! - **log index**: an entry's position in the log. Term and index together are a [`LogId`].
+//!   Entries with equal ids have equal bytes.
+//! - **committed**: durable on a quorum. Only committed entries are acknowledged to clients.
+//! - **overwritten**: the leader lost leadership before the entry was committed, and another entry
+//!   was committed at its index.
 //!
 //! ```text
-//!            propose            a majority has it         this disk has it, too
-//!    cut ------------> written ------------------> Agreed ------------------> Entry ---> tables
-//!                         |
-//!                         +-- another copy leads: LeadsNoMore --> Entry again (it was agreed after all) or Fell
+//!              propose           durable on a quorum            durable here, too
+//!    proposal ---------> appended ------------------> Committed -----------------> Entry ---> tables
+//!                           |
+//!                           +-- new leader: LostLeadership --> Entry (committed after all) or Overwritten
 //! ```
 
 mod lease;
@@ -43,7 +48,7 @@ pub use self::node::{Node, NodeOptions};
 pub use self::store::Founding;
 pub use self::time::OFF_MS_MAX;
 
-/// The number of a lead.
+/// A Raft term: the number of an election. Each term has at most one leader.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Term(pub u64);
 
@@ -53,12 +58,12 @@ impl fmt::Display for Term {
     }
 }
 
-/// An entry's place in the log. The first entry has index 1.
+/// An entry's position in the Raft log. The first entry has index 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Index(pub u64);
 
 impl Index {
-    /// Before the first entry.
+    /// The index before the first entry.
     pub const ZERO: Index = Index(0);
 
     #[must_use]
@@ -73,7 +78,8 @@ impl fmt::Display for Index {
     }
 }
 
-/// Names an entry: no two entries of a group have the same place and different bytes. The order is that of logs: the later term is ahead.
+/// Identifies a log entry: entries of a group with the same id have the same bytes. Ids are ordered
+/// by term, then by index, as in Raft's "up-to-date" comparison of logs.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Place {
     pub term: Term,
@@ -86,8 +92,8 @@ impl fmt::Display for Place {
     }
 }
 
-/// A copy, for ever: the number is drawn when the copy is made, and used once. A directory that was emptied, copied or put back from a
-/// backup is another copy.
+/// A replica's id, chosen at random when the replica is created and never reused. A directory that
+/// was emptied, copied or restored from a backup is a different replica.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct CopyId(pub u64);
 
@@ -97,71 +103,76 @@ impl fmt::Display for CopyId {
     }
 }
 
-/// A copy of the group as the others know it.
+/// A replica as listed in the group's membership.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Member {
     pub id: CopyId,
-    /// Where frames reach it.
+    /// The node to which its frames are sent.
     pub node: NodeId,
-    /// Whether it counts for majorities and may lead. Others only follow.
+    /// A voter counts towards quorums and may become leader. Other members are learners.
     pub votes: bool,
-    /// What the cluster keeps beside it: addresses, keys.
+    /// Opaque data that the cluster stores with the member: addresses, keys.
     pub about: Arc<[u8]>,
 }
 
-/// The copies of a group, in the order of their ids.
+/// The members of a group, sorted by id.
 pub type Members = Vec<Member>;
 
-/// The longest entry. With what goes with it, it fits into one frame.
+/// The maximum length of an entry. With its headers, such an entry still fits into one frame.
 pub const ENTRY_LEN_MAX: usize = 15 << 20;
 
-/// What became of the group, in the order in which it happened.
+/// A state change of the group. Events are delivered in the order in which they happened.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// Agreed, and durable in this copy's log: it may go into tables. Entries come in the order of the log, on leader and followers alike; the
-    /// leader gets back the bytes that it proposed. Indexes may leave gaps, since the group's own entries have places, too.
+    /// An entry is committed and durable in this replica's log, so it may be flushed to tables.
+    /// Entries arrive in log order, on the leader and on followers; the leader gets back the bytes
+    /// that it proposed. Indexes may have gaps, because Raft's own entries take indexes too.
     Entry { place: Place, bytes: Arc<[u8]> },
-    /// Only at the leader: a majority has everything up to here, so clients may be answered. The leader's own disk may not have it yet:
-    /// [`Event::Entry`] says when it does.
+    /// Leader only: the commit index has advanced, so clients may be acknowledged. The entries may
+    /// not be durable on the leader's own disk yet; [`RaftEvent::Entry`] reports that.
     Agreed { through: Index },
-    /// This node leads from now on. Every entry of earlier terms came before this event, and none will come any more: the state is whole.
+    /// This node is now the leader. All entries of earlier terms were delivered before this event,
+    /// so the applied state is complete.
     Leads { term: Term },
-    /// This node leads no more. What it proposed and was not told as agreed is undecided: memory that holds it must go, and its clients are
-    /// told neither that it happened nor that it did not, until [`Event::Entry`] or [`Event::Fell`] comes.
+    /// This node is no longer the leader. Proposals that were not reported as committed are in
+    /// doubt. The caller must discard memory that contains them, and must report neither success
+    /// nor failure to their clients until [`RaftEvent::Entry`] or [`RaftEvent::Overwritten`]
+    /// arrives.
     LeadsNoMore { term: Term },
-    /// The leader that this copy follows now; `None`: it has lost it.
+    /// This replica follows a new leader. `None`: it has lost its leader.
     Follows { term: Term, leader: Option<CopyId> },
-    /// Of what this node proposed in `term`, the entries from this index on were not agreed, and never will be.
+    /// The entries that this node proposed in `term`, from this index on, will never be committed.
     Fell { term: Term, from: Index },
-    /// The members from now on, agreed.
+    /// A new membership is committed.
     Members { place: Place, members: Members },
-    /// This copy needs entries that the leader has [let go](Group::let_go). It has to be filled from tables. Told at the leader, and at that copy.
-    /// A copy that has lost entries which it acknowledged, or may have, is told so once it hears a leader.
+    /// The replica needs entries that the leader has [compacted](RaftGroup::compact_log), so it
+    /// needs a snapshot. Reported at the leader and at that replica. A replica that has or may have
+    /// lost acknowledged entries gets this event once it hears from a leader.
     NeedsFilling { copy: CopyId },
-    /// This copy's disk failed, or what it holds is damaged. It takes part in nothing any more.
+    /// This replica's disk failed or its data is corrupt. It no longer takes part in the group.
     Failed { error: Error },
 }
 
-/// Why a call was refused. Nothing has happened.
+/// Why a call was rejected. The call had no effect.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Refused {
-    /// This node does not lead in that term. `leader`: who does, as far as is known.
+    /// This node is not the leader of that term. `leader` is the current leader, if known.
     NotLeading { leader: Option<CopyId> },
-    /// Too much is under way that is not agreed. [`Group::turn`] says when there is room.
+    /// Too many entries are uncommitted. [`RaftGroup::ready_to_propose`] waits for capacity.
     Full,
-    /// The lead is being handed over.
+    /// A leadership transfer is in progress.
     HandingOver,
-    /// Such members cannot be, or not now.
+    /// The membership is invalid, or does not allow the request now.
     Members { why: &'static str },
 }
 
 impl fmt::Display for Refused {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Refused::NotLeading { leader: Some(leader) } => write!(f, "copy {leader} leads"),
-            Refused::NotLeading { leader: None } => f.write_str("this node does not lead"),
-            Refused::Full => f.write_str("too many entries wait to be agreed on"),
-            Refused::HandingOver => f.write_str("the lead is being handed over"),
+            Refused::NotLeading { leader: Some(leader) } => write!(f, "replica {leader} is the leader"),
+            Refused::NotLeading { leader: None } => f.write_str("this node is not the leader"),
+            Refused::Full => f.write_str("too many log entries are waiting to be committed"),
+            Refused::HandingOver => f.write_str("a leadership transfer is in progress"),
             Refused::Members { why } => f.write_str(why),
         }
     }
@@ -169,103 +180,121 @@ impl fmt::Display for Refused {
 
 impl std::error::Error for Refused {}
 
-/// A look at the group from this copy, for status pages and metrics. Nothing may be decided by it.
+/// This replica's view of the group, for status pages and metrics. It may be stale at once, so
+/// safety must not depend on it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Status {
     pub id: CopyId,
     pub term: Term,
     pub leader: Option<CopyId>,
     pub members: Members,
-    /// The first entry that is still there, and the last.
+    /// The first and the last index of the in-memory log.
     pub log: (Index, Index),
-    /// Up to here this copy's log is durable.
+    /// This replica's log is durable up to this index.
     pub durable: Index,
-    /// Up to here this copy knows that a majority has it.
+    /// The commit index, as far as this replica knows.
     pub agreed: Index,
-    /// Only at the leader: up to where each copy's log agrees with this one, durably.
+    /// Leader only: each replica's match index, up to which its log durably matches the leader's.
     pub behind: Vec<(CopyId, Index)>,
-    /// Only at the leader: for how long nothing was heard of each copy.
+    /// Leader only: the time since each replica last responded.
     pub silent: Vec<(CopyId, Duration)>,
 }
 
 impl Status {
-    /// The log in memory begins behind this entry.
+    /// The in-memory log starts after this index.
     pub fn before(&self) -> Index {
         Index(self.log.0.0.saturating_sub(1))
     }
 }
 
-/// The group's log from one place on, which this copy keeps as long as this value lives, for a copy that is being filled. If that takes too
-/// much room the entries go nevertheless, as [`Group::oldest`] tells.
+/// Prevents log compaction beyond one entry during a snapshot transfer, for as long as this value
+/// lives. If the pinned entries take too much space they are compacted anyway;
+/// [`RaftGroup::retained_after`] shows that.
 #[derive(Clone, Debug)]
 pub struct Hold {
-    /// This copy's tables have every entry up to here.
+    /// This replica's tables contain every entry up to this one.
     pub place: Place,
-    /// The members as of there.
+    /// The membership as of that entry.
     pub members: Members,
-    /// Kept by this.
+    /// Entries after this index are pinned while the `Arc` lives.
     pub from: Arc<Index>,
 }
 
-/// Agreed entries that follow each other, and the index of the last. The group's own are left out, and count for the index.
+/// Consecutive committed entries, and the index of the last. Raft's own entries are omitted but
+/// count towards the index.
 pub type Agreed = (Vec<Arc<[u8]>>, Index);
 
-/// This node's part in its group. The calls may be made from any thread, take a lock for microseconds and never wait for a disk or a network.
+/// This node's interface to its Raft group. Methods may be called from any thread. They hold a lock
+/// for microseconds and never block on the disk or the network.
 ///
-/// Terms are passed in so that nobody acts for a lead that is over: whoever was told [`Event::Leads`] passes that term, and is refused as soon
-/// as it has ended, also if this node leads again by then.
+/// Methods take a term, so that a caller cannot act for a leadership that has ended. The caller
+/// passes the term of [`RaftEvent::BecameLeader`], and is rejected once that term is over, even if
+/// this node has become leader again.
 pub trait Group: Send + Sync {
-    /// Give the next entry its place, at the leader. It is sent to the others while it is written here. Entries get their places in the order
-    /// of these calls, so the caller holds whatever says what comes first. An entry has at least one byte and at most [`ENTRY_LEN_MAX`].
+    /// Appends an entry to the leader's log. It is sent to the followers while it is written
+    /// locally. Indexes are assigned in call order, so the caller must serialize calls whose order
+    /// matters. An entry has between 1 and [`ENTRY_LEN_MAX`] bytes.
     fn propose(&self, term: Term, entry: Arc<[u8]>) -> Result<Place, Refused>;
 
-    /// Ready when the next entry is best made: this node leads in that term, and no entry of its own waits for its disk. So an entry takes along
-    /// all that came while the one before was written. Refused once the term is over.
+    /// Resolves when it is a good time to propose: this node leads in that term and no entry is
+    /// waiting for its disk. The next entry thus batches everything that arrived during the
+    /// previous write. Fails once the term is over.
     fn turn(&self, term: Term) -> LocalFuture<'static, Result<(), Refused>>;
 
-    /// What happens next, for a copy that has applied everything up to `applied`: the index of the last [`Event::Entry`] or [`Event::Members`] that
-    /// it was told, or of what its tables hold. So a copy that has to forget its memory, as after [`Event::LeadsNoMore`], reads its tables back and
-    /// is told all that they lack by asking from there. What was [let go](Group::let_go) does not come again. All other events come once.
-    /// One task at a time may ask.
+    /// Returns the next event for a replica that has applied everything up to `applied`. That is
+    /// the index of the last [`RaftEvent::Entry`] or [`RaftEvent::MembersChanged`] that it
+    /// received, or the last index in its tables.
+    ///
+    /// A replica that must discard its memory, as after [`RaftEvent::LostLeadership`], reopens its
+    /// tables and passes their index to get the missing entries again.
+    /// [Compacted](RaftGroup::compact_log) entries are not delivered again. All other events are
+    /// delivered once. Only one task may call this at a time.
     fn next(&self, applied: Index) -> LocalFuture<'static, Event>;
 
-    /// Whether no other copy can have led, and answered anything, before the call. This is the leader's lease: what this copy has from now on
-    /// is new enough for every request that came before.
+    /// Whether this node holds the leader lease: no other replica can have become leader and
+    /// acknowledged anything before this call. If so, this replica's state is up to date for every
+    /// request that arrived earlier.
     fn may_answer(&self, term: Term) -> bool;
 
-    /// The same without a lease, by a round trip: ready when a majority has said, after this call, that this node still led. For when
-    /// [`Group::may_answer`] says no though this node leads: just after an election, during a hand-over, and with leases turned off.
+    /// The read index check, which needs no lease: resolves when a quorum has confirmed, after this
+    /// call, that this node is still the leader. Use it when [`RaftGroup::has_lease`] is false on
+    /// the leader: just after an election, during a leadership transfer, and with leases disabled.
     fn ask(&self, term: Term) -> LocalFuture<'static, Result<(), Refused>>;
 
-    /// Entries up to here are in tables and in nobody's way any more. Their files go once no copy that is near needs them.
+    /// Allows log compaction up to this index, because the entries are in tables. Their segments
+    /// are removed once no replica that can still catch up needs them.
     fn let_go(&self, through: Index);
 
-    /// Entries behind this one are still there, in memory or in files.
+    /// Entries after this index are still available, in memory or on disk.
     fn oldest(&self) -> Index {
         self.status().before()
     }
 
-    /// The next agreed entries behind `after`, about a megabyte of them. `None`: they are gone, or there are none.
+    /// Reads about a megabyte of committed entries after `after`. `None`: they were compacted, or
+    /// there are none.
     fn read(&self, _executor: &Rc<dyn Executor>, _after: Index) -> LocalFuture<'static, Option<Agreed>> {
         Box::pin(std::future::ready(None))
     }
 
-    /// This machine's clock with the time of day of the group; `None`: the group has none but this machine's.
+    /// This node's clock, with the group's wall-clock time. `None`: the group uses this node's
+    /// time.
     fn clock(&self) -> Option<Arc<dyn Clock>> {
         None
     }
 
-    /// Keep the log as it is now, from its first entry on.
+    /// Pins the current log, from its first entry on.
     fn hold(&self) -> Hold;
 
-    /// Give the lead to that copy, or to the one that is best prepared. Answers under the lease stop at once; [`Event::LeadsNoMore`] says that it
-    /// worked, or that nobody took it within an election's time: then whoever can is elected.
+    /// Transfers leadership to the given replica, or to the most up-to-date one. The lease ends at
+    /// once. [`RaftEvent::LostLeadership`] follows on success, and also if the target does not take
+    /// over within an election timeout; an ordinary election then follows.
     fn hand_over(&self, term: Term, to: Option<CopyId>) -> Result<(), Refused>;
 
-    /// Have these members from now on, all in one step. [`Event::Members`] says when it is so. One change at a time.
-    /// Refused unless term and members are still those that were `seen`: it would undo a change that came in between.
+    /// Proposes a new membership as one atomic change. [`RaftEvent::MembersChanged`] reports its
+    /// commit. Only one change may be in progress. Rejected unless the term and the members still
+    /// equal those in `seen`, so that it cannot undo a concurrent change.
     fn change(&self, seen: &Status, members: Members) -> Result<Place, Refused>;
 
-    /// See [`Status`].
+    /// See [`RaftStatus`].
     fn status(&self) -> Status;
 }

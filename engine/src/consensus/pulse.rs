@@ -1,33 +1,35 @@
-//! Whether a copy's disk is quick enough to lead with.
+//! Disk health: decides whether a replica's disk is fast enough for a leader.
 //!
-//! A leader whose disk stalls keeps its lead, since its beats need no disk, and holds up everybody. So it watches its own writes.
-//! It transfers leadership only to a replica whose disk is much faster: shared storage gets slow for all at once.
+//! Heartbeats need no disk, so a leader with a stalled disk would keep its leadership and block all
+//! writes. The leader therefore times its own writes. It transfers leadership only to a replica
+//! with a much faster disk, because shared storage slows down for all nodes at once.
 
 use std::collections::VecDeque;
 
 const MS: u64 = 1_000_000;
-/// One write that takes this long is too much.
+/// A single write of this duration marks the disk as slow.
 const STALL: u64 = 1_000 * MS;
-/// So are several of these within a while.
+/// So do `SLOW_WRITES_MAX` writes of this duration within `WINDOW`.
 const LATE: u64 = 250 * MS;
 const LATE_MAX: usize = 3;
 const WHILE: u64 = 10_000 * MS;
-/// A turn of the writer that also saves a vote or starts a segment takes about as long as this many appends.
+/// A writer round that also saves a vote or starts a segment takes about as long as this many
+/// appends.
 const APPENDS_PER_TURN: u64 = 8;
 /// A disk must be this many times faster to be worth an election.
 const FASTER: u64 = 4;
 
-/// What a turn of the writer did.
+/// What a round of the writer task wrote.
 #[derive(Clone, Copy)]
 pub enum Wrote {
     OneBatch,
     Other,
 }
 
-/// The writes of the last while. Times are nanoseconds that do not count a machine's sleep.
+/// Recent write durations. Times are monotonic nanoseconds, which exclude system suspend.
 #[derive(Default)]
 pub struct DiskPulse {
-    /// Since when one is under way.
+    /// When the write in progress started.
     since: Option<u64>,
     late: VecDeque<u64>,
     stalled_at: Option<u64>,
@@ -54,12 +56,13 @@ impl DiskPulse {
         }
     }
 
-    /// How long one append takes now. Replicas compare this, so it does not depend on what else a turn did.
+    /// The current duration of one append. Replicas compare this value, so it excludes the other
+    /// work of a round.
     pub fn write_ns(&self, now: u64) -> u64 {
         self.write_ns.max(self.since.map_or(0, |since| now.saturating_sub(since) / APPENDS_PER_TURN))
     }
 
-    /// Whether a replica that reports this [`DiskPulse::write_ns`] would be a much faster leader.
+    /// Whether a replica that reports this [`DiskHealth::write_ns`] would be a much faster leader.
     pub fn is_much_slower_than(&self, now: u64, write_ns: u64) -> bool {
         self.write_ns(now) >= (STALL / APPENDS_PER_TURN).max(write_ns.saturating_mul(FASTER))
     }
@@ -88,9 +91,9 @@ mod tests {
             pulse.is_slow((at + took) * MS)
         };
         assert_eq!([0, 1_000, 2_000].map(|at| write(&mut pulse, at, 250)), [false, false, true]);
-        assert!(!pulse.is_slow(10_300 * MS), "the first was too long ago");
+        assert!(!pulse.is_slow(10_300 * MS), "the first slow write has left the window");
         assert!(write(&mut pulse, 20_000, 1_000) && !pulse.is_slow(31_001 * MS));
         pulse.begin(40_000 * MS);
-        assert!(!pulse.is_slow(40_999 * MS) && pulse.is_slow(41_000 * MS), "it has not returned yet");
+        assert!(!pulse.is_slow(40_999 * MS) && pulse.is_slow(41_000 * MS), "a write that has not returned counts as a stall");
     }
 }

@@ -1,6 +1,6 @@
-//! Reads the Raft log back from its segments. `store.rs` has the tables of crashes and of damage.
+//! Replays the Raft log from its segments. `store.rs` has the tables of crash states and of damage.
 //!
-//! Guards: nothing is changed on the disk here.
+//! Guards: this module changes nothing on disk.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::wal::segments::SegmentDir;
 
 const BAD_HEADER: &str = "the header of a segment of the Raft log is damaged";
 
-/// A file with its header.
+/// A segment file with its header.
 type Begun = (Arc<dyn File>, EntrySegment);
 
 /// The files in the log's directory.
@@ -25,9 +25,9 @@ type Begun = (Arc<dyn File>, EntrySegment);
 pub struct Listing {
     /// Oldest first.
     pub segments: Vec<Begun>,
-    /// Unfinished files, spares, and segments that were kept for other replicas.
+    /// Unfinished files, preallocated segments, and segments that were retained for other replicas.
     pub unused: Vec<PathBuf>,
-    /// The highest number in a name.
+    /// The highest sequence number in a file name.
     pub last_name: u64,
 }
 
@@ -52,7 +52,7 @@ pub fn list(dir: &SegmentDir, record: &MemberRecord) -> Result<Listing> {
             Some(header) if header.cluster == record.cluster && header.copy == record.id => {
                 listing.segments.push((file, header))
             }
-            Some(_) => return Err(Error::corrupt(dir.shown(&path), 0, "a segment of another copy's log")),
+            Some(_) => return Err(Error::corrupt(dir.shown(&path), 0, "the segment belongs to the Raft log of another replica")),
             None if record.extent.is_none() && has_batch(&read_all(&file)?, BLOCK, sequence, 0) => {
                 return Err(Error::corrupt(dir.shown(&path), 0, BAD_HEADER));
             }
@@ -62,7 +62,8 @@ pub fn list(dir: &SegmentDir, record: &MemberRecord) -> Result<Listing> {
     Ok(listing)
 }
 
-/// Fails unless the first and the last segment of the extent are there, the last one in full size.
+/// Fails unless the first and the last segment of the extent exist, and the last one has its full
+/// size.
 pub fn check_segments(dir: &SegmentDir, segments: &[Begun], extent: &LogExtent) -> Result<()> {
     for (sequence, bytes_min) in [(extent.first_segment, 0), (extent.last_segment, extent.last_segment_bytes)] {
         let path = dir.file_path(sequence);
@@ -90,29 +91,29 @@ fn read_all(file: &Arc<dyn File>) -> Result<AlignedBuf> {
     Ok(bytes)
 }
 
-/// Whether a whole batch of this segment with a number above `after` starts at `from` or later.
+/// Whether a valid batch of this segment with a number above `after` starts at `from` or later.
 fn has_batch(bytes: &[u8], from: usize, segment: u64, after: u64) -> bool {
     let mut found = (from..bytes.len()).step_by(BLOCK).filter_map(|at| Batch::decode(&bytes[at..], segment)?.ok());
     found.any(|(batch, _)| batch.number > after)
 }
 
-/// The log as its segments tell it.
+/// The log as reconstructed from its segments.
 #[derive(Default)]
 pub struct Replay {
     pub log: Option<Log>,
     pub agreed: Index,
     pub next_batch: u64,
-    /// The offset after the last whole batch of the last segment.
+    /// The offset after the last valid batch of the last segment.
     pub end: u64,
     pub shelf: Shelf,
 }
 
 impl Replay {
-    /// Read a segment, of which the batches up to `end` count, or all that are whole.
+    /// Replays a segment: its batches with numbers below `end`, or else all valid ones.
     pub fn read(&mut self, file: &Arc<dyn File>, header: &EntrySegment, end: Option<u64>) -> Result<()> {
         let damaged = |at: usize, what: String| Error::corrupt(file.path(), at as u64, what);
         if self.log.is_some() && header.batch != self.next_batch {
-            return Err(damaged(0, format!("begins with batch {}, and {} comes next", header.batch, self.next_batch)));
+            return Err(damaged(0, format!("the segment starts with batch {}, expected {}", header.batch, self.next_batch)));
         }
         self.next_batch = header.batch;
         self.log.get_or_insert_with(|| Log::behind(header.before));
@@ -122,13 +123,13 @@ impl Replay {
             let Some(found) = found else { break };
             let (batch, len) = found.map_err(|damage| damage.in_file(file.path(), at as u64))?;
             if batch.number != self.next_batch {
-                return Err(damaged(at, format!("is batch {}, and {} comes next", batch.number, self.next_batch)));
+                return Err(damaged(at, format!("found batch {}, expected {}", batch.number, self.next_batch)));
             }
             self.shelf.note(file, at as u64, len, &batch);
             self.take(batch).map_err(|what| damaged(at, what.to_owned()))?;
             at += len;
         }
-        // Only one write was under way at a time: behind a torn one there is none.
+        // Only one write was in flight at a time, so no valid batch can follow a torn one.
         let is_short = match end {
             Some(end) => self.next_batch < end,
             None => has_batch(&bytes, at + BLOCK, header.segment, self.next_batch),
@@ -138,13 +139,13 @@ impl Replay {
     }
 
     fn take(&mut self, batch: Batch) -> std::result::Result<(), &'static str> {
-        let log = self.log.as_mut().expect("begun with the first segment");
+        let log = self.log.as_mut().expect("the log is created with the first segment");
         if batch.before.index < log.before().index {
-            // All that the first segment calls gone was replaced later.
+            // This batch overwrote entries from before the start of the first segment.
             *log = Log::behind(batch.before);
         }
         if !log.replace(batch.before, batch.entries) {
-            return Err("its entries come behind one that is not there");
+            return Err("the entry that precedes this batch is missing");
         }
         self.agreed = self.agreed.max(batch.agreed);
         self.next_batch += 1;

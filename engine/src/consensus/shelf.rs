@@ -1,7 +1,9 @@
-//! Where in the files of the log entries lie, so that those which memory has let go can be read again.
+//! The entry index: maps log indexes to positions in segment files, so that entries evicted from
+//! memory can be read again.
 //!
-//! Guards: what is read is what the log had there in the end: entries that a later batch replaced are left out. A file that was used
-//! for another segment meanwhile gives an error, since each batch names its segment.
+//! Guards: a read returns the final content of the log, without entries that a later batch
+//! overwrote. Reading a file that was recycled for another segment fails, because each batch names
+//! its segment.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,27 +14,27 @@ use crate::error::{Error, Result};
 use crate::format::entry_log::Batch;
 use crate::runtime::{AlignedBuf, Executor, File, IoBuf, IoOp, read_only};
 
-/// So much is read at once, unless one batch has more.
+/// The maximum length of one read, unless a single batch is longer.
 const STRETCH_LEN_MAX: usize = 1 << 20;
 
-/// Batches that lie one behind the other.
+/// Batches that are contiguous in one segment.
 #[derive(Clone)]
 pub struct Stretch {
     file: Arc<dyn File>,
     pub segment: u64,
     offset: u64,
     len: usize,
-    /// The entries behind this one up to `last` count.
+    /// The span holds the valid entries after this one, up to `last`.
     before: Place,
     last: Index,
 }
 
-/// Stretches in the order of the log, without a gap.
+/// Spans in log order, without gaps.
 #[derive(Default)]
 pub struct Shelf(VecDeque<Stretch>);
 
 impl Shelf {
-    /// This batch is durable there, in `len` bytes.
+    /// Records that this batch is durable at `offset`, in `len` bytes.
     pub fn note(&mut self, file: &Arc<dyn File>, offset: u64, len: usize, batch: &Batch) {
         let Batch { segment, before, .. } = *batch;
         let last = Index(before.index.0 + batch.entries.len() as u64);
@@ -50,18 +52,18 @@ impl Shelf {
         self.0.push_back(Stretch { file: Arc::clone(file), segment, offset, len, before, last });
     }
 
-    /// This segment is gone, and all before it.
+    /// Forgets this segment and all earlier ones.
     pub fn forget(&mut self, segment: u64) {
         let gone = self.0.partition_point(|stretch| stretch.segment <= segment);
         self.0.drain(..gone);
     }
 
-    /// All entries behind this one are here.
+    /// All entries after this index are indexed.
     pub fn begins(&self) -> Option<Index> {
         self.0.front().map(|stretch| stretch.before.index)
     }
 
-    /// Where the entry behind `after` is.
+    /// The span that contains the entry after `after`.
     pub fn behind(&self, after: Index) -> Option<Stretch> {
         let at = self.0.partition_point(|stretch| stretch.last <= after);
         self.0.get(at).filter(|stretch| stretch.before.index <= after).cloned()
@@ -69,15 +71,16 @@ impl Shelf {
 }
 
 impl Stretch {
-    /// Its entries behind `after` and up to `until`, with the place before them.
+    /// Reads the entries after `after` and up to `until`. Also returns the id of the entry before
+    /// them.
     pub async fn read(self, executor: &dyn Executor, after: Index, until: Index) -> Result<(Place, Vec<Entry>)> {
         let buf = IoBuf::heap(AlignedBuf::zeroed(self.len), self.len);
         let done = executor.io(&self.file, IoOp::Read { offset: self.offset, buf }).await;
         let whole = done.result.and_then(|len| if len == self.len { Ok(()) } else { Err(read_only(len, self.len)) });
         whole.map_err(|error| Error::io_at("read", self.file.path(), self.offset, error))?;
-        let bytes = done.buf.expect("a read gives its buffer back");
+        let bytes = done.buf.expect("a read returns its buffer");
         let damaged =
-            |at: usize| Error::corrupt(self.file.path(), self.offset + at as u64, "a batch of entries is gone");
+            |at: usize| Error::corrupt(self.file.path(), self.offset + at as u64, "a batch of Raft log entries is missing or damaged");
         let (mut log, mut at) = (Log::behind(self.before), 0);
         while at < self.len {
             let (batch, len) =
@@ -137,7 +140,7 @@ mod tests {
                 for after in (begins.0..last.0).map(Index) {
                     let (before, entries) = shelf.behind(after).unwrap().read(&*executor, after, last).await.unwrap();
                     assert!(before.index == after && log.has(before) && !entries.is_empty());
-                    assert!(log.behind_index(after, u64::MAX).starts_with(&entries), "seed {seed}, behind {after}");
+                    assert!(log.behind_index(after, u64::MAX).starts_with(&entries), "seed {seed}, after {after}");
                 }
             });
             sim.block_on(read).unwrap();

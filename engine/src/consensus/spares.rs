@@ -1,10 +1,12 @@
-//! Files that wait to become segments of the log of entries: those of segments that were let go, or one that is made ahead.
+//! Preallocated segments of the Raft log: recycled files of compacted segments, or one file that is
+//! created in advance.
 //!
-//! Guards: they are handed out in the order of their numbers, and nothing else writes to one that was handed out.
-//! Crash leaves: files without a header of their own number, which the next opening removes.
+//! Guards: files are handed out in sequence order, and nothing else writes to a file once it is
+//! handed out.
+//! Crash leaves: files without a header for their own sequence number. The next open removes them.
 //!
-//! A short write into space that was only reserved takes twice as long, since the file system has to note it. So a file that is made
-//! ahead is filled with zeros.
+//! A short write into space that is only reserved takes twice as long, because the file system must
+//! update its metadata. A file that is created in advance is therefore filled with zeros.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -16,16 +18,16 @@ use crate::pending::{Pending, pending};
 use crate::runtime::{AlignedBuf, BLOCK, Executor, IoBuf, IoOp, TaskClass, off_core};
 use crate::wal::segments::{Segment, SegmentDir, Spare};
 
-/// Segments are let go several at a time, and needed one by one.
+/// Compaction frees several segments at a time, but they are needed one by one.
 const SPARES_MAX: usize = 4;
-/// So many zeros are written at once: a write of the log may have to wait behind them.
+/// The length of one write of zeros. A log write may have to wait for it.
 const ZEROS: usize = 256 << 10;
-/// Between two of those, so that the log's next sync has no more of them to wait for.
+/// The pause between writes of zeros, so that a log sync waits for at most one of them.
 const REST: Duration = Duration::from_millis(3);
 
 pub struct Spares {
     dir: SegmentDir,
-    /// It has a smaller number than those that are ready.
+    /// The file being created. Its sequence number is lower than those in `ready`.
     ahead: Option<Ahead>,
     ready: VecDeque<Spare>,
     next: u64,
@@ -33,17 +35,17 @@ pub struct Spares {
 
 struct Ahead {
     made: Pending<Spare>,
-    /// No more zeros are written.
+    /// Set to stop the zero fill.
     is_wanted: Rc<Cell<bool>>,
 }
 
 impl Spares {
-    /// No file has the number `next`, or a later one.
+    /// `next` must be higher than the sequence number of every existing file.
     pub fn new(dir: SegmentDir, next: u64) -> Spares {
         Spares { dir, ahead: None, ready: VecDeque::new(), next }
     }
 
-    /// Begin to make a file, unless there is one.
+    /// Starts to create a file, unless one is available.
     pub fn make_ahead(&mut self, executor: &Rc<dyn Executor>, with_zeros: bool) {
         if self.ahead.is_some() || !self.ready.is_empty() {
             return;
@@ -56,18 +58,18 @@ impl Spares {
         self.ahead = Some(Ahead { made, is_wanted });
     }
 
-    /// Ready when nothing is written to any of the files.
+    /// Stops the zero fill, and waits until no file is being written.
     pub async fn settle(&mut self) {
         let Some(Ahead { made, is_wanted }) = self.ahead.take() else { return };
         is_wanted.set(true);
-        // What went wrong comes again when a file is needed.
+        // An error is ignored here: it recurs when a file is needed.
         if let Ok(spare) = made.await {
             self.next = self.next.max(spare.sequence + 1);
             self.ready.push_front(spare);
         }
     }
 
-    /// The next file, with room for a batch of `len` bytes.
+    /// Returns the next file, with capacity for a batch of `len` bytes.
     pub async fn take(&mut self, executor: &Rc<dyn Executor>, len: u64) -> Result<Spare> {
         self.settle().await;
         while let Some(spare) = self.ready.pop_front() {
@@ -82,7 +84,8 @@ impl Spares {
         Ok(spare)
     }
 
-    /// Keep the file of a segment that was let go, or remove it. Either is durable then: an opening takes a gap for damage.
+    /// Recycles or removes the file of a compacted segment, durably: the next open would treat a
+    /// gap between segments as damage.
     pub async fn recycle(&mut self, executor: &Rc<dyn Executor>, segment: Segment) -> Result<()> {
         let dir = self.dir.clone();
         let next = (self.ready.len() < SPARES_MAX).then(|| (self.next, dir.bytes_of(self.next)));
@@ -105,7 +108,7 @@ async fn make(dir: &SegmentDir, executor: &Rc<dyn Executor>, sequence: u64, stop
     while offset < end && spare.written < spare.capacity && !stops.get() {
         let len = usize::try_from(end - offset).map_or(ZEROS, |left| left.min(ZEROS));
         let buf = IoBuf::heap(AlignedBuf::zeroed(len), len);
-        // The file is as good without them.
+        // The file is usable without the zeros.
         if executor.io(&spare.file, IoOp::Write { offset, buf }).await.written().is_err() {
             break;
         }

@@ -1,38 +1,42 @@
-//! What a copy has on its disk of its group: its promises, and the log of entries.
+//! Raft's persistent state: the hard state (term and vote), the membership and the log.
 //!
-//! Guards: [`Store::write`] returns once everything is durable. What was cut from the log never comes back: whatever is written later counts
-//! before it, and the first segment that is kept says what was in front of it.
-//! Crash leaves: the last write in part, which is as if it had never been, or whole. Both are allowed, since nobody was told of it.
+//! Guards: [`RaftStore::write`] returns only once everything is durable. Truncated entries never
+//! reappear: a later write takes precedence, and the first retained segment records the entry that
+//! precedes it.
+//! Crash leaves: the last write either torn, which equals no write, or complete. Both are allowed,
+//! because it was not acknowledged.
 //!
-//! | a crash leaves | the next opening |
+//! | a crash leaves | the next open |
 //! |---|---|
-//! | `member` torn, or one of its copies older | takes the other copy (`format/mirror.rs`); the vote had not left |
-//! | the last batch of entries in part | ignores it: no node was told of it |
-//! | the last batch whole, and no node told | keeps it: it may be agreed on, or cut by a leader |
-//! | a segment without a header of its own number | removes it: it was never begun |
+//! | `member` torn, or one of its mirrors stale | uses the other mirror (`format/mirror.rs`); the vote was not sent |
+//! | the last batch torn | ignores it: it was not acknowledged |
+//! | the last batch complete but not acknowledged | keeps it: a leader may commit or truncate it |
+//! | a segment without a header for its own number | removes it: it was never started |
 //! | a new segment that `member` does not record yet | keeps it: nothing in it was acknowledged |
-//! | files of the front removed in part | begins with the first that is there; they go one by one, oldest first |
-//! | segments that were kept for others (`*.old`) | removes them: a copy that needs them is filled from tables |
+//! | compacted segments partly removed | starts at the first that exists; they are removed one by one, oldest first |
+//! | segments retained for other replicas (`*.old`) | removes them: a replica that needs them gets a snapshot |
 //!
-//! Anything else is damage, and the opening fails with [`Error::Corrupt`] before it removes a file. To tell the two
-//! apart, `member` records the [`LogExtent`]: at each opening, before a new segment's first batch is acknowledged,
-//! before segments are removed, when the log is idle, and at the end.
+//! Anything else is damage, and the open fails with [`Error::Corrupt`] before it removes a file. To
+//! distinguish the two, `member` records the [`LogExtent`]: at each open, before a new segment's
+//! first batch is acknowledged, before segments are removed, when the log is idle, and at close.
 //!
 //! | damage | detected by |
 //! |---|---|
-//! | a batch, with a later one whole | the later one: only one write was under way at a time |
+//! | a batch, with a later one intact | the later one: only one write was in flight at a time |
 //! | the last batches | `next_batch`, unless they were written after the extent was saved |
 //! | the first or last segment missing, truncated or with a bad header | the extent |
 //! | a segment in between | the batch number in the next header |
-//! | a bad header, and no extent (release 2d3b80d) | a whole batch of that segment after it |
-//! | `member` older than the log | an entry of a later term than the ballot's |
+//! | a bad header, and no extent (release 2d3b80d) | a valid batch of that segment after it |
+//! | `member` older than the log | an entry of a later term than the hard state's |
 //!
-//! Nothing is cut in a file. A batch says which entry it comes behind, and replaces all that the log had from there on. Batches are numbered
-//! over all segments, so a stale one is noticed.
+//! Files are never truncated. A batch names the entry that precedes it, and replaces everything
+//! that the log had after that entry. Batches are numbered across all segments, so a stale one is
+//! detected.
 //!
-//! Entries that are in tables are let go, and with them segments. A segment's header has index and term of the entry before its first, so
-//! that place survives. The members in force there are saved in `member` first. A segment that another copy or a watch may
-//! need is renamed instead, and stays as long as [`Keep`] says.
+//! Log compaction drops the entries that are in tables, and their segments. A segment's header has
+//! the term and index of the entry before its first, so that id survives. The membership as of that
+//! entry is saved in `member` first. A segment that another replica or a watch may need is renamed
+//! instead, and retained as long as [`Retention`] allows.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -57,47 +61,48 @@ use crate::runtime::{BLOCK, Executor, File, Fs, IoBuf, IoOp, OpenMode, off_core}
 use crate::wal::segments::{Segment, SegmentDir};
 use crate::wal::stage::LogIdentity;
 
-/// A copy that is about to take part in a group for the first time.
+/// The initial Raft state of a replica that is about to join a group for the first time.
 #[derive(Clone, Debug)]
 pub struct Founding {
     pub cluster: u64,
-    /// Drawn for this copy.
+    /// Chosen at random for this replica.
     pub id: CopyId,
     pub members: Members,
-    /// The copy's tables hold all entries up to here: zero for a new group.
+    /// The replica's tables contain all entries up to this one. Zero for a new group.
     pub filled: Place,
 }
 
-/// A segment that holds entries.
+/// A segment of the live log.
 struct Held {
     file: Arc<dyn File>,
     sequence: u64,
-    /// See [`EntrySegment::before`].
+    /// See [`LogSegmentHeader::prev`].
     before: Index,
     capacity: u64,
 }
 
-/// A segment that this copy needs no more.
+/// A compacted segment that is retained for other replicas or for watches.
 struct Old {
     sequence: u64,
-    /// It has no later entry.
+    /// It contains no entry after this index.
     last: Index,
     bytes: u64,
 }
 
-/// Which segments stay though tables have their entries.
+/// Which segments to retain although their entries are in tables.
 #[derive(Clone, Copy)]
 pub struct Keep {
-    /// Those with entries behind this one, as long as all segments together take no more than `bytes_max`.
+    /// Retain segments with entries after this index, while all segments together take at most
+    /// `bytes_max`.
     pub behind: Index,
     pub bytes_max: u64,
-    /// The newest ones, up to so many bytes.
+    /// Retain the newest segments, up to this many bytes.
     pub history_bytes: u64,
 }
 
-/// Old segments are kept within one part in so many of the room that there would be without the log.
+/// Retained segments are limited to 1/n of the space that would be free without the log.
 const ROOM_PARTS: u64 = 4;
-/// Longer writes gain less from zeros ahead than those cost.
+/// For longer writes, filling a preallocated segment with zeros costs more than it saves.
 const SHORT_WRITE: u64 = 64 << 10;
 /// Longer batches are encoded off the thread that sends heartbeats.
 const LONG_BATCH: u64 = 1 << 20;
@@ -108,39 +113,41 @@ pub struct Store {
     record: MemberRecord,
     /// Whether `record` has changed since it was saved.
     is_record_stale: bool,
-    /// Oldest first; the last one is written to, if `is_begun`.
+    /// Oldest first. The last one is being written, if `has_active_segment`.
     held: VecDeque<Held>,
-    /// Oldest first; they come before those.
+    /// Oldest first. They precede the live segments.
     old: VecDeque<Old>,
-    /// Their sum: it is asked for in each turn of the writer, and a long history has thousands.
+    /// Their total size, cached: each writer round needs it, and a long history has thousands of
+    /// segments.
     old_bytes: u64,
-    /// What the disk allows them, as of the last one that came.
+    /// The disk space allowed for retained segments, computed when the last one was added.
     room_for_old: u64,
     shelf: Arc<Mutex<Shelf>>,
-    /// Whether this opening has a segment of its own.
+    /// Whether a segment was started since the store was opened.
     is_begun: bool,
-    /// Where the next batch goes in the last segment.
+    /// The offset of the next batch in the last segment.
     offset: u64,
     spares: Spares,
     next_batch: u64,
 }
 
-/// What an opening found.
+/// The state recovered by [`RaftStore::open`].
 pub struct Found {
     pub store: Store,
     pub log: Log,
-    /// Entries up to here are agreed, as the log tells.
+    /// The commit index recorded in the log.
     pub agreed: Index,
 }
 
 fn segment_dir(fs: &Arc<dyn Fs>, cluster: u64, segment_bytes: u64) -> SegmentDir {
-    // These are not read here: the headers of these segments are others.
+    // `id` is unused: Raft log segments have their own header format.
     let id = LogIdentity { db_id: cluster, shard: ShardId(0) };
     SegmentDir { fs: Arc::clone(fs), path: PathBuf::from(ENTRIES_DIR), id, segment_bytes, history_bytes: 0 }
 }
 
 impl Founding {
-    /// Make the files. A crash leaves none that count, or all; an attempt that broke off is taken up again.
+    /// Creates the files. A crash leaves either all of them or none that count, and a retry
+    /// restarts an interrupted attempt.
     pub fn create(&self, fs: &Arc<dyn Fs>) -> Result<()> {
         let (path, entries) = (Path::new(MEMBER_FILE), Path::new(ENTRIES_DIR));
         let shown = |path: &Path| fs.root().join(path);
@@ -149,7 +156,7 @@ impl Founding {
             true => match MirrorFile::load(fs, path)? {
                 (member, None) => member,
                 (_, Some(_)) => {
-                    return Err(Error::invalid(format!("{} belongs to a group already", fs.root().display())));
+                    return Err(Error::invalid(format!("{} already belongs to a Raft group", fs.root().display())));
                 }
             },
             false => MirrorFile::create(fs, path)?,
@@ -189,7 +196,7 @@ impl Founding {
 }
 
 fn decode_record(fs: &Arc<dyn Fs>, bytes: Option<Vec<u8>>) -> Result<MemberRecord> {
-    let bytes = bytes.ok_or_else(|| Error::invalid(format!("{} belongs to no group", fs.root().display())))?;
+    let bytes = bytes.ok_or_else(|| Error::invalid(format!("{} does not belong to a Raft group", fs.root().display())))?;
     MemberRecord::decode(&bytes).map_err(|damage| damage.in_file(&fs.root().join(MEMBER_FILE), 0))
 }
 
@@ -199,12 +206,12 @@ fn last_members<'a>(entries: impl DoubleEndedIterator<Item = &'a Entry>) -> Opti
 }
 
 impl Store {
-    /// The record in `member`, whatever the state of the log.
+    /// Reads the record in `member`, whatever the state of the log.
     pub fn peek_record(fs: &Arc<dyn Fs>) -> Result<MemberRecord> {
         decode_record(fs, MirrorFile::peek(fs, Path::new(MEMBER_FILE))?)
     }
 
-    /// Also opens a directory that [was copied](Store::was_copied).
+    /// Also opens a directory that [was copied](RaftStore::was_copied).
     pub fn open(fs: &Arc<dyn Fs>, segment_bytes: u64) -> Result<Found> {
         let (mut member, bytes) = MirrorFile::load(fs, Path::new(MEMBER_FILE))?;
         let mut record = decode_record(fs, bytes)?;
@@ -225,20 +232,20 @@ impl Store {
             });
         }
         let (Some(log), Some(first), Some(last)) = (replay.log, held.front(), held.back()) else {
-            return Err(Error::corrupt(dir.shown(&dir.path), 0, "the log of entries has no first segment"));
+            return Err(Error::corrupt(dir.shown(&dir.path), 0, "the Raft log has no first segment"));
         };
         if extent.is_some_and(|extent| replay.next_batch < extent.next_batch) {
             let what = format!("batch {} was durable, and is damaged or missing", replay.next_batch);
             return Err(Error::corrupt(last.file.path(), replay.end, what));
         }
         if log.last().term > record.ballot.term {
-            let what = format!("it has term {}, but the log has term {}", record.ballot.term, log.last().term);
+            let what = format!("the saved term is {}, but the log has term {}", record.ballot.term, log.last().term);
             return Err(Error::corrupt(fs.root().join(MEMBER_FILE), 0, what));
         }
         for path in unused {
             fs.remove_file(&path).map_err(|e| Error::io("remove", dir.shown(&path), e))?;
         }
-        // What was read here may be in a cache only.
+        // The data that was replayed may only be in a cache.
         last.file.sync_data_blocking().map_err(|e| Error::io("sync", last.file.path(), e))?;
         let later = (record.config.0.next().0..=log.last_index().0).filter_map(|index| log.entry(Index(index)));
         record.extent = Some(LogExtent {
@@ -278,7 +285,8 @@ impl Store {
         self.record.place != 0 && self.member.lock().place() != self.record.place
     }
 
-    /// Records durably that this replica may promise this silence. Returns the longest that it may have promised.
+    /// Records durably that this replica may promise a leader not to vote for this long. Returns
+    /// the longest period that it may have promised.
     pub fn promise_silence(&mut self, silence_ns: u64) -> Result<u64> {
         if silence_ns > self.record.silence_ns {
             self.record.silence_ns = silence_ns;
@@ -287,7 +295,7 @@ impl Store {
         Ok(self.record.silence_ns)
     }
 
-    /// All longer promises have expired. The next save records that.
+    /// Lowers the no-vote period once all longer promises have expired. The next save records that.
     pub fn shorten_silence(&mut self, silence_ns: u64) {
         self.record.silence_ns = silence_ns;
     }
@@ -299,25 +307,25 @@ impl Store {
 
     fn extent(&mut self) -> &mut LogExtent {
         self.is_record_stale = true;
-        self.record.extent.as_mut().expect("set by the opening")
+        self.record.extent.as_mut().expect("the extent is set by `open`")
     }
 
     fn has_room_for(&self, len: u64) -> bool {
         self.is_begun && self.held.back().is_some_and(|last| self.offset + len <= last.capacity)
     }
 
-    /// Whether the work takes exactly one durable write.
+    /// Whether the request takes exactly one durable write.
     pub fn is_one_batch(&self, work: &Work) -> bool {
         let is_data = work.ballot.is_none() && !work.entries.is_empty() && last_members(work.entries.iter()).is_none();
         is_data && self.has_room_for(Batch::disk_len(&work.entries) as u64)
     }
 
-    /// Has each entry once it is durable.
+    /// The entry index, to which each entry is added once it is durable.
     pub fn shelf(&self) -> Arc<Mutex<Shelf>> {
         Arc::clone(&self.shelf)
     }
 
-    /// Have the work durable.
+    /// Writes the request durably.
     pub async fn write(&mut self, executor: &Rc<dyn Executor>, work: &Work) -> Result<()> {
         if let Some(ballot) = work.ballot {
             self.record.ballot = ballot;
@@ -331,7 +339,7 @@ impl Store {
         if is_new_segment {
             self.begin_segment(executor, work.before, len).await?;
         }
-        let last = self.held.back().expect("a segment was begun");
+        let last = self.held.back().expect("a segment was started");
         let batch = Batch {
             segment: last.sequence,
             number: self.next_batch,
@@ -365,7 +373,7 @@ impl Store {
         Ok(())
     }
 
-    /// Ready when nothing is written to the files any more.
+    /// Waits until no file is being written.
     pub async fn end(mut self) {
         self.spares.settle().await;
     }
@@ -388,7 +396,8 @@ impl Store {
         Ok(())
     }
 
-    /// The log begins behind `before` now, where these members are in force. The oldest file that it needs no more goes; see [`Store::retire_oldest`].
+    /// Compacts the log so that it starts after `prev`, where the membership is `config`. Retires
+    /// the oldest segment that is no longer needed; see [`RaftStore::retire_oldest`].
     pub async fn let_go(
         &mut self,
         executor: &Rc<dyn Executor>,
@@ -410,15 +419,16 @@ impl Store {
         self.record.extent.as_ref().map_or(0, |extent| extent.first_segment)
     }
 
-    /// Whether [`Store::retire_oldest`] has something to do.
+    /// Whether [`RaftStore::retire_oldest`] has work to do.
     pub fn has_unneeded(&self) -> bool {
         self.held.front().is_some_and(|oldest| oldest.sequence < self.first_needed())
     }
 
-    /// Recycles a segment that was let go, or keeps it for others. One at a time, so that entries are written in between.
+    /// Recycles one compacted segment, or retains it for others. It handles one per call, so that
+    /// entries are written in between.
     pub async fn retire_oldest(&mut self, executor: &Rc<dyn Executor>, keep: Keep) -> Result<()> {
         let Some(held) = self.has_unneeded().then(|| self.held.pop_front()).flatten() else { return Ok(()) };
-        let last = self.held.front().expect("the last one stays").before;
+        let last = self.held.front().expect("the last segment is never retired").before;
         if keep.history_bytes > 0 || (last > keep.behind && keep.bytes_max > 0) {
             return self.keep_old(executor, Old { sequence: held.sequence, last, bytes: held.capacity }).await;
         }
@@ -456,8 +466,9 @@ impl Store {
         !self.old.is_empty()
     }
 
-    /// Whether the oldest of the old segments is to go. For copies the others count, too: they become old many at a time, and as many would
-    /// go at once, under a copy that has just begun to read them.
+    /// Whether the oldest retained segment should be removed. The limit for lagging replicas also
+    /// counts live segments. Otherwise many segments would become retained at once and as many be
+    /// removed at once, just as a replica starts to read them.
     pub fn has_surplus(&self, keep: Keep) -> bool {
         self.old.front().is_some_and(|oldest| {
             let is_for_copies = oldest.last > keep.behind && self.all_bytes() <= keep.bytes_max.min(self.room_for_old);
@@ -465,7 +476,8 @@ impl Store {
         })
     }
 
-    /// Remove it. One at a time, so that entries are written in between.
+    /// Removes the oldest retained segment. It removes one per call, so that entries are written in
+    /// between.
     pub async fn remove_oldest(&mut self, executor: &Rc<dyn Executor>) -> Result<()> {
         let Some(Old { sequence, bytes, .. }) = self.old.pop_front() else { return Ok(()) };
         self.old_bytes -= bytes;

@@ -1,4 +1,5 @@
-//! What a copy's user was told, and what comes next. Reads the state of the consensus; keeps no queue.
+//! Derives the next [`RaftEvent`] from the Raft state and from what was already delivered. There is
+//! no event queue.
 
 use std::collections::BTreeSet;
 
@@ -7,12 +8,13 @@ use super::{CopyId, Event, Index, Place, Term};
 
 #[derive(Default)]
 pub struct Teller {
-    /// The lead that the user knows of.
+    /// The term for which `BecameLeader` was delivered, until `LostLeadership` is.
     leads: Option<Term>,
     leader: Option<(Term, CopyId)>,
-    /// Up to here the user of a leader knows what is agreed.
+    /// The commit index last delivered on the leader.
     agreed: Index,
-    /// The last entry that the user proposed. Once its term is over, and until a later one has an agreed entry, what became of it is open.
+    /// The last entry proposed. After its term ends, its outcome is unknown until an entry of a
+    /// later term is committed.
     proposed: Place,
     to_fill: BTreeSet<CopyId>,
 }
@@ -22,7 +24,8 @@ impl Teller {
         self.proposed = place;
     }
 
-    /// The next event for a user that has applied everything up to `applied`. It is not told to lead before `knows_time`.
+    /// The next event for a caller that has applied everything up to `applied`. `BecameLeader` is
+    /// withheld until `has_group_time`.
     pub fn next(&mut self, raft: &Raft, applied: Index, knows_time: bool) -> Option<Event> {
         if let Some(term) = self.leads.filter(|term| raft.leads() != Some(*term)) {
             self.leads = None;
@@ -55,7 +58,8 @@ impl Teller {
 
     fn next_entry(&mut self, raft: &Raft, applied: Index) -> Option<Event> {
         let until = raft.agreed().min(raft.durable());
-        // Tables have what was let go. That may be more than when the copy was opened, if others needed the log until now.
+        // Compacted entries are in tables. There may be more of them than when the replica was
+        // opened, if others needed the log until now.
         let mut index = applied.max(raft.log().before().index).next();
         while index <= until {
             let Entry { term, payload } = raft.log().entry(index)?;

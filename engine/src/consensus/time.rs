@@ -1,8 +1,11 @@
-//! The time of day of a group, by which its keys expire: that of most of its voters.
+//! The group's wall-clock time, by which keys expire: the time on which a quorum of the voters
+//! agrees.
 //!
-//! Guards: a clock that is off by more than [`OFF_MS_MAX`] from those of a majority has no effect, also if it jumps while its copy leads.
-//! The group's time is kept as a distance from the boot clock, which nobody sets. Without a majority that agrees, it runs on from there.
-//! Crash leaves: nothing. A copy learns the time again from the next beat, or from the answers to its own.
+//! Guards: a clock that differs from a quorum's by more than [`CLOCK_SKEW_MS_MAX`] has no effect,
+//! even if it jumps on the leader. The group time is stored as an offset from the boot clock, which
+//! cannot be set. If no quorum agrees, the time advances with the boot clock.
+//! Crash leaves: nothing. A replica learns the time again from the next heartbeat, or from the
+//! replies to its own.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,13 +18,13 @@ use crate::canary::{Canary, planted};
 use crate::format::peer::Clocks;
 use crate::runtime::Clock;
 
-/// Clocks that differ by no more agree.
+/// Two clocks agree if they differ by at most this much.
 pub const OFF_MS_MAX: i64 = 1_000;
-/// An answer that took longer says too little of a clock.
+/// A reply with a longer round trip is too imprecise a clock sample.
 const LATE_MS: i64 = OFF_MS_MAX / 4;
-/// For so long an answer counts.
+/// How long a clock sample stays valid.
 const FRESH_MS: i64 = 2_000;
-/// For so long a new leader waits for answers that are not late.
+/// How long a new leader waits for timely clock samples.
 pub const UNHEARD_NS: u64 = 2_000_000_000;
 const UNKNOWN: i64 = i64::MIN;
 
@@ -29,7 +32,7 @@ fn ms(ns: u64) -> i64 {
     (ns / 1_000_000).cast_signed()
 }
 
-/// How far a time of day is ahead of the boot clock.
+/// The offset of a wall-clock time from the boot clock.
 fn distance(wall_ms: u64, boot_ns: u64) -> i64 {
     i64::try_from(wall_ms).unwrap_or(i64::MAX).min(i64::MAX / 4) - ms(boot_ns)
 }
@@ -38,7 +41,7 @@ fn agree(one: i64, other: i64) -> bool {
     (one - other).abs() <= OFF_MS_MAX
 }
 
-/// This machine's clock, with the group's time of day in place of its own where the two do not agree.
+/// This node's clock, with the group's wall-clock time substituted when the two disagree.
 pub struct GroupTime {
     own: Arc<dyn Clock>,
     distance: AtomicI64,
@@ -53,26 +56,26 @@ impl GroupTime {
         Some(self.distance.load(Ordering::Relaxed)).filter(|distance| *distance != UNKNOWN)
     }
 
-    /// This machine's time of day, and the group's if that is known.
+    /// This node's wall-clock time, and the group's if it is known.
     fn both(&self) -> (u64, Option<u64>) {
         let own = self.own.wall_ms();
         (own, self.known().map(|distance| (ms(self.own.boot_ns()) + distance).max(0).cast_unsigned()))
     }
 
-    /// For a beat, or its answer.
+    /// The clock readings for a heartbeat or a heartbeat reply.
     pub fn to_tell(&self) -> Clocks {
         let (own_ms, group_ms) = self.both();
         Clocks { own_ms, group_ms: group_ms.unwrap_or(0) }
     }
 
-    /// A beat of the leader has come.
+    /// Adopts the group time that a peer reported.
     pub fn hear(&self, told: Clocks, now: u64) {
         if told.group_ms != 0 {
             self.distance.store(distance(told.group_ms, now), Ordering::Relaxed);
         }
     }
 
-    /// How far this machine's clock is ahead of the group's.
+    /// How far this node's clock is ahead of the group time.
     pub fn off_ms(&self) -> i64 {
         let (own, group) = self.both();
         group.map_or(0, |group| distance(own, 0) - distance(group, 0))
@@ -104,21 +107,23 @@ impl Clock for GroupTime {
     }
 }
 
-/// What a leader has heard of the others' clocks in its lead: the distance of each from its own boot clock, and when that was heard.
+/// The followers' clocks, as sampled by the leader in its term: each one's offset from the leader's
+/// boot clock, and the time of the sample.
 #[derive(Default)]
 pub struct Opinions(BTreeMap<CopyId, (i64, u64)>);
 
-/// What the clocks of a group's voters say.
+/// Whether the voters' clocks agree.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
     Agreed,
-    /// A majority was heard, and none agrees.
+    /// A quorum has replied, but no quorum agrees.
     Divided,
+    /// There are no usable samples from a quorum.
     Unheard,
 }
 
 impl Opinions {
-    /// A copy has answered the beat that left at `asked`.
+    /// Records a replica's reply to the heartbeat that was sent at `sent_at`.
     pub fn hear(&mut self, time: &GroupTime, from: CopyId, told: Clocks, asked: u64, now: u64) {
         if ms(now.saturating_sub(asked)) > LATE_MS {
             return;
@@ -129,11 +134,11 @@ impl Opinions {
         }
     }
 
-    /// Set the group's time by what was heard.
+    /// Sets the group time from the samples.
     pub fn settle(&mut self, time: &GroupTime, me: CopyId, config: &Config) -> Verdict {
         let (before, wall_ms, now) = (time.own.boot_ns(), time.own.wall_ms(), time.own.boot_ns());
         if ms(now - before) > LATE_MS {
-            // The process stood still between the two clocks.
+            // The process was paused between the two clock reads.
             return Verdict::Unheard;
         }
         self.0.retain(|_, (_, at)| ms(now.saturating_sub(*at)) <= FRESH_MS);
@@ -143,7 +148,7 @@ impl Opinions {
         let agreed = all().find(|one| config.is_majority(|id| of(id).is_some_and(|other| agree(*one, other))));
         let near = || all().find(|one| known.is_some_and(|known| agree(*one, known)));
         let chosen = agreed.or_else(near);
-        // What others say comes with the network's delays: to follow those would set the time back and forth.
+        // Samples include network delay. Following every one would move the time back and forth.
         let is_news = |chosen: &i64| *chosen == own || known.is_none_or(|known| (chosen - known).abs() > 2 * LATE_MS);
         if let Some(chosen) = chosen.filter(is_news) {
             time.distance.store(chosen, Ordering::Relaxed);
@@ -165,8 +170,9 @@ mod tests {
 
     const HOUR: i64 = 3_600_000;
 
-    /// By how many hours the group's time is wrong, and why, at copy 0 of three. It has known the right time
-    /// before, or has not. The clocks are wrong by so many hours: its own first, then those that answer.
+    /// Returns the error of the group time in hours, and the clock agreement, at replica 0 of
+    /// three. `has_known`: it knew the correct time before. `skew_hours`: the error of its own
+    /// clock, then of those that reply.
     fn settled(has_known: bool, wrong: &[i64]) -> (i64, Verdict) {
         let sim = Sim::new(0);
         let (clock, mut opinions) = (sim.host().clock(), Opinions::default());
@@ -188,10 +194,10 @@ mod tests {
     fn the_time_is_that_of_a_majority_and_else_runs_on() {
         assert_eq!(settled(false, &[0, 0]), (0, Verdict::Agreed));
         assert_eq!(settled(false, &[5, 0, 0]), (0, Verdict::Agreed));
-        assert_eq!(settled(true, &[0, 5, 5]), (5, Verdict::Agreed), "most clocks were set");
-        assert_eq!(settled(true, &[5]), (0, Verdict::Unheard), "its own has jumped");
+        assert_eq!(settled(true, &[0, 5, 5]), (5, Verdict::Agreed), "a quorum of the clocks was changed");
+        assert_eq!(settled(true, &[5]), (0, Verdict::Unheard), "the leader's own clock has jumped");
         assert_eq!(settled(true, &[5, 0]), (0, Verdict::Divided));
         assert_eq!(settled(true, &[5, -7, 9]), (0, Verdict::Divided));
-        assert_eq!(settled(false, &[5, 0]), (5, Verdict::Divided), "nothing tells which is right");
+        assert_eq!(settled(false, &[5, 0]), (5, Verdict::Divided), "the correct clock cannot be determined");
     }
 }

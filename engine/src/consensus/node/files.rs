@@ -1,4 +1,5 @@
-//! A node's tasks that wait for its disk: one writes the log, one reads from it what copies lack and memory has let go.
+//! The node's disk tasks: one writes the Raft log, and one reads entries that lagging replicas need
+//! and that are no longer in memory.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -11,22 +12,22 @@ use crate::consensus::{Index, NodeOptions, Place};
 use crate::error::Result;
 use crate::runtime::{Clock, Executor};
 
-/// Entries of this weight are taken from memory at once.
+/// The maximum size of the entries in one read from memory.
 const READ_WEIGHT_MAX: u64 = 1 << 20;
-/// After this time without a write the extent of the log is saved, so that damage to the last batch is not taken for
-/// a torn write. A busy log is spared the two syncs.
+/// After this time without a write the extent of the log is saved, so that damage to the last batch
+/// is not mistaken for a torn write. A busy log avoids the two syncs.
 const IDLE_NS: u64 = 200_000_000;
 
-/// What the writer does in one turn.
+/// The work of one round of the writer.
 struct Turn {
     work: Option<Work>,
-    /// The log in memory begins behind this entry now, where these members are in force.
+    /// The index after which the in-memory log now starts, and the membership as of that index.
     let_go: Option<(Index, (Index, Config))>,
     keep: Keep,
     saves_extent: bool,
 }
 
-/// Writes all there is to write, again and again.
+/// The writer task: persists pending state until the node stops.
 pub(super) async fn write(shared: &Arc<Shared>, executor: Rc<dyn Executor>, store: &mut Store) {
     let NodeOptions { filed_bytes, history_bytes, .. } = shared.options;
     let mut before = Index::ZERO;
@@ -83,8 +84,8 @@ pub(super) async fn write(shared: &Arc<Shared>, executor: Rc<dyn Executor>, stor
     }
 }
 
-/// A write has failed: a leader has another copy stand at once, so that the group need not wait for a silence. Meanwhile the write counts as
-/// under way, so nothing is promised.
+/// After a failed write, a leader transfers leadership at once, so that the group need not wait for
+/// an election timeout. The write still counts as in flight, so nothing is acknowledged.
 async fn pass_lead_on(shared: &Arc<Shared>) {
     let handed =
         shared.act(|state, now| state.raft.leads().filter(|term| state.raft.hand_over(now, *term, None).is_ok()));
@@ -108,7 +109,7 @@ async fn perform(store: &mut Store, executor: &Rc<dyn Executor>, turn: Turn) -> 
     if store.has_surplus(keep) { store.remove_oldest(executor).await } else { Ok(()) }
 }
 
-/// Brings copies the entries that only files have.
+/// The reader task: sends lagging replicas the entries that are only on disk.
 pub(super) async fn send(shared: Arc<Shared>, executor: Rc<dyn Executor>) {
     while !shared.state.lock().is_over() {
         let wanted = shared.state.lock().raft.take_read();
@@ -116,14 +117,15 @@ pub(super) async fn send(shared: Arc<Shared>, executor: Rc<dyn Executor>) {
             shared.to_read.wait().await;
             continue;
         };
-        // If they are gone, the next attempt to send them finds that out.
+        // If the entries were compacted, the next attempt to send them detects that.
         if let Some((before, entries)) = read(&shared, &*executor, after).await {
             shared.act(|state, now| state.raft.send_read(now, id, before, entries));
         }
     }
 }
 
-/// Agreed entries behind `after`, one at least, with the place before them. Files that cannot be read are given up.
+/// Reads at least one committed entry after `after`, and the id of the preceding entry. Segments
+/// that cannot be read are dropped from the entry index.
 pub(super) async fn read(shared: &Shared, executor: &dyn Executor, after: Index) -> Option<(Place, Vec<Entry>)> {
     let (stretch, until) = {
         let state = shared.state.lock();
@@ -140,9 +142,9 @@ pub(super) async fn read(shared: &Shared, executor: &dyn Executor, after: Index)
     let give_up = |error| {
         let mut state = shared.state.lock();
         let mut shelf = shared.shelf.lock();
-        // Else the file was let go during the read.
+        // Otherwise the segment was removed during the read.
         if shelf.behind(after).is_some() {
-            tracing::warn!(%error, "entries cannot be read again: a copy that needs them is filled from tables");
+            tracing::warn!(%error, "cannot read entries from the Raft log; a replica that needs them will get a snapshot");
         }
         shelf.forget(segment);
         state.raft.set_filed(shelf.begins());

@@ -1,7 +1,10 @@
-//! A node's part in its group: the state machine, its disk, its clock and the others, under one lock that nobody holds across I/O.
+//! A Raft node: connects the state machine to its disk, its clock and its peers, under one lock
+//! that is never held across I/O.
 //!
-//! Guards: messages leave in the order in which the state machine made them, and what they promise is durable by then.
-//! Leaves to its user: to bring the frames that arrive ([`Node::arrived`]); connections carry those of others, too.
+//! Guards: messages are sent in the order in which the state machine produced them, and only after
+//! the state that they promise is durable.
+//! Leaves to the caller: delivering incoming frames ([`RaftNode::on_frame`]), because the
+//! connections also carry other traffic.
 
 mod files;
 mod opening;
@@ -34,21 +37,25 @@ use crate::format::peer::{Clocks, Frame};
 use crate::runtime::peers::{Arrived, NodeId, Peers};
 use crate::runtime::{Clock, Executor, Host, LocalFuture, TaskClass};
 
-/// What a node's user chooses.
+/// The settings of a Raft node.
 #[derive(Clone, Copy, Debug)]
 pub struct NodeOptions {
     /// A dead leader is replaced within about this time.
     pub failover: Duration,
-    /// Whether the leader answers alone for a while after a majority followed. Else [`Group::may_answer`] says no, and each answer is to be
-    /// [asked](Group::ask) for.
+    /// Whether the leader uses a lease to serve reads without a round trip. If not,
+    /// [`RaftGroup::has_lease`] is always false, and each reply needs a [read
+    /// index](RaftGroup::read_index) check.
     pub leases: bool,
-    /// The largest files of the log.
+    /// The maximum size of a log segment.
     pub segment_bytes: u64,
-    /// So much of the log is kept in memory, beside what is not in tables yet, for copies that are behind or being filled.
+    /// How much of the log stays in memory, beyond the unflushed entries, for replicas that lag or
+    /// are receiving a snapshot.
     pub kept_bytes: u64,
-    /// For them all files of the log may take so much, but no more than a quarter of the disk's room.
+    /// The total size of the log's segments up to which they are retained for such replicas. At
+    /// most a quarter of the available disk space is used.
     pub filed_bytes: u64,
-    /// So much is kept in files whoever is behind, for [`Group::read`].
+    /// How much of the log stays on disk for [`RaftGroup::read_committed`], even if no replica
+    /// lags.
     pub history_bytes: u64,
 }
 
@@ -65,7 +72,7 @@ impl Default for NodeOptions {
     }
 }
 
-/// See the module and [`Group`].
+/// A replica's Raft node. See the module documentation and [`RaftGroup`].
 pub struct Node {
     shared: Arc<Shared>,
 }
@@ -82,7 +89,8 @@ struct Shared {
     shelf: Arc<Mutex<Shelf>>,
     peers: Arc<dyn Peers>,
     state: Mutex<State>,
-    /// There may be something to write, to read, to tell, or an earlier moment to wake up at.
+    /// These wake the writer, the reader, the event consumer and the ticker (for an earlier
+    /// deadline).
     to_write: Flag,
     to_read: Flag,
     to_tell: Flag,
@@ -92,28 +100,28 @@ struct Shared {
 struct State {
     raft: Raft,
     teller: Teller,
-    /// Members that this log does not know yet are among them.
+    /// May include members that are not in this log's membership yet.
     peers: BTreeMap<CopyId, Peer>,
     outbox: Vec<(NodeId, Frame)>,
     is_sending: bool,
-    /// Entries up to here are in tables.
+    /// Entries up to this index are in tables, and may be compacted.
     let_go: Index,
-    /// See [`Hold::from`].
+    /// See [`LogPin::pinned_after`].
     holds: Vec<Weak<Index>>,
-    /// Files are kept that may be needed no more.
+    /// Whether any segments are retained; they may no longer be needed.
     has_old_files: bool,
     /// When to save the extent of the log, unless another write comes first.
     save_extent_at: Option<u64>,
     opinions: Opinions,
-    /// The last term in which this copy led and came to know the group's time.
+    /// The last term in which this replica was leader and established the group time.
     timed: Option<Term>,
     disk: DiskPulse,
     failed: Option<Error>,
     is_told_of_failure: bool,
     is_closed: bool,
-    /// Nothing is written any more.
+    /// The writer task has finished.
     has_ended: bool,
-    /// Who waits for a turn or an answer.
+    /// Tasks that wait for a state change, as in `ready_to_propose` and `read_index`.
     waiting: Vec<Waker>,
 }
 
@@ -122,7 +130,7 @@ impl State {
         self.failed.is_some() || self.is_closed
     }
 
-    /// Entries behind this one are held.
+    /// Entries after this index are pinned.
     fn held(&mut self) -> Index {
         self.holds.retain(|hold| hold.strong_count() > 0);
         self.holds.iter().filter_map(Weak::upgrade).map(|from| *from).min().unwrap_or(Index(u64::MAX))
@@ -132,7 +140,7 @@ impl State {
         self.timed.is_some() && self.timed == self.raft.leads()
     }
 
-    /// What those who wait may wait for.
+    /// The parts of the state whose change wakes waiters.
     fn look(&self) -> (Term, Option<CopyId>, [Index; 2], [bool; 3], Option<u64>) {
         let raft = &self.raft;
         let followed = raft.lead().map(Lead::followed);
@@ -142,8 +150,8 @@ impl State {
 }
 
 impl Node {
-    /// Take part in the group of the directory, which [`super::store::Founding`] made a copy's. The tasks run on that executor: best on a
-    /// thread that nothing else keeps busy for long.
+    /// Starts the node in a directory that [`super::store::Bootstrap`] has initialized. Its tasks
+    /// run on `executor`, whose thread should have no other long-running work.
     pub fn open(
         host: &Arc<dyn Host>,
         peers: Arc<dyn Peers>,
@@ -232,11 +240,11 @@ impl Node {
         Ok(Node { shared })
     }
 
-    /// A frame of the group's consensus came. Others are refused, and nothing happens.
+    /// Handles an incoming Raft frame. Any other frame is rejected without effect.
     pub fn arrived(&self, arrived: &Arrived) -> std::result::Result<(), String> {
         let frame = Frame::decode(&arrived.frame).map_err(|damage| format!("byte {}: {}", damage.at, damage.what))?;
         if (frame.cluster, frame.to) != (self.shared.cluster, self.shared.id) {
-            return Err(format!("a frame for copy {} of cluster {:016x}", frame.to, frame.cluster));
+            return Err(format!("the frame is addressed to replica {} of cluster {:016x}", frame.to, frame.cluster));
         }
         self.shared.act(|state, now| {
             self.shared.note_frame(state, now, arrived.from, &frame);
@@ -252,19 +260,19 @@ impl Node {
         Ok(())
     }
 
-    /// Why this replica takes no part in its group, if its log was unusable at the start. It reports
-    /// [`Event::NeedsFilling`] once it hears a leader.
+    /// Why this replica takes no part in its group, if its log was unusable at startup. It reports
+    /// [`RaftEvent::NeedsSnapshot`] once it hears from a leader.
     pub fn quarantine_cause(&self) -> Option<Error> {
         self.shared.quarantine.clone()
     }
 
-    /// Ready when this replica has heard a leader and needs a snapshot from it.
+    /// Resolves when this replica has heard from a leader and needs a snapshot from it.
     pub fn await_refill(&self) -> LocalFuture<'static, ()> {
         self.shared.when(|state| state.raft.is_left_behind().then_some(()))
     }
 
-    /// For each other member, the time since its last frame or else since the start. Followers hear each other only
-    /// while there is no leader.
+    /// For each other member, the time since its last frame, or else since startup. Followers
+    /// exchange frames only while there is no leader.
     pub fn last_heard(&self) -> Vec<(CopyId, Duration)> {
         let (state, now) = (self.shared.state.lock(), self.shared.clock.boot_ns());
         let heard_at = |id| state.peers.get(&id).map_or(self.shared.opened_at, |peer| peer.heard_at);
@@ -272,18 +280,19 @@ impl Node {
         others.map(|member| (member.id, Duration::from_nanos(now.saturating_sub(heard_at(member.id))))).collect()
     }
 
-    /// How far this machine's clock is ahead of the group's.
+    /// How far this node's clock is ahead of the group time.
     pub fn clock_off_ms(&self) -> i64 {
         self.shared.clock.off_ms()
     }
 
-    /// Take part no more. What was proposed and is not agreed stays in the log.
+    /// Stops taking part in the group. Uncommitted entries stay in the log.
     pub fn close(&self) {
         self.shared.act(|state, _| state.is_closed = true);
         self.shared.wake_all();
     }
 
-    /// As [`Node::close`]. Ready when the files are nobody's, so that another node may open them.
+    /// Like [`RaftNode::close`], and resolves once the files are released, so that they can be
+    /// opened again.
     pub fn end(&self) -> LocalFuture<'static, ()> {
         self.close();
         self.shared.when(|state| state.has_ended.then_some(()))
@@ -297,7 +306,7 @@ impl Drop for Node {
 }
 
 impl Shared {
-    /// Do something with the state, send what follows from it, and wake whom it concerns.
+    /// Runs `f` on the state, then sends the resulting messages and wakes the affected tasks.
     fn act<T>(&self, f: impl FnOnce(&mut State, u64) -> T) -> T {
         let mut state = self.state.lock();
         let (before, due) = (state.look(), state.raft.due());
@@ -330,7 +339,8 @@ impl Shared {
         value
     }
 
-    /// A leader sets the group's time. A new one waits for a majority of clocks that agree; if they do not, as long as a lease lasts.
+    /// Updates the group time on the leader. A new leader waits for a quorum of clocks that agree.
+    /// If they disagree, it waits for one lease duration.
     fn settle_time(&self, state: &mut State, now: u64) {
         let Some(lead) = state.raft.lead() else {
             state.opinions = Opinions::default();
@@ -348,7 +358,7 @@ impl Shared {
 
     fn collect(&self, state: &mut State) {
         if let Some(why) = state.raft.broken().filter(|_| state.failed.is_none()) {
-            state.failed = Some(Error::invalid(format!("this copy of the group cannot go on: {why}")));
+            state.failed = Some(Error::invalid(format!("this replica cannot continue because a Raft invariant was violated: {why}")));
         }
         for (to, message) in state.raft.take_sends() {
             let known = state.raft.config().member(to).map(|member| member.node);
@@ -366,7 +376,7 @@ impl Shared {
         }
     }
 
-    /// Send what is to be sent, unless another thread is at it. That one sends this, too.
+    /// Sends the outbox, unless another thread is sending. That thread then sends these frames too.
     fn send(&self) {
         loop {
             let mut state = self.state.lock();
@@ -377,7 +387,7 @@ impl Shared {
             state.is_sending = true;
             drop(state);
             for (node, frame) in frames {
-                // What is not taken is sent again, as if it had been lost.
+                // A rejected frame is treated as lost, and is sent again.
                 let _ = self.peers.send(node, frame.encode().into());
             }
             self.state.lock().is_sending = false;
@@ -391,12 +401,12 @@ impl Shared {
     }
 
     fn fail(&self, error: Error) {
-        tracing::error!(%error, copy = %self.id, "this copy takes part in its group no more");
+        tracing::error!(%error, copy = %self.id, "this replica has failed and no longer takes part in the cluster");
         self.act(|state, _| state.failed = Some(error));
         self.wake_all();
     }
 
-    /// Ready when `f` says so. It is asked again whenever something has changed.
+    /// Resolves when `f` returns a value. `f` is called again after each state change.
     fn when<T: 'static>(
         self: &Arc<Self>,
         mut f: impl FnMut(&mut State) -> Option<T> + 'static,
@@ -413,7 +423,7 @@ impl Shared {
     }
 }
 
-/// Lets the state machine know that time passes.
+/// Drives the timers of the state machine.
 async fn tick(shared: Arc<Shared>, executor: Rc<dyn Executor>) {
     loop {
         let due = shared.act(|state, now| {
@@ -528,7 +538,7 @@ impl Group for Node {
     fn change(&self, seen: &Status, members: Members) -> std::result::Result<Place, Refused> {
         self.shared.act(|state, now| {
             if state.raft.config().members != seen.members {
-                return Err(Refused::Members { why: "the members have changed meanwhile" });
+                return Err(Refused::Members { why: "the membership was changed concurrently" });
             }
             state.raft.change(now, seen.term, members)
         })

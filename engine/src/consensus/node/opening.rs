@@ -1,15 +1,15 @@
-//! Decides at the start whether a replica may use its log.
+//! Decides at startup whether a replica may use its Raft log.
 //!
-//! Guards: a replica that may lack what it acknowledged never votes or leads under its id.
+//! Guards: a replica that may have lost acknowledged state never votes or leads under its id.
 //!
 //! | the directory | the other voters are a quorum | they are not |
 //! |---|---|---|
-//! | sound | takes part | takes part |
+//! | intact | takes part | takes part |
 //! | log damaged or too short | quarantined | fails with [`Error::Corrupt`] |
 //! | copied or moved | quarantined | fails with [`Error::InvalidArgument`] |
 //!
-//! A quarantined replica keeps its files until it hears a leader, which has every committed entry. It is then
-//! replaced by a snapshot, under a new id.
+//! A quarantined replica keeps its files until it hears from a leader, which has every committed
+//! entry. It is then replaced by a snapshot, under a new id.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! What a node knows of its peers from their frames, and the leadership transfer that follows from it.
+//! Tracks peers from their frames, and transfers leadership away from a slow disk.
 
 use super::{Shared, State};
 use crate::canary::{Canary, planted};
@@ -9,9 +9,9 @@ use crate::runtime::Clock;
 use crate::runtime::peers::NodeId;
 
 pub(super) struct Peer {
-    /// Where its frames come from.
+    /// The node that its frames come from.
     pub node: NodeId,
-    /// When the last one arrived, by the boot clock.
+    /// When its last frame arrived, by the boot clock.
     pub heard_at: u64,
     /// From its last heartbeat reply; zero: not reported.
     write_ns: u64,
@@ -44,10 +44,10 @@ impl Shared {
         };
         let mut faster: Vec<_> = lead.matched().filter(|(id, _)| is_faster(id)).collect();
         faster.sort_by_key(|(_, matched)| std::cmp::Reverse(*matched));
-        // Learners and unreachable replicas are refused.
+        // A transfer to a learner or to an unreachable replica is rejected.
         let term = raft.term();
         if let Some((to, _)) = faster.into_iter().find(|(id, _)| raft.hand_over(now, term, Some(*id)).is_ok()) {
-            tracing::warn!(%to, "this node's disk is slow: leadership goes to a replica with a faster one");
+            tracing::warn!(%to, "this node's disk is slow; transferring leadership to a replica with a faster disk");
         }
     }
 }

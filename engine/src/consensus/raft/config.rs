@@ -1,12 +1,13 @@
-//! Who the members are, and what a majority of them is.
+//! Raft membership (the configuration) and its quorums, including joint consensus.
 
 use crate::consensus::{CopyId, Member, Members};
 
-/// The members of a group, and during a change of voters those of before, too: then everything needs both majorities.
+/// The members of a group. During a change of voters it also has the previous members (joint
+/// consensus), and every decision needs a quorum of both.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Config {
     pub members: Members,
-    /// The members before the change of voters that is under way.
+    /// The members before the change of voters that is in progress.
     pub before: Option<Members>,
 }
 
@@ -27,7 +28,7 @@ impl Config {
         voters(&self.members).chain(voters(self.members_before())).any(|voter| voter == id)
     }
 
-    /// Everybody to whom entries are sent.
+    /// All members to which entries are replicated.
     pub fn all(&self) -> impl Iterator<Item = &Member> {
         let gone = self.members_before().iter().filter(|member| self.members.iter().all(|other| other.id != member.id));
         self.members.iter().chain(gone)
@@ -37,18 +38,19 @@ impl Config {
         self.all().find(|member| member.id == id)
     }
 
-    /// Whether this copy is the only one that votes.
+    /// Whether this replica is the only voter.
     pub fn is_alone(&self, id: CopyId) -> bool {
         self.votes(id) && voters(&self.members).chain(voters(self.members_before())).all(|voter| voter == id)
     }
 
-    /// These members after the ones of now. Both majorities count on the way, unless the same copies vote.
+    /// The configuration that changes to these members. It is joint unless the voters stay the
+    /// same.
     pub fn changed_to(&self, members: Members) -> Config {
         let same = voters(&members).eq(voters(&self.members));
         Config { members, before: (!same).then(|| self.members.clone()) }
     }
 
-    /// The largest number that a majority has reached.
+    /// The largest value that a quorum has reached.
     pub fn reached(&self, of: impl Fn(CopyId) -> u64) -> u64 {
         let now = majority(voters(&self.members).map(&of).collect());
         match &self.before {
@@ -64,7 +66,7 @@ impl Config {
 
 fn majority(mut reached: Vec<u64>) -> u64 {
     reached.sort_unstable_by(|a, b| b.cmp(a));
-    // Without voters nothing is reached.
+    // An empty set of voters has no quorum.
     reached.get(reached.len() / 2).copied().unwrap_or(0)
 }
 

@@ -1,13 +1,14 @@
-//! A copy that follows: it takes the leader's entries, in place of its own where they differ.
+//! The follower role: handles heartbeats and AppendEntries, and overwrites conflicting entries.
 //!
-//! Guards: "I have it" is said of what is durable here. What is agreed is never cut.
+//! Guards: `AppendAccepted` acknowledges only entries that are durable here. Committed entries are
+//! never truncated.
 
 use super::{Entry, Message, Payload, Raft, Role};
 use crate::canary::{Canary, planted};
 use crate::consensus::{CopyId, Index, Place, Term};
 
 impl Raft {
-    /// Whether a message is of the leader of now, who then is followed.
+    /// Whether a message is from the current leader. If so, this replica becomes its follower.
     pub(super) fn heed_leader(&mut self, now: u64, from: CopyId, term: Term) -> bool {
         if term < self.ballot.term {
             self.sends.push((from, Message::Behind { term: self.ballot.term }));
@@ -15,7 +16,7 @@ impl Raft {
         }
         self.learn_term(term);
         if matches!(self.role, Role::Leader(_)) {
-            self.broken = Some("two copies lead in one term");
+            self.broken = Some("two replicas are leader in the same term");
             return false;
         }
         self.follow(Some(from));
@@ -24,7 +25,8 @@ impl Raft {
         true
     }
 
-    /// A beat calls no more agreed than this copy has acknowledged. If it lacks that, its directory was put back, and its promises with it.
+    /// A heartbeat's commit index never exceeds what this replica has acknowledged. If the log is
+    /// shorter, the directory was rolled back, and its promises are lost too.
     pub(super) fn on_beat(&mut self, from: CopyId, asked: u64, agreed: Index, needed: Index) {
         if agreed > self.log.last_index() && !planted(Canary::KeepIdWhenPutBack) {
             (self.is_quarantined, self.is_left_behind) = (true, true);
@@ -41,7 +43,7 @@ impl Raft {
 
     pub(super) fn on_append(&mut self, from: CopyId, before: Place, agreed: Index, entries: Vec<Entry>) {
         let term = self.ballot.term;
-        // What is agreed every leader has, at the same places.
+        // Every leader has the committed entries, at the same indexes.
         if before.index > self.agreed && !self.log.has(before) {
             self.sends.push((from, Message::Lack { term, refused: before.index, hint: self.last_common(before) }));
             return;
@@ -69,7 +71,7 @@ impl Raft {
         self.know_agreed(agreed.min(through));
     }
 
-    /// The last entry here that a leader may have whose log has `before`.
+    /// The last local entry that may match the log of a leader that has `prev`.
     fn last_common(&self, before: Place) -> Place {
         let mut index = self.log.last_index().min(Index(before.index.0 - 1));
         loop {

@@ -1,6 +1,7 @@
-//! A copy that leads: it gives entries their places and counts who has them.
+//! The leader role: appends entries, advances the commit index and changes the membership.
 //!
-//! Guards: an entry is agreed when a majority has it durably, this copy only once its own write returned.
+//! Guards: an entry is committed when it is durable on a quorum. The leader counts itself only once
+//! its own write has returned.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,25 +11,26 @@ use super::{Config, Entry, Payload, Raft, Role};
 use crate::canary::{Canary, planted};
 use crate::consensus::{CopyId, Index, Members, Place, Refused, Term};
 
-/// So much may wait to be agreed on.
+/// The maximum size of the uncommitted entries.
 const UNDECIDED_WEIGHT_MAX: u64 = 64 << 20;
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Lead {
-    /// The first entry of this lead. Once it is agreed, all before it is.
+    /// The index of this term's first entry, the no-op. Once it is committed, so are all earlier
+    /// entries.
     pub(super) begun: Index,
     pub(super) copies: BTreeMap<CopyId, Progress>,
     pub(super) since: u64,
-    /// The latest question: a time, but no number twice.
+    /// The latest heartbeat round: its send time, adjusted to be strictly increasing.
     pub(super) asked: u64,
-    /// The latest question that a majority answered.
+    /// The latest heartbeat round that a quorum acknowledged.
     pub(super) followed: u64,
     /// The replies of a quorum support a lease until this time.
     pub(super) lease_until: u64,
     pub(super) beat_at: u64,
-    /// To whom the lead is being given, and since when.
+    /// The target and the start time of the leadership transfer in progress.
     pub(super) handing: Option<(CopyId, u64)>,
-    /// A copy may have been told to stand in this term.
+    /// `TimeoutNow` may have been sent in this term.
     pub(super) has_handed: bool,
 }
 
@@ -37,7 +39,7 @@ impl Lead {
         self.begun
     }
 
-    /// When it began.
+    /// When this replica became leader.
     pub fn since(&self) -> u64 {
         self.since
     }
@@ -54,18 +56,18 @@ impl Lead {
         self.followed
     }
 
-    /// Up to here each copy's log agrees with this one, durably.
+    /// Each replica's match index, up to which its log durably matches the leader's.
     pub fn matched(&self) -> impl Iterator<Item = (CopyId, Index)> + '_ {
         self.copies.iter().map(|(id, copy)| (*id, copy.matched))
     }
 
-    /// For how long nothing was heard of each copy.
+    /// The time since each replica last responded.
     pub fn silent(&self, now: u64) -> impl Iterator<Item = (CopyId, Duration)> + '_ {
         let heard_at = |copy: &Progress| copy.heard_at.max(self.since);
         self.copies.iter().map(move |(id, copy)| (*id, Duration::from_nanos(now.saturating_sub(heard_at(copy)))))
     }
 
-    /// Copies that need entries which are not there any more.
+    /// The replicas that need entries which were compacted.
     pub fn to_fill(&self) -> impl Iterator<Item = CopyId> + '_ {
         self.copies.iter().filter(|(_, copy)| copy.needs_filling).map(|(id, _)| *id)
     }
@@ -105,13 +107,14 @@ impl Raft {
     pub(super) fn tick_leader(&mut self, now: u64) {
         let silence = self.times.silence;
         let Role::Leader(lead) = &mut self.role else { return };
-        // A new leader has had no time to ask.
+        // CheckQuorum. A new leader has had no time to collect replies, so count from its election.
         if lead.followed.min(now).max(lead.since) + silence < now {
             self.follow(None);
             return;
         }
         if lead.handing.is_some_and(|(_, since)| now - since.min(now) > silence) {
-            // It has no lease any more, and could answer no reads. Who leads next has one.
+            // The transfer timed out. This leader has given up its lease for the term, and the next
+            // leader will have one.
             self.follow(None);
             return;
         }
@@ -125,16 +128,17 @@ impl Raft {
         }
     }
 
-    /// Find out what is agreed now. The others hear it with the next entry or beat.
+    /// Advances the commit index. Followers learn it from the next AppendEntries or heartbeat.
     pub(super) fn agree(&mut self, now: u64) {
         let Role::Leader(lead) = &self.role else { return };
-        // Others may have it before this copy does.
+        // Followers may have an entry durably before the leader does.
         let own = if planted(Canary::CountSelfEarly) { self.log.last_index() } else { self.durable };
         let has = |id: CopyId| {
             if id == self.id { own } else { lead.copies.get(&id).map_or(Index::ZERO, |copy| copy.matched) }
         };
         let reached = Index(self.config().reached(|id| has(id).0));
-        // An entry of an earlier term may be on a majority and fall all the same (Raft, 5.4.2).
+        // An entry of an earlier term can be on a quorum and still be overwritten (Raft paper,
+        // 5.4.2).
         if reached <= self.agreed || self.log.term_at(reached) != Some(self.ballot.term) {
             return;
         }
@@ -142,9 +146,10 @@ impl Raft {
         self.go_on_with_members(now);
     }
 
-    /// The second half of a change of members, once the first is agreed.
+    /// Continues a membership change once its entry is committed: leaves joint consensus, or steps
+    /// down if this replica is no longer a voter.
     fn go_on_with_members(&mut self, now: u64) {
-        let (at, config) = self.configs.last().expect("there are always members").clone();
+        let (at, config) = self.configs.last().expect("there is always a membership").clone();
         if at > self.agreed {
             return;
         }
@@ -152,7 +157,7 @@ impl Raft {
             self.append(now, Payload::Members(Config::of(config.members)));
         } else if !config.votes(self.id) {
             let term = self.ballot.term;
-            // Without an heir the others elect one after the silence.
+            // Without a transfer target, the others elect a leader after the election timeout.
             let _ = self.hand_over(now, term, None);
             self.follow(None);
         }
@@ -175,27 +180,27 @@ impl Raft {
         Ok(self.append(now, payload))
     }
 
-    /// Whether the next entry is best made now: the disk is free, and not too much is undecided.
+    /// Whether it is a good time to propose: the disk is idle, and not too much is uncommitted.
     pub fn has_room(&self) -> bool {
         let undecided = self.log.weight_between(self.agreed, self.log.last_index());
         let is_free = self.writing.is_none() && !self.has_work();
         is_free && undecided <= UNDECIDED_WEIGHT_MAX / 2 && self.lead().is_some_and(|lead| lead.handing.is_none())
     }
 
-    /// Begin a change of members.
+    /// Starts a membership change.
     pub fn change(&mut self, now: u64, term: Term, mut members: Members) -> Result<Place, Refused> {
         let begun = self.leads_in(term)?.begun;
         members.sort_by_key(|member| member.id);
-        let (at, config) = self.configs.last().expect("there are always members");
+        let (at, config) = self.configs.last().expect("there is always a membership");
         let refused = |why| Err(Refused::Members { why });
         if *at > self.agreed || config.before.is_some() || begun > self.agreed {
-            return refused("another change of members is under way");
+            return refused("another membership change is in progress");
         }
         if members.windows(2).any(|pair| pair[0].id == pair[1].id) || !members.iter().any(|member| member.votes) {
-            return refused("members have an id of their own each, and one at least votes");
+            return refused("members must have distinct ids, and at least one must be a voter");
         }
         if members.iter().any(|member| member.votes && config.member(member.id).is_none()) {
-            return refused("a copy follows before it votes");
+            return refused("a replica must join as a learner before it becomes a voter");
         }
         let config = config.changed_to(members);
         self.propose(now, term, Payload::Members(config))

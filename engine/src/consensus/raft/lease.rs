@@ -1,7 +1,8 @@
-//! How long a leader may answer alone, and how it gives its lead away.
+//! Heartbeats, the leader lease, read index checks and leadership transfer.
 //!
-//! Guards: a lease counts from a question that a majority answered. It ends before the lead is handed over, and does not come back in that term: the
-//! order to stand may arrive late. Each reply counts for less than the silence that its sender reports.
+//! Guards: a lease counts from the send time of a heartbeat that a quorum acknowledged. It ends
+//! before a leadership transfer and is not renewed in that term, because `TimeoutNow` may arrive
+//! late. Each reply extends the lease by less than the no-vote period that its sender reports.
 
 use super::send::Progress;
 use super::{Message, Raft, Role};
@@ -9,10 +10,11 @@ use crate::canary::{Canary, planted};
 use crate::consensus::{CopyId, Refused, Term};
 
 impl Raft {
-    /// Ask all who follows. The number of the question.
+    /// Sends a heartbeat to all replicas. Returns its round.
     pub(super) fn question(&mut self, now: u64) -> u64 {
         let (term, agreed, beat) = (self.ballot.term, self.agreed, self.times.beat);
-        // The others may have agreed without this copy, which then lacks it after a crash.
+        // Entries can be committed without the leader's own disk, so it may lack them after a
+        // crash.
         let durable = self.durable;
         let Role::Leader(lead) = &mut self.role else { return 0 };
         lead.asked = now.max(lead.asked + 1);
@@ -28,7 +30,7 @@ impl Raft {
 
     pub(super) fn count_followers(&mut self) {
         let Role::Leader(lead) = &self.role else { return };
-        // It follows itself at any time.
+        // The leader always acknowledges itself.
         let reached = |of: fn(&Progress) -> u64| {
             self.config().reached(|id| if id == self.id { u64::MAX } else { lead.copies.get(&id).map_or(0, of) })
         };
@@ -55,20 +57,21 @@ impl Raft {
         }
     }
 
-    /// Until when no other copy can lead; zero if that is not known.
+    /// The time until which no other replica can become leader. Zero: no lease.
     pub fn lease_until(&self, _now: u64) -> u64 {
         let Role::Leader(lead) = &self.role else { return 0 };
         let is_given_up = lead.has_handed && !planted(Canary::LeaseWhileHandingOver);
         if lead.begun > self.agreed || is_given_up { 0 } else { lead.lease_until }
     }
 
-    /// Ask a majority whether it still follows; [`Raft::is_answered`] knows the answer.
+    /// Starts a read index check with a heartbeat round. [`Raft::is_read_index_confirmed`] reports
+    /// the result.
     pub fn ask(&mut self, now: u64, term: Term) -> Result<u64, Refused> {
         self.leads_in(term)?;
         Ok(self.question(now))
     }
 
-    /// Whether a majority has answered that question.
+    /// Whether a quorum has acknowledged that heartbeat round.
     pub fn is_answered(&self, term: Term, asked: u64) -> Result<bool, Refused> {
         let lead = self.leads_in(term)?;
         Ok(lead.begun <= self.agreed && lead.followed >= asked)
@@ -82,7 +85,7 @@ impl Raft {
         };
         let heir = lead.copies.iter().filter(can).max_by_key(|(_, copy)| copy.matched).map(|(heir, _)| *heir);
         let Some(heir) = heir.filter(|heir| *heir != id) else {
-            return Err(Refused::Members { why: "no copy that votes is near enough to take the lead" });
+            return Err(Refused::Members { why: "no reachable voter can take over leadership" });
         };
         let Role::Leader(lead) = &mut self.role else { return Ok(()) };
         lead.handing = Some((heir, now));
@@ -91,7 +94,7 @@ impl Raft {
         Ok(())
     }
 
-    /// Tell the heir to stand as soon as it has everything.
+    /// Sends `TimeoutNow` to the transfer target once its log is up to date.
     pub(super) fn order_to_stand(&mut self) {
         let Role::Leader(lead) = &self.role else { return };
         if let Some((heir, _)) = lead.handing

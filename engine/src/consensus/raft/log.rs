@@ -1,4 +1,4 @@
-//! The log of entries in memory: from the first that was not let go to the last, durable or not.
+//! The in-memory Raft log: all entries after the compaction point, durable or not.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -6,14 +6,14 @@ use std::sync::Arc;
 use super::Config;
 use crate::consensus::{Index, Place, Term};
 
-/// What an entry is.
+/// The content of a log entry.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Payload {
-    /// A leader's first entry. Once it is agreed, so is all before it.
+    /// The no-op that a new leader appends. Once it is committed, so are all earlier entries.
     Begin,
-    /// A user's bytes.
+    /// Application data.
     Data(Arc<[u8]>),
-    /// Who the members are from this entry on, agreed or not.
+    /// A membership, effective from this entry on, committed or not.
     Members(Config),
 }
 
@@ -24,7 +24,7 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// About as many bytes as it takes on the way.
+    /// The approximate size of the entry on the wire.
     fn weight(&self) -> u64 {
         32 + match &self.payload {
             Payload::Begin => 0,
@@ -37,21 +37,21 @@ impl Entry {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 struct Slot {
     entry: Entry,
-    /// The weights of all entries up to this one.
+    /// The total size of all entries up to this one.
     weights: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Log {
-    /// The last entry that is not here any more; zero if all are.
+    /// The last compacted entry. Zero if there is none.
     before: Place,
     slots: VecDeque<Slot>,
-    /// [`Slot::weights`] of the last entry that was let go.
+    /// [`Slot::cumulative_size`] of the last compacted entry.
     weights_before: u64,
 }
 
 impl Log {
-    /// A log without entries, whose next one comes behind `before`.
+    /// An empty log whose next entry follows `compacted`.
     pub fn behind(before: Place) -> Log {
         Log { before, slots: VecDeque::new(), weights_before: 0 }
     }
@@ -85,7 +85,7 @@ impl Log {
         if index == self.before.index { Some(self.before.term) } else { Some(self.entry(index)?.term) }
     }
 
-    /// Whether the entry of that place is in this log, or the place is where it begins.
+    /// Whether the log has this entry, or starts right after it.
     pub fn has(&self, place: Place) -> bool {
         self.term_at(place.index) == Some(place.term)
     }
@@ -96,7 +96,8 @@ impl Log {
         self.last()
     }
 
-    /// Have these entries behind `before`, in place of all that are there. False, and nothing happens, if it does not have that place.
+    /// Replaces all entries after `prev`. Returns false and changes nothing if the log does not
+    /// contain `prev`.
     pub fn replace(&mut self, before: Place, entries: Vec<Entry>) -> bool {
         if !self.has(before) {
             return false;
@@ -108,17 +109,17 @@ impl Log {
         true
     }
 
-    /// Forget this entry and all behind it.
+    /// Removes this entry and all later ones.
     pub fn cut_from(&mut self, index: Index) {
         let kept = index.0.saturating_sub(self.before.index.0 + 1);
         self.slots.truncate(usize::try_from(kept).unwrap_or(usize::MAX));
     }
 
-    /// Forget the entries up to this one, which is there.
+    /// Removes the entries up to and including this one.
     pub fn let_go(&mut self, through: Index) {
         let through = through.min(self.last_index());
         while self.before.index < through {
-            let slot = self.slots.pop_front().expect("an entry up to the last one");
+            let slot = self.slots.pop_front().expect("`through` is at most the last index");
             self.before = Place { term: slot.entry.term, index: self.before.index.next() };
             self.weights_before = slot.weights;
         }
@@ -128,12 +129,13 @@ impl Log {
         self.slot(index).map_or(self.weights_before, |slot| slot.weights)
     }
 
-    /// The weight of all entries behind `after` up to `through`.
+    /// The total size of the entries after `after`, up to `through`.
     pub fn weight_between(&self, after: Index, through: Index) -> u64 {
         self.weights_to(through).saturating_sub(self.weights_to(after))
     }
 
-    /// The entries behind `after`, until they weigh more than `most`; at least one, if there is one.
+    /// The entries after `after`, up to a total size of `size_max`. Returns at least one, if there
+    /// is one.
     pub fn behind_index(&self, after: Index, most: u64) -> Vec<Entry> {
         let from = usize::try_from(after.0.saturating_sub(self.before.index.0)).unwrap_or(usize::MAX);
         let until = self.weights_to(after).saturating_add(most);

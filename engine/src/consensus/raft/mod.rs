@@ -1,10 +1,17 @@
-//! Raft (Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm", 2014) as a state machine.
+//! Raft (Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm", 2014) as a
+//! deterministic state machine.
 //!
-//! Guards: the same calls give the same state and the same messages. No I/O, no clock, no chance: the time is passed in, as nanoseconds of a
-//! clock that also runs while the machine sleeps, and chance is a number given at the start.
-//! Crash leaves: what [`Work`] was written; [`Raft::new`] goes on from there.
-//! Beyond the paper: a canvass before an election (its author's thesis, 9.6), leases by clocks, silence after a leader was heard (`vote.rs`),
-//! joint changes of members that end by themselves, a write that is under way while the next entries come.
+//! Guards: the same calls produce the same state and the same messages. There is no I/O, clock or
+//! random source. The caller passes the time, in nanoseconds of a clock that also runs during
+//! system suspend, and an initial random seed.
+//! Crash leaves: the [`WriteRequest`]s that were written. [`Raft::new`] continues from them.
+//!
+//! Extensions to the paper:
+//!
+//! - PreVote (Ongaro's thesis, 9.6).
+//! - Leader leases, backed by a no-vote period after each contact with a leader (`election.rs`).
+//! - Joint consensus that the leader leaves automatically.
+//! - Asynchronous log writes: new entries are accepted while a write is in flight.
 
 mod config;
 mod follow;
@@ -31,29 +38,32 @@ use crate::canary::{Canary, planted};
 
 const MS: u64 = 1_000_000;
 
-/// How long things take, in nanoseconds. All follow from one number, the time after which a dead leader is replaced.
+/// Raft's timeouts, in nanoseconds. All derive from the failover time, within which a dead leader
+/// is replaced.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Times {
-    /// The leader asks this often who follows.
+    /// The interval between the leader's heartbeats.
     pub beat: u64,
-    /// For so long after a question that a majority answered no other copy can lead.
+    /// No other replica can become leader for this long after a heartbeat that a quorum
+    /// acknowledged was sent.
     pub lease: u64,
-    /// For so long after it heard a leader, and after its start, a copy votes for nobody. Also the longest that a leader leads without a majority.
+    /// Also the no-vote period: a replica grants no vote for this long after contact with a leader,
+    /// and after startup. A leader steps down after this long without a quorum (CheckQuorum).
     pub silence: u64,
-    /// A copy that heard no leader for a time between `silence` and this stands for election.
+    /// The election timeout is chosen at random between `election_min` and this.
     pub patience_max: u64,
-    /// Entries that were not acknowledged are sent again after this.
+    /// Unacknowledged entries are sent again after this time.
     pub resend: u64,
 }
 
 impl Times {
-    /// All times for a fail-over within about `failover`.
+    /// The timeouts for a failover within about `failover`.
     pub fn of_failover(failover: std::time::Duration) -> Times {
         let whole = u64::try_from(failover.as_nanos()).unwrap_or(u64::MAX).clamp(70 * MS, 3_600_000 * MS);
         Times { beat: whole / 14, lease: whole * 5 / 14, silence: whole / 2, patience_max: whole, resend: whole / 7 }
     }
 
-    /// These times, shortened to what is right for a follower that reports this silence.
+    /// These timeouts, shortened as needed for a follower that reports this no-vote period.
     fn for_follower(self, silence: u64) -> Times {
         let of_ns = |failover| Times::of_failover(std::time::Duration::from_nanos(failover));
         let theirs = match silence {
@@ -66,26 +76,26 @@ impl Times {
     }
 }
 
-/// What is durable before a vote leaves.
+/// The current term and vote. They must be durable before a vote is sent.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Ballot {
     pub term: Term,
     pub vote: Option<CopyId>,
 }
 
-/// What a copy begins with: what its disk holds.
+/// The state with which a replica starts, as read from its disk.
 pub struct Start {
     pub id: CopyId,
     pub ballot: Ballot,
-    /// The members, and the index of the entry that made them so. Later ones are in the log.
+    /// The membership, and the index of its entry. Later memberships are in the log.
     pub config: (Index, Config),
     pub log: Log,
-    /// Entries up to here are agreed, as far as the disk tells.
+    /// The commit index recorded on disk.
     pub agreed: Index,
     pub times: Times,
-    /// Any number, another one for each copy.
+    /// Seeds the election timeouts. It must differ between replicas.
     pub chance: u64,
-    /// So much is kept for copies that are behind.
+    /// How many bytes of entries are retained in memory for lagging replicas.
     pub kept_weight: u64,
 }
 
@@ -94,7 +104,7 @@ enum Role {
     Follower {
         leader: Option<CopyId>,
     },
-    /// Asks who would vote for it in the next term.
+    /// Collects pre-votes for the next term.
     Canvasser {
         with: BTreeSet<CopyId>,
         /// The votes of its candidacy in the current term, if that timed out. A late vote may still win it.
@@ -106,22 +116,23 @@ enum Role {
     Leader(Lead),
 }
 
-/// A write that is under way.
+/// A write in flight.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 struct Writing {
     ballot: Ballot,
-    /// The log is as it was given to the write up to here.
+    /// Up to this index, the log still equals what the write contains.
     through: Index,
-    /// To be sent afterwards.
+    /// Messages to send once the write is durable.
     then: Vec<(CopyId, Message)>,
 }
 
-/// What is to be written next, all of it durable before [`Raft::written`] is called.
+/// The next state to persist. All of it must be durable before [`Raft::on_write_durable`] is
+/// called.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Work {
-    /// First this, if it changed.
+    /// Written first, if it changed.
     pub ballot: Option<Ballot>,
-    /// Then these, of which the first comes behind `before`; whatever the log has there is replaced.
+    /// The entries follow `prev`, and replace everything that the log has after it.
     pub before: Place,
     pub entries: Vec<Entry>,
     pub agreed: Index,
@@ -131,42 +142,44 @@ pub struct Work {
 pub struct Raft {
     id: CopyId,
     times: Times,
-    /// The disk is too slow to lead with.
+    /// The disk is too slow for a leader.
     is_slow: bool,
     ballot: Ballot,
     role: Role,
     log: Log,
     agreed: Index,
-    /// The log is durable here up to this index.
+    /// The local log is durable up to this index.
     durable: Index,
-    /// Entries up to here were given to a write. What is cut is taken back.
+    /// Entries up to this index were submitted for writing. Truncation lowers it.
     given: Index,
     ballot_given: Ballot,
     writing: Option<Writing>,
-    /// Some copy may lack what comes behind this: who leads next sends it.
+    /// As reported by the leader: some replica may lack the entries after this index. They are
+    /// retained in case this replica becomes leader.
     needed: Index,
-    /// Entries behind this one can be read from files, though memory has let them go.
+    /// Entries after this index can be read from disk, even if they are no longer in memory.
     filed: Index,
-    /// Copies that lack such entries, with the last one that each has.
+    /// Replicas that need such entries, each with the last index that it has.
     reads: Vec<(CopyId, Index)>,
-    /// Members since the oldest that may come into force again, by the index of their entry.
+    /// Memberships by the index of their entry, from the oldest that a truncation could restore.
     configs: Vec<(Index, Config)>,
-    /// No vote, and no candidacy, before this time.
+    /// This replica neither votes nor campaigns before this time.
     silent_until: u64,
     /// When this replica cast a vote that is not durable yet.
     voted_at: Option<u64>,
     /// Added to the election timeout, so that an election outlasts the writes of its votes.
     vote_grace: u64,
-    /// How long it has waited for a leader, in steps that no sleep makes longer, and how long it will.
+    /// The time spent waiting for a leader. A process pause adds only a bounded step.
     waited: u64,
     patience: u64,
     ticked_at: u64,
     chance: u64,
     kept_weight: u64,
     sends: Vec<(CopyId, Message)>,
-    /// To be sent when all that is to be written now is durable.
+    /// Messages to send once all state that is pending now is durable.
     after: Vec<(CopyId, Message)>,
-    /// The leader has let go what comes next here, or does not send it again.
+    /// The leader has compacted the next entries that this replica needs, or will not send them
+    /// again.
     is_left_behind: bool,
     /// See [`Raft::quarantine`].
     is_quarantined: bool,
@@ -176,7 +189,7 @@ pub struct Raft {
 impl Raft {
     pub fn new(start: Start, now: u64) -> Raft {
         let Start { id, mut ballot, config, log, agreed, times, chance, kept_weight } = start;
-        // What is in the log was taken from a leader of that term.
+        // Entries in the log came from a leader of their term, so the term is at least that.
         if log.last().term > ballot.term {
             ballot = Ballot { term: log.last().term, vote: None };
         }
@@ -227,22 +240,24 @@ impl Raft {
         raft
     }
 
-    /// After a start, grant no vote for this long: the lease of a leader that this replica followed may still run.
+    /// After startup, withholds votes for this long: the lease of a leader that this replica
+    /// followed may still be valid.
     pub fn keep_silence(&mut self, now: u64, silence: u64) {
         if !self.config().is_alone(self.id) && !planted(Canary::VoteAtOnce) {
             self.silent_until = self.silent_until.max(now.saturating_add(silence));
         }
     }
 
-    /// This replica may lack entries or votes that it acknowledged. From now on it sends nothing, and it is
-    /// [left behind](Raft::is_left_behind) once it hears a leader that can send it a snapshot.
+    /// Marks a replica that may have lost acknowledged entries or votes. From now on it sends
+    /// nothing, and it [needs a snapshot](Raft::needs_snapshot) once it hears from a leader.
     pub fn quarantine(&mut self) {
         self.is_quarantined = true;
     }
 
-    /// As often as [`Raft::due`] says.
+    /// Advances the timers. Call it at the time that [`Raft::next_tick_at`] returns.
     pub fn tick(&mut self, now: u64) {
-        // A copy that slept or stood still has heard nobody, which does not mean that nobody spoke.
+        // A suspended or paused replica received nothing, but the leader may still have been
+        // sending.
         self.waited += now.saturating_sub(self.ticked_at).min(2 * self.times.beat);
         self.ticked_at = now;
         match &self.role {
@@ -256,7 +271,7 @@ impl Raft {
         }
     }
 
-    /// When [`Raft::tick`] is to be called next.
+    /// When [`Raft::tick`] must be called next.
     pub fn due(&self) -> u64 {
         let usual = self.ticked_at + self.times.beat;
         match &self.role {
@@ -299,13 +314,13 @@ impl Raft {
         }
     }
 
-    /// Whether [`Raft::take_work`] gives something.
+    /// Whether [`Raft::take_write`] would return a request.
     pub fn has_work(&self) -> bool {
         let is_new = self.ballot != self.ballot_given || self.given < self.log.last_index() || !self.after.is_empty();
         is_new && self.writing.is_none()
     }
 
-    /// What is to be written next, unless a write is under way or there is nothing.
+    /// Returns the next state to persist, unless a write is in flight or nothing is pending.
     pub fn take_work(&mut self) -> Option<Work> {
         if !self.has_work() {
             return None;
@@ -315,7 +330,7 @@ impl Raft {
         let before = Place { term: self.log.term_at(self.given).unwrap_or_default(), index: self.given };
         self.given = Index(self.given.0 + entries.len() as u64);
         self.ballot_given = self.ballot;
-        // What is said of later entries waits for their write.
+        // Acknowledgements of later entries wait for the write of those entries.
         let after = std::mem::take(&mut self.after);
         let (then, after) = after.into_iter().partition(|(_, message)| self.is_true_of(message));
         self.after = after;
@@ -323,12 +338,12 @@ impl Raft {
         Some(Work { ballot, before, entries, agreed: self.agreed })
     }
 
-    /// Whether a message says nothing of entries that were not given to a write yet.
+    /// Whether a message acknowledges only entries that were submitted for writing.
     fn is_true_of(&self, message: &Message) -> bool {
         !matches!(message, Message::Have { through, .. } if *through > self.given)
     }
 
-    /// The work that was taken is durable.
+    /// Reports that the request from [`Raft::take_write`] is durable.
     pub fn written(&mut self, now: u64) {
         let Some(writing) = self.writing.take() else { return };
         self.durable = self.durable.max(writing.through);
@@ -339,13 +354,14 @@ impl Raft {
         self.agree(now);
     }
 
-    /// Messages to be sent at once, in this order.
+    /// Takes the messages to send now, in order.
     pub fn take_sends(&mut self) -> Vec<(CopyId, Message)> {
         std::mem::take(&mut self.sends)
     }
 
-    /// Forget entries up to here, which are agreed and durable. Those that a copy near needs stay, unless they weigh too much.
-    /// So do those behind `held`, for a copy that is being filled.
+    /// Compacts the in-memory log up to `through`, limited to committed and durable entries.
+    /// Entries that a lagging replica needs are retained unless they are too large. So are entries
+    /// after `pinned_after`, for a snapshot transfer.
     pub fn let_go(&mut self, through: Index, held: Index) {
         let through = through.min(self.agreed).min(self.durable);
         let kept = |from: Index| {
@@ -359,22 +375,23 @@ impl Raft {
         self.configs.drain(..in_force.saturating_sub(1));
     }
 
-    /// Some copy may lack what comes behind this.
+    /// Some replica may lack the entries after this index.
     pub fn needed(&self) -> Index {
         self.lead().map_or(self.needed, Lead::needed_from)
     }
 
-    /// Entries behind this one can be read from files; `None`: none can.
+    /// Sets the index after which entries can be read from disk. `None`: none can.
     pub fn set_filed(&mut self, filed: Option<Index>) {
         self.filed = filed.unwrap_or(Index(u64::MAX));
     }
 
-    /// Entries behind this one can be sent, from memory or from files.
+    /// Entries after this index can be sent, from memory or from disk.
     pub fn oldest(&self) -> Index {
         self.filed.min(self.log.before().index)
     }
 
-    /// Whether this copy's disk is too slow to lead with. It then stands later than others.
+    /// Sets whether this replica's disk is too slow for a leader. If so, it campaigns later than
+    /// the others.
     pub fn set_slow(&mut self, _now: u64, is_slow: bool) {
         self.is_slow = is_slow;
     }
@@ -399,12 +416,12 @@ impl Raft {
         self.durable
     }
 
-    /// The members of now, agreed or not.
+    /// The latest membership in the log, committed or not.
     pub fn config(&self) -> &Config {
-        &self.configs.last().expect("there are always members").1
+        &self.configs.last().expect("there is always a membership").1
     }
 
-    /// The members as of this index, and the index of the entry that made them so.
+    /// The membership as of this index, and the index of its entry.
     pub fn config_at(&self, index: Index) -> &(Index, Config) {
         let later = self.configs.partition_point(|(at, _)| *at <= index);
         &self.configs[later.saturating_sub(1)]
@@ -418,7 +435,7 @@ impl Raft {
         }
     }
 
-    /// The term in which this copy leads, whether it may serve yet or not.
+    /// The term in which this replica is leader, even if it may not serve yet.
     pub fn leads(&self) -> Option<Term> {
         matches!(self.role, Role::Leader(_)).then_some(self.ballot.term)
     }
@@ -427,18 +444,20 @@ impl Raft {
         if let Role::Leader(lead) = &self.role { Some(lead) } else { None }
     }
 
-    /// This copy lacks entries that its leader does not have any more, or that it once had itself.
+    /// Whether this replica lacks entries that its leader has compacted, or has lost entries that
+    /// it once had.
     pub fn is_left_behind(&self) -> bool {
         self.is_left_behind
     }
 
-    /// Something that cannot be was seen, as another group's messages. This copy has to end.
+    /// The Raft invariant that was violated, if any, as by messages of another group. The replica
+    /// must then stop.
     pub fn broken(&self) -> Option<&'static str> {
         self.broken
     }
 
     fn lose_patience_anew(&mut self) {
-        // Splitmix: another number each time.
+        // SplitMix64.
         self.chance = self.chance.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut drawn = (self.chance ^ (self.chance >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         drawn = (drawn ^ (drawn >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -449,7 +468,7 @@ impl Raft {
         (self.waited, self.vote_grace) = (0, 0);
     }
 
-    /// There is a later term. Whoever leads it will say so.
+    /// Becomes a follower if `term` is newer. The leader of that term will announce itself.
     fn learn_term(&mut self, term: Term) {
         if term > self.ballot.term {
             self.ballot = Ballot { term, vote: None };
@@ -465,5 +484,5 @@ impl Raft {
     }
 }
 
-/// As much is written at a time.
+/// The maximum size of the entries in one write.
 const WRITE_WEIGHT_MAX: u64 = 16 << 20;
