@@ -1,8 +1,10 @@
-//! Makes an ordinary database of a copy whose group is gone, or is to go on without it.
+//! Converts a replica into a standalone database, when its group is lost or continues without it.
 //!
-//! Guards: it has every entry that the copy's log has, agreed or not: the leader may have answered it. The copy can never take part in its group
-//! again. Commit numbers and fencing tokens continue above all that the group may have given out without this copy, as after a restore.
-//! Crash leaves: a copy, which can be taken once more.
+//! Guards: the database has every entry of the replica's log, committed or not, because the leader
+//! may have acknowledged it. The replica can never rejoin its group. Commit timestamps and fencing
+//! tokens continue above any that the group may have issued without this replica, as after a
+//! restore.
+//! Crash leaves: a replica, on which the conversion can be repeated.
 
 use std::path::Path;
 use std::rc::Rc;
@@ -24,7 +26,9 @@ use crate::options::Options;
 use crate::root::behind_all_given_out;
 use crate::runtime::{Executor, Fs, Host, LocalFuture};
 
-/// A group of one copy. It tells what the log has, then leads, and agrees with itself. Nothing is written: tables have all of it before the log goes.
+/// A group with a single replica. It delivers the entries of the log, then becomes leader and
+/// commits its own proposals at once. It writes nothing: all data is flushed to tables before the
+/// log is removed.
 struct Heir {
     this: Weak<Heir>,
     id: CopyId,
@@ -35,7 +39,7 @@ struct Heir {
 }
 
 struct Told {
-    /// By their places; `None` where the group had an entry of its own.
+    /// In log order. `None` for Raft's own entries.
     entries: Vec<Option<Arc<[u8]>>>,
     leads: bool,
 }
@@ -89,7 +93,7 @@ impl Group for Heir {
     }
 
     fn next(&self, applied: Index) -> LocalFuture<'static, Event> {
-        let this = self.this.upgrade().expect("somebody asks");
+        let this = self.this.upgrade().expect("the caller holds a reference");
         Box::pin(async move {
             loop {
                 if let Some(event) = this.event(applied) {
@@ -116,11 +120,11 @@ impl Group for Heir {
     }
 
     fn hand_over(&self, _: Term, _: Option<CopyId>) -> std::result::Result<(), Refused> {
-        Err(Refused::Members { why: "there is no other copy" })
+        Err(Refused::Members { why: "there is no other replica" })
     }
 
     fn change(&self, _: &Status, _: Members) -> std::result::Result<Place, Refused> {
-        Err(Refused::Members { why: "there is no other copy" })
+        Err(Refused::Members { why: "there is no other replica" })
     }
 
     fn status(&self) -> Status {
@@ -139,11 +143,12 @@ impl Group for Heir {
     }
 }
 
-/// See the module. The copy is closed, and `executor` is that of a thread that is no shard's.
+/// See the module documentation. The replica must be closed, and `executor` must not belong to a
+/// shard's thread.
 pub async fn alone(host: &Arc<dyn Host>, options: Options, executor: Rc<dyn Executor>) -> Result<()> {
     let (fs, member) = (host.fs(), Path::new(MEMBER_FILE));
     let shown = |path: &Path| fs.root().join(path);
-    // An attempt that broke off may have come beyond this.
+    // An interrupted attempt may have completed this step.
     if fs.exists(member).map_err(|error| Error::io("look for", shown(member), error))? {
         let Found { store, log, .. } = Store::open(&fs, options.segment_bytes)?;
         let group = Heir::new(store.record().id, &log);
@@ -153,7 +158,7 @@ pub async fn alone(host: &Arc<dyn Host>, options: Options, executor: Rc<dyn Exec
         let mut copy = Copy::open(Arc::clone(host), options, group).await?;
         let term = copy.follow().await?;
         let Taken::Leads(engine, _) = copy.lead(term, executor).await? else {
-            return Err(Error::invalid("a copy alone does not lead"));
+            return Err(Error::invalid("the standalone replica did not become leader"));
         };
         engine.checkpoint_async().await?;
         engine.close_async().await?;
@@ -172,7 +177,7 @@ pub async fn alone(host: &Arc<dyn Host>, options: Options, executor: Rc<dyn Exec
         let old = entries.join(name);
         fs.remove_file(&old).map_err(|error| Error::io("remove", shown(&old), error))?;
     }
-    // What is left of it is in nobody's way.
+    // A leftover directory does no harm.
     let _ = fs.remove_dir(entries);
     Ok(())
 }
@@ -180,7 +185,7 @@ pub async fn alone(host: &Arc<dyn Host>, options: Options, executor: Rc<dyn Exec
 fn change_root(fs: &Arc<dyn Fs>, change: impl FnOnce(&mut Superblock)) -> Result<()> {
     let root = Path::new(SUPERBLOCK_FILE);
     let (mut mirror, record) = MirrorFile::load(fs, root)?;
-    let record = record.ok_or_else(|| Error::invalid(format!("{} holds no database", fs.root().display())))?;
+    let record = record.ok_or_else(|| Error::invalid(format!("{} does not contain a database", fs.root().display())))?;
     let incompatible = |what: String| Error::Incompatible { path: fs.root().join(root), what };
     let mut superblock = Superblock::decode(&record).map_err(|error| incompatible(error.to_string()))?;
     change(&mut superblock);

@@ -1,33 +1,37 @@
-//! Fills a new copy while the leader serves: with the leader's tables, and with the place in the group's log from which it goes on.
+//! Snapshot transfer: initializes a new replica while the leader serves, with the leader's tables
+//! and the log id from which to continue.
 //!
-//! Guards: the leader's log has everything behind that place when the new copy begins to follow, or another round is made. A copy counts as one
-//! once all of it is durable.
-//! Each table is checked by its checksum as it comes, and then block by block as the disk gives it back. If that fails, the leader checks its own
-//! file, so that both ends can name the node with the damage.
+//! Guards: when the new replica starts to follow, the leader's log has all entries after that id;
+//! otherwise another round is made. A directory counts as a replica only once all of it is durable.
+//!
+//! Each table's checksum is verified on arrival, and then each block is read back from disk and
+//! verified. If that fails, the leader verifies its own file, so that both ends can name the node
+//! with the damage.
 //!
 //! ```text
-//! new copy                              leader
-//! its id                         ---->  keeps its log from here on (Group::hold), then takes each shard's tables
-//!                                <----  the plan: place and members, root record, which tables
-//! asks for a table               ---->
-//!                                <----  its bytes and their checksum              ... one after the other
-//! "that was all"                 ---->
-//!                                <----  "whole", if the log still has everything behind the place; else another plan,
-//!                                       of which only the new tables are sent
-//! becomes a copy, and follows    ---->  lets the log go once the copy follows, or after a minute
+//! new replica                           leader
+//! Start: its id                  ---->  pins its log (RaftGroup::pin_log), then each shard's tables
+//!                                <----  the plan: log id, members, superblock, list of tables
+//! Table: requests a table        ---->
+//!                                <----  its bytes and their checksum         ... for each table
+//! Done                           ---->
+//!                                <----  Complete, if the log still has all entries after the log id;
+//!                                       else another plan, of which only the new tables are sent
+//! becomes a replica, and follows ---->  unpins the log once the replica follows, or after a minute
 //! ```
 //!
-//! The hold ends when memory and files have no more room for it (`NodeOptions`), and another round begins. The first round gives way to
-//! clients, and each later one less. It is shorter than the one before, unless the leader writes faster than the new copy can.
+//! The pin lapses when memory and disk have no more space for it (`RaftOptions`), and another round
+//! starts. The first round yields to clients, and each later one yields less. A round is shorter
+//! than the previous one, unless the leader writes faster than the new replica can receive.
 //!
 //! | a crash or a broken connection | leaves | what comes next |
 //! |---|---|---|
-//! | before or among the tables | the mark `restoring`, shards, some tables | nothing opens it. The same process keeps its complete tables ([`Transfer`]); a new one starts over |
-//! | once the root record is saved | the same, and a root record | the same |
-//! | once `member` is saved | a whole copy that still has the mark | the same |
-//! | once the mark is removed | a copy ([`has_copy`]) | it is opened, and follows |
-//! | at the new copy, behind "that was all" | a member without a vote, maybe late | the next attempt replaces it, and is not replaced by it |
-//! | at the leader, at any time | a connection that ends | the new copy asks the next leader, and keeps the tables that this one has too |
+//! | before or between tables | the marker `restoring`, shards, some tables | it cannot be opened. The same process keeps its complete tables ([`SnapshotTransfer`]); a new one starts over |
+//! | once the superblock is saved | the same, and a superblock | the same |
+//! | once `member` is saved | a complete replica that still has the marker | the same |
+//! | once the marker is removed | a replica ([`has_replica`]) | it is opened, and follows |
+//! | at the new replica, after `Done` | a learner, possibly added late | the next attempt replaces that learner, and is not replaced by it |
+//! | at the leader, at any time | a closed connection | the new replica asks the next leader, and keeps the tables that this leader has too |
 
 use std::path::Path;
 use std::rc::Rc;
@@ -48,13 +52,15 @@ use crate::mirror::MirrorFile;
 use crate::runtime::chunks::{CHUNK_LEN_MAX, Chunks};
 use crate::runtime::{Executor, Fs, Host};
 
-/// A leader that writes faster than the new copy can is given up after so many rounds.
+/// The transfer fails after this many rounds: the leader writes faster than the new replica can
+/// receive.
 const ROUNDS_MAX: usize = 16;
-/// For so long the leader's log waits for a copy that was filled.
+/// How long the leader's log stays pinned for a replica that has received its snapshot.
 const HELD: Duration = Duration::from_secs(60);
 const LOOK: Duration = Duration::from_millis(50);
 
-/// Whether the directory of a host has a copy that belongs to a group. Else it has to be filled, or to be the first one.
+/// Whether a host's directory contains a replica of a group. If not, it needs a snapshot, or must
+/// become the first replica.
 pub fn has_copy(host: &Arc<dyn Host>) -> Result<bool> {
     let fs = host.fs();
     let is_there =
@@ -63,19 +69,20 @@ pub fn has_copy(host: &Arc<dyn Host>) -> Result<bool> {
     Ok(!is_begun && MirrorFile::peek(&fs, Path::new(MEMBER_FILE))?.is_some())
 }
 
-/// A copy that has its tables, and no place in its group yet.
+/// A received snapshot: the tables of a replica that has no Raft state yet.
 pub struct Filled {
     host: Arc<dyn Host>,
     id: CopyId,
-    /// Its tables have everything up to here.
+    /// Its tables contain all entries up to this one.
     pub place: Place,
-    /// As of there. The new copy may not be among them yet.
+    /// The membership as of that entry. It may not include the new replica yet.
     pub members: Members,
     _lock: Box<dyn std::any::Any + Send + Sync>,
 }
 
 impl Filled {
-    /// Make it a copy of this cluster's group. Then `Node` and [`Copy`](super::Copy) open it.
+    /// Makes the directory a replica of this cluster. `RaftNode` and [`Replica`](super::Replica)
+    /// can then open it.
     pub fn join(self, cluster: u64) -> Result<()> {
         let fs = self.host.fs();
         Founding { cluster, id: self.id, members: self.members, filled: self.place }.create(&fs)?;
@@ -83,8 +90,9 @@ impl Filled {
     }
 }
 
-/// Fill the directory of a host, over a connection at whose other end the leader [gives](give). What it has of a group is given up: its id is of no use
-/// any more, and `me` has a new one. After an error it is filled from the beginning.
+/// Receives a snapshot into a host's directory, from a leader that runs [`serve_snapshot`]. Any
+/// Raft state in the directory is discarded: its id is never used again, and `own_member` has a new
+/// one. After an error, the transfer starts over.
 pub async fn fill(
     host: &Arc<dyn Host>,
     executor: &Rc<dyn Executor>,
@@ -94,7 +102,8 @@ pub async fn fill(
     receive_snapshot(host, executor, me, chunks, &Transfer::default()).await
 }
 
-/// As [`fill`], and reports its progress to `transfer`. After an error, another call with the same `transfer` keeps the tables that are complete.
+/// Like [`fetch_snapshot`], and reports progress to `transfer`. After an error, another call with
+/// the same `transfer` keeps the tables that are complete.
 pub async fn receive_snapshot(
     host: &Arc<dyn Host>,
     executor: &Rc<dyn Executor>,
@@ -114,14 +123,15 @@ pub async fn receive_snapshot(
     let failure = loop {
         match next {
             Ok(Some(new)) => {
-                // After a failure here the directory is not as `received` knows it, so the next attempt starts over.
+                // After a failure here the directory no longer matches `received`, so the next
+                // attempt starts over.
                 received.plan(&new.image).await?;
                 next = receiver.fetch_tables(&mut received, &new.image).await;
                 plan = Some(new);
             }
             Ok(None) => {
                 let Some(Plan { place, members, image }) = plan else {
-                    break Error::invalid("the leader sends no plan");
+                    break Error::invalid("the leader completed the snapshot transfer without sending a plan");
                 };
                 let lock = received.finish(&image).await?;
                 return Ok(Filled { host: Arc::clone(host), id, place, members, _lock: lock });
@@ -141,10 +151,10 @@ struct Receiver<'a> {
 }
 
 impl Receiver<'_> {
-    /// Gives the leader's next plan. `None`: the replica is complete.
+    /// Sends a request, and returns the leader's next plan. `None`: the snapshot is complete.
     async fn ask(&mut self, request: Request) -> Result<Option<Plan>> {
         let root = self.fs.root();
-        let failed = |error| Error::io("fill", &root, error);
+        let failed = |error| Error::io("receive a snapshot into", &root, error);
         let damaged = |damage: crate::format::damage::Damage| damage.in_file(&root, 0);
         self.chunks.send(request.encode()).await.map_err(failed)?;
         let answer = Answer::decode(&self.chunks.receive().await.map_err(failed)?).map_err(damaged)?;
@@ -156,7 +166,8 @@ impl Receiver<'_> {
         Plan::decode(&bytes).map(Some).map_err(damaged)
     }
 
-    /// Fetches the missing tables of a plan, then [asks](Receiver::ask) for the next one.
+    /// Fetches the missing tables of a plan, then [requests](SnapshotReceiver::request_plan) the
+    /// next plan.
     async fn fetch_tables(&mut self, received: &mut Received, image: &Image) -> Result<Option<Plan>> {
         for table in image.tables() {
             if received.has(&table) {
@@ -165,10 +176,11 @@ impl Receiver<'_> {
             let (shard, id) = (table.shard, table.meta.id);
             self.transfer.reach(image, Some((shard, id)));
             let sent = self.chunks.send(Request::Table { shard, id }.encode()).await;
-            sent.map_err(|error| Error::io("fill", self.fs.root(), error))?;
+            sent.map_err(|error| Error::io("receive a snapshot into", self.fs.root(), error))?;
             let outcome = received.receive(table, &mut self.transfer.count(self.chunks, table.meta.bytes)).await;
             if let Err(error) = outcome {
-                // It may not exist. If it stays, the next attempt fails to create it and removes it again.
+                // The file may not exist. If it cannot be removed, the next attempt fails to create
+                // it and removes it again.
                 let _ = self.fs.remove_file(&ShardPaths::of(shard).table(id));
                 return Err(self.locate_damage(error, Verify { shard, id }).await);
             }
@@ -187,14 +199,15 @@ impl Receiver<'_> {
                 let file = ShardPaths::of(table.shard).table(table.id);
                 Error::corrupt(format!("{} on node {at} (the leader)", file.display()), offset, what)
             }
-            Some(Verified::Sound) => Error::corrupt(path, offset, format!("{what}; the leader's file is sound")),
+            Some(Verified::Sound) => Error::corrupt(path, offset, format!("{what}; the leader's file is intact")),
             None => Error::corrupt(path, offset, format!("{what}; the leader's file may have the same damage")),
         }
     }
 }
 
-/// Fill the copy at the other end of a connection, and have it follow. To be called where the engine of the group's leader is. Returns the new
-/// copy's id once it follows; it votes when it has everything and there are enough of them (`members.rs`).
+/// Sends a snapshot to the replica at the other end of a connection, and adds it as a learner. Call
+/// it on the leader, with a client of its engine. Returns the new replica's id once it follows. It
+/// becomes a voter when it has caught up and enough others have too (`membership.rs`).
 pub async fn give(
     client: &Client,
     group: &Arc<dyn Group>,
@@ -204,7 +217,7 @@ pub async fn give(
     send_snapshot(client, group, executor, chunks, &Transfer::default()).await
 }
 
-/// As [`give`], and reports its progress to `transfer`.
+/// Like [`serve_snapshot`], and reports progress to `transfer`.
 pub async fn send_snapshot(
     client: &Client,
     group: &Arc<dyn Group>,
@@ -217,17 +230,17 @@ pub async fn send_snapshot(
     let Request::Fill(member) = decode_request(&first)? else { return Err(out_of_turn()) };
     let (id, before) = (member.id, group.status().members);
     for _ in 0..ROUNDS_MAX {
-        // In this order: tables may have more than they need to, and not less.
+        // Pin the log first: the tables may contain more than the log id says, but never less.
         let mut hold = group.hold();
         let lent = Lent::take(client)?;
         if planted(Canary::HoldLate) {
-            // The first one ends.
+            // Release the first pin.
             hold.from = Arc::default();
             executor.sleep(2 * LOOK).await;
             hold = group.hold();
         }
         if !client.leads() {
-            // The log may have gone on with what the tables of a later opening have.
+            // The log may have advanced past entries that only the tables of a later open contain.
             return Err(Error::Closed);
         }
         offer(&hold, &lent, chunks).await?;
@@ -242,22 +255,22 @@ pub async fn send_snapshot(
         chunks.send(Answer::Whole.encode()).await.map_err(failed)?;
         return follows(&**group, &**executor, &hold, id).await.map(|()| id);
     }
-    Err(Error::Busy { queue: "the leader writes faster than a new copy can", limit: 0 })
+    Err(Error::Busy { queue: "the leader writes faster than the new replica can receive its snapshot", limit: 0 })
 }
 
 fn failed(error: std::io::Error) -> Error {
-    Error::io("fill", "a new copy", error)
+    Error::io("send a snapshot to", "a new replica", error)
 }
 
 fn out_of_turn() -> Error {
-    Error::invalid("a new copy asks for something out of turn")
+    Error::invalid("a new replica sent an unexpected snapshot request")
 }
 
 fn decode_request(bytes: &[u8]) -> Result<Request> {
-    Request::decode(bytes).map_err(|damage| damage.in_file(Path::new("a new copy"), 0))
+    Request::decode(bytes).map_err(|damage| damage.in_file(Path::new("a new replica"), 0))
 }
 
-/// Answers requests until the receiver has all tables of the plan.
+/// Serves requests until the receiver has all tables of the plan.
 async fn send_tables(
     group: &dyn Group,
     lent: &Lent,
@@ -273,11 +286,11 @@ async fn send_tables(
             let status = group.status();
             let own = status.members.iter().find(|member| member.id == status.id).ok_or(Error::Closed)?;
             let answer = if verified.is_ok() { Verified::Sound } else { Verified::Damaged { at: own.node } };
-            // The damage matters more than a connection that has ended.
+            // Reporting the damage matters more than a closed connection.
             let _ = chunks.send(answer.encode()).await;
             verified?;
             return Err(Error::invalid(format!(
-                "table {id} of shard {shard} is sound here, and damaged at the new node"
+                "table {id} of shard {shard} is intact on this node, but damaged on the new node"
             )));
         }
         match decode_request(&bytes)? {
@@ -304,22 +317,25 @@ async fn offer(hold: &Hold, lent: &Lent, chunks: &mut dyn Chunks) -> Result<()> 
     Ok(())
 }
 
-/// Have the group agree that this copy follows. These were the members `before` its filling began.
+/// Commits a membership that has this replica as a learner. `before` is the membership at the start
+/// of its snapshot transfer.
 async fn join(group: &dyn Group, executor: &dyn Executor, before: &Members, member: Member) -> Result<()> {
-    let refused = |refused: Refused| Error::invalid(format!("the new copy cannot join: {refused}"));
-    let too_late = || refused(Refused::Members { why: "its node has another one by now" });
+    let refused = |refused: Refused| Error::invalid(format!("the new replica cannot join: {refused}"));
+    let too_late = || refused(Refused::Members { why: "another replica has joined on its node in the meantime" });
     let place = loop {
         let status = group.status();
         match group.change(&status, joined(&status.members, before, &member).ok_or_else(too_late)?) {
             Ok(place) => break place,
-            // Another change is under way, or the lead goes elsewhere, which the next attempt will tell.
+            // Another change or a leadership transfer is in progress. The next attempt shows the
+            // outcome.
             Err(Refused::Members { .. } | Refused::HandingOver | Refused::Full) => executor.sleep(LOOK).await,
             Err(gone @ Refused::NotLeading { .. }) => return Err(refused(gone)),
         }
     };
     loop {
         let is_agreed = group.status().agreed >= place.index;
-        // Asked afterwards: under another leader, another entry may be agreed in that place.
+        // Confirm leadership afterwards: another leader may have committed a different entry at
+        // that index.
         group.ask(place.term).await.map_err(refused)?;
         if is_agreed {
             return Ok(());
@@ -328,7 +344,7 @@ async fn join(group: &dyn Group, executor: &dyn Executor, before: &Members, memb
     }
 }
 
-/// Keep the log until the copy has taken it up.
+/// Keeps the log pinned until the replica has started to follow it.
 async fn follows(group: &dyn Group, executor: &dyn Executor, hold: &Hold, id: CopyId) -> Result<()> {
     for _ in 0..HELD.as_millis() / LOOK.as_millis() {
         let behind = group.status().behind;
@@ -337,7 +353,7 @@ async fn follows(group: &dyn Group, executor: &dyn Executor, hold: &Hold, id: Co
         }
         executor.sleep(LOOK).await;
     }
-    Err(Error::invalid(format!("copy {id} was filled, and does not follow")))
+    Err(Error::invalid(format!("replica {id} received its snapshot, but does not follow the leader")))
 }
 
 #[cfg(test)]
@@ -354,7 +370,8 @@ mod tests {
 
     const CHANGE: Place = Place { term: Term(1), index: Index(5) };
 
-    /// A leader of which each look shows one more entry agreed. Its term is over once `deposed_at` is.
+    /// A leader whose commit index advances with each `status` call. Its term ends when the index
+    /// reaches `deposed_at`.
     struct Leader {
         agreed: AtomicU64,
         deposed_at: u64,
@@ -414,7 +431,7 @@ mod tests {
         }
     }
 
-    /// Else the new node has a copy that is no member, and waits for ever.
+    /// Otherwise the new node would have a replica that is not a member, and would wait forever.
     #[test]
     fn a_copy_has_not_joined_if_the_next_leader_may_have_filled_the_place_of_its_entry() {
         for deposed_at in 2..10 {

@@ -1,4 +1,4 @@
-//! A copy that does not serve: it takes what the group agrees on, and may come to lead.
+//! A replica in the follower role: it applies committed entries, and may become leader.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -18,13 +18,13 @@ use crate::open::following::Following;
 use crate::options::Options;
 use crate::runtime::{Executor, Host};
 
-/// See the module.
+/// A replica that is not serving. See the module documentation.
 pub struct Copy {
     host: Arc<dyn Host>,
     pub(super) group: Arc<dyn Group>,
     pub(super) following: Following,
     joiner: Joiner,
-    /// The last entry that was taken.
+    /// The index of the last applied entry.
     pub(super) applied: Index,
     unsaved: Unsaved,
     is_left_behind: bool,
@@ -33,19 +33,21 @@ pub struct Copy {
     ticks: u64,
 }
 
-/// What became of a copy that was to lead.
+/// The outcome of [`Replica::promote`].
 pub enum Taken {
-    /// It serves. [`Lead`] ends when another copy leads; the engine is to be closed then.
+    /// The replica serves as leader. [`Leadership`] ends when it is deposed; the engine must then
+    /// be closed.
     Leads(Engine, Lead),
-    /// Another copy leads already. Nobody was served.
+    /// The replica lost leadership before it served anything.
     Follows(Box<Copy>),
 }
 
 impl Copy {
-    /// Open a copy. It takes all entries that `group` still has, and passes over what its tables have.
+    /// Opens a replica. It applies all entries that `group` still has, skipping commits that are
+    /// already in its tables.
     pub async fn open(host: Arc<dyn Host>, options: Options, group: Arc<dyn Group>) -> Result<Copy> {
         let following = Following::open(&host, options, group.clock().unwrap_or_else(|| host.clock())).await?;
-        // What is gone from the log is in the tables here.
+        // Entries that were compacted from the log are in this replica's tables.
         let applied = group.status().before();
         Ok(Copy {
             host,
@@ -61,19 +63,21 @@ impl Copy {
         })
     }
 
-    /// When it leads, it gives votes like this.
+    /// Sets how this replica chooses voters when it is the leader.
     #[must_use]
     pub fn voting(self, voting: Voting) -> Copy {
         Copy { voting, ..self }
     }
 
-    /// Has the replica report its health and act on the reports of others. Without a monitor, a full disk stops it and damage is not repaired.
+    /// Makes the replica report its health and act on the reports of others. Without a monitor, a
+    /// full disk stops it and damage is not repaired.
     #[must_use]
     pub fn monitored(self, monitor: Arc<Monitor>) -> Copy {
         Copy { monitor: Some(monitor), ..self }
     }
 
-    /// Take what the group agrees on until this copy is to lead. Also fails if the copy [is left behind](Copy::is_left_behind).
+    /// Applies committed entries until this replica is elected. Also fails if it [needs a
+    /// snapshot](Replica::needs_snapshot).
     pub async fn follow(&mut self) -> Result<Term> {
         loop {
             let tick = async {
@@ -94,10 +98,10 @@ impl Copy {
                 Event::NeedsFilling { copy } if copy == self.group.status().id => {
                     self.is_left_behind = true;
                     return Err(Error::invalid(
-                        "this copy lacks entries that its group does not send again: it has to be filled anew",
+                        "this replica lacks log entries that the leader can no longer send: it needs a new snapshot",
                     ));
                 }
-                // They concern who leads, or led.
+                // These concern only a current or former leader.
                 Event::Agreed { .. }
                 | Event::LeadsNoMore { .. }
                 | Event::Follows { .. }
@@ -107,12 +111,12 @@ impl Copy {
         }
     }
 
-    /// Keeps disk space free, and looks for damage.
+    /// Keeps disk space free, and checks for damage.
     async fn maintain(&mut self) -> Result<()> {
         let Some(monitor) = self.monitor.clone() else { return Ok(()) };
         if monitor.may_refill() {
             self.is_left_behind = true;
-            return Err(Error::invalid("this replica has a damaged table: it has to be refilled"));
+            return Err(Error::invalid("this replica has a damaged table: it needs a new snapshot"));
         }
         let is_slow_tick = self.ticks.is_multiple_of(SLOW_TICKS);
         let space = monitor.space(self.unsaved.bytes());
@@ -132,8 +136,9 @@ impl Copy {
         Ok(())
     }
 
-    /// This copy cannot go on: its leader does not have any more what comes next here, or its tables are damaged. [`fill`](super::fill) makes a new one in its place, once this one
-    /// was [left](Copy::leave) and its node has ended.
+    /// Whether this replica cannot continue, because its leader no longer has the next entries or
+    /// because its tables are damaged. [`fetch_snapshot`](super::fetch_snapshot) replaces it, once
+    /// it is [closed](Replica::close) and its Raft node has shut down.
     pub fn is_left_behind(&self) -> bool {
         self.is_left_behind
     }
@@ -160,7 +165,8 @@ impl Copy {
         Ok(())
     }
 
-    /// Serve, in the term that [`Copy::follow`] gave. `executor` is that of a thread that outlives the engine: entries are cut there.
+    /// Starts to serve as leader, in the term that [`Replica::follow`] returned. Proposals are
+    /// built on `executor`, whose thread must outlive the engine.
     pub async fn lead(mut self, term: Term, executor: Rc<dyn Executor>) -> Result<Taken> {
         let start = self.following.begin()?;
         if !lead::reserve(&mut self, term, start, &*executor).await? {
@@ -174,7 +180,7 @@ impl Copy {
         Ok(Taken::Leads(Engine::of(host, serving, None)?, lead))
     }
 
-    /// End without having led.
+    /// Closes a replica that is not serving.
     pub async fn leave(self) {
         self.following.leave().await;
     }

@@ -1,7 +1,8 @@
-//! Finds the last entry of a stopped replica's log, by which an operator picks the replica that has the most.
+//! Finds the last entry of a stopped replica's log, so that an operator can pick the most
+//! up-to-date replica.
 //!
 //! Guards: nothing is written.
-//! Does not: verify the log. It reads up to the first batch that is not whole.
+//! Does not: verify the log. It reads up to the first invalid batch.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,15 +17,17 @@ use crate::layout::{ENTRIES_DIR, MEMBER_FILE, SUPERBLOCK_FILE, parse_segment_nam
 use crate::mirror::MirrorFile;
 use crate::runtime::{BLOCK, Fs, OpenMode};
 
-/// The end of a replica's log. Of two replicas, the one with the greater `place` is more recent.
+/// The end of a replica's log. Of two replicas, the one with the greater `log_id` is more up to
+/// date.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LastEntry {
     pub place: Place,
-    /// The leader's time at the last write, in milliseconds since 1970. If the log has no write, the last time in the root record.
+    /// The leader's time at the last write, in Unix milliseconds. If the log has no write, the last
+    /// time in the superblock.
     pub unix_ms: u64,
 }
 
-/// `None`: the directory is no replica's.
+/// Returns `None` if the directory is not a replica's.
 pub fn last_entry(fs: &Arc<dyn Fs>) -> Result<Option<LastEntry>> {
     let (member, dir) = (Path::new(MEMBER_FILE), Path::new(ENTRIES_DIR));
     if !fs.exists(member).map_err(|error| Error::io("look for", fs.root().join(member), error))? {
@@ -57,7 +60,7 @@ pub fn last_entry(fs: &Arc<dyn Fs>) -> Result<Option<LastEntry>> {
     Ok(last.map(|place| LastEntry { place, unix_ms: root.map_or(0, |root| root.latest_ms) }))
 }
 
-/// `None`: the file is a spare.
+/// Returns `None` if the file is only preallocated.
 fn read_segment(fs: &Arc<dyn Fs>, path: &Path, sequence: u64) -> Result<Option<(EntrySegment, Vec<Batch>)>> {
     let failed = |error| Error::io("read", fs.root().join(path), error);
     let file = fs.open(path, OpenMode::Read).map_err(failed)?;

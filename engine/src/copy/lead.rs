@@ -1,6 +1,8 @@
-//! A copy that leads: cuts its shards' commits into entries, has the group agree on them, and says so to the shards.
+//! A replica in the leader role: it batches its shards' commits into proposals, proposes them to
+//! Raft, and notifies the shards when they are committed.
 //!
-//! Guards: entries get their places in the order in which they were cut; nobody is answered before a majority has the last entry of a cut.
+//! Guards: proposals enter the log in the order in which they were built. No client is acknowledged
+//! before a quorum has the last entry of its proposal.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -21,24 +23,25 @@ use crate::runtime::{Executor, LocalFuture, TaskClass};
 use crate::shard::entries::{Cut, Entries, OfGroup, ReadAgain, reserve_for};
 use crate::shard::keeper::room::DiskRoom;
 
-/// Longer cuts go in several entries, so that none holds up what else the nodes have to tell each other.
+/// Longer proposals are split into several entries, so that no entry delays the other messages
+/// between the nodes.
 const ENTRY_LEN: usize = 1 << 20;
 const _: () = assert!(ENTRY_LEN <= ENTRY_LEN_MAX);
-/// After so many cuts is looked which of them tables have.
+/// Check for log entries to compact once this many proposals are unflushed.
 const LOOK_EVERY: usize = 64;
-/// How often is looked who votes.
+/// The interval at which the set of voters is reviewed.
 const MEMBERS_EVERY: Duration = Duration::from_millis(200);
-/// While the lead is being handed over.
+/// The retry interval during a leadership transfer.
 const RETRY: Duration = Duration::from_millis(1);
 
-/// The lead of one term.
+/// A replica's leadership in one term.
 pub struct Lead {
     ended: Pending<()>,
 }
 
 impl Lead {
-    /// Ready once this copy leads no more: whoever still waited for an answer was told that nobody knows yet what became of it. Fails if this
-    /// copy's disk did.
+    /// Resolves once this replica is no longer the leader. Clients that were still waiting have
+    /// been told that the outcome of their writes is unknown. Fails if this replica's disk failed.
     pub async fn ended(self) -> Result<()> {
         self.ended.await
     }
@@ -77,7 +80,7 @@ impl Lead {
     }
 }
 
-/// The group as of this lead.
+/// The Raft group, bound to this leader's term.
 struct OwnTerm {
     group: Arc<dyn Group>,
     term: Term,
@@ -98,17 +101,17 @@ impl OfGroup for OwnTerm {
     }
 }
 
-/// What the tasks of a lead share.
+/// The state that the leader's tasks share.
 pub(super) struct Leading {
     pub group: Arc<dyn Group>,
     pub term: Term,
     pub entries: Arc<Entries>,
     pub executor: Rc<dyn Executor>,
-    /// The last entry of the group's log that this copy was told of.
+    /// The index of the last log entry that was delivered to this replica.
     pub applied: Cell<Index>,
     /// The last entry that was proposed, and the write quota that was spent up to it.
     pub proposed: Cell<(Index, u64)>,
-    /// Cuts that this copy's log may lack, oldest first.
+    /// Proposals that may not be both committed and durable here yet, oldest first.
     sent: RefCell<VecDeque<Sent>>,
     pub unsaved: RefCell<Unsaved>,
     monitor: Option<Arc<Monitor>>,
@@ -122,12 +125,14 @@ struct Sent {
     is_agreed: bool,
 }
 
-/// Give entries their places. `None`: this node leads no more.
+/// Proposes entries in order, and returns the index of the last. `None`: this node is no longer the
+/// leader.
 async fn give(group: &dyn Group, term: Term, executor: &dyn Executor, entries: Vec<Arc<[u8]>>) -> Option<Index> {
     let mut last = None;
     for entry in entries {
         if last.is_some() {
-            // One entry for each write of the log: a long write would look like a slow disk, and cost the leadership.
+            // One entry per log write: a long write would look like a slow disk, and cost the
+            // leadership.
             group.turn(term).await.ok()?;
         }
         last = loop {
@@ -142,7 +147,8 @@ async fn give(group: &dyn Group, term: Term, executor: &dyn Executor, entries: V
     last
 }
 
-/// Have the group agree that numbers behind `start` are this copy's to give out. False if it leads no more.
+/// Commits a reservation of the commit timestamps after `start` for this leader. Returns false if
+/// it loses leadership.
 pub(super) async fn reserve(copy: &mut Copy, term: Term, start: CommitTs, executor: &dyn Executor) -> Result<bool> {
     let cut = reserve_for(copy.following.shards(), start, copy.following.now(), ENTRY_LEN);
     let Some(last) = give(&*copy.group, term, executor, cut).await else { return Ok(false) };
@@ -166,7 +172,8 @@ pub(super) async fn reserve(copy: &mut Copy, term: Term, start: CommitTs, execut
     }
 }
 
-/// Cuts the next entry as soon as the one before is written here, with whatever has come: a lone writer waits for nobody, and many share one.
+/// Builds the next proposal as soon as the previous one is written locally, from all commits that
+/// have arrived. A lone writer never waits, and concurrent writers share an entry.
 async fn propose(leading: Rc<Leading>) {
     let Leading { group, term, entries, executor, sent, proposed, .. } = &*leading;
     loop {
@@ -188,7 +195,7 @@ async fn propose(leading: Rc<Leading>) {
     }
 }
 
-/// Asks a majority whether this copy still leads, for all requests at once that wait for that.
+/// Confirms leadership with one read index check for all requests that are waiting.
 async fn confirm(leading: Rc<Leading>) {
     let Leading { group, term, entries, .. } = &*leading;
     loop {
@@ -206,7 +213,7 @@ async fn confirm(leading: Rc<Leading>) {
     }
 }
 
-/// Has copies vote that have everything, as far as there is need of votes.
+/// Promotes learners that have caught up, as long as more voters are needed.
 async fn keep_members(leading: Rc<Leading>, voting: Voting) {
     let Leading { group, term, executor, monitor, .. } = &*leading;
     let mut agreed = Index(u64::MAX);
@@ -220,7 +227,7 @@ async fn keep_members(leading: Rc<Leading>, voting: Voting) {
             !damaged.contains(&id) && status.behind.iter().any(|(copy, matched)| *copy == id && *matched >= agreed)
         };
         if let Some(members) = members::next(&status, voting, near) {
-            // Refused while another change is under way: then it is looked again.
+            // Rejected while another change is in progress. The next round tries again.
             let _ = group.change(&status, members);
         }
         agreed = status.agreed;
@@ -240,15 +247,15 @@ async fn listen(leading: Rc<Leading>, told: Completer<()>) {
             Event::Leads { .. } | Event::Follows { .. } | Event::Fell { .. } | Event::NeedsFilling { .. } => {}
         }
     };
-    let why = ended.as_ref().err().map_or_else(|| "another copy leads".to_owned(), Error::to_string);
-    // The tables forget their damage when they are opened again.
+    let why = ended.as_ref().err().map_or_else(|| "another replica is the leader".to_owned(), Error::to_string);
+    // The tables forget their damage when they are reopened.
     leading.report_damage();
     leading.entries.give_up(&why);
     told.complete(ended);
 }
 
 impl Leading {
-    /// A majority has every entry up to here.
+    /// The entries up to this index are committed.
     fn agreed(&self, through: Index) {
         let mut newest = None;
         for sent in self.sent.borrow_mut().iter_mut().take_while(|sent| sent.last <= through) {
@@ -261,7 +268,7 @@ impl Leading {
         }
     }
 
-    /// So has this copy's log.
+    /// The entries up to this index are committed and durable in this replica's log.
     fn kept(&self, through: Index) {
         self.applied.set(through);
         self.agreed(through);
@@ -288,7 +295,7 @@ impl Leading {
         }
     }
 
-    /// Tells the monitor if a table was found damaged.
+    /// Reports to the monitor if a table was found damaged.
     pub fn report_damage(&self) {
         if let Some(monitor) = &self.monitor
             && let Some(error) = self.entries.damage()
@@ -297,7 +304,7 @@ impl Leading {
         }
     }
 
-    /// Releases the entries that the tables of all shards have.
+    /// Compacts the log entries that are in the tables of all shards.
     pub fn compact_log(&self) {
         if let Some(last) = self.unsaved.borrow_mut().saved(self.entries.in_tables()) {
             self.group.let_go(last);

@@ -1,21 +1,23 @@
-//! Which copies a group has, and which of them vote.
+//! Membership policy: which replicas a group has, and which of them are voters.
 //!
-//! A copy follows first, and votes once it has everything. The number of votes is odd: of two, the loss of either would stop all writes. So
-//! votes go from one to three in a single change. Who votes is replaced, never just removed.
+//! A replica joins as a learner, and is promoted once it has caught up. The number of voters is
+//! odd, because with two the loss of either would stop all writes. The group therefore goes from
+//! one voter to three in a single change. A voter is only ever replaced, never just removed.
 
 use std::time::Duration;
 
 use crate::consensus::{CopyId, Member, Members, Status};
 
-/// A copy of which nothing was heard for so long gives its vote to another.
+/// A voter that has been unreachable for this long is replaced by a learner.
 const LOST: Duration = Duration::from_secs(600);
 
-/// Whom a leader gives votes.
+/// How the leader chooses voters.
 #[derive(Clone, Copy)]
 pub struct Voting {
-    /// So many copies vote, once they are there.
+    /// The target number of voters.
     pub votes: usize,
-    /// Others only follow. One that has a vote gives it away when another can take it.
+    /// Members for which this is false stay learners. Such a voter is demoted as soon as another
+    /// replica can replace it.
     pub may_vote: fn(&Member) -> bool,
 }
 
@@ -25,8 +27,9 @@ impl Default for Voting {
     }
 }
 
-/// The members when this copy has joined them. Another one on the same node that has no vote is of an attempt that broke off, if it was among
-/// those `before` this one began. `None`: one has joined there since, and this attempt may be the one that broke off.
+/// The membership after `new` has joined as a learner. A learner on the same node that was already
+/// in `before`, when this attempt started, is left from a failed attempt and is removed. `None`:
+/// another replica has joined on that node since, so this attempt may be the failed one.
 pub fn joined(members: &Members, before: &Members, new: &Member) -> Option<Members> {
     let is_later = |member: &Member| member.node == new.node && before.iter().all(|known| known.id != member.id);
     let others = || members.iter().filter(|member| member.id != new.id);
@@ -34,13 +37,14 @@ pub fn joined(members: &Members, before: &Members, new: &Member) -> Option<Membe
     (!others().any(is_later)).then(|| stay.chain([Member { votes: false, ..new.clone() }]).collect())
 }
 
-/// The members that the leader has the group agree on next; `None`: those that there are. `near` has everything that was agreed a moment ago.
+/// The membership that the leader should propose next. `None`: no change. `is_caught_up` says
+/// whether a replica has everything that was committed a moment ago.
 pub fn next(status: &Status, voting: Voting, near: impl Fn(CopyId) -> bool) -> Option<Members> {
     let is_lost = |id| status.silent.iter().any(|(copy, silent)| *copy == id && *silent >= LOST);
     let members = &status.members;
     let (voters, others): (Vec<&Member>, Vec<&Member>) = members.iter().partition(|member| member.votes);
     let mut ready: Vec<&Member> = others.into_iter().filter(|member| near(member.id) && !is_lost(member.id)).collect();
-    // A node has one copy: the older one's directory is gone.
+    // A node has only one replica, so the older one's directory is gone.
     for new in &ready {
         if let Some(old) = voters.iter().find(|old| old.node == new.node) {
             let stay = members.iter().filter(|member| member.id != old.id).cloned();
@@ -70,7 +74,7 @@ mod tests {
     use super::*;
     use crate::consensus::{Index, Term};
 
-    /// Copies with their nodes; those in `voters` vote.
+    /// Replicas with their nodes. Those in `voters` are voters.
     fn members(copies: &[(u64, u16)], voters: &[u64]) -> Members {
         let node = crate::runtime::peers::NodeId;
         let member = |(id, at): &(u64, u16)| Member {
@@ -120,7 +124,7 @@ mod tests {
         assert_eq!(next_by(five, members(&copies, &[1, 2, 3]), &[4], &[]), None);
         let all = members(&copies, &[1, 2, 3, 4, 5]);
         assert_eq!(next_by(five, members(&copies, &[1, 2, 3]), &[4, 5], &[]), Some(all.clone()));
-        assert_eq!(next_of(all, &[], &[]), None, "no vote is just removed");
+        assert_eq!(next_of(all, &[], &[]), None, "a voter is never just removed");
     }
 
     #[test]
@@ -148,7 +152,7 @@ mod tests {
         assert_eq!(joined(&before, &before, &new(8)).as_ref(), Some(&with_new));
         // An attempt that began earlier comes late.
         assert_eq!(joined(&with_new, &before, &new(7)), None);
-        // It was interrupted, and begins once more.
+        // The transfer was interrupted, and starts again.
         assert_eq!(joined(&with_new, &with_new, &new(9)), Some(members(&[(1, 1), (2, 2), (3, 3), (9, 3)], &[1, 2, 3])));
         assert_eq!(next_of(with_new, &[8], &[]), Some(members(&[(1, 1), (2, 2), (8, 3)], &[1, 2, 8])));
     }

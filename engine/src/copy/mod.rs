@@ -1,11 +1,15 @@
-//! A database in several copies: one leads and serves, the others follow and are ready to take over (docs/internals/copies.md).
+//! Replication of a database over Raft: the leader serves, and the followers apply its log and are
+//! ready for a failover (docs/internals/replication.md).
 //!
-//! Guards: what is answered is agreed, so every later leader has it; a copy's tables and the memory of those that follow hold nothing else.
-//! Crash leaves: tables, and the group's log with what they lack. Opening a copy puts the two together.
-//! Does not: agree (`consensus/`), or know how nodes reach each other.
+//! Guards: an acknowledged write is committed, so every later leader has it. A replica's tables and
+//! a follower's memory contain only committed writes.
+//! Crash leaves: tables, and the Raft log with the entries that they lack. Opening a replica
+//! combines the two.
+//! Does not: implement consensus (`corering_raft`), or know how nodes reach each other.
 //!
-//! A copy that follows is an opening that has not ended: its shards take one cut after the other, as they would replay a log. So a take-over is the end
-//! of an opening, by the same steps as after a crash.
+//! A follower is a database whose recovery has not finished: its shards apply one proposal after
+//! another, as they would replay a write-ahead log. A failover finishes the recovery, by the same
+//! steps as after a crash.
 
 mod alone;
 mod fill;
@@ -38,10 +42,10 @@ use crate::open::following::make_copy;
 use crate::options::Options;
 use crate::runtime::Host;
 
-/// Make the database of a host, which is closed, the first copy of a group; an empty one is created if there is none. All copies of a group
-/// begin with the same content.
+/// Converts a host's closed database into the first replica of a group, creating an empty database
+/// if there is none. All replicas of a group start with the same content.
 pub async fn found(host: &Arc<dyn Host>, options: Options) -> Result<()> {
-    // Its tables have everything then.
+    // Opening and closing flushes everything to tables.
     Engine::open_on(Arc::clone(host), options).await?.close_async().await?;
     make_copy(host)
 }

@@ -1,6 +1,7 @@
-//! Exchanges health reports between the replicas of a group: free space, and damage in tables.
+//! Exchanges health reports between the replicas of a group: free disk space, and damage in tables.
 //!
-//! Guards: a report counts only if its sender is a member. Reports may be lost or late; each is repeated.
+//! Guards: a report counts only if its sender is a member. Reports may be lost or late, so they are
+//! repeated.
 //! Leaves to `space.rs` and `repair.rs`: what the leader does with them.
 
 use std::collections::BTreeMap;
@@ -22,14 +23,15 @@ use crate::shard::following::is_table_damage;
 
 /// The interval of reports to the leader.
 pub(super) const TICK: Duration = Duration::from_millis(100);
-/// Other replicas get every tenth report, so that a new leader knows them. Costly checks run as often.
+/// Other replicas get every tenth report, so that a new leader already has one. Costly checks run
+/// at the same rate.
 pub(super) const SLOW_TICKS: u64 = 10;
 /// The free space of a replica that has been silent for this long no longer limits writes.
 const REPORT_TTL: Duration = Duration::from_secs(5);
-/// How long a replica that cannot run waits for permission to be refilled.
+/// How long a replica that cannot run waits for permission to be rebuilt from a snapshot.
 const REFILL_WAIT_TICKS: u64 = 300;
 
-/// See the module. One for each node, as long as its part in the group lives.
+/// See the module documentation. Each node has one, for the lifetime of its Raft node.
 pub struct Monitor {
     group: Arc<dyn Group>,
     peers: Arc<dyn Peers>,
@@ -37,9 +39,9 @@ pub struct Monitor {
     clock: Arc<dyn Clock>,
     log: NodeOptions,
     own: Mutex<Own>,
-    /// The last report of each node, and when it came.
+    /// The last report from each node, and its arrival time.
     heard: Mutex<BTreeMap<NodeId, (HealthReport, u64)>>,
-    /// Set at each [`TICK`], for the task that follows.
+    /// Set at each [`TICK`], to wake the follower task.
     pub(super) tick: Event,
 }
 
@@ -52,7 +54,7 @@ struct Own {
 }
 
 impl Monitor {
-    /// `log`: the options that the group's node was opened with.
+    /// `raft_options`: the options with which the Raft node was opened.
     pub fn new(host: &Arc<dyn Host>, group: Arc<dyn Group>, peers: Arc<dyn Peers>, log: NodeOptions) -> Arc<Monitor> {
         let (own, heard, tick) = Default::default();
         Arc::new(Monitor { group, peers, fs: host.fs(), clock: host.clock(), log, own, heard, tick })
@@ -73,14 +75,15 @@ impl Monitor {
         executor.spawn(TaskClass::Foreground, Box::pin(report));
     }
 
-    /// Takes a frame if it is a health report. Other frames are for the consensus.
+    /// Consumes a frame if it is a health report. Other frames are for Raft.
     pub fn arrived(&self, arrived: &Arrived) -> bool {
         let Some(report) = HealthReport::decode(&arrived.frame) else { return false };
         self.heard.lock().insert(arrived.from, (report, self.clock.monotonic_ns()));
         true
     }
 
-    /// Whether every other replica that reports has a damaged table. No snapshot can be had from them.
+    /// Whether every other replica that reports has a damaged table, so that none can provide a
+    /// snapshot.
     pub fn are_others_damaged(&self) -> bool {
         let heard = self.heard.lock();
         !heard.is_empty() && heard.values().all(|(report, _)| report.is_damaged)
@@ -91,8 +94,9 @@ impl Monitor {
         self.own.lock().is_damaged
     }
 
-    /// For a replica that could not be opened or has stopped with `error`. True once it may discard its data and be [filled](super::fill) again.
-    /// False if the error is not about a table, or if no sound leader has allowed that within half a minute.
+    /// For a replica that could not be opened or has stopped with `error`. Returns true once it may
+    /// discard its data and [fetch a snapshot](super::fetch_snapshot). Returns false if the error
+    /// is not about a table, or if no healthy leader has allowed that within half a minute.
     pub async fn await_refill(&self, error: &Error, executor: &dyn Executor) -> bool {
         if !is_table_damage(error) {
             return false;
@@ -104,7 +108,7 @@ impl Monitor {
             if self.may_refill() || status.members.len() == 1 {
                 break;
             }
-            // It may win an election, and cannot serve.
+            // This replica may win an election, but cannot serve.
             if status.leader == Some(status.id) && handed_in != Some(status.term) {
                 let heir = repair::heir(&status, &self.damaged(&status), status.agreed);
                 handed_in = self.group.hand_over(status.term, heir).is_ok().then_some(status.term);
@@ -152,7 +156,7 @@ impl Monitor {
 
     pub(super) fn note_damage(&self, error: &Error) {
         if !std::mem::replace(&mut self.own.lock().is_damaged, true) {
-            tracing::error!(%error, "this replica has a damaged table; it will be refilled once a sound leader allows it");
+            tracing::error!(%error, "this replica has a damaged table; it will be rebuilt from a snapshot once a healthy leader allows it");
         }
     }
 
@@ -169,7 +173,7 @@ impl Monitor {
         self.is_damaged() && allows(self.group.status())
     }
 
-    /// The recent reports of the members, this replica's among them.
+    /// The recent reports of the members, including this replica's.
     pub(super) fn reports(&self, status: &Status) -> Vec<(NodeId, HealthReport)> {
         let (own, now) = (self.own_report(status), self.clock.monotonic_ns());
         let heard = self.heard.lock();
@@ -184,7 +188,8 @@ impl Monitor {
         reports.collect()
     }
 
-    /// The replicas whose last report told of damage, however old it is: they fall silent while they are refilled.
+    /// The replicas whose last report showed damage, however old it is: they send none while they
+    /// are rebuilt.
     pub(super) fn damaged(&self, status: &Status) -> Vec<CopyId> {
         let own = self.is_damaged().then_some(status.id);
         let heard = self.heard.lock();

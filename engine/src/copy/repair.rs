@@ -1,14 +1,15 @@
-//! Decides what the leader does about replicas with damaged tables.
+//! Repair of replicas with damaged tables: decides the leader's next step.
 //!
-//! Guards: a replica discards its data only after the group has committed that it has no vote, and only while the leader knows of no damage of
-//! its own. One voter is repaired at a time, and only while all others are up to date. So a repair never costs the quorum.
+//! Guards: a replica discards its data only after its demotion to learner is committed, and only
+//! while the leader knows of no damage of its own. One voter is repaired at a time, and only while
+//! all others are up to date. A repair therefore never costs the quorum.
 //!
 //! | state | next step | after a crash or a failover |
 //! |---|---|---|
-//! | the leader is damaged | it transfers the leadership to a sound voter; without one it keeps serving | the damage is found again by the next read |
-//! | a voter is damaged | the leader removes its vote | the next leader has the same reports |
-//! | a damaged replica has no vote | the leader allows the refill | if it restarts before, it has its data, and gets its vote back |
-//! | it is being refilled | it joins under a new id, and gets a vote (`members.rs`) | `fill.rs` |
+//! | the leader is damaged | it transfers leadership to a healthy voter; without one it keeps serving | the next read finds the damage again |
+//! | a voter is damaged | the leader demotes it | the next leader has the same reports |
+//! | a learner is damaged | the leader allows the rebuild | if it restarts first, it still has its data, and is promoted again |
+//! | it is being rebuilt | it joins under a new id, and is promoted (`membership.rs`) | `snapshot.rs` |
 
 use std::time::Duration;
 
@@ -20,25 +21,25 @@ const SILENT_MAX: Duration = Duration::from_millis(500);
 #[derive(PartialEq, Eq, Debug)]
 pub enum Step {
     HandOver(CopyId),
-    /// Change to these members, among which a damaged replica has no vote.
+    /// Change to this membership, in which a damaged replica is a learner.
     Demote(Members),
-    /// Allow the refill, once the present members are committed.
+    /// Allow the rebuild from a snapshot, once the current membership is committed.
     Refill(CopyId),
 }
 
-/// Whether a follower answers, and has the log up to `index`.
+/// Whether a follower responds, and has the log up to `index`.
 fn is_current(status: &Status, id: CopyId, index: Index) -> bool {
     status.behind.iter().any(|(copy, matched)| *copy == id && *matched >= index)
         && status.silent.iter().any(|(copy, silent)| *copy == id && *silent < SILENT_MAX)
 }
 
-/// A sound voter that has the log up to `recent`.
+/// A healthy voter that has the log up to `recent`.
 pub fn heir(status: &Status, damaged: &[CopyId], recent: Index) -> Option<CopyId> {
     let voters = status.members.iter().filter(|member| member.votes).map(|member| member.id);
     voters.into_iter().find(|id| *id != status.id && !damaged.contains(id) && is_current(status, *id, recent))
 }
 
-/// `recent` was committed a moment ago.
+/// The next repair step. `recent` is the commit index of a moment ago.
 pub fn next(status: &Status, damaged: &[CopyId], recent: Index) -> Option<Step> {
     if damaged.contains(&status.id) {
         return heir(status, damaged, recent).map(Step::HandOver);
@@ -49,7 +50,7 @@ pub fn next(status: &Status, damaged: &[CopyId], recent: Index) -> Option<Step> 
         return Some(Step::Refill(learner.id));
     }
     let voter = voters.iter().find(|voter| damaged.contains(&voter.id))?.id;
-    // The number of voters is even only while another repair is under way.
+    // The number of voters is even only while another repair is in progress.
     let can_spare_one = !voters.len().is_multiple_of(2) && voters.iter().all(is_up);
     let demoted =
         status.members.iter().map(|member| Member { votes: member.votes && member.id != voter, ..member.clone() });
@@ -68,7 +69,7 @@ mod tests {
         (1..=3).map(member).collect()
     }
 
-    /// Replica 1 leads.
+    /// Replica 1 is the leader.
     fn step(voters: &[u64], up: &[u64], damaged: &[u64]) -> Option<Step> {
         let (id, last) = (CopyId(1), Index(9));
         let silent = |id| if up.contains(&id) { Duration::ZERO } else { SILENT_MAX };
@@ -99,6 +100,6 @@ mod tests {
         assert_eq!(step(&[1, 2, 3], &[2], &[2]), None, "the third voter is down");
         assert_eq!(step(&[1, 2, 3], &[2, 3], &[2, 3]), Some(Step::Demote(members(&[1, 3]))));
         assert_eq!(step(&[1, 3], &[2, 3], &[2, 3]), Some(Step::Refill(CopyId(2))));
-        assert_eq!(step(&[1, 3], &[3], &[2, 3]), None, "replica 2 is being refilled");
+        assert_eq!(step(&[1, 3], &[3], &[2, 3]), None, "replica 2 is being rebuilt");
     }
 }

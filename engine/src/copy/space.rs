@@ -1,8 +1,10 @@
-//! How much more a replica's disk can take, and how much the leader may therefore accept.
+//! Disk space accounting and write admission: how much more each replica's disk can take, and how
+//! much the leader may therefore accept.
 //!
-//! Guards: the leader refuses puts while every replica that reports still has space to flush its memtables, to compact, to log deletes and to
-//! restart.
-//! Does not: foresee other programs on the same disk, or protect a replica that is down or sends no reports.
+//! Guards: the leader starts to reject puts while every reporting replica still has space to flush
+//! its memtables, compact, log deletes and restart.
+//! Does not: foresee other programs on the same disk, or protect a replica that is down or sends no
+//! reports.
 
 use std::collections::VecDeque;
 
@@ -12,15 +14,16 @@ use crate::runtime::peers::NodeId;
 use crate::runtime::{BLOCK, DiskSpace, Fs};
 use crate::shard::keeper::room::{as_tables, kept};
 
-/// A log segment takes at most this share of the disk.
+/// A log segment takes at most 1/n of the disk.
 const SEGMENTS_OF_DISK: u64 = 128;
 const SEGMENT_BYTES_MIN: u64 = 256 << 10;
-/// A written byte is in the log, whose segments may stay half empty, and then in a table too.
+/// Space amplification: a written byte is in the log, whose segments may stay half empty, and later
+/// also in a table.
 const DISK_BYTES_OF_BYTE: u64 = 3;
-/// The leader remembers so many points of its log. At ten a second they cover a minute.
+/// The number of log positions that the leader remembers. At ten a second they cover a minute.
 const MARKS_MAX: usize = 600;
 
-/// Scales the log's segments, and what it keeps for lagging replicas, down to a small disk.
+/// Scales the log's segments, and what it retains for lagging replicas, down to a small disk.
 pub fn fit_to_disk(options: NodeOptions, fs: &dyn Fs) -> NodeOptions {
     let Some(DiskSpace { whole, .. }) = fs.space() else { return options };
     let segment = (whole / SEGMENTS_OF_DISK).max(SEGMENT_BYTES_MIN).next_multiple_of(BLOCK as u64);
@@ -31,12 +34,12 @@ pub fn fit_to_disk(options: NodeOptions, fs: &dyn Fs) -> NodeOptions {
     }
 }
 
-/// A replica's disk at one moment.
+/// A replica's disk space at one moment.
 #[derive(Clone, Copy, Debug)]
 pub struct Space {
     /// Free bytes that the log and the next flush need.
     needed: u64,
-    /// Free bytes beyond those, and beyond the reserve of compactions.
+    /// Free bytes beyond those, and beyond the reserve for compactions.
     spare: u64,
     segment_bytes: u64,
     is_half_full: bool,
@@ -45,7 +48,8 @@ pub struct Space {
 impl Space {
     /// `unflushed`: bytes of log that are not in tables yet.
     pub fn of(disk: Option<DiskSpace>, log: &NodeOptions, unflushed: u64) -> Space {
-        // One segment is allocated ahead, a restart begins another, and a third fills with deletes before they are flushed.
+        // One segment is preallocated, a restart starts another, and a third fills with deletes
+        // before they are flushed.
         let needed = 3 * log.segment_bytes + log.kept_bytes + as_tables(unflushed);
         let spare = disk.map_or(u64::MAX, |disk| disk.free.saturating_sub(needed + kept(disk.whole)));
         let is_half_full = disk.is_some_and(|disk| disk.free < disk.whole / 2);
@@ -67,18 +71,19 @@ impl Space {
         self.headroom() < 2 * self.resume()
     }
 
-    /// A follower compacts all its tables when more than one part in so many of them is garbage. It applies nothing meanwhile, so it does not
-    /// while the disk has plenty of space.
+    /// A follower compacts all its tables when more than 1/n of their size is garbage. It applies
+    /// no entries meanwhile, so this is `None` while the disk has plenty of space.
     pub fn garbage_parts(self) -> Option<u64> {
         if self.is_low() { Some(16) } else { self.is_half_full.then_some(2) }
     }
 
-    /// With more unflushed log than this, memtables are flushed. So the log shrinks as the disk fills.
+    /// Memtables are flushed when the unflushed log exceeds this size, so the log shrinks as the
+    /// disk fills.
     pub fn unflushed_max(self) -> u64 {
         (self.spare / 4).max(self.segment_bytes)
     }
 
-    /// Free bytes that a compaction must leave alone, so that it does not stop writes while it runs.
+    /// Free bytes that a compaction must not use, so that it does not stop writes while it runs.
     pub fn closed_to_compaction(self) -> u64 {
         self.needed + self.spare / 2
     }
@@ -87,12 +92,12 @@ impl Space {
 /// Turns the replicas' reports into the leader's [quota](crate::wal::quota::Quota).
 #[derive(Default)]
 pub struct Admission {
-    /// Log entries with the quota that had been drawn up to them, oldest first.
+    /// Log indexes, each with the quota that was used up to it, oldest first.
     marks: VecDeque<(Index, u64)>,
     is_full: bool,
 }
 
-/// The limit of the quota, and the node that sets it. A limit of zero refuses all puts.
+/// The limit of the quota, and the node that determines it. A limit of zero rejects all puts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limit {
     pub bytes: u64,
@@ -100,7 +105,7 @@ pub struct Limit {
 }
 
 impl Admission {
-    /// The writes for which `drawn` bytes were drawn are in the log up to `last`.
+    /// Records that the writes which used `used` bytes of quota are in the log up to `last`.
     pub fn mark(&mut self, last: Index, drawn: u64) {
         if self.marks.len() == MARKS_MAX {
             self.marks.pop_front();

@@ -1,6 +1,6 @@
 //! The leader's periodic work on health reports: it sets the write quota, frees its own disk, and starts repairs.
 //!
-//! Guards: the quota is set before the first write of a leadership.
+//! Guards: the quota is set before the first write of a term.
 //! Leaves to `space.rs` and `repair.rs`: the decisions.
 
 use std::rc::Rc;
@@ -21,7 +21,7 @@ pub(super) struct Supervisor {
     admission: Admission,
     /// The commit index at the previous tick.
     recent: Index,
-    /// A replica to be refilled, and the end of the log when it was first seen without a vote.
+    /// A replica to be rebuilt, and the last log index when it was first seen as a learner.
     refill: Option<(CopyId, Index)>,
     has_handed_over: bool,
 }
@@ -42,7 +42,7 @@ impl Supervisor {
         supervisor
     }
 
-    /// Ends with the leadership.
+    /// Runs until this replica loses leadership.
     pub(super) async fn run(mut self) {
         for tick in 0u64.. {
             self.leading.executor.sleep(TICK).await;
@@ -67,7 +67,7 @@ impl Supervisor {
         self.leading.compact_log();
         let space = self.monitor.space(unsaved.borrow().bytes());
         self.room.set_log_need(space.closed_to_compaction());
-        // Makes all shards compact what was deleted.
+        // Makes all shards compact away deleted data.
         self.room.refuses(ShardId(0), space.is_low());
         let overdue = unsaved.borrow_mut().fit(space, is_slow_tick);
         overdue.into_iter().for_each(|through| entries.save(through));
@@ -79,7 +79,8 @@ impl Supervisor {
         let ((last, spent), drawn) = (proposed.get(), entries.quota.drawn());
         self.admission.mark(last, spent);
         if drawn > spent {
-            // A write that another shard refused has drawn quota, and nobody else may ask for the cut that settles it.
+            // A write that another shard rejected has used quota, and nothing else may trigger the
+            // proposal that accounts for it.
             entries.wanted.set();
         }
         let was_full = self.admission.is_full();
@@ -98,20 +99,21 @@ impl Supervisor {
         let group = &self.leading.group;
         let step = repair::next(status, &self.monitor.damaged(status), self.recent);
         let waiting = self.refill.take();
-        // A step that the group refuses is tried again at the next tick.
+        // A step that Raft rejects is retried at the next tick.
         match step {
-            // Only once: a second order would restart the time after which the leader steps down.
+            // Only once: a second transfer would restart the timeout after which the leader steps
+            // down.
             Some(Step::HandOver(heir)) if !self.has_handed_over => {
                 self.has_handed_over = group.hand_over(status.term, Some(heir)).is_ok();
                 if self.has_handed_over {
-                    tracing::warn!("transferring the leadership, because a table of this replica is damaged");
+                    tracing::warn!("transferring leadership, because a table of this replica is damaged");
                 }
             }
             Some(Step::Demote(members)) => {
                 let demoted =
                     status.members.iter().zip(&members).find(|(old, new)| old != new).map(|(old, _)| old.node);
                 if let (Some(node), Ok(_)) = (demoted, group.change(status, members)) {
-                    tracing::warn!(%node, "a replica has a damaged table: it has no vote until it is refilled");
+                    tracing::warn!(%node, "a replica has a damaged table: it has no vote until it is rebuilt from a snapshot");
                 }
             }
             Some(Step::Refill(id)) => {

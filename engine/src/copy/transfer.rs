@@ -1,7 +1,7 @@
 //! The state of a snapshot transfer that outlives one connection: its progress, and the tables that have arrived.
 //!
 //! Guards: a transfer that is retried in the same process does not fetch a complete table again.
-//! Leaves to `fill.rs`: the protocol.
+//! Leaves to `snapshot.rs`: the protocol.
 
 use std::io;
 
@@ -13,7 +13,8 @@ use crate::ids::ShardId;
 use crate::runtime::LocalFuture;
 use crate::runtime::chunks::Chunks;
 
-/// How far a snapshot transfer is. Both numbers are zero until the leader has listed its tables, and change when it lists them again.
+/// The progress of a snapshot transfer. Both numbers are zero until the leader has listed its
+/// tables, and change when it lists them again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Progress {
     pub bytes_done: u64,
@@ -34,7 +35,8 @@ impl Transfer {
         *self.progress.lock()
     }
 
-    /// Tables are sent in the order of the image, so the receiver has all before `next`. `None`: it has all.
+    /// Sets the progress. Tables are sent in the order in which they are listed, so the receiver
+    /// has all before `next`. `None`: it has all of them.
     pub(super) fn reach(&self, image: &Image, next: Option<(ShardId, u64)>) {
         let before = image.tables().take_while(|table| Some((table.shard, table.meta.id)) != next);
         let bytes_done = before.map(|table| table.meta.bytes).sum();
@@ -42,7 +44,7 @@ impl Transfer {
             Progress { bytes_done, bytes_total: image.tables().map(|table| table.meta.bytes).sum() };
     }
 
-    /// Wraps the connection for one table of `len` bytes.
+    /// Wraps the connection to count the bytes of one table of `len` bytes.
     pub(super) fn count<'a>(&'a self, chunks: &'a mut dyn Chunks, len: u64) -> Counted<'a> {
         Counted { transfer: self, chunks, left: len }
     }

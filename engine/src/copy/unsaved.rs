@@ -1,6 +1,8 @@
-//! The cuts that a copy's tables may lack. The group's log keeps them, in memory and on disk.
+//! Tracks the proposals that may not be flushed to a replica's tables yet. The Raft log retains
+//! them, in memory and on disk.
 //!
-//! Guards: they do not grow without end. A shard that gets few writes never fills its memory, and would hold all later cuts, of all shards.
+//! Guards: their size is bounded. A shard with few writes never fills its memtable, and would
+//! otherwise block log compaction for all shards.
 
 use std::collections::VecDeque;
 
@@ -21,15 +23,15 @@ pub struct Unsaved {
     cuts: VecDeque<Cut>,
     bytes: u64,
     bytes_max: u64,
-    /// The same by the free space of the disk.
+    /// A second limit, derived from the free disk space.
     disk_max: u64,
-    /// Shards were told to write what they have up to here.
+    /// Shards were ordered to flush their commits up to this one.
     ordered: CommitTs,
 }
 
 impl Unsaved {
-    /// For a database of so many shards, with options that are fitted to its machine. Shards that are filled alike write their tables before
-    /// they are told to.
+    /// `options` must already be fitted to the machine. The limit is chosen so that evenly loaded
+    /// shards flush on their own before they are ordered to.
     pub fn new(options: &Options, shards: usize) -> Unsaved {
         let bytes_max = options.memtable_bytes.saturating_mul(shards as u64).max(2 * options.segment_bytes);
         Unsaved { cuts: VecDeque::new(), bytes: 0, bytes_max, disk_max: u64::MAX, ordered: CommitTs::ZERO }
@@ -43,7 +45,9 @@ impl Unsaved {
         self.bytes
     }
 
-    /// Adapts the limit to the disk, and gives what is [overdue](Unsaved::overdue) then. With `may_flush_all` that is everything if space is low.
+    /// Adapts the limit to the free space, and returns what is then
+    /// [overdue](UnflushedProposals::overdue). With `may_flush_all`, everything is overdue if space
+    /// is low.
     pub fn fit(&mut self, space: Space, may_flush_all: bool) -> Option<CommitTs> {
         self.disk_max = space.unflushed_max();
         if may_flush_all && space.is_low() {
@@ -53,7 +57,8 @@ impl Unsaved {
         self.overdue()
     }
 
-    /// A cut of `len` bytes ends with the entry `last`. On disk it may have blocks of its own.
+    /// Records a proposal of `len` bytes that ends with the entry `last`. It counts as whole
+    /// blocks, which it may take on disk.
     pub fn push(&mut self, last: Index, through: CommitTs, len: usize) {
         let bytes = len.next_multiple_of(BLOCK) as u64;
         self.bytes += bytes;
@@ -64,7 +69,8 @@ impl Unsaved {
         self.bytes > self.bytes_max.min(self.disk_max)
     }
 
-    /// Tables have every commit up to this one: up to which entry the group's log is not needed here any more.
+    /// Records that the tables have every commit up to `in_tables`. Returns the index up to which
+    /// this replica no longer needs the Raft log.
     pub fn saved(&mut self, in_tables: CommitTs) -> Option<Index> {
         let mut last = None;
         while self.cuts.front().is_some_and(|cut| cut.through <= in_tables)
@@ -76,7 +82,8 @@ impl Unsaved {
         last
     }
 
-    /// Shards that have a commit up to this one only in memory are to write tables now. Told once.
+    /// The commit up to which shards must now flush their memtables, if any. Each order is returned
+    /// once.
     pub fn overdue(&mut self) -> Option<CommitTs> {
         self.cuts.front().filter(|oldest| self.is_large() && oldest.through > self.ordered)?;
         self.ordered = self.cuts[self.cuts.len() / 2].through;

@@ -1,28 +1,32 @@
-//! A cut: what a leader's shards committed since the one before. It travels in entries of the group's log, all of it in one as a rule, else in pieces.
+//! The format of a proposal: everything that the leader's shards committed since the previous
+//! proposal. It usually fits into one Raft log entry, and is otherwise split into fragments.
 //!
 //! ```text
-//!  an entry of the log:
-//!  0         1       2   8
-//!  | version | piece | 0 | bytes of the cut ...
+//!  a log entry:
+//!  0         1          2   8
+//!  | version | fragment | 0 | bytes of the proposal ...
 //!
-//!  a cut, its pieces put together:
+//!  a proposal, reassembled:
 //!  0         8          16         23      24
-//!  | through | reserved | clock_ms | backs | set-backs: `backs` pairs (set_backs.rs) ... | commits ...
+//!  | through | reserved | clock_ms | backs | clock set-backs: `backs` pairs (set_backs.rs) ... | commits ...
 //!
 //!  a commit:
 //!  0     4          8           16
 //!  | len | op_count | commit_ts | ops: len bytes (record.rs) ...
 //! ```
 //!
-//! `piece` is 1 for the first piece, 2 for the last, and 3 for a cut that is whole. A first piece ends what came before it without a last one: its leader
-//! died in between, and nothing of that cut has happened. Where a log begins with a later piece, tables have that cut.
+//! `fragment` is 1 for the first fragment, 2 for the last, and 3 for an unfragmented proposal. A
+//! first fragment discards an earlier proposal that lacks its last fragment: its leader failed in
+//! between, and none of it takes effect. If the log starts with a later fragment, that proposal is
+//! already in tables.
 //!
-//! A cut has every commit up to `through`, of all shards, that no cut before it has. It knows neither shards nor positions, so that each copy can
-//! have a number of shards of its own. The commits of one shard stand in their order, one shard behind the other; a commit over several shards comes once
-//! for each of them, with the same number.
+//! A proposal has every commit up to `through`, of all shards, that is in no earlier proposal. It
+//! names neither shards nor log positions, so each replica can have its own number of shards. The
+//! commits are grouped by shard, and in order within a shard. A cross-shard commit appears once per
+//! shard, with the same timestamp.
 //!
-//! Whoever leads next gives out numbers behind `reserved`. `clock_ms` and the set-backs are the moment by which the leader judged
-//! expiries. The log has checksums; there is none here.
+//! The next leader issues commit timestamps after `reserved`. `clock_ms` and the set-backs are the
+//! time by which the leader judged expiry. There is no checksum, because the log has its own.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -41,7 +45,7 @@ const PIECE_HEADER_LEN: usize = PIECE.end + 6;
 const THROUGH: Range<usize> = 0..8;
 const RESERVED: Range<usize> = THROUGH.end..THROUGH.end + 8;
 const CLOCK_MS: Range<usize> = RESERVED.end..RESERVED.end + 8;
-/// The highest byte of the former.
+/// The highest byte of `CLOCK_MS`.
 const BACKS: usize = CLOCK_MS.end - 1;
 const CLOCK_MS_MAX: u64 = u64::MAX >> 8;
 const CUT_HEADER_LEN: usize = CLOCK_MS.end;
@@ -57,20 +61,20 @@ const VERSION_NOW: u8 = 1;
 const FIRST: u8 = 1;
 const LAST: u8 = 2;
 
-/// What a cut says besides its commits.
+/// The header of a proposal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct CutHead {
-    /// Every commit up to here is in this cut or in one before it.
+    /// Every commit up to this one is in this proposal or in an earlier one.
     pub through: CommitTs,
-    /// Numbers up to here may have been given out before the next cut is agreed.
+    /// Commit timestamps up to this one may be issued before the next proposal is committed.
     pub reserved: CommitTs,
-    /// By the leader.
+    /// The leader's time.
     pub now: Now,
 }
 
-/// Builds a cut.
+/// Builds a proposal.
 pub struct CutWriter {
-    /// Begins with room for both headers.
+    /// Starts with space for both headers.
     bytes: Vec<u8>,
 }
 
@@ -86,7 +90,7 @@ impl CutWriter {
         self.bytes.len() == PIECE_HEADER_LEN + CUT_HEADER_LEN
     }
 
-    /// What a shard's log has of a commit.
+    /// Appends one shard's record of a commit.
     pub fn push(&mut self, record: &RecordRef<'_>) {
         let mut header = [0; COMMIT_HEADER_LEN];
         let len = u32::try_from(record.ops.len()).expect("a record is far smaller than 4 GiB");
@@ -97,7 +101,7 @@ impl CutWriter {
         self.bytes.extend_from_slice(record.ops);
     }
 
-    /// The entries for the log, in order, each of at most `len_max` bytes.
+    /// Returns the log entries, in order, each of at most `len_max` bytes.
     pub fn finish(mut self, head: CutHead, len_max: usize) -> Vec<Arc<[u8]>> {
         let header = &mut self.bytes[PIECE_HEADER_LEN..];
         header[THROUGH].copy_from_slice(&head.through.0.to_le_bytes());
@@ -128,35 +132,35 @@ fn begin_piece(piece: &mut [u8], place: u8) {
     piece[PIECE][0] = place;
 }
 
-/// Where the cut ends of which this entry is the first piece.
+/// If this entry is the first fragment of a proposal, the proposal's last commit timestamp.
 pub fn begins_cut(entry: &[u8]) -> Option<CommitTs> {
     head_of(entry).map(|head| head.through)
 }
 
-/// The head of the cut of which this entry is the first piece.
+/// If this entry is the first fragment of a proposal, the proposal's header.
 pub fn head_of(entry: &[u8]) -> Option<CutHead> {
     let (header, cut) = entry.split_at_checked(PIECE_HEADER_LEN)?;
     let cut = CutRef::decode(cut).ok().filter(|_| header[PIECE][0] & FIRST != 0)?;
     Some(cut.head)
 }
 
-/// Puts the pieces of cuts together, in the order of the log.
+/// Reassembles proposals from their fragments, in log order.
 #[derive(Default)]
 pub struct Joiner {
-    /// What came since the last first piece, if that cut has no end yet.
+    /// The bytes since the last first fragment, while that proposal is incomplete.
     begun: Option<Vec<u8>>,
 }
 
 impl Joiner {
-    /// The next entry of the log. Gives the cut that it ends, if it ends one.
+    /// Adds the next log entry. Returns the proposal that it completes, if any.
     pub fn add(&mut self, entry: &[u8]) -> Result<Option<Vec<u8>>, Damage> {
-        let header = entry.get(..PIECE_HEADER_LEN).ok_or_else(|| Damage::new(0, "an entry without a header"))?;
+        let header = entry.get(..PIECE_HEADER_LEN).ok_or_else(|| Damage::new(0, "the log entry has no header"))?;
         let (version, place) = (header[VERSION][0], header[PIECE][0]);
         if version != VERSION_NOW {
-            return Err(Damage::new(0, format!("an entry of version {version}; this program reads {VERSION_NOW}")));
+            return Err(Damage::new(0, format!("the log entry has version {version}; this build reads version {VERSION_NOW}")));
         }
         if place > FIRST | LAST || !is_zero(&header[PIECE.end..]) {
-            return Err(Damage::new(PIECE.start, "an entry sets bytes that this version does not know"));
+            return Err(Damage::new(PIECE.start, "the log entry sets header bytes that this version does not know"));
         }
         if place & FIRST != 0 {
             self.begun = Some(Vec::new());
@@ -167,7 +171,7 @@ impl Joiner {
     }
 }
 
-/// A cut that was read. Its commits are checked while they are walked.
+/// A decoded proposal. Its commits are validated during iteration.
 #[derive(Clone, Copy, Debug)]
 pub struct CutRef<'a> {
     pub head: CutHead,
@@ -177,7 +181,7 @@ pub struct CutRef<'a> {
 
 impl<'a> CutRef<'a> {
     pub fn decode(cut: &'a [u8]) -> Result<CutRef<'a>, Damage> {
-        let headless = || Damage::new(0, "a cut without a header");
+        let headless = || Damage::new(0, "the proposal has no header");
         let (header, rest) = cut.split_at_checked(CUT_HEADER_LEN).ok_or_else(headless)?;
         let (backs, commits) = rest.split_at_checked(usize::from(header[BACKS]) * PAIR_LEN).ok_or_else(headless)?;
         let set_backs = set_backs::decode(backs).ok_or_else(|| Damage::new(BACKS, "too many set-backs"))?;
@@ -189,7 +193,8 @@ impl<'a> CutRef<'a> {
         Ok(CutRef { head, commits, len: cut.len() })
     }
 
-    /// Call `each` with what each shard of the leader had of each commit. Stops at the first that cannot be read.
+    /// Calls `each` with every record, that is, one shard's part of one commit. Stops at the first
+    /// that cannot be decoded.
     pub fn for_each(&self, mut each: impl FnMut(RecordRef<'a>) -> Result<(), Damage>) -> Result<(), Damage> {
         let mut left = self.commits;
         while !left.is_empty() {
@@ -199,7 +204,7 @@ impl<'a> CutRef<'a> {
             let (ops, rest) = rest.split_at_checked(fixed_u32(header, LEN) as usize).ok_or_else(short)?;
             let commit_ts = CommitTs(fixed_u64(header, COMMIT_TS));
             if commit_ts > self.head.through {
-                return Err(Damage::new(at, format!("commit {commit_ts} in a cut that ends at {}", self.head.through)));
+                return Err(Damage::new(at, format!("commit {commit_ts} is in a proposal that ends at {}", self.head.through)));
             }
             each(RecordRef { commit_ts, kind: RecordKind::Write, op_count: fixed_u32(header, OP_COUNT), ops })?;
             left = rest;
@@ -207,7 +212,7 @@ impl<'a> CutRef<'a> {
         Ok(())
     }
 
-    /// Whether all of it can be read.
+    /// Checks that the whole proposal can be decoded.
     pub fn check(&self) -> Result<(), Damage> {
         self.for_each(|record| record.check().map_err(|bad| Damage::new(0, bad.to_string())))
     }
@@ -258,13 +263,13 @@ mod tests {
         let part = record(0x0102, &[ShardId(1), ShardId(2)], &[b"k"]);
         let entries = cut(&[part]).finish(HEAD, 1 << 20);
         let expected: &[u8] = &[
-            1, 3, 0, 0, 0, 0, 0, 0, // version, piece
+            1, 3, 0, 0, 0, 0, 0, 0, // version, fragment
             2, 1, 0, 0, 0, 0, 0, 0, 4, 3, 0, 0, 0, 0, 0, 0, 6, 5, 0, 0, 0, 0, 0, 0, // through, reserved, clock
             3, 0, 0, 0, 1, 0, 0, 0, 2, 1, 0, 0, 0, 0, 0, 0, 1, 1,
-            b'k', // a delete, without the shards that were named
+            b'k', // a delete, without the record's list of shards
         ];
         assert_eq!(entries.iter().map(|entry| &entry[..]).collect::<Vec<_>>(), [expected]);
-        let joined = Joiner::default().add(&entries[0]).unwrap().expect("it is whole");
+        let joined = Joiner::default().add(&entries[0]).unwrap().expect("the proposal is complete");
         assert_eq!(CutRef::decode(&joined).unwrap().head, HEAD);
         assert_eq!(commits(&joined).unwrap(), [(0x0102, vec![b"k".to_vec()])]);
     }
@@ -283,28 +288,28 @@ mod tests {
     #[test]
     fn a_cut_without_an_end_has_not_happened() {
         let long = cut(&[record(1, &[], &[b"lost", b"with", b"its", b"leader"])]).finish(HEAD, 40);
-        assert!(long.len() > 2, "{} pieces", long.len());
+        assert!(long.len() > 2, "{} fragments", long.len());
         let next = cut(&[record(2, &[], &[b"next"])]).finish(HEAD, 1 << 20);
         let mut joiner = Joiner::default();
         for piece in &long[..long.len() - 1] {
             assert_eq!(joiner.add(piece).unwrap(), None);
         }
-        let joined = joiner.add(&next[0]).unwrap().expect("it is whole");
+        let joined = joiner.add(&next[0]).unwrap().expect("the proposal is complete");
         assert_eq!(commits(&joined).unwrap(), [(2, vec![b"next".to_vec()])]);
-        assert_eq!(joiner.add(long.last().unwrap()).unwrap(), None, "its first piece is gone");
+        assert_eq!(joiner.add(long.last().unwrap()).unwrap(), None, "its first fragment was discarded");
     }
 
     #[test]
     fn what_no_leader_cuts_is_damage() {
         let whole = Joiner::default().add(&cut(&[record(7, &[], &[b"k"])]).finish(HEAD, 1 << 20)[0]).unwrap().unwrap();
         for len in 1..whole.len() {
-            // Behind the header alone it is an empty cut.
+            // The header alone is an empty proposal.
             assert_eq!(commits(&whole[..len]).is_err(), len != CUT_HEADER_LEN, "{len} bytes");
         }
         let mut late = whole;
         late[THROUGH][0] = 6;
         late[THROUGH][1] = 0;
-        assert!(commits(&late).is_err(), "a commit behind the cut's end");
+        assert!(commits(&late).is_err(), "a commit after the end of the proposal");
         for (at, byte) in [(0, 2), (1, 4), (2, 1)] {
             let mut entry = vec![1, 3, 0, 0, 0, 0, 0, 0];
             entry[at] = byte;
@@ -326,7 +331,7 @@ mod tests {
             for entry in before {
                 prop_assert_eq!(joiner.add(entry).unwrap(), None);
             }
-            let joined = joiner.add(last).unwrap().expect("it is whole");
+            let joined = joiner.add(last).unwrap().expect("the proposal is complete");
             let expected: Vec<_> = keys.into_iter().enumerate().map(|(at, key)| (at as u64, vec![key])).collect();
             prop_assert_eq!(commits(&joined).unwrap(), expected);
         }

@@ -1,21 +1,21 @@
-//! An entry of a group's log, as its copies store and send it, and the members of a group.
+//! The encoding of a Raft log entry and of a membership, on disk and on the wire.
 //!
 //! ```text
 //!  an entry:
 //!  0      8      9   12    16
 //!  | term | kind | 0 | len | bytes: len ...
 //!
-//!  members (the bytes of an entry of kind 2):
-//!  0       2        4
-//!  | count | before | members: count, then `before` of the time before the change that is under way ...
+//!  a membership (the bytes of an entry of kind 2):
+//!  0       2          4
+//!  | count | outgoing | `count` members, then the `outgoing` members of a joint configuration ...
 //!
 //!  a member:
 //!  0    8      10      11  12    16
-//!  | id | node | votes | 0 | len | about: len ...
+//!  | id | node | voter | 0 | len | metadata: len ...
 //! ```
 //!
-//! What holds them checks them: a batch of the log (`entry_log.rs`), a frame (`peer.rs`), a mirrored record (`member.rs`).
-//! `before` is 0xffff where no change is under way.
+//! The checksum is in the container: a log batch (`entry_log.rs`), a frame (`peer.rs`) or a
+//! mirrored record (`member.rs`). `outgoing` is 0xffff if no change is in progress.
 
 use super::damage::Damage;
 use super::le::Reader;
@@ -29,7 +29,7 @@ const KIND_DATA: u8 = 1;
 const KIND_MEMBERS: u8 = 2;
 const NO_CHANGE: u16 = u16::MAX;
 
-/// Bytes that the entry takes.
+/// The encoded length of the entry.
 pub fn entry_len(entry: &Entry) -> usize {
     ENTRY_HEADER_LEN
         + match &entry.payload {
@@ -78,7 +78,7 @@ pub fn read_entry(reader: &mut Reader<'_>) -> Result<Entry, Damage> {
 }
 
 pub fn put_config(out: &mut Vec<u8>, config: &Config) {
-    let count = |members: &Members| u16::try_from(members.len()).expect("a group of a few copies");
+    let count = |members: &Members| u16::try_from(members.len()).expect("a group has only a few members");
     out.extend_from_slice(&count(&config.members).to_le_bytes());
     out.extend_from_slice(&config.before.as_ref().map_or(NO_CHANGE, count).to_le_bytes());
     for member in config.members.iter().chain(config.before.iter().flatten()) {
@@ -91,7 +91,7 @@ pub fn put_config(out: &mut Vec<u8>, config: &Config) {
 }
 
 pub fn read_config(reader: &mut Reader<'_>) -> Result<Config, Damage> {
-    let (count, before) = (reader.u16("how many members")?, reader.u16("how many members before")?);
+    let (count, before) = (reader.u16("the member count")?, reader.u16("the outgoing member count")?);
     let members = read_members(reader, count)?;
     let before = if before == NO_CHANGE { None } else { Some(read_members(reader, before)?) };
     Ok(Config { members, before })
@@ -101,9 +101,9 @@ fn read_members(reader: &mut Reader<'_>, count: u16) -> Result<Members, Damage> 
     let mut members = Members::new();
     for _ in 0..count {
         let (id, node) = (CopyId(reader.u64("a member's id")?), NodeId(reader.u16("a member's node")?));
-        let votes = reader.take(2, "a member's vote")?[0] != 0;
-        let len = reader.u32("what is known of a member")? as usize;
-        members.push(Member { id, node, votes, about: reader.take(len, "what is known of a member")?.into() });
+        let votes = reader.take(2, "a member's voter flag")?[0] != 0;
+        let len = reader.u32("the length of a member's metadata")? as usize;
+        members.push(Member { id, node, votes, about: reader.take(len, "a member's metadata")?.into() });
     }
     Ok(members)
 }
@@ -129,9 +129,9 @@ pub(super) mod tests {
             &[6, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, b'h', b'i'],
             &[
                 6, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 42, 0, 0, 0, // 42 bytes of members
-                1, 0, 1, 0, // one now, one before
-                7, 0, 0, 0, 0, 0, 0, 0, 3, 0, 1, 0, 3, 0, 0, 0, b'b', b':', b'1', // votes
-                9, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 3, 0, 0, 0, b'b', b':', b'1', // does not
+                1, 0, 1, 0, // one member, one outgoing member
+                7, 0, 0, 0, 0, 0, 0, 0, 3, 0, 1, 0, 3, 0, 0, 0, b'b', b':', b'1', // a voter
+                9, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 3, 0, 0, 0, b'b', b':', b'1', // a learner
             ],
         ];
         for (entry, golden) in entries.iter().zip(golden) {
@@ -140,7 +140,7 @@ pub(super) mod tests {
             assert_eq!((out.as_slice(), out.len()), (golden, entry_len(entry)));
             assert_eq!(read_entry(&mut Reader::new(&out)).as_ref(), Ok(entry));
             for len in 0..out.len() {
-                assert!(read_entry(&mut Reader::new(&out[..len])).is_err(), "cut to {len}");
+                assert!(read_entry(&mut Reader::new(&out[..len])).is_err(), "truncated to {len}");
             }
         }
     }

@@ -1,18 +1,21 @@
-//! The log of entries on disk: segment files of batches, each of which was one write.
+//! The on-disk format of the Raft log: segment files of batches, one batch per write.
 //!
 //! ```text
 //!  the first block of a segment:
-//!  0       8     12        14  16        24     32        40      48            56             64 ... 4096
-//!  | magic | crc | version | 0 | cluster | copy | segment | batch | before_term | before_index | zeros
+//!  0       8     12        14  16        24        32        40      48          56           64 ... 4096
+//!  | magic | crc | version | 0 | cluster | replica | segment | batch | prev_term | prev_index | zeros
 //!
 //!  a batch, at the start of a block:
-//!  0     4     8         16      24            32             40       48      52
-//!  | crc | len | segment | batch | before_term | before_index | agreed | count | entries (`entry.rs`) ... | zeros
+//!  0     4     8         16      24          32           40       48      52
+//!  | crc | len | segment | batch | prev_term | prev_index | commit | count | entries (`entry.rs`) ... | zeros
 //! ```
 //!
-//! Both `crc` cover what follows them, that of a batch up to `len`, which counts from the start of the batch. Batches are numbered over all segments, and a segment's header has the
-//! number of its first. So what an earlier use of the file left is none of its batches, and a batch that is missing is noticed.
-//! The entries of a batch come behind `before`, in place of whatever the log had there.
+//! Each `crc` covers what follows it; a batch's covers up to `len`, which counts from the start of
+//! the batch. Batches are numbered across all segments, and a segment's header has the number of
+//! its first batch. Stale data in a recycled file is therefore never taken for a batch, and a
+//! missing batch is detected.
+//!
+//! The entries of a batch follow `prev`, and replace everything that the log had after it.
 
 use std::ops::Range;
 
@@ -51,12 +54,13 @@ pub struct EntrySegment {
     pub segment: u64,
     /// The number of the first batch.
     pub batch: u64,
-    /// What was in front of the first entry written here. When the segments before are gone the log begins behind it.
+    /// The entry that precedes the first one in this segment. Once earlier segments are removed,
+    /// the log starts after it.
     pub before: Place,
 }
 
 impl EntrySegment {
-    /// The whole first block.
+    /// Encodes the whole first block.
     pub fn encode(&self) -> IoBuf {
         let mut out = AlignedBuf::zeroed(BLOCK);
         out[MAGIC].copy_from_slice(&MAGIC_BYTES);
@@ -70,7 +74,7 @@ impl EntrySegment {
         IoBuf::heap(out, BLOCK)
     }
 
-    /// `None`: no header, or a torn or damaged one.
+    /// Returns `None` if the header is absent, torn or damaged.
     pub fn decode(block: &[u8]) -> Option<EntrySegment> {
         let is_whole = block.len() == BLOCK
             && block[MAGIC] == MAGIC_BYTES
@@ -93,18 +97,18 @@ pub struct Batch {
     pub segment: u64,
     pub number: u64,
     pub before: Place,
-    /// What was known to be agreed when it was written.
+    /// The commit index at the time of the write.
     pub agreed: Index,
     pub entries: Vec<Entry>,
 }
 
 impl Batch {
-    /// Bytes of whole blocks that it takes.
+    /// The length of a batch of these entries, rounded up to whole blocks.
     pub fn disk_len(entries: &[Entry]) -> usize {
         (BATCH_HEADER_LEN + entries.iter().map(entry_len).sum::<usize>()).next_multiple_of(BLOCK)
     }
 
-    /// Whole blocks.
+    /// Encodes the batch, padded to whole blocks.
     pub fn encode(&self) -> IoBuf {
         let mut out = vec![0; 8];
         let numbers = [self.segment, self.number, self.before.term.0, self.before.index.0, self.agreed.0];
@@ -121,7 +125,8 @@ impl Batch {
         IoBuf::heap(blocks, len)
     }
 
-    /// The whole and right batch of that segment at the start of `bytes`, and how many bytes of blocks it takes. `None`: there is none.
+    /// Decodes the batch at the start of `bytes`, and returns it with its padded length. `None`: no
+    /// batch of that segment with a valid checksum starts there.
     pub fn decode(bytes: &[u8], segment: u64) -> Option<Result<(Batch, usize), Damage>> {
         let header = bytes.get(..BATCH_HEADER_LEN)?;
         let len = fixed_u32(header, BATCH_LEN) as usize;
@@ -141,8 +146,8 @@ fn read_batch(bytes: &[u8]) -> Result<Batch, Damage> {
     reader.take(BATCH_LEN.end, "a checksum")?;
     let (segment, number) = (reader.u64("the segment")?, reader.u64("the batch's number")?);
     let before = Place { term: Term(reader.u64("a term")?), index: Index(reader.u64("an index")?) };
-    let agreed = Index(reader.u64("what is agreed")?);
-    let count = reader.u32("how many entries")?;
+    let agreed = Index(reader.u64("the commit index")?);
+    let count = reader.u32("the entry count")?;
     let mut entries = Vec::new();
     for _ in 0..count {
         entries.push(read_entry(&mut reader)?);

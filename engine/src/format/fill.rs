@@ -1,30 +1,32 @@
-//! What a new copy of a group and the leader that fills it say to each other.
+//! The wire format of a snapshot transfer between a new replica and the leader.
 //!
 //! ```text
-//!  a request of the new copy:
+//!  a request of the new replica:
 //!  0         1      2       4   8
 //!  | version | kind | shard | 0 | number | ...
 //!
-//!  kind 1: fill me. Behind it who asks, as the only one of some members (`entry.rs`)
-//!       2: send the table of that shard with that number
-//!       3: all tables of the plan are here
-//!       4: that table arrived as it was sent, and is damaged. A leader that does not know this kind ends the connection
+//!  kind 1: start a transfer. The requester follows, as a membership of one (`entry.rs`)
+//!       2: send the table with that number of that shard
+//!       3: all tables of the plan have arrived
+//!       4: that table arrived as it was sent, but is damaged.
+//!          A leader that does not know this kind closes the connection
 //!
-//!  an answer of the leader:
+//!  a reply of the leader:
 //!  0         1      2   8
 //!  | version | kind | 0 | len |
 //!
-//!  kind 1: a plan, of `len` bytes in the chunks behind this one
-//!       3: the copy is whole
+//!  kind 1: a plan of `len` bytes follows in the next chunks
+//!       3: the snapshot is complete
 //!       4: the leader's own file of that table is damaged; `len` is the leader's node
-//!       5: the leader's own file is sound
+//!       5: the leader's own file is intact
 //!
 //!  a plan:
 //!  0      8       16
-//!  | term | index | members (`entry.rs`) | image (`image.rs`)
+//!  | term | index | members (`entry.rs`) | the list of tables, in the format of a backup
 //! ```
 //!
-//! A table is sent as it lies on the disk, in chunks, and its checksum behind it. The connection checks what it carries.
+//! A table is sent byte for byte as it is on disk, in chunks, followed by its checksum. The
+//! connection verifies the integrity of the chunks.
 
 use super::damage::Damage;
 use super::entry::{put_config, read_config};
@@ -52,26 +54,26 @@ pub enum Answer {
     Whole,
 }
 
-/// The receiver's request to check a table at the leader. It ends the transfer.
+/// The receiver's request that the leader verify its own file of a table. It ends the transfer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Verify {
     pub shard: ShardId,
     pub id: u64,
 }
 
-/// The answer to [`Verify`].
+/// The reply to [`VerifyRequest`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verified {
     Damaged { at: NodeId },
     Sound,
 }
 
-/// What a new copy is made of.
+/// What a snapshot consists of.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Plan {
-    /// It goes on behind this entry.
+    /// The new replica continues after this entry.
     pub place: Place,
-    /// The members as of there.
+    /// The membership as of that entry.
     pub members: Members,
     pub image: Image,
 }
@@ -84,13 +86,13 @@ fn header(kind: u8, shard: u16, number: u64) -> Vec<u8> {
     out
 }
 
-/// Kind, shard and number.
+/// Returns kind, shard and number.
 fn read_header(reader: &mut Reader<'_>) -> std::result::Result<(u8, u16, u64), Damage> {
     let [version, kind] = *reader.take(2, "version and kind")? else { unreachable!("two bytes") };
     if version != VERSION {
         return Err(Damage::new(
             0,
-            format!("version {version} of what is said while a copy is filled; {VERSION} here"),
+            format!("the peer uses version {version} of the snapshot protocol; this build uses {VERSION}"),
         ));
     }
     let shard = reader.u16("a shard")?;
@@ -99,7 +101,7 @@ fn read_header(reader: &mut Reader<'_>) -> std::result::Result<(u8, u16, u64), D
 }
 
 fn check_end(reader: &Reader<'_>) -> std::result::Result<(), Damage> {
-    if reader.left() == 0 { Ok(()) } else { Err(Damage::new(reader.at(), "more than was to be said")) }
+    if reader.left() == 0 { Ok(()) } else { Err(Damage::new(reader.at(), "unexpected bytes after the message")) }
 }
 
 impl Request {
@@ -120,11 +122,11 @@ impl Request {
         let request = match read_header(&mut reader)? {
             (1, _, _) => match <[Member; 1]>::try_from(read_config(&mut reader)?.members) {
                 Ok([member]) => Request::Fill(member),
-                Err(_) => return Err(Damage::new(HEADER_LEN, "not one copy asks")),
+                Err(_) => return Err(Damage::new(HEADER_LEN, "a snapshot request must name exactly one replica")),
             },
             (2, shard, id) => Request::Table { shard: ShardId(shard), id },
             (3, _, _) => Request::Whole,
-            (kind, ..) => return Err(Damage::new(1, format!("a request of kind {kind}"))),
+            (kind, ..) => return Err(Damage::new(1, format!("unknown request kind {kind}"))),
         };
         check_end(&reader).map(|()| request)
     }
@@ -143,7 +145,7 @@ impl Answer {
         let answer = match read_header(&mut reader)? {
             (1, _, len) => Answer::Plan { len },
             (3, _, _) => Answer::Whole,
-            (kind, ..) => return Err(Damage::new(1, format!("an answer of kind {kind}"))),
+            (kind, ..) => return Err(Damage::new(1, format!("unknown reply kind {kind}"))),
         };
         check_end(&reader).map(|()| answer)
     }
@@ -154,7 +156,7 @@ impl Verify {
         header(4, self.shard.0, self.id)
     }
 
-    /// `None`: the bytes are something else.
+    /// Returns `None` for any other message.
     pub fn decode(bytes: &[u8]) -> Option<Verify> {
         let (kind, shard, id) = read_header(&mut Reader::new(bytes)).ok()?;
         (kind == 4 && bytes.len() == HEADER_LEN).then_some(Verify { shard: ShardId(shard), id })
@@ -169,7 +171,7 @@ impl Verified {
         }
     }
 
-    /// `None`: the bytes are something else.
+    /// Returns `None` for any other message.
     pub fn decode(bytes: &[u8]) -> Option<Verified> {
         match read_header(&mut Reader::new(bytes)).ok().filter(|_| bytes.len() == HEADER_LEN)? {
             (4, _, node) => Some(Verified::Damaged { at: NodeId(node.try_into().ok()?) }),
@@ -194,7 +196,7 @@ impl Plan {
         let place = Place { term: Term(reader.u64("a term")?), index: Index(reader.u64("an index")?) };
         let members = read_config(&mut reader)?.members;
         let at = reader.at();
-        let image = Image::decode(reader.take(reader.left(), "an image")?);
+        let image = Image::decode(reader.take(reader.left(), "the list of tables")?);
         Ok(Plan { place, members, image: image.map_err(|damage| Damage::new(at + damage.at as usize, damage.what))? })
     }
 }

@@ -2,12 +2,13 @@
 //!
 //! ```text
 //!  0     4      5      6       7   8      16        24         32       40
-//!  | crc | 0x80 | kind | flags | 0 | from | applied | headroom | resume | refill |
+//!  | crc | 0x80 | kind | flags | 0 | from | applied | headroom | resume | rebuild |
 //! ```
 //!
-//! Reports share the connections of the consensus frames (`peer.rs`). Byte 4 is the version there, so a node that does not know reports drops
-//! them. `crc` covers all that follows it. `kind` is 1, which lets a report overtake log entries. Bit 0 of `flags`: a table is damaged. `refill`
-//! is zero for none. A reader ignores other flags and further bytes.
+//! Reports share the connections of Raft frames (`peer.rs`). Byte 4 is the version there, so a node
+//! that does not know reports drops them. `crc` covers everything after it. `kind` is 1, which lets
+//! a report overtake log entries. Bit 0 of `flags`: a table is damaged. `rebuild` is zero for none.
+//! A decoder ignores other flags and further bytes.
 
 use std::ops::Range;
 
@@ -34,10 +35,11 @@ pub struct HealthReport {
     pub applied: Index,
     /// Bytes of writes after `applied` that the replica has space for.
     pub headroom: u64,
-    /// Once writes are refused, they resume at this headroom.
+    /// Once writes are rejected, they resume at this headroom.
     pub resume: u64,
     pub is_damaged: bool,
-    /// From the leader: this damaged replica has no vote any more, and may discard its data.
+    /// From the leader: this damaged replica is now a learner, and may discard its data to be
+    /// rebuilt from a snapshot.
     pub refill: Option<CopyId>,
 }
 
@@ -55,7 +57,7 @@ impl HealthReport {
         out
     }
 
-    /// `None`: the frame is no report.
+    /// Returns `None` if the frame is not a report.
     pub fn decode(frame: &[u8]) -> Option<HealthReport> {
         let is_report = frame.len() >= LEN
             && frame[TAG] == TAG_BYTES

@@ -1,17 +1,18 @@
-//! What a copy promised its group, and who it is in it: the file `member`.
+//! The file `member`: a replica's identity, its Raft hard state (term and vote) and the membership.
 //!
 //! ```text
-//!  0         2   8         16   24     32      40     48     56           64
-//!  | version | 0 | cluster | id | life | place | term | vote | members_at | members (`entry.rs`)
+//!  0         2   8         16   24      32        40     48     56           64
+//!  | version | 0 | cluster | id | epoch | file_id | term | vote | members_at | members (`entry.rs`)
 //!
 //!  after the members:
 //!  0            8               16             24                   32           40
-//!  | silence_ns | first_segment | last_segment | last_segment_bytes | next_batch | latest members
+//!  | no_vote_ns | first_segment | last_segment | last_segment_bytes | next_batch | latest members
 //! ```
 //!
-//! `life` counts openings. `vote` is the id of the copy that got this copy's vote in `term`; zero: nobody did. `place` tells this file from every copy of it. `members_at`
-//! is the index of the entry that made the members so. Kept by `format/mirror.rs`, which checks it.
-//! Release 2d3b80d neither writes nor reads the part after the members.
+//! `epoch` counts the opens. `vote` is the id of the replica that this one voted for in `term`, or
+//! zero. `file_id` distinguishes this file from any copy of it. `members_at` is the index of the
+//! membership's log entry. `format/mirror.rs` stores and checksums the record. Release 2d3b80d
+//! neither writes nor reads the part after the members.
 
 use super::damage::Damage;
 use super::entry::{put_config, read_config};
@@ -29,7 +30,7 @@ pub struct MemberRecord {
     pub place: u64,
     pub ballot: Ballot,
     pub config: (Index, Config),
-    /// The longest time without a vote that this replica may have promised a leader. Zero: unknown.
+    /// The longest no-vote period that this replica may have promised a leader. Zero: unknown.
     pub silence_ns: u64,
     /// `None` in a record of release 2d3b80d.
     pub extent: Option<LogExtent>,
@@ -87,18 +88,18 @@ impl MemberRecord {
         let mut reader = Reader::new(bytes);
         let version = reader.u16("the version")?;
         if version != VERSION {
-            return Err(Damage::new(0, format!("version {version} of a member; this build knows {VERSION}")));
+            return Err(Damage::new(0, format!("the member record has version {version}; this build reads version {VERSION}")));
         }
         reader.take(6, "zeros")?;
         let cluster = reader.u64("the cluster")?;
-        let id = CopyId(reader.u64("the copy's id")?);
-        let life = reader.u64("the life")?;
-        let place = reader.u64("the file's place")?;
+        let id = CopyId(reader.u64("the replica id")?);
+        let life = reader.u64("the epoch")?;
+        let place = reader.u64("the file id")?;
         let term = Term(reader.u64("the term")?);
         let vote = Some(reader.u64("the vote")?).filter(|vote| *vote != 0).map(CopyId);
-        let at = Index(reader.u64("the members' index")?);
+        let at = Index(reader.u64("the index of the membership")?);
         let config = (at, read_config(&mut reader)?);
-        let silence_ns = if reader.left() > 0 { reader.u64("the promised silence")? } else { 0 };
+        let silence_ns = if reader.left() > 0 { reader.u64("the no-vote period")? } else { 0 };
         let extent = (reader.left() > 0).then(|| LogExtent::read(&mut reader)).transpose()?;
         Ok(MemberRecord { cluster, id, life, place, ballot: Ballot { term, vote }, config, silence_ns, extent })
     }
@@ -140,7 +141,7 @@ mod tests {
         let released = MemberRecord { silence_ns: 0, extent: None, ..record };
         assert_eq!(MemberRecord::decode(&bytes[..released_len]), Ok(released));
         for len in (0..bytes.len()).filter(|len| ![released_len, released_len + 8].contains(len)) {
-            assert!(MemberRecord::decode(&bytes[..len]).is_err(), "cut to {len}");
+            assert!(MemberRecord::decode(&bytes[..len]).is_err(), "truncated to {len}");
         }
     }
 }

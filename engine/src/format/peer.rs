@@ -1,12 +1,13 @@
-//! A frame of a group's consensus, from one copy to another.
+//! The wire format of a Raft message: one frame from one replica to another.
 //!
 //! ```text
 //!  0     4         5      6   8         16     24   32     40  48  56  64       72         80      84
 //!  | crc | version | kind | 0 | cluster | from | to | term | a | b | c | own_ms | group_ms | count | entries (`entry.rs`) ...
 //! ```
 //!
-//! `crc` covers all that follows it. `a`, `b` and `c` are what the kind says; the table is [`Frame::encode`]. Zero where it has no more.
-//! In a heartbeat reply, release 2d3b80d sends zero for `b` and `c` and ignores both.
+//! `crc` covers everything after it. The meaning of `a`, `b` and `c` depends on the kind; see
+//! [`Frame::encode`]. Unused fields are zero. In a heartbeat reply, release 2d3b80d sends zero for
+//! `b` and `c` and ignores both.
 
 use std::ops::Range;
 
@@ -21,18 +22,20 @@ const VERSION: u8 = 1;
 const HEADER_LEN: usize = 84;
 const KIND_AT: usize = 5;
 
-/// Whether a frame means the same ahead of others that were sent before it. Those that tell of the log do not: it would seem to have gaps.
+/// Whether a frame may be sent ahead of earlier ones. Log replication messages may not, because the
+/// log would seem to have gaps.
 pub fn may_overtake(frame: &[u8]) -> bool {
-    // Elections, beats and their answers.
+    // Election messages, heartbeats and heartbeat replies.
     frame.get(KIND_AT).is_some_and(|kind| (1..=7).contains(kind))
 }
 
-/// The sender's times of day, in beats and their answers. Milliseconds since 1970; zero: not told.
+/// The sender's wall-clock readings, in heartbeats and their replies. Unix milliseconds; zero: not
+/// reported.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Clocks {
-    /// By its machine's clock.
+    /// The sender's own clock.
     pub own_ms: u64,
-    /// What it takes for the group's.
+    /// The group time, as the sender knows it.
     pub group_ms: u64,
 }
 
@@ -80,13 +83,13 @@ impl Frame {
 
     pub fn decode(bytes: &[u8]) -> Result<Frame, Damage> {
         if u32_at(bytes, CRC) != bytes.get(CRC.end..).map(crc32fast::hash) {
-            return Err(Damage::new(0, "a frame that does not check"));
+            return Err(Damage::new(0, "the frame has a wrong checksum"));
         }
         let mut reader = Reader::new(bytes);
         reader.take(CRC.end, "a checksum")?;
         let [version, kind, ..] = *reader.take(4, "version and kind")? else { unreachable!("four bytes") };
         if version != VERSION {
-            return Err(Damage::new(4, format!("a frame of version {version}")));
+            return Err(Damage::new(4, format!("unknown frame version {version}")));
         }
         let cluster = reader.u64("the cluster")?;
         let (from, to) = (CopyId(reader.u64("a sender")?), CopyId(reader.u64("a receiver")?));
@@ -94,7 +97,7 @@ impl Frame {
         let (a, b, c) = (reader.u64("a number")?, reader.u64("a number")?, reader.u64("a number")?);
         let clocks = Clocks { own_ms: reader.u64("a time")?, group_ms: reader.u64("a time")? };
         let place = Place { term: Term(a), index: Index(b) };
-        let count = reader.u32("how many entries")?;
+        let count = reader.u32("the entry count")?;
         let mut entries = Vec::new();
         for _ in 0..count {
             entries.push(read_entry(&mut reader)?);
@@ -112,7 +115,7 @@ impl Frame {
             10 => Message::Lack { term, refused: Index(c), hint: place },
             11 => Message::TakeOver { term },
             12 => Message::Gone { term, before: place },
-            _ => return Err(Damage::new(5, format!("a frame of kind {kind}"))),
+            _ => return Err(Damage::new(5, format!("unknown frame kind {kind}"))),
         };
         let write_ns = if matches!(message, Message::Follow { .. }) { c } else { 0 };
         Ok(Frame { cluster, from, to, message, clocks, write_ns })

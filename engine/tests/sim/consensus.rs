@@ -1,5 +1,9 @@
-//! Three copies of a group on machines that die at any write, stand still, sleep and run fast, with a network that cuts, loses, delays, doubles
-//! and turns frames round. Whoever leads proposes numbered entries. What was agreed stays, in one order, and no read under a lease misses it.
+//! Simulation of Raft with three replicas. Nodes crash at any write, pause, suspend and drift. The
+//! network partitions, drops, delays, duplicates and reorders frames. Each leader proposes numbered
+//! entries.
+//!
+//! Checks that committed entries are never lost or reordered, and that no read under a lease misses
+//! one.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -32,30 +36,30 @@ pub fn members() -> Members {
     (0..COPIES).map(member).collect()
 }
 
-/// What is true of the group, whatever a copy says.
+/// The oracle: what happened in the group, independent of any replica's view.
 #[derive(Default)]
 pub struct Truth {
-    /// Who won the election of a term, and who served in it.
+    /// The winner of each term's election, and the replica that served in each term.
     pub led: BTreeMap<Term, usize>,
     leaders: BTreeMap<Term, usize>,
     proposed: BTreeMap<Place, u64>,
-    /// By index, from whichever copy said so first.
+    /// By index, as first reported by any replica.
     agreed: BTreeMap<Index, Place>,
-    /// Clients know that these happened.
+    /// The entries that were acknowledged to clients.
     pub answered: BTreeMap<Index, Place>,
     fell: Vec<(Term, Index)>,
     next: u64,
     reads: u64,
-    /// When an entry was answered last, and when the first after each death of a leader.
+    /// When an entry was last acknowledged.
     answered_at: u64,
 }
 
-/// What a copy has beside its log: memory, and tables that survive.
+/// A replica's state machine: its memory, and tables that survive a crash.
 #[derive(Default)]
 struct Copy {
     applied: Vec<Place>,
     tables: usize,
-    /// Up to here it knows what was agreed, as a leader.
+    /// The commit index that it knows as leader.
     view: Index,
     leads: Option<Term>,
 }
@@ -73,13 +77,13 @@ pub struct Group3 {
     copies: [RefCell<Copy>; COPIES],
     rng: RefCell<Rng>,
     wrong: RefCell<Option<String>>,
-    /// What a copy complained of. After its machine's death that is no wonder.
+    /// An error that a replica reported. It is expected, and ignored, after its node has crashed.
     complaints: [RefCell<Option<String>>; COPIES],
-    /// Whether leaders give their lead away now and then.
+    /// Whether leaders occasionally transfer leadership.
     pub hands_over: Cell<bool>,
-    /// Nobody proposes anything.
+    /// No entries are proposed.
     pub is_quiet: Cell<bool>,
-    /// Whether the next machine that dies stays dead, and which one did.
+    /// Whether the next node that crashes stays down, and which one did.
     dead: Cell<Option<Option<usize>>>,
 }
 
@@ -98,12 +102,12 @@ impl Group3 {
         [1, 2].map(|by| NodeId((node.0 + by) % COPIES as u16))
     }
 
-    /// Nothing arrives there.
+    /// Drops all frames to that node.
     fn silence(&self, node: NodeId) {
         self.others(node).into_iter().for_each(|other| self.world.cut(other, node));
     }
 
-    /// The newest leader. An older one may not know yet.
+    /// The newest leader. An older one may not know yet that it was deposed.
     pub fn leader(&self) -> Option<NodeId> {
         let newest = (0..COPIES).max_by_key(|at| self.copies[*at].borrow().leads)?;
         self.copies[newest].borrow().leads.map(|_| NodeId(newest as u16))
@@ -120,24 +124,24 @@ impl Group3 {
         self.rng.borrow_mut().between(low, high)
     }
 
-    /// What each entry that somebody calls agreed must agree with.
+    /// Checks an entry that a replica reports as committed against all earlier reports.
     fn note_agreed(&self, at: usize, place: Place) {
         let mut truth = self.truth.borrow_mut();
         let first = *truth.agreed.entry(place.index).or_insert(place);
         let has_fallen = truth.fell.iter().any(|(term, from)| *term == place.term && *from <= place.index);
         drop(truth);
-        self.check(first == place, || format!("copy {at} has {place} where {first} was agreed"));
-        self.check(!has_fallen, || format!("copy {at}: {place} was said to have fallen"));
+        self.check(first == place, || format!("replica {at} has {place} where {first} was committed"));
+        self.check(!has_fallen, || format!("replica {at}: {place} was reported as overwritten"));
     }
 
     fn on_entry(&self, at: usize, place: Place, bytes: &[u8]) {
         self.note_agreed(at, place);
         let number = u64::from_le_bytes(bytes[..8].try_into().expect("eight bytes"));
         let proposed = self.truth.borrow().proposed.get(&place).copied();
-        self.check(proposed == Some(number), || format!("copy {at}: {place} holds {number}, not {proposed:?}"));
+        self.check(proposed == Some(number), || format!("replica {at}: {place} holds {number}, not {proposed:?}"));
         let mut copy = self.copies[at].borrow_mut();
         let last = copy.last();
-        self.check(place.index > last, || format!("copy {at} is told {place} behind {last}"));
+        self.check(place.index > last, || format!("replica {at} received {place} after {last}"));
         copy.applied.push(place);
     }
 
@@ -148,18 +152,18 @@ impl Group3 {
         let has = |place: &Place| copy.applied.binary_search_by_key(&place.index, |place| place.index).is_ok();
         let missing = truth.answered.values().find(|place| place.term < term && !has(place)).copied();
         drop(truth);
-        self.check(leader == at, || format!("copies {leader} and {at} lead in term {term}"));
+        self.check(leader == at, || format!("replicas {leader} and {at} are both leader in term {term}"));
         self.check(missing.is_none(), || {
-            format!("copy {at} leads in term {term} without {missing:?}, which was answered")
+            format!("replica {at} is leader in term {term} without {missing:?}, which was acknowledged")
         });
         copy.view = copy.last();
         copy.leads = Some(term);
     }
 
-    /// A leader answers its clients.
+    /// A leader acknowledges its clients.
     fn on_agreed(&self, at: usize, through: Index) {
         let mut copy = self.copies[at].borrow_mut();
-        let (term, from) = (copy.leads.expect("it leads"), copy.view);
+        let (term, from) = (copy.leads.expect("it is the leader"), copy.view);
         copy.view = through;
         let mut truth = self.truth.borrow_mut();
         let range = Place { term, index: from.next() }..=Place { term, index: through };
@@ -177,18 +181,18 @@ pub fn options() -> NodeOptions {
     NodeOptions { segment_bytes: 64 << 10, ..NodeOptions::default() }
 }
 
-/// One life of a copy.
+/// Runs a replica from one start to its crash.
 async fn live(group: Rc<Group3>, at: usize, sim: Sim, host: Arc<dyn Host>) {
     let peers = group.world.peers(NodeId(at as u16));
     let setup = Rc::clone(&group.setups[at]);
     let executor = setup.slowed(sim.executor("consensus"));
     let founding = Founding { cluster: CLUSTER, id: id(at), members: members(), filled: Place::default() };
-    // From the second life on it is refused, as it must be.
+    // After a restart this is rejected, as it must be.
     let _ = founding.create(&host.fs());
     let node = match Node::open(&host, Arc::clone(&peers), &executor, setup.options()) {
         Ok(node) => Rc::new(node),
         Err(error) => {
-            *group.complaints[at].borrow_mut() = Some(format!("copy {at} does not open: {error}"));
+            *group.complaints[at].borrow_mut() = Some(format!("replica {at} cannot be opened: {error}"));
             return;
         }
     };
@@ -198,7 +202,7 @@ async fn live(group: Rc<Group3>, at: usize, sim: Sim, host: Arc<dyn Host>) {
         loop {
             let arrived = peers.receive().await;
             let arrived = all.setups[usize::from(arrived.from.0)].as_sent(arrived);
-            receiver.arrived(&arrived).expect("a frame for this copy");
+            receiver.arrived(&arrived).expect("the frame is addressed to this replica");
         }
     }));
     drop(sim.spawn("watcher", watch(Rc::clone(&group), at, Rc::clone(&node), sim.executor("watcher"))));
@@ -217,7 +221,8 @@ async fn live(group: Rc<Group3>, at: usize, sim: Sim, host: Arc<dyn Host>) {
             Event::Leads { term } => {
                 group.on_leads(at, term);
                 drop(sim.spawn("writer", write(Rc::clone(&group), Rc::clone(&node), sim.executor("writer"), term)));
-                // One that asks waits for as long as nobody answers; the other has a lease or not.
+                // One reader uses read index checks, and blocks while no quorum replies. The other
+                // relies on the lease.
                 for asks in [true, false] {
                     let reader = read(Rc::clone(&group), at, Rc::clone(&node), sim.executor("reader"), term, asks);
                     drop(sim.spawn("reader", reader));
@@ -225,8 +230,8 @@ async fn live(group: Rc<Group3>, at: usize, sim: Sim, host: Arc<dyn Host>) {
             }
             Event::LeadsNoMore { term } => {
                 let mut copy = group.copies[at].borrow_mut();
-                group.check(copy.leads == Some(term), || format!("copy {at} did not lead in term {term}"));
-                // What was in memory only may not have happened.
+                group.check(copy.leads == Some(term), || format!("replica {at} was not leader in term {term}"));
+                // State that was only in memory may not be committed.
                 copy.leads = None;
                 let tables = copy.tables;
                 copy.applied.truncate(tables);
@@ -237,34 +242,34 @@ async fn live(group: Rc<Group3>, at: usize, sim: Sim, host: Arc<dyn Host>) {
                     truth.answered.range(from..).find(|(_, place)| place.term == term).map(|(_, place)| *place);
                 truth.fell.push((term, from));
                 drop(truth);
-                group.check(answered.is_none(), || format!("copy {at}: {answered:?} fell, and was answered"));
+                group.check(answered.is_none(), || format!("replica {at}: {answered:?} was acknowledged and then overwritten"));
             }
             Event::Follows { .. } | Event::Members { .. } => {}
             Event::NeedsFilling { copy } if copy == id(at) && setup.is_damaged.get() => {
                 setup.asks_for_snapshot.set(true)
             }
-            Event::NeedsFilling { copy } => group.wrong(format!("copy {at} calls copy {copy} too far behind")),
+            Event::NeedsFilling { copy } => group.wrong(format!("replica {at} reports that replica {copy} needs a snapshot")),
             Event::Failed { error } => {
-                *group.complaints[at].borrow_mut() = Some(format!("copy {at} failed: {error}"));
+                *group.complaints[at].borrow_mut() = Some(format!("replica {at} failed: {error}"));
                 return;
             }
         }
     }
 }
 
-/// Notes who won elections, whether they come to serve or not.
+/// Records who wins elections, whether or not they go on to serve.
 async fn watch(group: Rc<Group3>, at: usize, node: Rc<Node>, executor: Rc<dyn Executor>) {
     loop {
         let status = node.status();
         if status.leader == Some(status.id) {
             let first = *group.truth.borrow_mut().led.entry(status.term).or_insert(at);
-            group.check(first == at, || format!("copies {first} and {at} were both elected in term {}", status.term));
+            group.check(first == at, || format!("replicas {first} and {at} were both elected in term {}", status.term));
         }
         executor.sleep(2 * MS).await;
     }
 }
 
-/// Proposes numbered entries for as long as the lead lasts.
+/// Proposes numbered entries while this replica is the leader.
 async fn write(group: Rc<Group3>, node: Rc<Node>, executor: Rc<dyn Executor>, term: Term) {
     while node.turn(term).await.is_ok() {
         if group.is_quiet.get() {
@@ -280,7 +285,7 @@ async fn write(group: Rc<Group3>, node: Rc<Node>, executor: Rc<dyn Executor>, te
                 truth.next += 1;
                 let other = truth.proposed.insert(place, number);
                 drop(truth);
-                group.check(other.is_none(), || format!("{place} was given out twice"));
+                group.check(other.is_none(), || format!("{place} was assigned twice"));
             }
             Err(Refused::NotLeading { .. }) => return,
             Err(Refused::Full | Refused::HandingOver | Refused::Members { .. }) => {}
@@ -293,7 +298,7 @@ async fn write(group: Rc<Group3>, node: Rc<Node>, executor: Rc<dyn Executor>, te
     }
 }
 
-/// Gives the lead away, mostly while the one that takes it cannot be heard any more.
+/// Transfers leadership, and usually then drops all frames to the old leader.
 async fn hand_over(group: &Group3, node: &Node, executor: &Rc<dyn Executor>, term: Term) {
     let here = node.status().id.0 as u16 - 1;
     for _ in 0..20 {
@@ -308,7 +313,7 @@ async fn hand_over(group: &Group3, node: &Node, executor: &Rc<dyn Executor>, ter
     }
 }
 
-/// Reads at a leader, which may lead no more without knowing it.
+/// Reads at a leader, which may have been deposed without knowing it.
 async fn read(group: Rc<Group3>, at: usize, node: Rc<Node>, executor: Rc<dyn Executor>, term: Term, asks: bool) {
     while group.copies[at].borrow().leads == Some(term) {
         let pause = group.draw(100, 3_000);
@@ -320,9 +325,9 @@ async fn read(group: Rc<Group3>, at: usize, node: Rc<Node>, executor: Rc<dyn Exe
         let seen = group.copies[at].borrow().view;
         if asks || node.may_answer(term) {
             group.truth.borrow_mut().reads += 1;
-            let how = if asks { "a majority was asked" } else { "it had a lease" };
+            let how = if asks { "it used a read index" } else { "it had a lease" };
             group.check(seen >= answered, || {
-                format!("copy {at} reads up to {seen} in term {term}, as {how}: {answered} was answered")
+                format!("replica {at} reads up to {seen} in term {term}, as {how}: {answered} was acknowledged")
             });
         }
     }
@@ -343,7 +348,7 @@ pub fn crash(group: &Rc<Group3>, at: usize, kind: CrashKind) {
     begin(group, at);
 }
 
-/// Let time pass. Who dies at the point where it was to begins its next life.
+/// Runs the simulation. A node that reaches its crash point is restarted.
 pub fn run_for(group: &Rc<Group3>, time: Duration) -> Result<(), String> {
     let until = group.world.now_ns() + time.as_nanos() as u64;
     while group.world.now_ns() < until {
@@ -376,7 +381,8 @@ pub fn run_for(group: &Rc<Group3>, time: Duration) -> Result<(), String> {
     Ok(())
 }
 
-/// Something goes wrong, mostly for who leads, or is right again. Until when a machine stands still.
+/// Injects a fault, mostly at the leader, or heals the network. Returns the time until which a node
+/// is paused.
 fn disturb(group: &Rc<Group3>, rng: &mut Rng) -> u64 {
     let leader = group.leader().filter(|_| rng.coin());
     let at = leader.map_or_else(|| rng.index(COPIES), |leader| usize::from(leader.0));
@@ -409,16 +415,17 @@ fn disturb(group: &Rc<Group3>, rng: &mut Rng) -> u64 {
     0
 }
 
-/// Troubles that come together, each of which a law of the design is there for.
+/// Runs a scenario of combined faults. Each scenario targets one safety rule.
 fn scheme(group: &Rc<Group3>, rng: &mut Rng) -> Result<(), String> {
     run_for(group, 500 * MS)?;
     let Some(leader) = group.leader() else { return Ok(()) };
     let [one, other] = group.others(leader);
     let world = &group.world;
-    // Who has handed over once has no lease in that term.
+    // A leader that has started a transfer has no lease for the rest of its term.
     let hands_over = group.hands_over.replace(false);
     match rng.below(4) {
-        // The leader is gone. Who votes dies at that, and who was elected by it is cut off.
+        // The leader is isolated. A voter crashes while it votes, and the replica that it elected
+        // is then isolated.
         0 => {
             group.world.isolate(leader);
             run_for(group, 5 * MS)?;
@@ -432,11 +439,12 @@ fn scheme(group: &Rc<Group3>, rng: &mut Rng) -> Result<(), String> {
             }
             let elected = group.truth.borrow().led.values().next_back().map(|at| NodeId(*at as u16));
             world.heal();
-            group.world.isolate(elected.expect("there was a leader"));
+            group.world.isolate(elected.expect("a leader was elected"));
             group.revive();
             run_for(group, 900 * MS)?;
         }
-        // The leader loses one copy for long, and the other, which it has heard just now, begins a new life.
+        // The leader loses one follower for a long time. The other, which has just replied,
+        // restarts.
         1 => {
             group.is_quiet.set(true);
             run_for(group, 50 * MS)?;
@@ -448,9 +456,9 @@ fn scheme(group: &Rc<Group3>, rng: &mut Rng) -> Result<(), String> {
             group.is_quiet.set(false);
             run_for(group, 400 * MS)?;
         }
-        // Answers take long, and then the leader is heard no more.
+        // Replies are slow, and then the leader's frames are dropped.
         2 => {
-            // More, and the leader gives up by itself.
+            // With a longer delay the leader would step down.
             let delay = rng.between(200, 290) * 1_000_000;
             let delays = [one, other].map(|node| {
                 let mut before = (0, 0);
@@ -464,7 +472,8 @@ fn scheme(group: &Rc<Group3>, rng: &mut Rng) -> Result<(), String> {
                 world.set_link(node, leader, |link| link.delay_ns = before);
             }
         }
-        // The leader dies at a write of which one copy has the entries, and that one is gone when the leader is back.
+        // The leader crashes during a write whose entries one follower has. That follower is
+        // isolated when the leader returns.
         _ => {
             world.cut(leader, other);
             dies_soon(group, leader, rng.below(20));
@@ -480,14 +489,15 @@ fn scheme(group: &Rc<Group3>, rng: &mut Rng) -> Result<(), String> {
     Ok(())
 }
 
-/// The machine dies at one of its next writes, and stays dead until it is [revived](Group3::revive).
+/// The node crashes at one of its next writes, and stays down until it is
+/// [revived](TestCluster::revive).
 fn dies_soon(group: &Rc<Group3>, node: NodeId, writes: u64) {
     let machine = group.world.machine(node);
     machine.crash_at(machine.crash_points() + writes, Phase::Before);
     group.dead.set(Some(None));
 }
 
-/// A disk that is slow now and then, as shared ones are.
+/// A disk that is occasionally slow, as shared disks are.
 fn machine(seed: u64) -> SimConfig {
     let config = SimConfig::of_seed(seed);
     SimConfig { latency: Latency { tail_one_in: config.latency.tail_one_in.max(200), ..config.latency }, ..config }
@@ -514,20 +524,21 @@ pub fn begin_group(seed: u64, link: Link) -> Rc<Group3> {
     group
 }
 
-/// What a seed has shown.
+/// The statistics of one seed.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Shown {
     pub answered: usize,
     pub leaders: usize,
     pub fell: usize,
     pub reads: u64,
-    /// Nanoseconds from the end of all trouble to the next agreed entry.
+    /// Nanoseconds from the end of all faults to the next committed entry.
     pub healed_ns: u64,
 }
 
 pub fn run(seed: u64) -> Result<Shown, String> {
     let mut rng = Rng::stream(seed, "disturbances");
-    // Half of the seeds have troubles of every kind, the others only schemes, which a bad network would spoil.
+    // Half of the seeds inject faults of every kind. The others run only scenarios, which an
+    // unreliable network would spoil.
     let schemes_one_in = if seed.is_multiple_of(2) { 8 } else { 1 };
     let group = begin_group(seed, if schemes_one_in == 1 { Link::CALM } else { Link::of_seed(seed) });
     let ran = disturbed(&group, &mut rng, schemes_one_in);
@@ -561,14 +572,14 @@ fn disturbed(group: &Rc<Group3>, rng: &mut Rng, schemes_one_in: u64) -> Result<S
     };
     while !is_new(&group.truth.borrow()) {
         if group.world.now_ns() - healed > 2_000_000_000 {
-            return Err("healed, it agrees on nothing new for 2 s".to_owned());
+            return Err("nothing new is committed within 2 s after healing".to_owned());
         }
         run_for(group, 5 * MS)?;
     }
     let healed_ns = group.world.now_ns() - healed;
-    // All copies come to have all that was answered.
+    // Eventually every replica has every acknowledged entry.
     let answered = group.truth.borrow().answered.clone();
-    let last = *answered.keys().next_back().expect("there is a new one");
+    let last = *answered.keys().next_back().expect("a new entry was acknowledged");
     for _ in 0..1_000 {
         if group.copies.iter().all(|copy| copy.borrow().last() >= last) {
             break;
@@ -579,7 +590,7 @@ fn disturbed(group: &Rc<Group3>, rng: &mut Rng, schemes_one_in: u64) -> Result<S
         let copy = copy.borrow();
         let has = |place: &&Place| copy.applied.contains(place);
         if let Some(missing) = answered.values().find(|place| !has(place)) {
-            return Err(format!("in the end copy {at} lacks {missing}, which was answered"));
+            return Err(format!("at the end, replica {at} lacks {missing}, which was acknowledged"));
         }
     }
     let truth = group.truth.borrow();
@@ -598,7 +609,7 @@ fn what_three_copies_agreed_on_stays() {
     let sum = |of: fn(&Shown) -> u64| shown.values().map(of).sum::<u64>();
     let (answered, leaders, fell) = (sum(|s| s.answered as u64), sum(|s| s.leaders as u64), sum(|s| s.fell as u64));
     println!(
-        "{} seeds: {answered} entries answered, {leaders} leads, {fell} ends of leads with entries that fell, {} reads, healed after {} ms at most",
+        "{} seeds: {answered} entries acknowledged, {leaders} leaders, {fell} terms with overwritten entries, {} reads, healed after {} ms at most",
         shown.len(),
         sum(|s| s.reads),
         shown.values().map(|s| s.healed_ns / 1_000_000).max().unwrap_or(0),
@@ -606,21 +617,21 @@ fn what_three_copies_agreed_on_stays() {
     assert!(answered > 0 && leaders > shown.len() as u64 && fell > 0);
 }
 
-/// What befalls a leader's machine.
+/// How the leader's node fails.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Loss {
     Death,
     FailedDisk,
 }
 
-/// How long until the next leader has an entry agreed on.
+/// Returns the time until the next leader commits an entry.
 fn take_over(seed: u64, loss: Loss) -> Result<u64, String> {
     let group =
         begin_group(seed, Link { late_one_in: 0, lost: 0, twice: 0, delay_ns: (50_000, 200_000), ..Link::CALM });
     group.hands_over.set(false);
     let ran = (|| {
         run_for(&group, 1_500 * MS + MS * group.draw(0, 60) as u32)?;
-        let leader = (0..COPIES).find(|at| group.copies[*at].borrow().leads.is_some()).ok_or("nobody leads")?;
+        let leader = (0..COPIES).find(|at| group.copies[*at].borrow().leads.is_some()).ok_or("there is no leader")?;
         let (died, term) = (group.world.now_ns(), group.copies[leader].borrow().leads);
         let node = NodeId(leader as u16);
         match loss {
@@ -629,10 +640,10 @@ fn take_over(seed: u64, loss: Loss) -> Result<u64, String> {
                 group.world.machine(node).add_fault(FaultRule::new("*", Fault::SyncError, When::From(0)))
             }
         }
-        let is_expected = |wrong: &str| loss == Loss::FailedDisk && wrong.starts_with(&format!("copy {leader} failed"));
+        let is_expected = |wrong: &str| loss == Loss::FailedDisk && wrong.starts_with(&format!("replica {leader} failed"));
         while group.truth.borrow().answered.values().next_back().map(|place| place.term) <= term {
             if group.world.now_ns() - died > 5_000_000_000 {
-                return Err("nobody takes over for 5 s".to_owned());
+                return Err("no failover within 5 s".to_owned());
             }
             run_for(&group, MS).or_else(|wrong| if is_expected(&wrong) { Ok(()) } else { Err(wrong) })?;
         }
@@ -649,7 +660,7 @@ fn a_dead_leader_is_replaced_within_a_second() {
     let mut times: Vec<u64> = for_each_seed(0..50, dies).into_values().map(|ns| ns / 1_000_000).collect();
     times.sort_unstable();
     let (half, most) = (times[times.len() / 2], times[times.len() * 99 / 100]);
-    println!("{} take-overs: {half} ms (p50), {most} ms (p99)", times.len());
+    println!("{} failovers: {half} ms (p50), {most} ms (p99)", times.len());
     assert!(half <= 600 && most <= 1_000, "{times:?}");
 }
 
@@ -657,6 +668,6 @@ fn a_dead_leader_is_replaced_within_a_second() {
 fn a_leader_whose_disk_fails_hands_over_before_any_silence_could_end() {
     let times = for_each_seed(0..8, |seed| take_over(seed, Loss::FailedDisk));
     let soon = times.values().filter(|ns| **ns < options().failover.as_nanos() as u64 / 4).count();
-    // The others' disks are slow now and then.
+    // The other nodes' disks are occasionally slow.
     assert!(soon >= times.len() * 3 / 4, "{times:?}");
 }

@@ -1,32 +1,37 @@
-//! What copies say to each other.
+//! The Raft messages that replicas exchange.
 
 use super::Entry;
 use crate::consensus::{Index, Place, Term};
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Message {
-    /// "Would you vote for me in this term?" Nobody is bound by question or answer.
+    /// Asks whether the receiver would vote for the sender in this term. Neither request nor reply
+    /// is binding.
     Canvass { term: Term, last: Place },
-    /// "Vote for me." `ordered`: the leader itself has told this copy to stand.
+    /// Asks for a vote. `is_transfer`: the leader requested this election with `TimeoutNow`.
     Stand { term: Term, last: Place, ordered: bool },
-    /// "I would", to a canvass for this term.
+    /// Grants a pre-vote for this term.
     Would { term: Term },
-    /// "I do", in this term.
+    /// Grants the vote in this term.
     Vote { term: Term },
-    /// "You are behind: there was this term."
+    /// Rejects a message from an old term. `term` is the sender's current term.
     Behind { term: Term },
-    /// "I lead. Do you follow?" `asked` numbers the question, by the leader's clock. Some copy may lack what comes behind `needed`.
+    /// The leader's heartbeat. `sent_at` identifies the round, by the leader's clock. Some replica
+    /// may lack the entries after `needed_after`.
     Beat { term: Term, asked: u64, agreed: Index, needed: Index },
-    /// "I follow", to that question. The sender grants no vote for `silence` nanoseconds; zero: not reported.
+    /// Acknowledges that heartbeat. The sender grants no vote for `no_vote` nanoseconds. Zero: not
+    /// reported.
     Follow { term: Term, asked: u64, silence: u64 },
-    /// Entries that come behind `before`, none to ask whether that is there.
+    /// The entries that follow `prev`. Without entries, it probes whether the receiver has `prev`.
     Append { term: Term, before: Place, agreed: Index, entries: Vec<Entry> },
-    /// "My log is yours up to here, durably."
+    /// The sender's log durably matches the leader's up to `through`.
     Have { term: Term, through: Index },
-    /// "I lack what comes before `refused`." `hint`: the last entry that may be common to both.
+    /// The sender lacks the `prev` entry, whose index is `rejected`. `hint` is the last entry that
+    /// the two logs may share.
     Lack { term: Term, refused: Index, hint: Place },
-    /// "What you lack is gone: my log begins behind `before`."
+    /// The entries that the receiver needs were compacted: the leader's log starts after
+    /// `compacted`.
     Gone { term: Term, before: Place },
-    /// "Stand at once": the leader hands over.
+    /// Leadership transfer: the receiver should start an election at once.
     TakeOver { term: Term },
 }

@@ -1,32 +1,36 @@
-//! A leader brings each copy what it lacks.
+//! Log replication: the leader tracks each follower's progress and sends it AppendEntries.
 //!
-//! Guards: a copy is sent entries that come behind what it has, as soon as it is known what that is. What is lost is sent again.
-//! Entries that only files have go one message at a time: [`Raft::take_read`] says which, and [`Raft::send_read`] brings them.
+//! Guards: a follower is sent the entries after its log as soon as the leader knows where that
+//! ends. Lost messages are sent again.
+//!
+//! Entries that are only on disk are sent one message at a time: [`Raft::take_disk_read`] says
+//! which to read, and [`Raft::send_disk_entries`] sends them.
 
 use super::{Entry, Message, Raft, Role};
 use crate::consensus::{CopyId, Index, Place, Term};
 
-/// Entries of this weight go in one message, unless one alone weighs more.
+/// The maximum size of the entries in one message, unless a single entry is larger.
 const SEND_WEIGHT_MAX: u64 = 1 << 20;
-/// So much is sent ahead of what a copy has acknowledged.
+/// Flow control: limits on the unacknowledged entries in flight to one follower.
 const AHEAD_WEIGHT_MAX: u64 = 4 << 20;
 const AHEAD_MAX: u64 = 256;
 
-/// How far a copy is.
+/// The leader's replication state for one follower.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Progress {
-    /// Its log is this one's, durably, up to here.
+    /// The follower's log durably matches the leader's up to this index.
     pub matched: Index,
-    /// Nothing up to here is under way. It may be more than `matched`: a new leader knows nothing of what the others have.
+    /// Only entries after this index are in flight. It may exceed `match_index`, because a new
+    /// leader does not know the followers' logs.
     settled: Index,
     /// The next entry to send.
     next: Index,
-    /// One message at a time, until it is known where its log begins to differ.
+    /// The probe state: one message at a time, until the leader finds where the logs diverge.
     is_probed: bool,
-    /// What is not acknowledged by then is sent again; the next time later.
+    /// Unacknowledged entries are sent again at this time, with exponential backoff.
     resend_at: u64,
     patience: u64,
-    /// The latest question that it answered, and when that was heard.
+    /// The latest heartbeat round that it acknowledged, and when its last reply arrived.
     pub answered: u64,
     pub heard_at: u64,
     /// Its replies support a lease until this time.
@@ -37,19 +41,19 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Go on with this entry, one message at a time.
+    /// Enters the probe state, starting with this entry.
     fn probe(&mut self, next: Index, now: u64) {
         (self.next, self.settled, self.is_probed, self.resend_at) = (next, Index(next.0 - 1), true, now);
     }
 
-    /// Whether something is under way that should have been acknowledged.
+    /// Whether a message in flight is overdue for acknowledgement.
     pub fn is_late(&self, now: u64) -> bool {
         (self.is_probed || self.next > self.matched.next()) && now >= self.resend_at
     }
 }
 
 impl Raft {
-    /// Have a progress of every member, and of nobody else.
+    /// Keeps a [`Progress`] for exactly the other members.
     pub(super) fn know_copies(&mut self, now: u64) {
         let next = self.log.last_index();
         let ids: Vec<CopyId> = self.config().all().map(|member| member.id).filter(|id| *id != self.id).collect();
@@ -82,7 +86,7 @@ impl Raft {
         ids.into_iter().for_each(|id| self.send_entries(now, id));
     }
 
-    /// Send a copy what it lacks, as far as that may be under way.
+    /// Sends a follower the entries that it lacks, within the flow control limits.
     pub(super) fn send_entries(&mut self, now: u64, id: CopyId) {
         let (term, last, agreed) = (self.ballot.term, self.log.last(), self.agreed);
         let (gone, oldest) = (Message::Gone { term, before: self.log.before() }, self.oldest());
@@ -98,11 +102,11 @@ impl Raft {
                 if sent >= oldest {
                     copy.probe(copy.next, now + copy.patience);
                     self.reads.retain(|(other, _)| *other != id);
-                    // Nothing is read for a copy that is away.
+                    // Skip the disk read for a follower that is unreachable.
                     self.reads.extend((now < copy.heard_at + self.times.silence).then_some((id, sent)));
                     return;
                 }
-                // What it answers to this says when it has been filled.
+                // Its reply to this empty append shows when it has installed a snapshot.
                 copy.needs_filling = true;
                 copy.probe(last.index.next(), now + copy.patience);
                 self.sends.push((id, gone));
@@ -121,17 +125,18 @@ impl Raft {
         }
     }
 
-    /// Whether [`Raft::take_read`] gives something.
+    /// Whether [`Raft::take_disk_read`] would return a request.
     pub fn has_reads(&self) -> bool {
         !self.reads.is_empty()
     }
 
-    /// A copy that waits for entries from files, and the one behind which they come.
+    /// A follower that waits for entries from disk, and the index after which to read them.
     pub fn take_read(&mut self) -> Option<(CopyId, Index)> {
         self.has_reads().then(|| self.reads.remove(0))
     }
 
-    /// These were read for a copy. They are agreed, so they are right in any term.
+    /// Sends entries that were read from disk for a follower. They are committed, so they are valid
+    /// in any term.
     pub fn send_read(&mut self, now: u64, id: CopyId, before: Place, entries: Vec<Entry>) {
         let (term, agreed) = (self.ballot.term, self.agreed);
         if let Some(copy) = self.copy_in(id, term).filter(|copy| copy.next == before.index.next()) {
@@ -140,7 +145,7 @@ impl Raft {
         }
     }
 
-    /// What was sent may be lost.
+    /// Sends entries again, because earlier messages may have been lost.
     pub(super) fn resend(&mut self, now: u64, id: CopyId) {
         let last = self.log.last();
         let (term, agreed, longest) = (self.ballot.term, self.agreed, 10 * self.times.resend);
@@ -154,13 +159,14 @@ impl Raft {
             self.sends.push((id, Message::Append { term, before: last, agreed, entries: Vec::new() }));
             return;
         }
-        // Where nothing is known of it the last entry tells most.
+        // If its match index is unknown, probing from the last entry reveals the most.
         let next = if copy.matched > Index::ZERO { copy.matched.next() } else { copy.next.min(last.index) };
         copy.probe(next, now);
         self.send_entries(now, id);
     }
 
-    /// A copy answers again. The pauses between resends grew while it was away, and it need not wait for the last one to end.
+    /// Resets the resend backoff of a follower that replies again, so that it need not wait for the
+    /// timeout that grew during its absence.
     pub(super) fn welcome_back(&mut self, now: u64, id: CopyId) {
         let shortest = self.times.resend;
         if let Some(copy) = self.copy_in(id, self.ballot.term).filter(|copy| copy.patience > shortest) {
@@ -171,7 +177,8 @@ impl Raft {
         }
     }
 
-    /// This copy's progress table in the term of a message; none if that is over.
+    /// The progress of a message's sender. `None` unless this replica is the leader of the
+    /// message's term.
     pub(super) fn copy_in(&mut self, id: CopyId, term: Term) -> Option<&mut Progress> {
         if term > self.ballot.term {
             self.learn_term(term);
@@ -184,7 +191,7 @@ impl Raft {
         let (last, patience) = (self.log.last_index(), self.times.resend);
         let Some(copy) = self.copy_in(from, term) else { return };
         if through > last {
-            self.broken = Some("a copy says that it has entries that never were");
+            self.broken = Some("a follower acknowledged entries that are not in the leader's log");
             return;
         }
         if through > copy.matched || copy.is_probed {
@@ -206,7 +213,8 @@ impl Raft {
             common = Index(common.0 - 1);
         }
         if refused <= log_before && common > oldest {
-            // Memory has no terms to go by. Single steps would cost a read each, and what a copy has already does it no harm.
+            // The terms are no longer in memory. Backing up by single entries would cost a disk
+            // read each, and duplicate entries do no harm.
             common = oldest.max(Index(common.0.saturating_sub(AHEAD_MAX)));
         }
         let Some(copy) = self.copy_in(from, term) else { return };

@@ -1,4 +1,5 @@
-//! How soon three copies get over a split vote and over an absence. Messages and writes take no time here.
+//! Tests how quickly three replicas recover from a split vote and from an outage. Messages and
+//! writes take no time.
 
 use super::*;
 use crate::consensus::Member;
@@ -8,12 +9,12 @@ struct Three {
     copies: Vec<Raft>,
     now: u64,
     times: Times,
-    /// This copy does nothing and hears nothing.
+    /// This replica is down: it neither ticks nor receives.
     away: Option<usize>,
 }
 
 impl Three {
-    /// All draw the same times for elections. The last one is away.
+    /// All replicas draw the same election timeouts. The last one is down.
     fn new() -> Three {
         let times = Times::of_failover(std::time::Duration::from_millis(700));
         let member = |id: u16| Member { id: CopyId(id.into()), node: NodeId(id), votes: true, about: [].into() };
@@ -30,11 +31,11 @@ impl Three {
         Three { copies: (0..3).map(|id| Raft::new(start(id), 0)).collect(), now: 0, times, away: Some(2) }
     }
 
-    /// The time until it holds.
+    /// Runs until the condition holds, and returns the elapsed time.
     fn until(&mut self, holds: impl Fn(&Three) -> bool) -> u64 {
         let began = self.now;
         while !holds(self) {
-            assert!(self.now - began < 10_000 * MS, "it does not come to that");
+            assert!(self.now - began < 10_000 * MS, "the condition does not hold within 10 s");
             self.now += MS;
             let here: Vec<usize> = (0..3).filter(|at| Some(*at) != self.away).collect();
             here.iter().for_each(|at| self.copies[*at].tick(self.now));
@@ -43,7 +44,7 @@ impl Three {
         self.now - began
     }
 
-    /// All write, and then all hear. False if there was nothing to say.
+    /// All replicas write, then all messages are delivered. Returns false if there were none.
     fn exchange(&mut self, here: &[usize]) -> bool {
         let mut wire = Vec::new();
         for at in here {
@@ -71,7 +72,7 @@ impl Three {
 fn a_split_vote_costs_one_beat() {
     let mut three = Three::new();
     three.until(|three| three.copies[..2].iter().all(|copy| copy.term() == Term(1)));
-    assert!(!three.is_led(), "both have stood at the same time");
+    assert!(!three.is_led(), "both campaigned at the same time");
     assert!(three.until(Three::is_led) <= three.times.beat);
 }
 

@@ -1,8 +1,9 @@
-//! Elections.
+//! Leader election: PreVote, RequestVote and TimeoutNow.
 //!
-//! Guards: a copy votes for nobody, and does not stand, while the lease of a leader that it heard may run. The term says nothing of
-//! that: a refusal from elsewhere can bring a later term at any time. So the silence is a timer of its own, which nothing ends early.
-//! The one exception is an election that the leader ordered: it has given up its lease.
+//! Guards: a replica neither votes nor campaigns while the lease of a leader that it heard from may
+//! be valid. The term cannot express this, because a rejection from another replica can raise the
+//! term at any time. The no-vote period is therefore a separate timer that nothing ends early. The
+//! only exception is a leadership transfer, for which the leader has given up its lease.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +12,8 @@ use crate::canary::{Canary, planted};
 use crate::consensus::{CopyId, Place, Term};
 
 impl Raft {
-    /// Whether a lease may run that this copy has helped to make. That of a leader ends with its lead.
+    /// Whether a lease that this replica supported may still be valid. A leader's own lease ends
+    /// when it steps down.
     fn is_silent(&self, now: u64) -> bool {
         now < self.silent_until || matches!(self.role, Role::Leader(_))
     }
@@ -21,15 +23,16 @@ impl Raft {
         config.all().map(|member| member.id).filter(|id| *id != self.id && config.votes(*id)).collect()
     }
 
-    /// A replica that loses its vote stands until that change is committed: it may be the only one with the
-    /// entry, and then nobody else can win (Ongaro's thesis, 4.2.2). Its own vote does not count.
+    /// A demoted voter may campaign until its demotion is committed: it may be the only replica
+    /// with that entry, and then no other can win (Ongaro's thesis, 4.2.2). Its own vote does not
+    /// count.
     fn may_stand(&self) -> bool {
         let committed =
             self.configs.partition_point(|(index, _)| *index <= self.agreed || planted(Canary::RetireBeforeCommit));
         self.configs[committed.saturating_sub(1)..].iter().any(|(_, config)| config.votes(self.id))
     }
 
-    /// The votes for this replica in the current term, while it may still win it.
+    /// The votes for this replica in the current term, while it can still win the term.
     fn votes(&mut self) -> Option<&mut BTreeSet<CopyId>> {
         match &mut self.role {
             Role::Candidate { with } => Some(with),
@@ -48,13 +51,14 @@ impl Raft {
 
     pub(super) fn on_ballot_durable(&mut self, now: u64) {
         if let Some(voted_at) = self.voted_at.take() {
-            // The time of this write, and twice as much for the other voters.
+            // Allow for the duration of this write, and twice as much for the other voters.
             self.vote_grace = 3 * now.saturating_sub(voted_at);
         }
         self.on_vote(now, self.id, self.ballot.term);
     }
 
-    /// Ask who would vote for this copy, before it disturbs anybody by a new term.
+    /// Starts a PreVote round, which finds out whether this replica could win without disrupting
+    /// the group with a new term.
     pub(super) fn canvass(&mut self, now: u64) {
         self.lose_patience_anew();
         if !self.may_stand() {
@@ -77,7 +81,7 @@ impl Raft {
 
     fn stand(&mut self, now: u64, ordered: bool) {
         self.cast_vote(now, Ballot { term: Term(self.ballot.term.0 + 1), vote: Some(self.id) });
-        // Its own vote counts once that is durable.
+        // Its own vote counts once it is durable.
         self.role = Role::Candidate { with: BTreeSet::new() };
         let message = Message::Stand { term: self.ballot.term, last: self.log.last(), ordered };
         let others = self.other_voters().into_iter().map(|id| (id, message.clone()));
@@ -107,7 +111,8 @@ impl Raft {
         } else if last >= self.log.last() {
             self.sends.push((from, Message::Would { term }));
         } else if matches!(self.role, Role::Follower { .. }) && !self.is_slow {
-            // That one lacks entries, and hears no leader either. With the third copy dead only this one can win.
+            // The sender lacks entries and has no leader either. If the third replica is down, only
+            // this one can win.
             self.canvass(now);
         }
     }
@@ -140,7 +145,8 @@ impl Raft {
             && (self.log.last(), self.id) > (last, from)
             && !self.is_slow
         {
-            // Two stand in one term. With the third copy dead neither wins, so one of them tries again after a beat.
+            // A split vote. If the third replica is down neither candidate wins, so one of them
+            // retries after a heartbeat interval.
             self.waited = self.waited.max(self.patience.saturating_sub(self.times.beat));
         }
     }

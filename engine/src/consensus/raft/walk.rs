@@ -1,6 +1,8 @@
-//! Random walks through the states of five copies, without disks, tasks or sockets: a million steps a second, where the simulation of
-//! machines makes thousands. Messages are lost, doubled and late without bound, writes end whenever they like, copies die at any step,
-//! clocks run up to 5 % fast or slow, and members change.
+//! Randomized test of the Raft state machine: random walks through the states of five replicas.
+//!
+//! Without disks, tasks or sockets it runs a million steps a second, where the full simulation runs
+//! thousands. Messages are lost, duplicated and delayed without bound, writes complete at any time,
+//! replicas crash at any step, clocks drift by up to 5 %, and the membership changes.
 
 use std::collections::BTreeMap;
 
@@ -11,14 +13,14 @@ use crate::runtime::sim::Rng;
 
 const COPIES: u64 = 5;
 
-/// A copy with its disk.
+/// A replica with its durable state.
 struct Machine {
     raft: Raft,
     ballot: Ballot,
     log: Log,
     agreed: Index,
     writing: Option<Work>,
-    /// Millionths by which its clock is fast.
+    /// Clock drift, in parts per million.
     fast: i64,
     has_led: Term,
 }
@@ -28,14 +30,14 @@ struct Walk {
     now: u64,
     machines: Vec<Machine>,
     wire: Vec<(CopyId, CopyId, Message)>,
-    /// Nothing that this copy sends to that one arrives.
+    /// All messages from the first replica to the second are dropped.
     cut: Option<(CopyId, CopyId)>,
     agreed: BTreeMap<Index, Entry>,
     leaders: BTreeMap<Term, CopyId>,
     times: Times,
-    /// Somebody proposes something in one of so many steps of that kind.
+    /// Only one in this many proposal steps proposes an entry.
     talks_one_in: u64,
-    /// How often something happened that a walk is there for.
+    /// Coverage counters: checks of a valid lease, and membership changes.
     leases: u64,
     changes: u64,
 }
@@ -99,7 +101,7 @@ impl Walk {
         let Some(work) = writing.take() else { return };
         *ballot = work.ballot.unwrap_or(*ballot);
         log.cut_from(work.before.index.next());
-        assert!(work.entries.is_empty() || log.last() == work.before, "a write behind what the disk has");
+        assert!(work.entries.is_empty() || log.last() == work.before, "a write must follow the last durable entry");
         work.entries.into_iter().for_each(|entry| _ = log.push(entry));
         *agreed = work.agreed.min(log.last_index());
     }
@@ -125,7 +127,7 @@ impl Walk {
             84..90 => self.now += self.rng.between(0, 30_000_000),
             90..94 if self.rng.one_in(self.talks_one_in) => {
                 let bytes = self.rng.next_u64().to_le_bytes();
-                // Refused where it does not lead.
+                // Rejected unless this replica is the leader.
                 let _ = raft.propose(now, raft.term(), Payload::Data(bytes.as_slice().into()));
             }
             94 => drop(raft.hand_over(now, raft.term(), None)),
@@ -147,7 +149,7 @@ impl Walk {
         if self.wire.is_empty() {
             return;
         }
-        // Mostly what was sent first.
+        // Mostly in the order of sending.
         let which = if self.rng.one_in(4) { self.rng.index(self.wire.len()) } else { 0 };
         let (from, to, message) = self.wire[which].clone();
         if !self.rng.one_in(10) {
@@ -178,7 +180,7 @@ impl Walk {
         self.machines[at].raft = self.start(at as u64 + 1, ballot, log, agreed, now);
     }
 
-    /// Take what a copy has to say, and check what is always true.
+    /// Collects a replica's outgoing messages, and checks the safety invariants.
     fn collect(&mut self, at: usize) {
         let now = self.local(at);
         let machine = &mut self.machines[at];
@@ -190,31 +192,32 @@ impl Walk {
         }
         let raft = &machine.raft;
         for index in (raft.log().before().index.0 + 1..=raft.agreed().0).map(Index) {
-            let entry = raft.log().entry(index).expect("what is agreed is there");
+            let entry = raft.log().entry(index).expect("committed entries are in the log");
             let first = self.agreed.entry(index).or_insert_with(|| entry.clone());
-            assert_eq!(first, entry, "copy {id} has another entry {index} than was agreed");
+            assert_eq!(first, entry, "replica {id} has a different entry {index} than the committed one");
         }
         let Some(term) = raft.leads() else { return };
-        assert_eq!(*self.leaders.entry(term).or_insert(id), id, "two copies lead in term {term}");
+        assert_eq!(*self.leaders.entry(term).or_insert(id), id, "two replicas are leader in term {term}");
         if machine.has_led != term {
             machine.has_led = term;
             for (index, entry) in self.agreed.range(raft.log().before().index.next()..) {
                 assert_eq!(
                     raft.log().entry(*index),
                     Some(entry),
-                    "copy {id} leads without entry {index}, which was agreed"
+                    "replica {id} is leader without the committed entry {index}"
                 );
             }
         }
         if raft.leads() == Some(term) && now < raft.lease_until(now) {
             self.leases += 1;
             let newest = self.agreed.values().next_back().map(|entry| entry.term);
-            assert!(newest <= Some(term), "copy {id} answers in term {term}, and {newest:?} has agreed on an entry");
+            assert!(newest <= Some(term), "replica {id} holds a lease in term {term}, but {newest:?} has committed an entry");
         }
     }
 }
 
-/// Walks of so many steps for these seeds: entries agreed on, leads, looks at a lease that was good, changes of members.
+/// Runs a walk of `steps` steps for each seed. Returns the totals of committed entries, terms with
+/// a leader, valid lease checks and membership changes.
 fn walk(seeds: std::ops::Range<u64>, steps: u64) -> [u64; 4] {
     let mut sum = [0; 4];
     for seed in seeds {
@@ -231,11 +234,12 @@ fn walk(seeds: std::ops::Range<u64>, steps: u64) -> [u64; 4] {
 fn no_walk_breaks_what_is_agreed() {
     let seeds = std::env::var("WALKS").ok().and_then(|walks| walks.parse().ok()).unwrap_or(300);
     let [agreed, leads, leases, changes] = walk(0..seeds, 5_000);
-    println!("{seeds} walks: {agreed} entries, {leads} leads, {leases} looks at a lease, {changes} changes of members");
+    println!("{seeds} walks: {agreed} entries, {leads} leaders, {leases} lease checks, {changes} membership changes");
     assert!(agreed > seeds && leads > seeds && leases > seeds && changes > 0);
 }
 
-/// The walks can fail. Rarer schedules are left to the simulation of machines (`tests/sim/planted.rs`).
+/// The walks find planted bugs. Rarer schedules are left to the full simulation
+/// (`tests/sim/planted.rs`).
 #[cfg(feature = "canaries")]
 #[test]
 fn walks_find_each_mistake() {

@@ -1,4 +1,5 @@
-//! Two replicas commit entries that the third lacks. One of the two loses part of its log while the other is away.
+//! Two replicas commit entries that the third lacks. One of the two then loses part of its log
+//! while the other is unreachable.
 
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -71,7 +72,7 @@ fn change_record(sim: &Sim, change: impl FnOnce(&mut MemberRecord)) {
     MirrorFile::load(&fs, Path::new(MEMBER_FILE)).unwrap().0.save(&record.encode()).unwrap();
 }
 
-/// The newest segment has two batches or more.
+/// The newest segment must have at least two batches.
 fn inflict(sim: &Sim, damage: Damage, rng: &mut Rng) {
     let all = segments(sim);
     let ((oldest, _), (newest, batches)) = (&all[0], &all[all.len() - 1]);
@@ -100,12 +101,12 @@ fn inflict(sim: &Sim, damage: Damage, rng: &mut Rng) {
 
 fn lose_part_of_a_log(group: &Rc<Group3>, rng: &mut Rng, damage: Damage) -> Result<(), String> {
     run_for(group, MS * rng.between(50, 300) as u32)?;
-    let leader = group.leader().ok_or("nobody leads")?;
+    let leader = group.leader().ok_or("there is no leader")?;
     let [victim, behind] = group.others(leader);
     let (world, sim) = (&group.world, group.world.machine(victim));
     world.isolate(behind);
     run_for(group, MS * rng.between(50, 200) as u32)?;
-    // Not in the middle of a change of segments: what is damaged then may be a file that nothing needs.
+    // Avoid a segment switch, during which the damage could hit a file that is not needed.
     let is_settled = || {
         let (all, extent) = (segments(&sim), Store::peek_record(&sim.host().fs()).unwrap().extent.unwrap());
         let first = all[0].0.file_name().and_then(|name| parse_segment_name(name.to_str()?));
@@ -113,7 +114,7 @@ fn lose_part_of_a_log(group: &Rc<Group3>, rng: &mut Rng, damage: Damage) -> Resu
     };
     run_until(group, 10_000 * MS, "the log does not settle", is_settled)?;
     if damage == Damage::LastBatch {
-        // Else it cannot be told from a torn write.
+        // Otherwise the damage looks like a torn write.
         group.is_quiet.set(true);
         run_for(group, 1_000 * MS)?;
         group.is_quiet.set(false);
@@ -127,7 +128,7 @@ fn lose_part_of_a_log(group: &Rc<Group3>, rng: &mut Rng, damage: Damage) -> Resu
     [leader, victim].into_iter().for_each(|node| begin(group, usize::from(node.0)));
     run_for(group, 3_000 * MS)?;
     if group.leader().is_some() || setup(group, victim).asks_for_snapshot.get() {
-        return Err("the damaged replica took part in an election, or gives up its files without a leader".to_owned());
+        return Err("the damaged replica took part in an election, or requested a snapshot without a leader".to_owned());
     }
     world.heal();
     await_commit_after(group, term, 10_000 * MS)?;
@@ -160,7 +161,7 @@ fn the_only_voter_refuses_a_damaged_log_and_removes_nothing() {
             node.propose(node.status().term, [7; 100].into()).unwrap();
             world.run_for(50 * MS).unwrap();
         }
-        // The log is not idle yet: the end records its extent.
+        // The log is not idle yet, so the shutdown must record its extent.
         world.block_on(node.end()).unwrap();
         drop(node);
         world.crash(at, CrashKind::Machine);

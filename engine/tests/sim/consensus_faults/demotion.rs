@@ -1,4 +1,5 @@
-//! The leader dies while it moves a vote, and only the demoted replica has the last entry of the change.
+//! The leader crashes while it replaces a voter, and only the demoted replica has the last entry of
+//! the membership change.
 //!
 //! This runs on the state machine alone, since the window is a single message.
 
@@ -21,7 +22,7 @@ fn members(learner: u64) -> Members {
         .collect()
 }
 
-/// Writes and delivers until nothing is left to do.
+/// Completes writes and delivers messages until nothing is left.
 fn exchange(replicas: &mut [Raft], now: u64, arrives: impl Fn(CopyId, CopyId, &Message) -> bool) {
     loop {
         let mut wire = Vec::new();
@@ -62,7 +63,7 @@ pub fn run(seed: u64) -> Result<(), String> {
         replicas[LEADER as usize].tick(now);
         exchange(&mut replicas, now, |_, _, _| true);
     }
-    let (now, leader) = (times.next().expect("time goes on"), &mut replicas[LEADER as usize]);
+    let (now, leader) = (times.next().expect("the iterator is endless"), &mut replicas[LEADER as usize]);
     let joint = leader.change(now, leader.term(), members(DEMOTED)).map_err(|refused| refused.to_string())?;
     exchange(&mut replicas, now, |_, to, message| to.0 == DEMOTED || !ends_the_change(message));
     let lengths: Vec<u64> = replicas.iter().map(|replica| replica.log().last_index().0 - joint.index.0).collect();
