@@ -1,11 +1,18 @@
-//! Tells a copy that was made of an open database, file by file, from one of a database at rest.
+//! The copy detector: recognises a directory that was copied file by file while the database was
+//! open.
 //!
-//! Guards: such a copy is refused; else it would open with some of its shards as they were before others, and writes would be missing in
-//! the middle. While there are writes, a number is counted up in a file beside each shard's and in one beside all shards, and each batch
-//! of a log carries the number that all files had then. A process that is killed leaves the same number everywhere; files that were
-//! copied one after the other, while it was counted up, have different ones.
-//! Does not: judge a database in its own place. There a crash of the machine may leave any of these numbers, as nothing syncs them.
-//! So the root record has a number of its file that no copy has ([`File::place`]), but every snapshot of the file system.
+//! Guards: such a copy is rejected. Otherwise it would open with shards from different points in
+//! time, and writes in the middle of its history would be missing.
+//!
+//! While there are writes, a counter is incremented in one marker file (`pulse`) per shard and in
+//! one for the database. Each log batch carries the counter value that all markers had at the time.
+//! A killed process leaves the same value everywhere, whereas files that were copied one after
+//! another have different values.
+//!
+//! Does not: check a database in its original location, where a machine crash may leave any values,
+//! because the markers are never synced. To recognise the original, the superblock stores the
+//! identity of its own file ([`File::identity`]). A copy has a different identity; a file system
+//! snapshot has the same.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -21,22 +28,23 @@ use crate::layout::{PULSE_FILE, ShardPaths};
 use crate::runtime::{File, Fs, OpenMode, outcome_of};
 use crate::shard::ShardHandle;
 
-/// Between two beats. To copy the smallest database takes longer.
+/// The pause between two increments. Copying even the smallest database takes longer.
 const REST: Duration = Duration::from_millis(5);
 
-/// The pulse of one opening.
+/// The copy detector of one open database.
 pub struct Pulse {
     life: Life,
-    /// The first file, then each shard's.
+    /// The database's marker file, then each shard's.
     files: Vec<Arc<dyn File>>,
-    /// The beat that all files have.
+    /// The counter value that all marker files have.
     beat: Arc<AtomicU32>,
-    /// Something was written.
+    /// Set when something was written.
     pub touched: Event,
 }
 
 impl Pulse {
-    /// The first beat of this life. `None` where nothing would tell a copy from the original.
+    /// Writes the first counter value of this epoch. `None` if the file system cannot distinguish a
+    /// copy from the original.
     pub fn begin(fs: &Arc<dyn Fs>, life: Life, place: u64, shards: u16) -> Result<Option<Pulse>> {
         if place == 0 {
             return Ok(None);
@@ -56,16 +64,17 @@ impl Pulse {
         Ok(Some(pulse))
     }
 
-    /// Where logs read what their batches are to carry.
+    /// The counter that the write-ahead logs store in their batches.
     pub fn counter(&self) -> Arc<AtomicU32> {
         Arc::clone(&self.beat)
     }
 
-    /// The next beat. `durable`: how far each log is.
+    /// Increments the counter in all marker files. `durable`: the durable position of each shard's
+    /// log.
     fn beat(&self, durable: &[Lsn]) -> Result<()> {
         let Some(next) = self.beat.load(Ordering::Relaxed).checked_add(1) else { return Ok(()) };
         let at = PulseAt { is_under_way: false, life: self.life, beat: next.into(), durable: Lsn::ZERO };
-        let (first, shards) = self.files.split_first().expect("there is always the first");
+        let (first, shards) = self.files.split_first().expect("the database's marker file is always present");
         let write = |file: &Arc<dyn File>, at: PulseAt| {
             file.write_blocking(0, &at.encode()).map_err(|e| Error::io("write", file.path(), e))
         };
@@ -79,37 +88,38 @@ impl Pulse {
     }
 }
 
-/// Counts up while there are writes.
+/// The background task that increments the counter while there are writes.
 pub async fn keep(local: Local, pulse: Arc<Pulse>, shards: Vec<Arc<ShardHandle>>) {
     loop {
         pulse.touched.wait().await;
         let durable: Vec<_> = shards.iter().map(|shard| shard.with_core(|core| core.log().marks().durable())).collect();
         let beating = Arc::clone(&pulse);
-        // Writes go on while a table or a directory is synced, so the beats must, too.
+        // Writes continue while a table or a directory is synced, so the increments must too.
         let beaten = outcome_of(move || beating.beat(&durable), |work| local.executor.briefly_off_core(work));
         if let Err(error) = beaten.await {
-            // What the files say now, they would say had the process been killed.
-            tracing::warn!(%error, "copies that are made of the open database will not be recognised at once");
+            // The markers are left as a killed process would leave them.
+            tracing::warn!(%error, "cannot update the copy detector; a copy of the open database may go undetected");
             return;
         }
         local.executor.sleep(REST).await;
     }
 }
 
-/// What the files of a copy say.
+/// The point in time that the markers of a copy record.
 #[derive(Clone, Debug)]
 pub struct CopiedAt {
-    /// The beat that a batch of the last life has at most.
+    /// No batch of the last epoch may have a higher counter value.
     pub beat: u32,
-    /// What each log had durable.
+    /// The durable position of each shard's log.
     pub durable: Vec<Lsn>,
 }
 
-/// What to do with a copy of an open database.
-const ADVICE: &str = "this is a copy that was made while the database was open, and its files are of different moments: make an \
-     image with `corering backup`, or copy it while it is closed, or from a snapshot of the file system";
+/// The explanation and remedy for a copy of an open database.
+const ADVICE: &str = "this is a copy that was made while the database was open, so its files are from different points in time: use \
+     `corering backup`, or copy the database while it is closed or from a file system snapshot";
 
-/// Judges the copy of a database that was not closed, in its last life. `None`: without the first file nothing can be said.
+/// Checks the markers in a copy of a database that was not closed. `epoch` is its last epoch.
+/// `None`: the database's marker is missing or invalid, so nothing can be concluded.
 pub fn judge(fs: &Arc<dyn Fs>, life: Life, shards: u16) -> Result<Option<CopiedAt>> {
     let Some(first) = read(fs, Path::new(PULSE_FILE))? else { return Ok(None) };
     let mut durable = Vec::new();
@@ -118,7 +128,7 @@ pub fn judge(fs: &Arc<dyn Fs>, life: Life, shards: u16) -> Result<Option<CopiedA
         let path = ShardPaths::of(ShardId(shard)).pulse;
         let at = read(fs, &path)?.filter(|at| at.life == first.life);
         let is_same = at.is_some_and(|at| at.beat == first.beat) && behind == 0;
-        // The process was killed while it wrote one file after the other.
+        // The process was killed while it updated the markers one after another.
         let is_behind = first.is_under_way && at.is_none_or(|at| at.beat + 1 == first.beat);
         if !is_same && !is_behind {
             return Err(refusal(fs.root().join(path)));
@@ -126,17 +136,17 @@ pub fn judge(fs: &Arc<dyn Fs>, life: Life, shards: u16) -> Result<Option<CopiedA
         behind += u32::from(!is_same);
         durable.push(at.map_or(Lsn::ZERO, |at| at.durable));
     }
-    // A life that was ended before its first beat has written nothing.
+    // An epoch that ended before its first increment has written nothing.
     let beat = if first.life == life { u32::try_from(first.beat).unwrap_or(u32::MAX) } else { 0 };
     Ok(Some(CopiedAt { beat, durable }))
 }
 
-/// The file says that others are of another moment.
+/// The error for a file that is from a different point in time than the others.
 pub fn refusal(path: impl Into<std::path::PathBuf>) -> Error {
     Error::corrupt(path, 0, ADVICE)
 }
 
-/// What is wrong with a copy, with what to do about it.
+/// Adds the explanation and remedy to a corruption error in a copy.
 pub fn explain(error: Error) -> Error {
     match error {
         Error::Corrupt { path, offset, what } if what != ADVICE => {

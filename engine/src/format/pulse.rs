@@ -1,8 +1,9 @@
-//! What a file of the pulse says (`engine/src/pulse.rs`).
+//! The format of the copy detector's marker files, which are named `pulse` (see
+//! `copy_detector.rs`).
 //!
 //! ```text
-//!  0       8     12         16     24     32        40
-//!  | magic | crc | under way | life | beat | durable |
+//!  0       8     12            16      24        32        40
+//!  | magic | crc | in progress | epoch | counter | durable |
 //! ```
 //!
 //! `crc` covers bytes 12..40.
@@ -24,11 +25,11 @@ const MAGIC_BYTES: [u8; 8] = *b"CRpulse1";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PulseAt {
-    /// This beat has not come to all files yet. Said by the first of them alone.
+    /// This counter value has not reached all markers yet. Set only in the database's marker.
     pub is_under_way: bool,
     pub life: Life,
     pub beat: u64,
-    /// The log of the shard whose file this is was durable up to here; zero in the first file, which is of none.
+    /// The durable position of this shard's log. Zero in the database's marker.
     pub durable: Lsn,
 }
 
@@ -45,7 +46,7 @@ impl PulseAt {
         out
     }
 
-    /// `None`: no such bytes were written there.
+    /// Returns `None` if the bytes are not a valid marker.
     pub fn decode(bytes: &[u8]) -> Option<PulseAt> {
         let bytes = bytes.get(..PULSE_LEN)?;
         let is_right = bytes[MAGIC] == MAGIC_BYTES

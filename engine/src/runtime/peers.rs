@@ -1,15 +1,16 @@
-//! Frames between the nodes of a cluster.
+//! The interface of the peer transport, which carries frames between the nodes of a cluster.
 //!
-//! Guards: a frame arrives whole and as it was sent, or not at all. That is all: it may be lost without a word, arrive twice, late, or behind
-//! frames that were sent after it, since connections break and are made anew under whoever sends.
-//! Leaves to who sends: to send again, and to know what has arrived.
+//! Guards: a frame arrives intact or not at all. Nothing more is guaranteed: it may be silently
+//! lost, duplicated, delayed or reordered, because connections break and are reopened without
+//! notice to the sender.
+//! Leaves to the sender: acknowledgement and retransmission.
 
 use std::fmt;
 use std::sync::Arc;
 
 use super::LocalFuture;
 
-/// The longest frame.
+/// The maximum length of a frame.
 pub const FRAME_LEN_MAX: usize = 16 << 20;
 
 /// A node of a cluster.
@@ -22,21 +23,23 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// A frame that arrived.
+/// A received frame.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Arrived {
     pub from: NodeId,
     pub frame: Arc<[u8]>,
 }
 
-/// Too much is under way to that node: the frame was not taken. It may be sent again later, or something newer in its place.
+/// The send queue to that node is full, and the frame was not accepted. The caller may retry later,
+/// or send a newer frame instead.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Full;
 
-/// One node's end of its connections to all others.
+/// One node's connections to all its peers.
 pub trait Peers: Send + Sync {
-    /// Send a frame of at most [`FRAME_LEN_MAX`] bytes to another node. Never waits, and may be called from any thread.
+    /// Sends a frame of at most [`FRAME_LEN_MAX`] bytes to another node. Never blocks, and may be
+    /// called from any thread.
     fn send(&self, to: NodeId, frame: Arc<[u8]>) -> Result<(), Full>;
-    /// The next frame that arrives here. One task at a time may ask.
+    /// Receives the next frame. Only one task may call this at a time.
     fn receive(&self) -> LocalFuture<'static, Arrived>;
 }

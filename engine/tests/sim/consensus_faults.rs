@@ -1,5 +1,5 @@
-//! Raft with slow disks on all nodes, damaged logs and timeouts that differ. The scenarios use the three replicas
-//! of `consensus.rs`, with all its checks.
+//! Simulation of Raft with slow disks on all nodes, damaged logs and unequal timeouts. The
+//! scenarios use the three replicas of `consensus.rs`, with all its checks.
 
 pub mod damage;
 pub mod demotion;
@@ -20,14 +20,14 @@ use corering_engine::runtime::{Blocking, DurableWay, Executor, File, IoDone, IoO
 
 use crate::consensus::{Group3, MS, begin_group, options, run_for};
 
-/// How one machine differs from the usual.
+/// How one node differs from the default.
 #[derive(Default)]
 pub struct Setup {
-    /// From the next start on.
+    /// Applies from the next start on.
     failover: Cell<Option<Duration>>,
     /// Added to each write and sync.
     disk_delay: Cell<Duration>,
-    /// Its heartbeat replies are those of release 2d3b80d.
+    /// The node sends the heartbeat replies of release 2d3b80d.
     is_released: Cell<bool>,
     pub is_damaged: Cell<bool>,
     pub asks_for_snapshot: Cell<bool>,
@@ -43,12 +43,12 @@ impl Setup {
         Rc::new(Slowed { executor, setup: Rc::clone(self) })
     }
 
-    /// A frame of this machine, as its release would have sent it.
+    /// Rewrites a frame from this node as its release would have sent it.
     pub fn as_sent(&self, arrived: Arrived) -> Arrived {
         if !self.is_released.get() {
             return arrived;
         }
-        let mut frame = Frame::decode(&arrived.frame).expect("a whole frame");
+        let mut frame = Frame::decode(&arrived.frame).expect("a valid frame");
         if let Message::Follow { silence, .. } = &mut frame.message {
             (*silence, frame.write_ns) = (0, 0);
         }
@@ -110,7 +110,7 @@ impl Executor for Slowed {
     }
 }
 
-/// Runs a scenario on a sound network, once a leader commits entries.
+/// Runs a scenario on a reliable network, once a leader commits entries.
 fn with_group(seed: u64, scenario: impl FnOnce(&Rc<Group3>, &mut Rng) -> Result<(), String>) -> Result<(), String> {
     let group = begin_group(seed, Link::CALM);
     group.hands_over.set(false);
@@ -143,10 +143,10 @@ fn run_until(group: &Rc<Group3>, limit: Duration, what: &str, holds: impl Fn() -
 /// Waits for a leader of a later term that commits an entry.
 fn await_commit_after(group: &Rc<Group3>, term: Term, limit: Duration) -> Result<NodeId, String> {
     run_until(group, limit, "no new leader commits", || committed_term(group) > term && group.leader().is_some())?;
-    Ok(group.leader().expect("it was seen"))
+    Ok(group.leader().expect("a leader was just observed"))
 }
 
-/// Lets time pass, in which there must be no election.
+/// Runs the simulation, and fails if there is an election.
 fn run_without_election(group: &Rc<Group3>, time: Duration) -> Result<(), String> {
     let leadership = || (group.leader(), group.truth.borrow().led.len());
     let before = leadership();

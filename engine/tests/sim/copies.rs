@@ -1,7 +1,9 @@
-//! A database in three copies under one seed. One leads and serves clients; two follow by frames of a network that loses, doubles and turns them
-//! round, on machines that stand still, sleep, run fast and die at any write or sync. The test sets who leads, or the copies elect it.
+//! Simulation of a replicated database with three replicas. The leader serves clients. The network
+//! drops, duplicates and reorders frames, and nodes pause, suspend, drift and crash at any write or
+//! sync. Leaders are either appointed by the test or elected.
 //!
-//! Checked at every take-over: all that was answered is there, whole, and no version or token comes twice. In the end all copies are equal, key by key.
+//! Checked at every failover: all acknowledged writes are present and complete, and no version or
+//! fencing token is issued twice. At the end all replicas are equal, key by key.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -24,21 +26,21 @@ use crate::support::group::{Alone, Board, NODES, SetGroup};
 use crate::support::users::{Known, check, read_lists, serve};
 
 const MS: Duration = Duration::from_millis(1);
-/// Crash points that a machine passes in a run, about.
+/// The approximate number of crash points that a node passes in a run.
 const POINTS: u64 = 600;
 
 fn text(e: impl std::fmt::Display) -> String {
     e.to_string()
 }
 
-/// Who says who leads.
+/// How leaders are chosen.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Leaders {
     Set,
     Elected,
 }
 
-/// What a run does.
+/// The statistics of a run.
 #[derive(Clone, Copy, Default)]
 pub struct Totals {
     take_overs: u64,
@@ -53,13 +55,13 @@ struct Copies {
     seed: u64,
     leaders: Leaders,
     board: Arc<Mutex<Board>>,
-    /// Each node's part in the group, of its present life.
+    /// The Raft group handle of each node's current process.
     groups: RefCell<[Option<Arc<dyn Group>>; NODES]>,
     known: Rc<Known>,
-    /// The first thing that was not as it must be.
+    /// The first violation that was found.
     wrong: Rc<RefCell<Option<String>>>,
     take_overs: Rc<Cell<u64>>,
-    /// Where the machines' wall clocks are set back.
+    /// Present in runs that set the nodes' wall clocks back.
     clocks: Option<Rc<Clocks>>,
     /// Node, term and clock of the engine that serves in the latest term.
     serving: Serving,
@@ -80,7 +82,7 @@ struct Process {
 
 type Serving = Rc<RefCell<Option<(usize, Term, Arc<dyn Clock>)>>>;
 
-/// Copies have different numbers of shards, and little memory, so that tables take part.
+/// Replicas have different numbers of shards, and small memtables, so that tables are involved.
 fn options(seed: u64, at: usize) -> Options {
     let shards = 1 + ((seed + at as u64) % 3) as u16;
     let memtable_bytes = if seed.is_multiple_of(3) { 256 << 10 } else { 12 << 10 };
@@ -109,7 +111,7 @@ impl Process {
                     let client = engine.client();
                     if client.let_in().await.is_ok() {
                         let leads = || self.group.may_answer(term);
-                        check(&client, &self.known, leads).map_err(|e| format!("node {} leads: {e}", self.at))?;
+                        check(&client, &self.known, leads).map_err(|e| format!("node {} as leader: {e}", self.at))?;
                     }
                     self.take_overs.set(self.take_overs.get() + 1);
                     if self.serving.borrow().as_ref().is_none_or(|(_, latest, _)| *latest < term) {
@@ -118,7 +120,7 @@ impl Process {
                     serve(&self.sim, &engine, &self.known);
                     let ended = async { lead.ended().await.map_err(text) };
                     futures_lite::future::or(ended, self.watch_clocks(engine.client(), term)).await?;
-                    // It says how its shards ended: they were stopped.
+                    // The error only reports that its shards were stopped.
                     let _ = engine.close_async().await;
                     open(&host, self.options.clone(), Arc::clone(&self.group)).await?
                 }
@@ -126,7 +128,7 @@ impl Process {
         }
     }
 
-    /// Ends only with what is wrong.
+    /// Returns only with a violation.
     async fn watch_clocks(&self, client: Client, term: Term) -> Result<(), String> {
         let Some(clocks) = &self.clocks else { return std::future::pending().await };
         Err(clocks.watch(client, term, &*self.executor).await)
@@ -138,7 +140,7 @@ impl Copies {
         self.world.machine(NodeId(at as u16))
     }
 
-    /// A node's part in the group, from now on.
+    /// Opens a node's Raft group for its new process.
     fn join(&self, at: usize) -> Arc<dyn Group> {
         let sim = self.sim(at);
         let (host, executor, peers) = (sim.host(), sim.executor("group"), self.world.peers(NodeId(at as u16)));
@@ -149,7 +151,7 @@ impl Copies {
                     |at: u64| Member { id: CopyId(1 + at), node: NodeId(at as u16), votes: true, about: Arc::new([]) };
                 let members = (0..NODES as u64).map(member).collect();
                 let founding = Founding { cluster: 7, id: CopyId(1 + at as u64), members, filled: Place::default() };
-                // From the second life on it is refused, as it must be.
+                // After a restart this is rejected, as it must be.
                 let _ = founding.create(&host.fs());
                 let options = NodeOptions {
                     failover: 100 * MS,
@@ -172,7 +174,7 @@ impl Copies {
         group
     }
 
-    /// Whether all copies have all there is, and know it.
+    /// Whether all replicas have all entries, and know that they are committed.
     fn are_together(&self) -> bool {
         let ends = |group: &Option<Arc<dyn Group>>| {
             let status = group.as_ref()?.status();
@@ -212,7 +214,7 @@ impl Copies {
         self.world.crash(NodeId(at as u16), kind);
     }
 
-    /// Run so long. Whoever dies meanwhile begins again.
+    /// Runs the simulation. Nodes that crash are restarted.
     fn run_for(&self, time: Duration, kind: CrashKind) -> Result<(), String> {
         let until = self.world.now_ns() + time.as_nanos() as u64;
         while self.world.now_ns() < until {
@@ -237,17 +239,17 @@ impl Copies {
         Ok(())
     }
 
-    /// The first node that takes itself for the leader.
+    /// The first node that considers itself the leader.
     fn leader(&self) -> Option<(NodeId, Arc<dyn Group>)> {
         let groups = self.groups.borrow();
         let mut living = (0..).map(NodeId).zip(groups.iter()).filter_map(|(node, group)| Some((node, group.clone()?)));
         living.find(|(_, group)| group.status().leader == Some(group.status().id))
     }
 
-    /// Something goes wrong, or is right again.
+    /// Injects a fault, or heals the network.
     fn disturb(&self, rng: &mut Rng) {
         let (at, other) = (rng.index(NODES), rng.index(NODES));
-        // Long enough for the others to elect somebody else.
+        // Long enough for the others to elect a new leader.
         let longest = if self.leaders == Leaders::Elected { 300 } else { 60 };
         let (node, time) = (NodeId(at as u16), MS * rng.between(1, longest) as u32);
         match rng.below(12) {
@@ -269,7 +271,7 @@ impl Copies {
         }
     }
 
-    /// Run until a leader serves.
+    /// Runs until a leader serves.
     fn until_served(&self, kind: CrashKind) -> Result<(), String> {
         for _ in 0..5_000 {
             let serves = self.serving.borrow().as_ref().map(|(at, ..)| NodeId(*at as u16));
@@ -278,10 +280,11 @@ impl Copies {
             }
             self.run_for(2 * MS, kind)?;
         }
-        Err(format!("nobody serves for 10 s: {:?}", self.statuses()))
+        Err(format!("no leader serves within 10 s: {:?}", self.statuses()))
     }
 
-    /// Whoever leads goes on alone for a while, so that entries of its fall. Meanwhile `each` is called for the other nodes, and then for it.
+    /// Isolates the leader for a while, so that some of its entries are overwritten. Meanwhile
+    /// `each` is called for the other nodes, and then for the leader.
     fn cut_leader_off(&self, kind: CrashKind, each: impl Fn(usize)) -> Result<(), String> {
         let Some((leader, _)) = self.leader() else { return Ok(()) };
         self.world.isolate(leader);
@@ -292,7 +295,7 @@ impl Copies {
         Ok(())
     }
 
-    /// Run until all copies have all there is, and for a while longer.
+    /// Runs until all replicas have converged, and a little longer.
     fn come_together(&self, kind: CrashKind) -> Result<(), String> {
         let mut were_together = false;
         for _ in 0..600 {
@@ -301,14 +304,14 @@ impl Copies {
                 return Ok(());
             }
         }
-        Err(format!("the copies do not come together: {:?}", self.statuses()))
+        Err(format!("the replicas do not converge: {:?}", self.statuses()))
     }
 
     fn statuses(&self) -> Vec<Status> {
         self.groups.borrow().iter().flatten().map(|group| group.status()).collect()
     }
 
-    /// All that a copy has after the loss of its memory.
+    /// The contents of a replica after a crash.
     fn contents(&self, at: usize) -> Result<Contents, String> {
         self.crash(at, CrashKind::Machine);
         let sim = self.sim(at);
@@ -319,17 +322,17 @@ impl Copies {
             let mut copy = open(&host, options, group).await?;
             let term = copy.follow().await.map_err(text)?;
             let Taken::Leads(engine, _) = copy.lead(term, executor).await.map_err(text)? else {
-                return Err("a copy alone does not lead".to_owned());
+                return Err("the standalone replica did not become leader".to_owned());
             };
             check(&engine.client(), &known, || true)?;
             let contents = read_all(&engine.client())?;
             engine.close_async().await.map_err(text)?;
             Ok(contents)
         });
-        // A new leader may have to be found, and then says what is agreed.
+        // A new leader may have to be elected, which then announces the commit index.
         self.come_together(CrashKind::Machine)?;
         alone.lead();
-        self.world.block_on(found).map_err(text)?.map_err(|e| format!("node {at} in the end: {e}"))
+        self.world.block_on(found).map_err(text)?.map_err(|e| format!("node {at} at the end: {e}"))
     }
 }
 
@@ -341,9 +344,9 @@ pub fn check_equal(all: &[Contents]) -> Result<(), String> {
     let ((values, lists), (others, other_lists)) = (&all[0], &all[at]);
     Err(match values.keys().chain(others.keys()).find(|key| values.get(*key) != others.get(*key)) {
         Some(key) => {
-            format!("{}: copy 0 has {:?}, copy {at} {:?}", key.escape_ascii(), values.get(key), others.get(key))
+            format!("{}: replica 0 has {:?}, replica {at} {:?}", key.escape_ascii(), values.get(key), others.get(key))
         }
-        None => format!("copy 0 has the lists {lists:?}, copy {at} {other_lists:?}"),
+        None => format!("replica 0 has the lists {lists:?}, replica {at} {other_lists:?}"),
     })
 }
 
@@ -373,7 +376,7 @@ fn run_briefly(seed: u64) -> Result<Totals, String> {
     run_with(seed, Leaders::Elected, None, one_loss)
 }
 
-/// Leaders are often cut off, and all wall clocks are set back then.
+/// Leaders are often isolated, and all wall clocks are then set back.
 pub fn run_with_wrong_clocks(seed: u64) -> Result<Totals, String> {
     let clocks = Rc::<Clocks>::default();
     let totals = run_with(seed, Leaders::Elected, Some(Rc::clone(&clocks)), many_troubles)?;
@@ -399,7 +402,8 @@ fn three(seed: u64, leaders: Leaders, clocks: Option<Rc<Clocks>>) -> Copies {
     }
 }
 
-/// One machine after the other has a clock that is wrong by hours, also while it leads or takes over. Gives how often such a one served.
+/// One node after another has a clock that is off by an hour, also while it leads or during a
+/// failover. Returns how often such a node served.
 pub fn run_with_one_wrong_clock(seed: u64) -> Result<u64, String> {
     const HOUR_MS: i64 = 3_600_000;
     let (copies, mut rng) = (three(seed, Leaders::Elected, None), Rng::stream(seed, "disturbances"));
@@ -413,7 +417,7 @@ pub fn run_with_one_wrong_clock(seed: u64) -> Result<u64, String> {
             let Some((at, _, clock)) = copies.serving.borrow().clone() else { continue };
             let (shown, right) = (clock.wall_ms(), copies.sim((jump.0 + 1) % NODES).host().clock().wall_ms());
             if shown.abs_diff(right) > 1_000 {
-                return Err(format!("node {at} serves by the time {shown}, and it is {right}"));
+                return Err(format!("node {at} serves with the time {shown}, but the correct time is {right}"));
             }
             served += u64::from(at == jump.0);
         }
@@ -434,11 +438,11 @@ pub fn run_with_one_wrong_clock(seed: u64) -> Result<u64, String> {
     Ok(served)
 }
 
-/// What befalls three copies from their start. In the end the network is whole.
+/// The faults that three replicas undergo from their start. The network is healed at the end.
 type Course = fn(&Copies, &mut Rng, CrashKind) -> Result<(), String>;
 
 fn many_troubles(copies: &Copies, rng: &mut Rng, kind: CrashKind) -> Result<(), String> {
-    // Take-overs between clocks that differ a little set the time back, too.
+    // A failover between slightly different clocks also sets the time back.
     let mut set_backs_left = SET_BACKS_MAX - 2;
     for _ in 0..16 {
         copies.run_for(MS * rng.between(5, 60) as u32, kind)?;
@@ -454,7 +458,8 @@ fn many_troubles(copies: &Copies, rng: &mut Rng, kind: CrashKind) -> Result<(), 
     copies.run_for(500 * MS, kind)
 }
 
-/// One leader after the other is cut off while its users write. It sleeps through the election, and serves on when it wakes.
+/// One leader after another is isolated while its clients write. It is paused during the election,
+/// and continues to serve when it resumes.
 fn many_failovers(copies: &Copies, rng: &mut Rng, kind: CrashKind) -> Result<(), String> {
     for _ in 0..12 {
         copies.until_served(kind)?;
@@ -469,7 +474,8 @@ fn many_failovers(copies: &Copies, rng: &mut Rng, kind: CrashKind) -> Result<(),
     copies.until_served(kind)
 }
 
-/// The leader is killed, stopped or cut off while its users write. Other troubles come before that, and during the election.
+/// The leader is killed, paused or isolated while its clients write. Other faults occur before that
+/// and during the election.
 fn one_loss(copies: &Copies, rng: &mut Rng, kind: CrashKind) -> Result<(), String> {
     copies.until_served(kind)?;
     copies.run_for(MS * rng.between(1, 20) as u32, kind)?;
@@ -502,7 +508,7 @@ fn run_with(seed: u64, leaders: Leaders, clocks: Option<Rc<Clocks>>, course: Cou
     let (copies, mut rng) = (three(seed, leaders, clocks), Rng::stream(seed, "disturbances"));
     let world = copies.world.clone();
     (0..NODES).for_each(|at| copies.begin(at));
-    // One machine dies at a write or a sync of its own, whatever it is doing then.
+    // One node crashes at one of its writes or syncs, whatever it is doing then.
     let phase = if rng.coin() { Phase::Before } else { Phase::After };
     copies.sim(rng.index(NODES)).crash_at(rng.below(POINTS), phase);
     let kind = if rng.coin() { CrashKind::Process } else { CrashKind::Machine };
@@ -512,12 +518,12 @@ fn run_with(seed: u64, leaders: Leaders, clocks: Option<Rc<Clocks>>, course: Cou
     (0..NODES).for_each(|at| copies.sim(at).crash_nowhere());
     let mut all: Vec<Contents> = (0..NODES).map(|at| copies.contents(at)).collect::<Result<_, _>>()?;
     if copies.clocks.is_some() {
-        // Each was read by its own clock.
+        // Each replica was read by its own clock.
         let expires = |key: &[u8]| key.starts_with(b"passing:") || key.starts_with(b"lasting:");
         all.iter_mut().for_each(|(values, _)| values.retain(|key, _| !expires(key)));
     }
     let (lost, answered) = (world.carried().lost, copies.known.answered.get());
-    // The first leader takes over from nobody.
+    // The first election is not a failover.
     let take_overs = copies.take_overs.get().saturating_sub(1);
     world.power_off();
     check_equal(&all)?;
@@ -532,7 +538,7 @@ fn what_was_answered_outlives_every_leader_and_all_copies_are_equal() {
 
 #[test]
 fn what_was_answered_outlives_every_leader_that_the_copies_elect() {
-    assert!(outlives(run_elected).values().any(|totals| totals.caught_up > 0), "no watch goes on over a take-over");
+    assert!(outlives(run_elected).values().any(|totals| totals.caught_up > 0), "no watch continues across a failover");
 }
 
 #[test]
@@ -561,7 +567,7 @@ fn outlives(run: fn(u64) -> Result<Totals, String>) -> BTreeMap<u64, Totals> {
     let totals = for_each_seed(0..16, run);
     let sum = |of: fn(&Totals) -> u64| totals.values().map(of).sum::<u64>();
     let (take_overs, answered, lost) = (sum(|t| t.take_overs), sum(|t| t.answered), sum(|t| t.lost));
-    println!("{} seeds: {take_overs} take-overs, {answered} answers, {lost} frames lost", totals.len());
+    println!("{} seeds: {take_overs} failovers, {answered} acknowledgements, {lost} frames lost", totals.len());
     assert!(take_overs > totals.len() as u64 / 2 && answered > 0 && lost > 0 && sum(|t| t.answered_alone) > 0);
     totals
 }

@@ -1,7 +1,9 @@
-//! A database on one machine that becomes a group of three while it serves: empty machines are filled from whoever leads, follow, and vote. Machines
-//! die, stand still, lose all they have, and fall so far behind that they are filled anew.
+//! Simulation of a database that grows from one node to three while it serves. Empty nodes get a
+//! snapshot from the leader, follow as learners, and become voters. Nodes crash, pause, lose all
+//! their data, and lag so far that they need a new snapshot.
 //!
-//! Checked at every take-over: all that was answered is there. In the end three copies vote, and are equal, key by key.
+//! Checked at every failover: all acknowledged writes are present. At the end there are three
+//! voters, equal key by key.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -36,14 +38,14 @@ pub fn node(at: usize) -> NodeId {
     NodeId(at as u16)
 }
 
-/// What a run did.
+/// The statistics of a run.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Totals {
-    /// Copies that were filled, and attempts that broke off.
+    /// Snapshot transfers that completed, and attempts that failed.
     pub filled: u64,
     broken_off: u64,
     pub left_behind: u64,
-    /// Of the members, as far as leaders were seen with them.
+    /// Membership changes, as observed at leaders.
     changes: u64,
     pub take_overs: u64,
     answered: u64,
@@ -52,23 +54,23 @@ pub struct Totals {
 pub struct Shared {
     pub world: World,
     seed: u64,
-    /// The part in the group that each machine's present life has.
+    /// The Raft node of each node's current process.
     pub nodes: RefCell<[Option<Arc<Node>>; NODES]>,
-    /// Who wants to be filled by a machine.
+    /// Pending snapshot connections to each node.
     calls: [RefCell<VecDeque<Line>>; NODES],
-    /// The machine has lost what it had.
+    /// The node has lost its data.
     pub is_wiped: [Cell<bool>; NODES],
     is_founded: Cell<bool>,
     ids: Cell<u64>,
     pub known: Rc<Known>,
-    /// Of the engine that began to serve last.
+    /// A client of the engine that started to serve last.
     pub client: RefCell<Option<Client>>,
     pub totals: Cell<Totals>,
-    /// As a leader was last seen with them.
+    /// The membership last observed at a leader.
     members: RefCell<Members>,
-    /// Why a filling broke off last: as the new copy tells it, and as the leader does.
+    /// The last error of a snapshot transfer, at the receiver and at the leader.
     pub broke_off: [RefCell<String>; 2],
-    /// Of the machine that began to be filled last.
+    /// The transfer of the node that last started to receive a snapshot.
     pub transfer: RefCell<Rc<Transfer>>,
     wrong: RefCell<Option<String>>,
 }
@@ -80,7 +82,7 @@ impl Shared {
         self.totals.set(totals);
     }
 
-    /// Of the newest leader.
+    /// The node and status of the newest leader.
     pub fn leader(&self) -> Option<(usize, Status)> {
         let nodes = self.nodes.borrow();
         let all = nodes.iter().enumerate().filter_map(|(at, node)| Some((at, node.as_ref()?.status())));
@@ -96,7 +98,7 @@ impl Shared {
         self.leader().is_some_and(|(_, status)| status.members.iter().filter(|member| member.votes).count() == NODES)
     }
 
-    /// All three vote, and have everything.
+    /// Whether all three are voters and have all entries.
     pub fn is_whole(&self) -> bool {
         let Some((_, status)) = self.leader() else { return false };
         let votes = |id| status.members.iter().any(|member| member.id == id && member.votes);
@@ -108,7 +110,7 @@ impl Shared {
     }
 }
 
-/// One process of a machine.
+/// One process of a node.
 struct Process {
     shared: Rc<Shared>,
     at: usize,
@@ -117,7 +119,7 @@ struct Process {
     executor: Rc<dyn Executor>,
 }
 
-/// Little memory and few entries kept, so that tables take part and copies are left behind.
+/// Small memtables and segments, so that tables are involved and replicas come to need snapshots.
 fn options(seed: u64) -> Options {
     Options {
         shards: Some(1 + (seed % 3) as u16),
@@ -151,14 +153,14 @@ impl Process {
     }
 
     async fn found(&self) -> Result<(), String> {
-        // If it was a copy already when the machine died, it is refused.
+        // This fails if the directory was already a replica when the node crashed.
         let _ = found(&self.host, options(self.shared.seed)).await;
         let me = Member { votes: true, ..self.shared.new_member(self.at) };
         let founding = Founding { cluster: CLUSTER, id: me.id, members: vec![me], filled: Place::default() };
         founding.create(&self.host.fs()).map_err(text)
     }
 
-    /// Ask whoever leads until it works.
+    /// Requests a snapshot from the current leader until a transfer succeeds.
     async fn get_filled(&self) -> Result<(), String> {
         let (shared, transfer) = (&self.shared, Rc::<Transfer>::default());
         shared.transfer.replace(Rc::clone(&transfer));
@@ -203,7 +205,7 @@ impl Process {
                 let arrived = peers.receive().await;
                 let Some(node) = receiver.upgrade() else { return };
                 if !reports.upgrade().is_some_and(|monitor| monitor.arrived(&arrived)) {
-                    // Some are for the copy that was here before.
+                    // Some frames are addressed to this node's previous replica.
                     let _ = node.arrived(&arrived);
                 }
             }
@@ -212,7 +214,7 @@ impl Process {
         Ok((opened, monitor))
     }
 
-    /// Follow and lead, until this copy is left behind.
+    /// Follows and leads until this replica needs a snapshot.
     async fn take_part(&self, node: &Arc<Node>, monitor: &Arc<Monitor>) -> Result<(), Error> {
         let group: Arc<dyn Group> = Arc::clone(node) as Arc<dyn Group>;
         let open = async || {
@@ -236,14 +238,14 @@ impl Process {
                     let client = engine.client();
                     if client.let_in().await.is_ok() {
                         let checked = check(&client, known, || group.may_answer(term));
-                        checked.map_err(|e| Error::invalid(format!("machine {} leads: {e}", self.at)))?;
+                        checked.map_err(|e| Error::invalid(format!("node {} as leader: {e}", self.at)))?;
                     }
                     self.shared.count(|totals| totals.take_overs += 1);
                     self.shared.client.replace(Some(client));
                     serve(&self.sim, &engine, known);
                     let desk = self.give_to_all(&engine, &group);
                     futures_lite::future::or(lead.ended(), desk).await?;
-                    // It says how its shards ended: they were stopped.
+                    // The error only reports that its shards were stopped.
                     let _ = engine.close_async().await;
                     open().await?
                 }
@@ -251,7 +253,7 @@ impl Process {
         }
     }
 
-    /// Fill whoever asks.
+    /// Sends a snapshot to each node that requests one.
     async fn give_to_all(&self, engine: &Engine, group: &Arc<dyn Group>) -> Result<(), Error> {
         loop {
             let call = self.shared.calls[self.at].borrow_mut().pop_front();
@@ -281,7 +283,7 @@ impl Group3 {
         let shared = Rc::clone(&self.shared);
         drop(sim.spawn("process", async move {
             if let Err(error) = process.live().await {
-                shared.wrong.borrow_mut().get_or_insert(format!("machine {at}: {error}"));
+                shared.wrong.borrow_mut().get_or_insert(format!("node {at}: {error}"));
             }
         }));
     }
@@ -292,7 +294,7 @@ impl Group3 {
         self.shared.world.crash(node(at), kind);
     }
 
-    /// Run so long. Whoever dies meanwhile begins again.
+    /// Runs the simulation. Nodes that crash are restarted.
     pub fn run_for(&self, time: Duration) -> Result<(), String> {
         let world = &self.shared.world;
         let until = world.now_ns() + time.as_nanos() as u64;
@@ -310,7 +312,7 @@ impl Group3 {
                 },
             }
             if let Some((leader, status)) = self.shared.leader() {
-                // A node that does not lead turns away who wants to be filled.
+                // A node that is not the leader drops snapshot requests.
                 (0..NODES).filter(|at| *at != leader).for_each(|at| self.shared.calls[at].borrow_mut().clear());
                 let has_changed = self.shared.members.replace(status.members.clone()) != status.members;
                 self.shared.count(|totals| totals.changes += u64::from(has_changed));
@@ -322,7 +324,7 @@ impl Group3 {
         Ok(())
     }
 
-    /// Something goes wrong, or is right again.
+    /// Injects a fault, or heals the network.
     fn disturb(&self, rng: &mut Rng) {
         let (at, other) = (rng.index(NODES), rng.index(NODES));
         let world = &self.shared.world;
@@ -339,7 +341,7 @@ impl Group3 {
                 let phase = if rng.coin() { Phase::Before } else { Phase::After };
                 machine.crash_at(machine.crash_points() + rng.below(60), phase);
             }
-            // The others have all it had.
+            // The other nodes have all its data.
             7 | 8 if self.shared.is_whole() => {
                 self.crash(at, CrashKind::Machine);
                 self.shared.is_wiped[at].set(true);
@@ -349,7 +351,7 @@ impl Group3 {
         }
     }
 
-    /// Let time pass until it is so.
+    /// Runs until the condition holds.
     pub fn wait_until(&self, what: &str, is_so: impl Fn(&Shared) -> bool) -> Result<(), String> {
         for _ in 0..400 {
             if is_so(&self.shared) {
@@ -363,7 +365,7 @@ impl Group3 {
         Err(format!("{what}, after 10 s: {broke_off:?}, {status:?}"))
     }
 
-    /// All that a copy has after the loss of its memory.
+    /// The contents of a replica after a crash.
     fn contents(&self, at: usize) -> Result<Contents, String> {
         self.crash(at, CrashKind::Machine);
         let shared = Rc::clone(&self.shared);
@@ -376,16 +378,16 @@ impl Group3 {
             let mut copy = Copy::open(process.host, options(shared.seed), group).await.map_err(text)?;
             let term = copy.follow().await.map_err(text)?;
             let Taken::Leads(engine, _) = copy.lead(term, process.executor).await.map_err(text)? else {
-                return Err("a copy alone does not lead".to_owned());
+                return Err("the standalone replica did not become leader".to_owned());
             };
             check(&engine.client(), &shared.known, || true)?;
             let contents = read_all(&engine.client())?;
             engine.close_async().await.map_err(text)?;
             Ok(contents)
         });
-        self.wait_until("the copy does not come back", Shared::is_whole)?;
+        self.wait_until("the replica does not rejoin", Shared::is_whole)?;
         alone.lead();
-        self.shared.world.block_on(found).map_err(text)?.map_err(|e| format!("machine {at} in the end: {e}"))
+        self.shared.world.block_on(found).map_err(text)?.map_err(|e| format!("node {at} at the end: {e}"))
     }
 }
 
@@ -436,16 +438,16 @@ fn joined(group: &Group3, rng: &mut Rng) -> Result<(), String> {
     let world = &group.shared.world;
     (0..NODES).for_each(|at| world.machine(node(at)).crash_nowhere());
     world.heal();
-    group.wait_until("not all vote", Shared::do_all_vote)?;
+    group.wait_until("not all nodes are voters", Shared::do_all_vote)?;
     group.run_for(200 * MS)?;
     come_together(group)
 }
 
-/// A follower's disk becomes what it was a while ago, as by a snapshot of its file system.
+/// A follower's disk is rolled back, as by restoring a file system snapshot.
 fn put_back(group: &Group3, rng: &mut Rng) -> Result<(), String> {
     (0..NODES).for_each(|at| group.begin(at));
-    group.wait_until("not all vote", Shared::do_all_vote)?;
-    let (leader, before) = group.shared.leader().expect("it was seen");
+    group.wait_until("not all nodes are voters", Shared::do_all_vote)?;
+    let (leader, before) = group.shared.leader().expect("a leader was just observed");
     let at = (leader + 1 + rng.index(NODES - 1)) % NODES;
     let machine = group.shared.world.machine(node(at));
     group.crash(at, CrashKind::Machine);
@@ -463,16 +465,16 @@ fn put_back(group: &Group3, rng: &mut Rng) -> Result<(), String> {
     come_together(group)
 }
 
-/// A follower is away while the others write far more than memory keeps for it.
+/// A follower is down while the others write far more than the in-memory log retains for it.
 fn away(group: &Group3, rng: &mut Rng) -> Result<(), String> {
     (0..NODES).for_each(|at| group.begin(at));
-    group.wait_until("not all vote", Shared::do_all_vote)?;
-    let (leader, _) = group.shared.leader().expect("it was seen");
+    group.wait_until("not all nodes are voters", Shared::do_all_vote)?;
+    let (leader, _) = group.shared.leader().expect("a leader was just observed");
     let at = (leader + 1 + rng.index(NODES - 1)) % NODES;
-    let had = group.shared.nodes.borrow()[at].as_ref().expect("it votes").status().log.1;
+    let had = group.shared.nodes.borrow()[at].as_ref().expect("the node is a voter").status().log.1;
     group.crash(at, CrashKind::Machine);
     let is_gone = |shared: &Shared| shared.leader().is_some_and(|(_, now)| now.log.0.0 > had.0 + 600);
-    group.wait_until("memory keeps all entries", is_gone)?;
+    group.wait_until("the in-memory log is not compacted", is_gone)?;
     group.begin(at);
     group.shared.known.over.set(true);
     group.wait_until("the follower does not catch up", Shared::is_whole)?;
@@ -480,7 +482,7 @@ fn away(group: &Group3, rng: &mut Rng) -> Result<(), String> {
         let names = group.shared.world.machine(node(at)).host().fs().list(Path::new("entries")).unwrap();
         names.iter().any(|name| is_old_segment(name))
     };
-    group.wait_until("files are kept for nobody", |_| !(0..NODES).any(has_old))?;
+    group.wait_until("segments are still retained although no replica needs them", |_| !(0..NODES).any(has_old))?;
     come_together(group)
 }
 
@@ -489,16 +491,16 @@ fn a_shard_that_gets_no_more_writes_does_not_hold_the_log() {
     let short = |group: &Group3, _: &mut Rng| {
         group.shared.known.over.set(true);
         (0..NODES).for_each(|at| group.begin(at));
-        group.wait_until("not all vote", Shared::do_all_vote)?;
-        let client = group.shared.client.borrow().clone().expect("one leads");
+        group.wait_until("not all nodes are voters", Shared::do_all_vote)?;
+        let client = group.shared.client.borrow().clone().expect("a leader serves");
         let write = async move {
-            // Some keys for each shard, then one alone.
+            // A few keys for each shard, then a single key repeatedly.
             for key in (0..20).chain([0; 600]) {
                 client.put(Keyspace::DEFAULT, &[key], b"", WriteOptions::default()).await?;
             }
             Ok::<_, Error>(())
         };
-        let (world, (leader, _)) = (&group.shared.world, group.shared.leader().expect("it was seen"));
+        let (world, (leader, _)) = (&group.shared.world, group.shared.leader().expect("a leader was just observed"));
         world.block_on(world.machine(node(leader)).spawn("writer", write)).map_err(text)?.map_err(text)?;
         group.run_for(100 * MS)?;
         let logs: Vec<_> = group.shared.nodes.borrow().iter().flatten().map(|node| node.status().log).collect();
@@ -510,10 +512,10 @@ fn a_shard_that_gets_no_more_writes_does_not_hold_the_log() {
 
 pub fn come_together(group: &Group3) -> Result<(), String> {
     group.shared.known.over.set(true);
-    group.wait_until("users do not end", |shared| shared.known.is_still())?;
-    // Until their weak writes are cut, and what they wrote has expired.
+    group.wait_until("the clients do not finish", |shared| shared.known.is_still())?;
+    // Until their asynchronous writes are proposed, and their expiring values have expired.
     group.run_for(100 * MS)?;
-    group.wait_until("the copies do not come together", Shared::is_whole)?;
+    group.wait_until("the replicas do not converge", Shared::is_whole)?;
     let all: Vec<Contents> = (0..NODES).map(|at| group.contents(at)).collect::<Result<_, _>>()?;
     check_equal(&all)
 }
@@ -523,7 +525,7 @@ fn empty_machines_join_a_database_that_serves_and_lack_nothing() {
     let totals = for_each_seed(0..11, run);
     let sum = |of: fn(&Totals) -> u64| totals.values().map(of).sum::<u64>();
     println!(
-        "{} seeds: {} copies filled, {} attempts broken off, {} left behind, {} changes of members, {} take-overs, {} answers",
+        "{} seeds: {} snapshots, {} failed transfers, {} rebuilds, {} membership changes, {} failovers, {} acknowledgements",
         totals.len(),
         sum(|t| t.filled),
         sum(|t| t.broken_off),
@@ -537,7 +539,7 @@ fn empty_machines_join_a_database_that_serves_and_lack_nothing() {
 
 #[test]
 fn a_copy_that_was_away_catches_up_from_files_or_else_is_filled_anew() {
-    // No files are kept, few, and many.
+    // These seeds retain no segments, few, and many.
     assert_eq!([0, 2, 4].map(|seed| run_with(seed, away).unwrap().left_behind), [1, 1, 0]);
 }
 

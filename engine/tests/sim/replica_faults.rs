@@ -1,5 +1,6 @@
-//! Faults of replicas' storage in the simulated group of `joining.rs`: full disks, damaged tables, broken snapshot transfers, and changes of
-//! members after failovers. Any error that ends a process fails the test.
+//! Storage faults of replicas in the simulated cluster of `joining.rs`: full disks, damaged tables,
+//! broken snapshot transfers, and membership changes after failovers. Any error that ends a process
+//! fails the test.
 
 use std::ops::Range;
 use std::path::Path;
@@ -22,13 +23,13 @@ fn key(n: u64) -> Vec<u8> {
     format!("stored:{n:05}").into_bytes()
 }
 
-/// Does not compress.
+/// An incompressible value.
 fn value(n: u64) -> Vec<u8> {
     let mut rng = Rng::stream(n, "value");
     (0..VALUE_BYTES / 4).flat_map(|_| (rng.below(1 << 32) as u32).to_le_bytes()).collect()
 }
 
-/// Starts these machines without the usual clients.
+/// Starts these nodes without the usual clients.
 fn start_quiet(group: &Group3, machines: Range<usize>) {
     group.shared.known.over.set(true);
     machines.for_each(|at| group.begin(at));
@@ -40,13 +41,13 @@ fn serves(shared: &Shared) -> bool {
 
 /// Runs a task with the leader's client.
 fn at_leader<T: 'static>(group: &Group3, task: impl AsyncFnOnce(Client) -> T + 'static) -> Result<T, String> {
-    group.wait_until("nobody serves", serves)?;
-    let (shared, (leader, _)) = (&group.shared, group.shared.leader().expect("it was seen"));
-    let client = shared.client.borrow().clone().expect("it was seen");
+    group.wait_until("no leader serves", serves)?;
+    let (shared, (leader, _)) = (&group.shared, group.shared.leader().expect("a leader was just observed"));
+    let client = shared.client.borrow().clone().expect("a leader was just observed");
     shared.world.block_on(shared.world.machine(node(leader)).spawn("client", task(client))).map_err(text)
 }
 
-/// Gives the first key that was refused for lack of space, with the error.
+/// Returns the first key that was rejected for lack of space, with the error.
 fn put(group: &Group3, keys: Range<u64>) -> Result<Option<(u64, String)>, String> {
     at_leader(group, async |client| {
         for n in keys {
@@ -60,7 +61,7 @@ fn put(group: &Group3, keys: Range<u64>) -> Result<Option<(u64, String)>, String
     })?
 }
 
-/// Gives how many of the keys answer that they are damaged. All others must have their values.
+/// Returns how many of the keys fail with a corruption error. All others must have their values.
 fn read(group: &Group3, keys: Range<u64>) -> Result<usize, String> {
     at_leader(group, async |client| {
         let is_damaged = |n| match client.get(KS, &key(n)) {
@@ -77,9 +78,9 @@ fn restart(group: &Group3, at: usize) {
     group.begin(at);
 }
 
-/// Orders a leadership transfer, and waits until the next leader serves.
+/// Transfers leadership, and waits until the next leader serves.
 fn hand_over(group: &Group3, to: usize) -> Result<(), String> {
-    let (leader, status) = group.shared.leader().ok_or("nobody leads")?;
+    let (leader, status) = group.shared.leader().ok_or("there is no leader")?;
     let [Some(from), Some(heir)] = [leader, to].map(|at| group.shared.nodes.borrow()[at].clone()) else {
         return Ok(());
     };
@@ -88,10 +89,11 @@ fn hand_over(group: &Group3, to: usize) -> Result<(), String> {
         return Ok(());
     }
     drop((from, heir));
-    group.wait_until("nobody takes over", |shared| shared.totals.get().take_overs > before && serves(shared))
+    group.wait_until("no new leader serves", |shared| shared.totals.get().take_overs > before && serves(shared))
 }
 
-/// Gives how many values were stored when puts have been refused for four seconds, and the error.
+/// Writes until puts have been rejected for four seconds. Returns the number of stored values, and
+/// the error.
 fn put_until_full(group: &Group3, most: u64) -> Result<(u64, String), String> {
     let (mut stored, mut refused_s) = (0, 0);
     loop {
@@ -105,11 +107,11 @@ fn put_until_full(group: &Group3, most: u64) -> Result<(u64, String), String> {
     }
 }
 
-/// Writes until puts stay refused, restarts every machine, deletes everything, and writes again.
+/// Writes until puts stay rejected, restarts every node, deletes everything, and writes again.
 fn fill_and_empty(group: &Group3, small: &[usize]) -> Result<(), String> {
     small.iter().for_each(|at| group.shared.world.machine(node(*at)).set_capacity(Some(DISK_BYTES)));
     start_quiet(group, 0..NODES);
-    group.wait_until("not all vote", Shared::is_whole)?;
+    group.wait_until("not all nodes are voters", Shared::is_whole)?;
     let most = DISK_BYTES / VALUE_BYTES as u64;
     let (stored, refusal) = put_until_full(group, most)?;
     if stored < most / 3 || !small.iter().any(|at| refusal.contains(&format!("node {at}"))) {
@@ -152,7 +154,7 @@ fn replicas_outlast_disks_that_something_else_fills() {
     let scenario = |group: &Group3, _: &mut Rng| {
         let machines = || (0..NODES).map(|at| group.shared.world.machine(node(at)));
         start_quiet(group, 0..NODES);
-        group.wait_until("not all vote", Shared::is_whole)?;
+        group.wait_until("not all nodes are voters", Shared::is_whole)?;
         put(group, 0..20)?;
         let last = async |client: Client| client.put(KS, b"unflushed", b"", WriteOptions::default()).await.map(drop);
         at_leader(group, last)?.map_err(text)?;
@@ -176,7 +178,7 @@ enum Part {
     Footer,
 }
 
-/// Restarts a machine with a flipped bit in its largest table.
+/// Restarts a node with a flipped bit in its largest table.
 fn damage(group: &Group3, at: usize, part: Part) {
     group.crash(at, CrashKind::Machine);
     group.shared.world.machine(node(at)).disk(|disk| {
@@ -194,7 +196,7 @@ fn damage(group: &Group3, at: usize, part: Part) {
 fn repairs(group: &Group3, damaged: &[usize], part: Part) -> Result<(), String> {
     const KEYS: Range<u64> = 0..40;
     start_quiet(group, 0..NODES);
-    group.wait_until("not all vote", Shared::is_whole)?;
+    group.wait_until("not all nodes are voters", Shared::is_whole)?;
     put(group, KEYS)?;
     group.run_for(1500 * MS)?;
     let before = group.shared.totals.get().left_behind;
@@ -205,7 +207,7 @@ fn repairs(group: &Group3, damaged: &[usize], part: Part) -> Result<(), String> 
             group.wait_until("the group does not settle", |shared| shared.is_whole() && serves(shared))?;
             hand_over(group, *at)?;
             if read(group, KEYS)? == 0 {
-                return Err(format!("machine {at} reads no damage"));
+                return Err(format!("node {at} detects no damage"));
             }
         }
     }
@@ -215,7 +217,7 @@ fn repairs(group: &Group3, damaged: &[usize], part: Part) -> Result<(), String> 
     for at in damaged {
         hand_over(group, *at)?;
         if read(group, KEYS)? > 0 {
-            return Err(format!("machine {at} is still damaged"));
+            return Err(format!("node {at} is still damaged"));
         }
     }
     come_together(group)
@@ -288,23 +290,23 @@ fn a_snapshot_transfer_keeps_its_complete_tables_over_a_broken_connection() {
 fn machines_are_replaced_after_failovers_while_clients_write() {
     let scenario = |group: &Group3, rng: &mut Rng| {
         (0..NODES).for_each(|at| group.begin(at));
-        group.wait_until("not all vote", Shared::do_all_vote)?;
+        group.wait_until("not all nodes are voters", Shared::do_all_vote)?;
         // Until the change from one voter to three is committed, the first is needed for a quorum.
         group.run_for(50 * MS)?;
         for _ in 0..3 {
-            let (old, before) = group.shared.leader().expect("it was seen");
+            let (old, before) = group.shared.leader().expect("a leader was just observed");
             group.crash(old, CrashKind::Machine);
             group.wait_until("no failover", |shared| shared.leader().is_some_and(|(_, now)| now.term > before.term))?;
             group.run_for(MS * rng.between(0, 50) as u32)?;
             group.shared.is_wiped[old].set(true);
             group.begin(old);
             let gone = before.id;
-            group.wait_until("the new machine gets no vote", |shared| {
+            group.wait_until("the new node does not become a voter", |shared| {
                 let Some((_, now)) = shared.leader() else { return false };
                 shared.do_all_vote() && now.members.iter().all(|member| member.id != gone)
             })?;
             group.run_for(50 * MS)?;
-            group.wait_until("nobody leads", Shared::do_all_vote)?;
+            group.wait_until("there is no leader", Shared::do_all_vote)?;
         }
         come_together(group)
     };
@@ -316,13 +318,13 @@ fn machines_are_replaced_after_failovers_while_clients_write() {
 fn a_restore_starts_above_all_versions_after_hundreds_of_failovers() {
     let scenario = |group: &Group3, _: &mut Rng| {
         start_quiet(group, 0..NODES);
-        group.wait_until("not all vote", |shared| shared.is_whole() && serves(shared))?;
+        group.wait_until("not all nodes are voters", |shared| shared.is_whole() && serves(shared))?;
         let host = group.shared.world.machine(node(0)).host();
-        let root = MirrorFile::peek(&host.fs(), Path::new(SUPERBLOCK_FILE)).map_err(text)?.expect("it was created");
+        let root = MirrorFile::peek(&host.fs(), Path::new(SUPERBLOCK_FILE)).map_err(text)?.expect("the superblock exists");
         let backed_up = Superblock::decode(&root).map_err(text)?;
         while group.shared.totals.get().take_overs < 300 {
-            group.wait_until("nobody serves", serves)?;
-            hand_over(group, (group.shared.leader().expect("it was seen").0 + 1) % NODES)?;
+            group.wait_until("no leader serves", serves)?;
+            hand_over(group, (group.shared.leader().expect("a leader was just observed").0 + 1) % NODES)?;
             group.run_for(MS)?;
         }
         let version = at_leader(group, async |client| client.put(KS, b"k", b"", WriteOptions::default()).await)?;

@@ -1,6 +1,8 @@
-//! The streams that arrive at a node, read by the thread that takes their frames: a thread for each would have to wake that one.
+//! Incoming peer streams. The thread that consumes the frames also reads them, because a thread per
+//! stream would have to wake it.
 //!
-//! Guards: frames wait here only until that thread's next task. If it is slow, streams are not read, which holds their senders up.
+//! Guards: frames are queued only until that thread's next task runs. If it is slow, the streams
+//! are not read, which applies backpressure to the senders.
 
 use std::collections::VecDeque;
 use std::io;
@@ -15,9 +17,9 @@ use crate::event::Event;
 use crate::runtime::peers::{Arrived, NodeId};
 use crate::runtime::{Executor, TaskClass};
 
-/// Undoes what hides the bytes of a stream.
+/// Decrypts an incoming stream.
 pub trait Inlet: Send {
-    /// Append to `plain` what these bytes of the connection carry, and what it still had from before.
+    /// Appends to `plain` the plaintext of these received bytes, and any that was buffered earlier.
     fn open(&mut self, received: &[u8], plain: &mut Vec<u8>) -> io::Result<()>;
 }
 
@@ -33,7 +35,7 @@ pub struct Inbox {
     frames: Waiting<Arrived>,
 }
 
-/// For one task.
+/// A queue with a single consumer task.
 struct Waiting<T> {
     all: Mutex<VecDeque<T>>,
     came: Event,
@@ -71,14 +73,14 @@ impl Inbox {
         self.frames.next().await
     }
 
-    /// Never ends.
+    /// Spawns a reader for each accepted stream. Never returns.
     pub async fn read_all(self: Arc<Self>, executor: Rc<dyn Executor>) {
         loop {
             let (stream, inbox, on) = (self.streams.next().await, Arc::clone(&self), Rc::clone(&executor));
             let read = async move {
                 let node = stream.from;
                 if let Err(error) = inbox.read(stream, &*on).await {
-                    tracing::debug!(%node, %error, "frames of a node come no more");
+                    tracing::debug!(%node, %error, "the stream from a peer failed");
                 }
             };
             executor.spawn(TaskClass::Foreground, Box::pin(read));

@@ -1,10 +1,11 @@
-//! Frames between nodes over streams of bytes, such as TCP connections.
+//! The peer transport: carries frames between nodes over byte streams, such as TCP connections.
 //!
-//! Guards: the promise of [`Peers`]. A frame that may come out of order goes ahead of long ones, so a beat never waits behind megabytes.
-//! A stream that ended while it was idle is replaced before the next frame. Followers talk to each other only in elections, and each frame that
-//! they lose costs another election.
-//! Crash leaves: frames that were lost. The other end drops the frame that it had in part.
-//! Does not: know the other end of a stream, or hide its bytes. [`Dial`] does both.
+//! Guards: the contract of [`PeerTransport`]. A frame that may be reordered overtakes long ones, so
+//! a heartbeat never waits behind megabytes. A stream that was closed while idle is replaced before
+//! the next frame: followers talk to each other only during elections, and each frame that they
+//! lose costs another election.
+//! Crash leaves: lost frames. The receiver drops a partial frame.
+//! Does not: authenticate the peer or encrypt the stream. [`Dial`] does both.
 
 mod inbox;
 mod pieces;
@@ -27,27 +28,30 @@ use super::host::sys::wish_for_slices_of;
 use super::peers::{Arrived, FRAME_LEN_MAX, Full, NodeId, Peers};
 use super::{Executor, LocalFuture, TaskClass};
 
-/// Bytes that may wait for one node before a frame is refused.
+/// The number of bytes that may be queued for one node before frames are rejected.
 const WAITING_MAX: usize = 8 << 20;
-/// Between two attempts to reach a node.
+/// The backoff between attempts to connect to a node.
 const PAUSE: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(320);
-/// A stream that was idle for so long is checked before its next frame. Busy streams are spared the system call.
+/// A stream that was idle for this long is checked before its next frame. Busy streams avoid the
+/// system call.
 const IDLE: Duration = Duration::from_millis(10);
 
-/// A socket that is ready for writing takes a frame of this length without making its sender wait.
+/// A writable socket accepts a frame of this length without blocking.
 const AT_ONCE_MAX: usize = 8 << 10;
 
-/// These threads work for microseconds and wait: the scheduler lets those go first that wish for short slices.
+/// Sender threads run for microseconds at a time. The scheduler prefers threads that request short
+/// time slices.
 const SLICE_NS: u64 = 100_000;
 
 /// The sending end of a stream of frames.
 pub trait Outlet: Write + Send {
-    /// The connection below it. The other end sends nothing there.
+    /// The underlying connection. The peer sends nothing on it.
     fn socket(&self) -> &TcpStream;
 }
 
-/// Whether the other end has closed the stream. A write would not tell: the first one behind the end succeeds, and is lost.
+/// Whether the peer has closed the stream. A write would not show that: the first one after the
+/// close succeeds, and is lost.
 fn has_ended(stream: &(dyn Outlet + 'static)) -> bool {
     readiness(stream).intersects(PollFlags::IN | PollFlags::ERR | PollFlags::HUP)
 }
@@ -57,13 +61,14 @@ fn readiness(stream: &dyn Outlet) -> PollFlags {
     poll(&mut asked, Some(&Timespec { tv_sec: 0, tv_nsec: 0 })).map_or(PollFlags::empty(), |_| asked[0].revents())
 }
 
-/// Makes streams to other nodes.
+/// Connects to other nodes.
 pub trait Dial: Send + Sync {
-    /// A stream that carries frames to that node. Blocks, for a second at most.
+    /// Opens a stream for frames to that node. Blocks for at most a second.
     fn dial(&self, to: NodeId) -> io::Result<Box<dyn Outlet>>;
 }
 
-/// One node's streams. There is a thread for each node that it sends to, for frames that cannot leave at once.
+/// One node's streams to its peers. Each peer has a sender thread, for frames that cannot be sent
+/// inline.
 pub struct Links {
     dial: Arc<dyn Dial>,
     may_go_ahead: fn(&[u8]) -> bool,
@@ -71,7 +76,7 @@ pub struct Links {
     inbox: Arc<Inbox>,
 }
 
-/// What waits to be sent to one node.
+/// The send queue of one peer, with the condition variable that wakes its thread.
 #[derive(Default)]
 struct Lane {
     queue: Mutex<Queue>,
@@ -80,13 +85,13 @@ struct Lane {
 
 #[derive(Default)]
 struct Queue {
-    /// Frames that may go ahead of the others.
+    /// Frames that may overtake the others.
     ahead: VecDeque<Arc<[u8]>>,
     in_order: VecDeque<Arc<[u8]>>,
-    /// Bytes of the first frame in order that have left.
+    /// How many bytes of the first ordered frame have been sent.
     sent: usize,
     bytes: usize,
-    /// The stream, while the lane's thread has nothing to send.
+    /// The stream, while the sender thread is idle.
     resting: Option<Box<dyn Outlet>>,
     is_closed: bool,
 }
@@ -96,7 +101,8 @@ impl Queue {
         *self = Queue { is_closed: self.is_closed, ..Queue::default() };
     }
 
-    /// Send a frame in this thread, if that takes no waiting and none is before it. To wake the lane's thread takes longer.
+    /// Sends a frame on the calling thread, if that cannot block and nothing is queued. Waking the
+    /// sender thread takes longer.
     fn send_at_once(&mut self, frame: &[u8]) -> bool {
         let is_next = self.bytes == 0 && frame.len() <= AT_ONCE_MAX;
         let Some(stream) = self.resting.as_mut().filter(|stream| is_next && readiness(&***stream) == PollFlags::OUT)
@@ -111,7 +117,7 @@ impl Queue {
         self.resting.is_some()
     }
 
-    /// Move what is to be sent next to `out`, about a piece.
+    /// Moves the next data to send to `out`, about one fragment.
     fn take(&mut self, out: &mut Vec<u8>) {
         while let Some(frame) = self.ahead.pop_front() {
             self.bytes -= frame.len();
@@ -139,9 +145,10 @@ impl Queue {
     }
 }
 
-/// Send what comes for a node, over one stream after the other, until the lane is closed.
+/// The sender thread of one peer. It sends queued frames and reconnects as needed, until the lane
+/// is closed.
 fn carry(dial: &dyn Dial, to: NodeId, lane: &Lane) {
-    // Without it beats may come later on a busy machine.
+    // Without this, heartbeats may be delayed on a busy machine.
     let _ = wish_for_slices_of(SLICE_NS);
     let mut stream: Option<Box<dyn Outlet>> = None;
     let (mut pause, mut out) = (PAUSE, Vec::with_capacity(2 * PIECE));
@@ -157,7 +164,7 @@ fn carry(dial: &dyn Dial, to: NodeId, lane: &Lane) {
         if queue.is_closed {
             return;
         }
-        // The rest of a frame must not go to another stream than its first parts.
+        // The rest of a frame must use the same stream as its first fragments.
         let is_between_frames = queue.sent == 0;
         queue.take(&mut out);
         drop(queue);
@@ -169,12 +176,13 @@ fn carry(dial: &dyn Dial, to: NodeId, lane: &Lane) {
         match send(dial, to, &mut stream, &out) {
             Ok(()) => pause = PAUSE,
             Err(error) => {
-                tracing::debug!(node = %to, %error, "frames to a node are lost");
+                tracing::debug!(node = %to, %error, "cannot send to a peer; its queued frames are dropped");
                 stream = None;
                 let mut queue = lane.queue.lock();
-                // They say what was true before. What is still needed is sent again.
+                // The queued frames are stale. Whatever is still needed will be sent again.
                 queue.clear();
-                // A node that began anew answers at once.
+                // No backoff if the stream was open: a restarted node accepts a new connection at
+                // once.
                 if !was_open && !queue.is_closed {
                     lane.changed.wait_for(&mut queue, pause);
                     queue.clear();
@@ -195,17 +203,19 @@ fn send(dial: &dyn Dial, to: NodeId, stream: &mut Option<Box<dyn Outlet>>, bytes
 }
 
 impl Links {
-    /// `may_go_ahead` says of a frame whether it may overtake others.
+    /// `may_overtake` says whether a frame may overtake earlier ones.
     pub fn new(dial: Arc<dyn Dial>, may_go_ahead: fn(&[u8]) -> bool) -> Links {
         Links { dial, may_go_ahead, lanes: Mutex::default(), inbox: Arc::default() }
     }
 
-    /// Read the streams that arrive on this thread, for as long as it lives. It is the one that [receives](Peers::receive).
+    /// Reads incoming streams on this executor, for as long as it runs. The same thread must
+    /// [receive](PeerTransport::receive) the frames.
     pub fn read_on(&self, executor: &Rc<dyn Executor>) {
         executor.spawn(TaskClass::Foreground, Box::pin(Arc::clone(&self.inbox).read_all(Rc::clone(executor))));
     }
 
-    /// Have the frames taken that `from` sends over a connection, to its end or to bytes that are no frames.
+    /// Reads the frames that `from` sends over a connection, until it is closed or carries invalid
+    /// data.
     pub fn take_from(&self, from: NodeId, socket: TcpStream, inlet: Box<dyn Inlet>) {
         self.inbox.accept(Accepted { from, socket, inlet });
     }
@@ -220,7 +230,7 @@ impl Links {
         let started = thread::Builder::new()
             .name(format!("corering-to-{to}"))
             .spawn(move || carry(&*dial, to, &of_thread))
-            .inspect_err(|error| tracing::warn!(node = %to, %error, "no thread to send to a node"));
+            .inspect_err(|error| tracing::warn!(node = %to, %error, "cannot start the sender thread for a peer"));
         started.ok()?;
         lanes.insert(to, Arc::clone(&lane));
         Some(lane)
@@ -238,7 +248,7 @@ impl Peers for Links {
         if queue.send_at_once(&frame) {
             return Ok(());
         }
-        // Frames that go ahead are short: they have as much room again.
+        // Priority frames are short, and may use twice the limit.
         if queue.bytes > WAITING_MAX * if goes_ahead { 2 } else { 1 } {
             return Err(Full);
         }
@@ -275,7 +285,7 @@ mod tests {
     use super::*;
     use crate::runtime::host::Machine;
 
-    /// Dials a listener of this test, and remembers the streams.
+    /// Connects to a listener of this test, and records the streams.
     struct Local {
         address: std::net::SocketAddr,
         made: Mutex<Vec<TcpStream>>,
@@ -334,7 +344,7 @@ mod tests {
             assert_eq!(block_on(receiver.receive()), Arrived { from: NodeId(7), frame });
         }
         dial.made.lock()[0].shutdown(Shutdown::Both).unwrap();
-        // What is sent into the broken connection is lost.
+        // Frames sent into the broken connection are lost.
         let arrived = thread::spawn(move || block_on(receiver.receive()));
         while !arrived.is_finished() {
             let _ = sender.send(NodeId(1), [9; 5].into());
@@ -354,7 +364,7 @@ mod tests {
             sender.send(NodeId(1), [life; 5].into()).unwrap();
             let began = Instant::now();
             let mut stream = loop {
-                assert!(began.elapsed() < Duration::from_secs(30), "the frame went into the stream that had ended");
+                assert!(began.elapsed() < Duration::from_secs(30), "the frame was sent into the closed stream");
                 match listener.accept() {
                     Ok((stream, _)) => break stream,
                     Err(_) => thread::sleep(IDLE),
@@ -364,7 +374,7 @@ mod tests {
             stream.read_exact(&mut bytes).unwrap();
             assert_eq!(*frames_in(&bytes, 1).unwrap()[0], [life; 5]);
             stream.shutdown(Shutdown::Both).unwrap();
-            // Returns once the end has reached the sender.
+            // Returns once the close has reached the sender.
             assert_eq!(dial.made.lock()[usize::from(life)].peek(&mut [0]).unwrap(), 0);
             thread::sleep(IDLE);
         }

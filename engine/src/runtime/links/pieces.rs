@@ -1,18 +1,19 @@
-//! A stream carries frames in one direction, in pieces:
+//! The framing of a peer stream. A stream carries frames in one direction, in fragments:
 //!
 //! ```text
 //!  0     4      5   8     12
 //!  | len | kind | 0 | crc | bytes: len ...
 //! ```
 //!
-//! `kind`: 1 a whole frame, 2 a part that more follow, 3 the last part. `crc` covers everything else. Whole frames may come between parts.
+//! `kind` is 1 for a whole frame, 2 for a fragment that more follow, and 3 for the last fragment.
+//! `crc` covers everything else. Whole frames may be interleaved with the fragments of another.
 
 use std::io;
 use std::sync::Arc;
 
 use crate::runtime::peers::FRAME_LEN_MAX;
 
-/// A longer frame goes in parts of this length.
+/// A longer frame is split into fragments of this length.
 pub const PIECE: usize = 64 << 10;
 pub const HEADER: usize = 12;
 pub const WHOLE: u8 = 1;
@@ -34,17 +35,17 @@ pub fn put_piece(out: &mut Vec<u8>, kind: u8, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// Makes frames of the bytes of one stream.
+/// Reassembles frames from the bytes of one stream.
 #[derive(Default)]
 pub struct Unpacker {
-    /// What has come and is in no frame yet.
+    /// Received bytes that are not decoded yet.
     pub unread: Vec<u8>,
-    /// A frame of which more follows.
+    /// The fragments of an incomplete frame.
     parts: Vec<u8>,
 }
 
 impl Unpacker {
-    /// Give `each` the frames that have come whole. After an error the stream is of no more use.
+    /// Calls `each` with every complete frame. After an error the stream is unusable.
     pub fn unpack(&mut self, mut each: impl FnMut(Arc<[u8]>)) -> io::Result<()> {
         let wrong = |what: &str| Err(io::Error::new(io::ErrorKind::InvalidData, what.to_owned()));
         let mut left = &self.unread[..];
@@ -53,11 +54,11 @@ impl Unpacker {
             let len = u32::from_le_bytes([a, b, c, d]) as usize;
             if !(1..=PIECE).contains(&len) || !(WHOLE..=LAST).contains(&kind) || self.parts.len() + len > FRAME_LEN_MAX
             {
-                return wrong("these bytes are no frame");
+                return wrong("invalid frame header");
             }
             let Some((bytes, rest)) = rest.split_at_checked(len) else { break };
             if header[8..] != crc(&header[..8], bytes) {
-                return wrong("a frame does not check");
+                return wrong("a frame has a wrong checksum");
             }
             if kind == WHOLE {
                 each(bytes.into());
@@ -74,7 +75,7 @@ impl Unpacker {
     }
 }
 
-/// The frames in these bytes, which come so many at a time.
+/// Decodes the frames in `bytes`, fed `at_a_time` bytes at a time.
 #[cfg(test)]
 pub fn frames_in(bytes: &[u8], at_a_time: usize) -> io::Result<Vec<Arc<[u8]>>> {
     let (mut unpacker, mut frames) = (Unpacker::default(), Vec::new());
@@ -96,10 +97,10 @@ mod tests {
         assert_eq!(stream[..8], [5, 0, 0, 0, 1, 0, 0, 0]);
         for len in 1..stream.len() {
             assert_eq!(*frames_in(&stream, len).unwrap()[0], *b"hello");
-            assert!(frames_in(&stream[..len], 1).unwrap().is_empty(), "cut to {len}");
+            assert!(frames_in(&stream[..len], 1).unwrap().is_empty(), "truncated to {len}");
         }
         assert!(frames_in(b"GET / HTTP/1.1\r\n\r\n", 1).is_err());
-        // A length that grew waits for more.
+        // If a flipped bit increases the length, the decoder waits for more bytes.
         stream.resize(HEADER + PIECE, 0);
         for bit in 0..(HEADER + 5) * 8 {
             let (mut unpacker, mut frames) = (Unpacker { unread: stream.clone(), parts: Vec::new() }, 0);

@@ -18,14 +18,14 @@ fn restart(group: &Rc<Group3>, node: NodeId, failover: Duration) {
     crash(group, usize::from(node.0), CrashKind::Process);
 }
 
-/// Restarts a follower with a long timeout and makes it the leader.
+/// Restarts a follower with a long election timeout and makes it the leader.
 fn patient_leader(group: &Rc<Group3>, rng: &mut Rng) -> Result<NodeId, String> {
-    let [patient, _] = group.others(group.leader().ok_or("nobody leads")?);
+    let [patient, _] = group.others(group.leader().ok_or("there is no leader")?);
     restart(group, patient, MS * rng.between(4_000, 12_000) as u32);
     run_until(group, 10_000 * MS, "leadership is not transferred", || {
         let node = group.leader().and_then(|leader| setup(group, leader).node.borrow().upgrade());
         if let Some(node) = node.filter(|_| group.leader() != Some(patient)) {
-            // Refused until the restarted replica has answered.
+            // Rejected until the restarted replica has replied.
             let _ = node.hand_over(node.status().term, Some(id(usize::from(patient.0))));
         }
         group.leader() == Some(patient)
@@ -33,21 +33,21 @@ fn patient_leader(group: &Rc<Group3>, rng: &mut Rng) -> Result<NodeId, String> {
     Ok(patient)
 }
 
-/// The readers of a leader that is cut off go on while the others elect a new one and commit.
+/// Isolates the leader. Its readers continue while the others elect a new leader and commit.
 fn depose(group: &Rc<Group3>, leader: NodeId) -> Result<(), String> {
     group.world.isolate(leader);
-    let term = setup(group, leader).node.borrow().upgrade().expect("it runs").status().term;
+    let term = setup(group, leader).node.borrow().upgrade().expect("the node is running").status().term;
     await_commit_after(group, term, 15_000 * MS)?;
     run_for(group, 200 * MS)
 }
 
 fn idle_then_cut_off(group: &Rc<Group3>, rng: &mut Rng) -> Result<(), String> {
     let leader = patient_leader(group, rng)?;
-    // Only heartbeats keep the followers from standing.
+    // Only heartbeats keep the followers from campaigning.
     group.is_quiet.set(true);
     run_without_election(group, 3_000 * MS)?;
     group.is_quiet.set(false);
-    let node = setup(group, leader).node.borrow().upgrade().expect("it runs");
+    let node = setup(group, leader).node.borrow().upgrade().expect("the node is running");
     run_until(group, 1_000 * MS, "the leader has no lease", || node.may_answer(node.status().term))?;
     drop(node);
     depose(group, leader)
@@ -78,7 +78,7 @@ pub fn run_with_shortened_timeout(seed: u64) -> Result<(), String> {
             run_for(group, 50 * MS)?;
         }
         depose(group, leader)?;
-        // Once it has expired and the log was idle, it delays no further start.
+        // Once the promise has expired and the log was idle, it no longer delays a restart.
         group.is_quiet.set(true);
         run_for(group, 1_000 * MS)?;
         group.is_quiet.set(false);

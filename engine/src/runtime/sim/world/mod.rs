@@ -1,19 +1,21 @@
-//! Several simulated machines and the network between them, under one seed.
+//! Deterministic simulation of a cluster: several machines and the network between them, under one
+//! seed.
 //!
-//! Each machine is a [`Sim`]: it has its own disk, lives, processors, faults and clock. The world decides who goes on: always the machine, or the
-//! frame, whose moment comes first, and among several at the same moment one that the seed chooses. So the same seed and the same program give
-//! the same [`World::trace_hash`].
+//! Each machine is a [`Sim`] with its own disk, restarts, processors, faults and clock. The world
+//! is the scheduler: it always runs the machine or delivers the frame that is due first, and the
+//! seed breaks ties. The same seed and the same program therefore give the same
+//! [`World::trace_hash`].
 //!
 //! ```
 //! use corering_engine::runtime::sim::{Link, World};
 //!
-//! let world = World::with(7, Link::CALM);
+//! let world = World::with(7, Link::RELIABLE);
 //! let [a, b] = [world.add_machine(), world.add_machine()];
-//! let (here, there) = (world.peers(a), world.peers(b));
-//! let heard = world.machine(b).spawn("listener", async move { there.receive().await });
-//! here.send(b, b"hello".as_slice().into()).unwrap();
-//! let heard = world.block_on(heard).unwrap();
-//! assert_eq!((heard.from, &heard.frame[..]), (a, &b"hello"[..]));
+//! let (sender, receiver) = (world.peers(a), world.peers(b));
+//! let received = world.machine(b).spawn("listener", async move { receiver.receive().await });
+//! sender.send(b, b"hello".as_slice().into()).unwrap();
+//! let received = world.block_on(received).unwrap();
+//! assert_eq!((received.from, &received.frame[..]), (a, &b"hello"[..]));
 //! ```
 
 mod time;
@@ -35,7 +37,7 @@ use super::rng::{Rng, splitmix};
 use super::{CrashKind, Disk, Sim, SimConfig, Stop};
 use crate::runtime::peers::{NodeId, Peers};
 
-/// See the module. Clones are handles of the same world, for tasks that change it.
+/// See the module documentation. Clones are handles to the same world, for tasks that change it.
 #[derive(Clone)]
 pub struct World {
     parts: Rc<Parts>,
@@ -45,25 +47,25 @@ struct Parts {
     seed: u64,
     wire: Arc<Mutex<Wire>>,
     machines: RefCell<Vec<Machine>>,
-    /// Where the tests' own tasks run: a machine without a place in the network.
+    /// Runs the test's own tasks. This machine is not on the network.
     outside: Sim,
     rng: RefCell<Rng>,
     steps_max: Cell<u64>,
-    /// Room for those whose moment comes first.
+    /// A scratch buffer for the events that are due first.
     due: RefCell<Vec<Next>>,
 }
 
 struct Machine {
     sim: Sim,
     time: LocalTime,
-    /// It does nothing before this moment.
+    /// The machine is paused until this time.
     stopped_until: u64,
 }
 
-/// A run stopped before what it was asked for.
+/// Why a run stopped early.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WorldStop {
-    /// The machine that stopped; `None`: the world did, or a task outside of all machines.
+    /// The machine that stopped. `None`: the world did, or a task outside all machines.
     pub machine: Option<NodeId>,
     pub stop: Stop,
 }
@@ -79,7 +81,7 @@ impl fmt::Display for WorldStop {
 
 impl std::error::Error for WorldStop {}
 
-/// Who is next.
+/// What to run next.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Next {
     Outside,
@@ -88,12 +90,12 @@ enum Next {
 }
 
 impl World {
-    /// A world without machines, whose network has the habits of the seed.
+    /// A world without machines, whose network behaviour is derived from the seed.
     pub fn new(seed: u64) -> World {
         World::with(seed, Link::of_seed(seed))
     }
 
-    /// `usual`: how frames fare wherever nothing else is said.
+    /// `default_link` applies to every link that is not configured otherwise.
     pub fn with(seed: u64, usual: Link) -> World {
         let outside = Sim::new(splitmix(seed));
         outside.core.join_world();
@@ -109,7 +111,7 @@ impl World {
         World { parts: Rc::new(parts) }
     }
 
-    /// A machine more, with an empty disk and habits of its own.
+    /// Adds a machine with an empty disk and its own seeded behaviour.
     pub fn add_machine(&self) -> NodeId {
         let seed = splitmix(self.parts.seed ^ splitmix(1 + self.parts.machines.borrow().len() as u64));
         self.add_machine_with(SimConfig::of_seed(seed), Disk::new())
@@ -121,32 +123,34 @@ impl World {
         let sim = Sim::with(splitmix(self.parts.seed ^ splitmix(1 + number as u64)), config, disk);
         sim.core.join_world();
         machines.push(Machine { sim, time: LocalTime::starting_at(self.now_ns()), stopped_until: 0 });
-        NodeId(u16::try_from(number).expect("a world of a few machines"))
+        NodeId(u16::try_from(number).expect("a world has only a few machines"))
     }
 
-    /// A machine, to give it tasks, to open an engine on its host, to look at its disk. The world runs it: what runs a [`Sim`] by itself must
-    /// not be called.
+    /// Returns a machine, to spawn tasks on it, open an engine on its host or inspect its disk. The
+    /// world runs it: do not call the methods that run a [`Sim`] on its own.
     pub fn machine(&self, node: NodeId) -> Sim {
         self.parts.machines.borrow()[usize::from(node.0)].sim.clone()
     }
 
-    /// The network, as a process that begins now on that machine has it. That of the process before receives nothing any more.
+    /// The network endpoint for a new process on that machine. The endpoint of the previous process
+    /// receives nothing more.
     pub fn peers(&self, node: NodeId) -> Arc<dyn Peers> {
         let opening = self.parts.wire.lock().open(node);
         Arc::new(SimPeers { wire: Arc::clone(&self.parts.wire), node, opening })
     }
 
-    /// Change how frames fare in one direction.
+    /// Changes the behaviour of the link in one direction.
     pub fn set_link(&self, from: NodeId, to: NodeId, change: impl FnOnce(&mut Link)) {
         change(self.parts.wire.lock().link(from, to));
     }
 
-    /// Nothing arrives from the one at the other any more, also not what is under way; the other direction goes on.
+    /// Partitions the network in one direction: all frames from `from` to `to` are dropped,
+    /// including those in flight.
     pub fn cut(&self, from: NodeId, to: NodeId) {
         self.set_link(from, to, |link| link.is_cut = true);
     }
 
-    /// Cut a machine off from all others, in both directions.
+    /// Partitions a machine from all others, in both directions.
     pub fn isolate(&self, node: NodeId) {
         for other in self.nodes().filter(|other| *other != node) {
             self.cut(node, other);
@@ -154,7 +158,7 @@ impl World {
         }
     }
 
-    /// Undo [`World::cut`] everywhere.
+    /// Undoes every [`World::partition`].
     pub fn heal(&self) {
         for (from, to) in self.nodes().flat_map(|from| self.nodes().map(move |to| (from, to))) {
             self.set_link(from, to, |link| link.is_cut = false);
@@ -165,14 +169,16 @@ impl World {
         (0..self.parts.machines.borrow().len() as u16).map(NodeId)
     }
 
-    /// The machine does nothing for so long, and its clocks go on, as if its process were stopped or its host busy. What arrives meanwhile waits.
+    /// Pauses a machine while its clocks keep running, as if its process were stopped or its host
+    /// busy. Incoming frames are queued.
     pub fn pause(&self, node: NodeId, time: Duration) {
         let until = self.now_ns() + nanoseconds(time);
         let machine = &mut self.parts.machines.borrow_mut()[usize::from(node.0)];
         machine.stopped_until = machine.stopped_until.max(until);
     }
 
-    /// As [`World::pause`], but its monotonic clock stands still; boot clock and wall clock are right again afterwards.
+    /// Like [`World::pause`], but the monotonic clock stops. The boot clock and the wall clock are
+    /// correct again afterwards.
     pub fn sleep(&self, node: NodeId, time: Duration) {
         self.pause(node, time);
         let now = self.now_ns();
@@ -182,47 +188,51 @@ impl World {
         machine.sim.jump_wall_ms(i64::try_from(slept / 1_000_000).unwrap_or(i64::MAX));
     }
 
-    /// From now on the machine's clocks run so many parts of a million fast, or slow if below zero.
+    /// From now on the machine's clocks run fast by `ppm` parts per million, or slow if it is
+    /// negative.
     pub fn drift(&self, node: NodeId, fast: i32) {
         let now = self.now_ns();
         self.parts.machines.borrow_mut()[usize::from(node.0)].time.drift(now, fast);
     }
 
-    /// The machine's process dies, or the whole machine. [`World::peers`] and [`Sim::host`] then are those of its next life.
+    /// Crashes the machine's process, or the whole machine. [`World::peers`] and [`Sim::host`] then
+    /// belong to its next process.
     pub fn crash(&self, node: NodeId, kind: CrashKind) {
         self.parts.wire.lock().close(node);
         self.machine(node).crash(kind);
     }
 
-    /// An executor for the tests' own tasks and timers, which no crash ends. Its clock is the world's.
+    /// An executor for the test's own tasks and timers, which survives all crashes. It uses the
+    /// world's clock.
     pub fn executor(&self, name: &str) -> Rc<dyn crate::runtime::Executor> {
         self.parts.outside.executor(name)
     }
 
-    /// The world's time, as far as it has come.
+    /// The current simulated time.
     pub fn now_ns(&self) -> u64 {
         self.parts.wire.lock().now
     }
 
-    /// What became of all frames so far.
+    /// Frame statistics so far.
     pub fn carried(&self) -> Carried {
         self.parts.wire.lock().carried
     }
 
-    /// Equal for two runs that did the same.
+    /// A hash of the execution, equal for identical runs.
     pub fn trace_hash(&self) -> u64 {
         let machines = self.parts.machines.borrow();
         let traces = machines.iter().map(|machine| machine.sim.trace_hash());
         traces.fold(self.parts.wire.lock().trace, |hash, trace| splitmix(hash ^ trace))
     }
 
-    /// Steps of one run after which it counts as making no progress.
+    /// Sets the number of steps after which a run counts as a livelock.
     pub fn set_steps_max(&self, steps: u64) {
         self.parts.steps_max.set(steps);
     }
 
-    /// Run everything until the future, which is no part of any machine, is ready. After a [`Stop::Crashed`] the machine is to be
-    /// [crashed](World::crash); the future is gone then.
+    /// Runs the world until the future, which belongs to no machine, is ready. After a
+    /// [`Stop::Crashed`] the caller must [crash](World::crash) that machine; the future is then
+    /// lost.
     pub fn block_on<T: 'static>(&self, future: impl Future<Output = T> + 'static) -> Result<T, WorldStop> {
         let ended = self.parts.outside.spawn("test", future);
         for _ in 0..self.parts.steps_max.get() {
@@ -234,12 +244,12 @@ impl World {
         Err(self.stopped(None, Stop::Livelock(self.parts.outside.core.stuck(self.parts.steps_max.get()))))
     }
 
-    /// Run so much of the world's time.
+    /// Runs the world for this much simulated time.
     pub fn run_for(&self, time: Duration) -> Result<(), WorldStop> {
         self.block_on(self.executor("timer").sleep(time))
     }
 
-    /// All machines are gone, with the tasks that hold handles of this world.
+    /// Drops all machines, and with them the tasks that hold handles to this world.
     pub fn power_off(&self) {
         let machines = std::mem::take(&mut *self.parts.machines.borrow_mut());
         machines.iter().for_each(|machine| machine.sim.power_off());
@@ -250,7 +260,7 @@ impl World {
         WorldStop { machine: machine.map(|number| NodeId(number as u16)), stop }
     }
 
-    /// Whoever's moment comes first does one thing.
+    /// Runs one step of whatever is due first.
     fn step(&self) -> Result<(), WorldStop> {
         let Some((at, next)) = self.choose() else {
             return Err(self.stopped(None, Stop::Deadlock(self.parts.outside.core.stuck(0))));

@@ -1,16 +1,17 @@
-//! A machine's clock beside the world's time: it runs a little fast or slow, and stands still while the machine sleeps.
+//! A machine's clock relative to the world's time. It drifts, and stops while the machine is
+//! suspended.
 
-/// Parts of a million by which no clock is off more.
+/// The maximum drift of a clock, in parts per million.
 pub const DRIFT_MAX: i32 = 100_000;
 
 const MILLION: u128 = 1_000_000;
 
-/// Both times at one moment, and how fast the machine's goes on from there.
+/// A reference point on both clocks, and the rate of the machine's clock from there.
 #[derive(Clone, Copy, Debug)]
 pub struct LocalTime {
     world_ns: u64,
     local_ns: u64,
-    /// Local nanoseconds in a million of the world's.
+    /// Local nanoseconds per million world nanoseconds.
     rate: u32,
 }
 
@@ -19,27 +20,28 @@ impl LocalTime {
         LocalTime { world_ns, local_ns: 0, rate: 1_000_000 }
     }
 
-    /// What the machine's clock shows. It stands still until the moment of the last change.
+    /// The machine's clock at this world time. It is constant before the reference point.
     pub fn at(&self, world_ns: u64) -> u64 {
         let passed = u128::from(world_ns.saturating_sub(self.world_ns));
         self.local_ns + u64::try_from(passed * u128::from(self.rate) / MILLION).unwrap_or(u64::MAX / 2)
     }
 
-    /// The first moment of the world at which the machine's clock shows at least this.
+    /// The first world time at which the machine's clock shows at least `local_ns`.
     pub fn when(&self, local_ns: u64) -> u64 {
         let missing = u128::from(local_ns.saturating_sub(self.local_ns));
         self.world_ns + u64::try_from((missing * MILLION).div_ceil(u128::from(self.rate))).unwrap_or(u64::MAX / 2)
     }
 
-    /// From now on the clock runs so many parts of a million fast, or slow.
+    /// From now on the clock runs fast by `ppm` parts per million, or slow if it is negative.
     pub fn drift(&mut self, world_ns: u64, fast: i32) {
-        assert!(fast.abs() <= DRIFT_MAX, "a clock that is off by {fast} millionths");
+        assert!(fast.abs() <= DRIFT_MAX, "a clock drift of {fast} ppm is out of range");
         self.local_ns = self.at(world_ns);
         self.world_ns = self.world_ns.max(world_ns);
         self.rate = 1_000_000_u32.saturating_add_signed(fast);
     }
 
-    /// The clock stands still from now until then. For how long it does so more than it would have.
+    /// Stops the clock from now until `until_ns`. Returns by how much that extends any earlier
+    /// stop.
     pub fn stand_still(&mut self, world_ns: u64, until_ns: u64) -> u64 {
         self.local_ns = self.at(world_ns);
         let until_now = self.world_ns.max(world_ns);
@@ -55,7 +57,8 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// Else a timer would fire early, or a machine would be asked again and again for something that is not due yet.
+        /// Otherwise a timer would fire early, or a machine would be polled repeatedly for
+        /// something that is not due yet.
         #[test]
         fn a_moment_is_the_first_at_which_the_clock_shows_it(
             begins in 0u64..1 << 50,
@@ -75,7 +78,7 @@ mod tests {
     fn a_clock_stands_still_and_goes_on() {
         let mut time = LocalTime::starting_at(100);
         assert_eq!(time.stand_still(150, 1_000), 850);
-        assert_eq!(time.stand_still(200, 900), 0, "it stands still until then anyway");
+        assert_eq!(time.stand_still(200, 900), 0, "the clock is already stopped until then");
         assert_eq!([100, 150, 999, 1_000, 1_010].map(|at| time.at(at)), [50, 50, 50, 50, 60]);
         assert_eq!(time.when(51), 1_001);
     }

@@ -1,4 +1,4 @@
-//! The network of a simulated world: frames under way, and what may happen to them.
+//! The simulated network: frames in flight, and their delay, loss, duplication and partition.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
@@ -11,29 +11,29 @@ use crate::runtime::LocalFuture;
 use crate::runtime::peers::{Arrived, FRAME_LEN_MAX, Full, NodeId, Peers};
 use crate::runtime::sim::rng::{Rng, splitmix};
 
-/// How frames fare from one node to another.
+/// The behaviour of the link from one node to another.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Link {
-    /// Shortest and longest time under way. Frames overtake each other by the difference.
+    /// The minimum and maximum delay. Frames are reordered within this range.
     pub delay_ns: (u64, u64),
-    /// One frame in so many takes up to a hundred times longer; never at 0.
+    /// One in this many frames is delayed up to a hundred times longer. Zero: none.
     pub late_one_in: u64,
-    /// Frames of a million that are lost.
+    /// Lost frames per million.
     pub lost: u32,
-    /// Frames of a million that arrive twice.
+    /// Duplicated frames per million.
     pub twice: u32,
-    /// Nothing arrives.
+    /// All frames are dropped.
     pub is_cut: bool,
-    /// So many bytes may be under way before a frame is refused.
+    /// The number of bytes that may be in flight before frames are rejected.
     pub window: usize,
 }
 
 impl Link {
-    /// A network in which nothing goes wrong.
+    /// A link without faults.
     pub const CALM: Link =
         Link { delay_ns: (50_000, 50_000), late_one_in: 0, lost: 0, twice: 0, is_cut: false, window: FRAME_LEN_MAX };
 
-    /// The habits of a seed.
+    /// A link whose behaviour is derived from the seed.
     pub fn of_seed(seed: u64) -> Link {
         let mut rng = Rng::stream(seed, "network");
         Link {
@@ -46,15 +46,15 @@ impl Link {
     }
 }
 
-/// What became of the frames so far.
+/// Frame statistics.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub struct Carried {
     pub sent: u64,
     pub arrived: u64,
-    /// By chance, by a cut, or because nobody was there to receive them.
+    /// Lost at random, by a partition, or because the receiver was down.
     pub lost: u64,
     pub twice: u64,
-    /// Behind a frame of the same link that was sent later.
+    /// Delivered after a frame of the same link that was sent later.
     pub overtaken: u64,
     pub refused: u64,
 }
@@ -62,14 +62,14 @@ pub struct Carried {
 struct Frame {
     from: NodeId,
     to: NodeId,
-    /// Its place among those of its link.
+    /// Its sequence number on its link.
     number: u64,
     bytes: Arc<[u8]>,
 }
 
 #[derive(Default)]
 struct End {
-    /// Which process of the node this is of.
+    /// Identifies the process of the node that owns this endpoint.
     opening: u64,
     is_open: bool,
     arrived: VecDeque<Arrived>,
@@ -81,17 +81,18 @@ struct Course {
     sent: u64,
     newest_arrived: u64,
     bytes_under_way: usize,
-    /// Drawn by the seed: orders what arrives at the same time by different links. By one link it arrives as it was sent.
+    /// A seeded random number that orders simultaneous arrivals from different links. Within one
+    /// link they keep the order of sending.
     rank: u64,
 }
 
 pub(super) struct Wire {
-    /// The world's time, as far as it has come.
+    /// The current simulated time.
     pub now: u64,
     rng: Rng,
     usual: Link,
     courses: BTreeMap<(NodeId, NodeId), Course>,
-    /// By the time of arrival and the link's rank, then as they were sent.
+    /// Keyed by arrival time, link rank and order of sending.
     under_way: BTreeMap<(u64, u64, u64), Frame>,
     next: u64,
     ends: BTreeMap<NodeId, End>,
@@ -124,7 +125,8 @@ impl Wire {
         self.courses.entry((from, to)).or_insert_with(new)
     }
 
-    /// A process of the node begins to receive. What had arrived for the one before is lost.
+    /// Opens the endpoint for a new process of the node. Frames that were queued for the previous
+    /// one are lost.
     pub fn open(&mut self, node: NodeId) -> u64 {
         let openings = self.ends.get(&node).map_or(0, |end| end.opening);
         self.close(node);
@@ -132,7 +134,7 @@ impl Wire {
         openings + 1
     }
 
-    /// The node's process is gone.
+    /// Closes the endpoint of a node whose process has ended.
     pub fn close(&mut self, node: NodeId) {
         if let Some(end) = self.ends.get_mut(&node) {
             end.is_open = false;
@@ -143,7 +145,7 @@ impl Wire {
     fn send(&mut self, from: NodeId, to: NodeId, bytes: Arc<[u8]>) -> Result<(), Full> {
         let course = self.course(from, to);
         let link = course.link;
-        // One frame is always taken, however long.
+        // One frame is always accepted, whatever its length.
         if course.bytes_under_way > 0 && course.bytes_under_way + bytes.len() > link.window {
             self.carried.refused += 1;
             return Err(Full);
@@ -177,7 +179,7 @@ impl Wire {
         self.under_way.keys().next().map(|key| key.0)
     }
 
-    /// Let the next frame arrive. Whom to wake, once this is free.
+    /// Delivers the next frame. Returns the waker to call after the lock is released.
     pub fn deliver(&mut self) -> Option<Waker> {
         let ((at, ..), Frame { from, to, number, bytes }) = self.under_way.pop_first()?;
         let course = self.course(from, to);
@@ -199,7 +201,7 @@ impl Wire {
     }
 }
 
-/// A node's end, as one process of it has it.
+/// The network endpoint of one process of a node.
 pub(super) struct SimPeers {
     pub wire: Arc<Mutex<Wire>>,
     pub node: NodeId,
@@ -216,7 +218,7 @@ impl Peers for SimPeers {
     fn send(&self, to: NodeId, frame: Arc<[u8]>) -> Result<(), Full> {
         assert!(frame.len() <= FRAME_LEN_MAX, "a frame of {} bytes", frame.len());
         let mut wire = self.wire.lock();
-        // What a killed process still does is seen by nobody.
+        // Anything that a killed process still sends is dropped.
         if self.is_open(&wire) { wire.send(self.node, to, frame) } else { Ok(()) }
     }
 
@@ -227,7 +229,7 @@ impl Peers for SimPeers {
             if !end.is_open(&wire) {
                 return Poll::Pending;
             }
-            let own = wire.ends.get_mut(&end.node).expect("it is open");
+            let own = wire.ends.get_mut(&end.node).expect("the endpoint is open");
             if let Some(arrived) = own.arrived.pop_front() {
                 return Poll::Ready(arrived);
             }
