@@ -1,94 +1,107 @@
-//! Mistakes that can be planted on purpose, so that the simulation can be shown to find each of them.
+//! Canaries: bugs that tests plant on purpose, to prove that the simulation finds each of them.
 //!
-//! Guards: without the feature `canaries`, which nothing but the tests turns on, [`planted`] is a constant and costs nothing.
-//! The choice is one per thread, because a simulation is one thread: many of them can run at once, each with its own mistake.
+//! Guards: only tests enable the feature `canaries`. Without it, [`planted`] is a constant and
+//! costs nothing. The canary is selected per thread, because a simulation runs on one thread. Many
+//! simulations can run at once, each with its own bug.
 
-/// One planted mistake; the names say what the engine then does.
+/// A planted bug. Each variant describes what the engine does wrong.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Canary {
-    /// A write that asked to be durable is answered when it is in memory.
+    /// A durable write is acknowledged while it is only in memory.
     AcknowledgeBeforeSync,
-    /// The name of a new segment is not made durable.
+    /// The directory entry of a new segment is not synced.
     SkipDirectorySync,
-    /// A write of the log that moved fewer bytes than it was given counts as whole.
+    /// A short write to the log counts as complete.
     IgnoreShortWrite,
-    /// A sync that failed is tried once more, and believed (`tests/sim/planted.rs`).
+    /// A failed sync is retried, and the retry's success is trusted (`tests/sim/planted.rs`).
     RetryFailedSync,
-    /// Recovery ends the log at damage below the durable mark as if nothing had been behind it.
+    /// Recovery treats damage below the durable watermark as the end of the log.
     StopAtDamage,
-    /// Recovery leaves out the last record of a log.
+    /// Recovery drops the last record of a log.
     CutOneRecordEarly,
-    /// Recovery forgets when a value ceases to exist.
+    /// Recovery drops the expiry of a value.
     ForgetExpiry,
-    /// A read sees what is in memory, durable or not.
+    /// A read sees writes that are not durable yet.
     ServeNotDurable,
-    /// A guard looks at who holds the lock, and not at whether its lease still runs.
+    /// A guard checks the lock's holder, but not whether its lease has expired.
     GuardOutlivesLease,
-    /// A commit over several shards is shown, and answered, once the first of its parts is durable.
+    /// A cross-shard commit is visible and acknowledged once its first part is durable.
     ShowCommitInPart,
-    /// An opening keeps a part of a commit whose other parts are not there.
+    /// Recovery keeps one part of a cross-shard commit whose other parts are missing.
     KeepLonelyPart,
-    /// A lock is granted whoever else holds it.
+    /// A lock is granted regardless of its current holders.
     GrantBesideHolder,
-    /// An opening does not read back who holds a lock.
+    /// Recovery does not restore the holders of locks.
     ForgetHold,
-    /// The ephemeral keys of a session that has ended stay.
+    /// The ephemeral keys of an ended session are not deleted.
     KeepKeysOfSession,
-    /// Watches are not told of deletes.
+    /// Watches are not notified of deletes.
     LeaveOutDeletes,
-    /// Nothing that a transaction read or scanned is looked at again when it commits.
+    /// A commit does not validate the transaction's reads and scans.
     SkipReadCheck,
-    /// Blocks behind a cut are left readable, and recovery takes batches of an earlier life for the log's next (`tests/sim/planted.rs`).
+    /// Blocks after a truncation point stay readable, and recovery accepts batches of an earlier
+    /// epoch as the continuation of the log (`tests/sim/planted.rs`).
     AcceptEarlierLife,
-    /// Watches are told of what one shard shows without a look at what others have under way (`tests/sim/planted.rs`).
+    /// Watches receive one shard's changes regardless of commits in flight on other shards
+    /// (`tests/sim/planted.rs`).
     HandOutEarly,
-    /// A merge leaves out pages of collections that are there (`tests/sim/planted.rs`).
+    /// Compaction drops pages of live collections (`tests/sim/planted.rs`).
     DropLivePages,
-    /// A commit may outlive what it came behind on a shard to which it wrote nothing (`tests/sim/planted.rs`).
+    /// A commit may survive a crash without the earlier commits that it depends on, on a shard to
+    /// which it wrote nothing (`tests/sim/planted.rs`).
     OutliveEarlier,
-    /// The last in a line is served first (`tests/sim/planted.rs`).
+    /// The last waiter in a wait queue is served first (`tests/sim/planted.rs`).
     ServeOutOfTurn,
-    /// No note is made of the segment in which a log goes on (`tests/sim/planted.rs`).
+    /// The segment marker is not written when the log starts a segment (`tests/sim/planted.rs`).
     ForgetSegment,
-    /// An image is put in force before the names of its tables are durable (`tests/sim/planted.rs`).
+    /// A backup is published before the directory entries of its tables are durable
+    /// (`tests/sim/planted.rs`).
     PublishEarly,
-    /// The shards of an image are of one moment after the other (`tests/sim/planted.rs`).
+    /// A backup captures its shards at different times (`tests/sim/planted.rs`).
     ShardByShard,
-    /// The leader counts itself among those that have an entry before its own write has returned (`tests/sim/planted.rs`).
+    /// The leader counts itself toward an entry's quorum before its own write has completed
+    /// (`tests/sim/planted.rs`).
     CountSelfEarly,
-    /// A copy says that it has entries before its disk does (`tests/sim/planted.rs`).
+    /// A replica acknowledges entries before they are on disk (`tests/sim/planted.rs`).
     HaveBeforeDisk,
-    /// A copy votes before its disk has the vote (`tests/sim/planted.rs`).
+    /// A replica sends its vote before the vote is on disk (`tests/sim/planted.rs`).
     VoteBeforeDisk,
-    /// A copy that was started again votes at once (`tests/sim/planted.rs`).
+    /// A replica votes immediately after a restart (`tests/sim/planted.rs`).
     VoteAtOnce,
-    /// A leader's lease counts from the answers to its question (`tests/sim/planted.rs`).
+    /// A leader's lease starts when heartbeat replies arrive, not when the heartbeat was sent
+    /// (`tests/sim/planted.rs`).
     LeaseFromAnswer,
-    /// A new copy goes on from a later place than its tables have come to (`tests/sim/planted.rs`).
+    /// A new replica resumes from a later log position than its snapshot covers
+    /// (`tests/sim/planted.rs`).
     HoldLate,
-    /// A copy that led answers reads whether it still leads or not (`tests/sim/planted.rs`).
+    /// A leader serves reads without checking that it is still the leader (`tests/sim/planted.rs`).
     AnswerWithoutLease,
-    /// A leader goes on under its lease while it hands over (`tests/sim/planted.rs`).
+    /// A leader keeps using its lease during a leadership transfer (`tests/sim/planted.rs`).
     LeaseWhileHandingOver,
-    /// A copy keeps entries in whose place the leader has others (`tests/sim/planted.rs`).
+    /// A replica keeps entries that conflict with the leader's (`tests/sim/planted.rs`).
     KeepConflict,
-    /// A copy's leader answers once an entry is on its way (`tests/sim/planted.rs`).
+    /// The leader acknowledges a write as soon as its entry is proposed (`tests/sim/planted.rs`).
     AnswerBeforeAgreement,
-    /// An entry takes one shard's commits after the other's, without a last one (`tests/sim/planted.rs`).
+    /// A proposal collects commits shard by shard, without a common upper bound
+    /// (`tests/sim/planted.rs`).
     CutAtWork,
-    /// An opening logs that edits of a collection are gone, while their pages are only in memory (`tests/sim/planted.rs`).
+    /// Recovery logs the deletion of a collection's edits while their pages are only in memory
+    /// (`tests/sim/planted.rs`).
     ForgetEdits,
-    /// A leader's tables get what its group has not agreed on (`tests/sim/planted.rs`).
+    /// A leader flushes writes to tables before Raft has committed them (`tests/sim/planted.rs`).
     TablesBeforeAgreement,
-    /// Who takes over gives out numbers that the leader before had reserved (`tests/sim/planted.rs`).
+    /// A new leader issues commit numbers that the previous leader had reserved
+    /// (`tests/sim/planted.rs`).
     ForgetReserved,
-    /// A copy whose directory was put back stays a member under its id (`tests/sim/planted.rs`).
+    /// A replica whose directory was rolled back stays a member under its id
+    /// (`tests/sim/planted.rs`).
     KeepIdWhenPutBack,
-    /// A copy that leads no more goes on with the memory that it has (`tests/sim/planted.rs`).
+    /// A deposed leader keeps its in-memory state (`tests/sim/planted.rs`).
     KeepMemoryOfLead,
-    /// Who takes over judges expiries by its own clock alone (`tests/sim/planted.rs`).
+    /// A new leader evaluates expiries by its own clock alone (`tests/sim/planted.rs`).
     ForgetGroupClock,
-    /// A leader goes by its own clock, whatever those of the others say (`tests/sim/planted.rs`).
+    /// A leader trusts its own clock even if the other replicas' clocks disagree
+    /// (`tests/sim/planted.rs`).
     TrustOwnClock,
     /// A replica opens its Raft log without comparing it with the recorded extent (`tests/sim/planted.rs`).
     TrustShortLog,
@@ -105,7 +118,8 @@ pub enum Canary {
 }
 
 impl Canary {
-    /// Those that the scenarios of the crate `corering-sim` find; the others are found by tests that say so.
+    /// The canaries that the scenarios of the crate `corering-sim` find. Each other variant names
+    /// the test that finds it.
     pub const ALL: [Canary; 15] = [
         Canary::AcknowledgeBeforeSync,
         Canary::SkipDirectorySync,
@@ -125,7 +139,7 @@ impl Canary {
     ];
 }
 
-/// Whether this mistake is to be made now.
+/// Returns whether this bug is planted.
 #[cfg(not(feature = "canaries"))]
 #[inline(always)]
 pub const fn planted(_: Canary) -> bool {
@@ -145,12 +159,12 @@ mod chosen {
         static CHOSEN: Cell<Option<Canary>> = const { Cell::new(None) };
     }
 
-    /// Plant a mistake in all engines that run in this thread from now on, or none.
+    /// Plants a bug in all engines that run on this thread from now on. `None` removes it.
     pub fn plant(canary: Option<Canary>) {
         CHOSEN.set(canary);
     }
 
-    /// Whether this mistake is to be made now.
+    /// Returns whether this bug is planted.
     pub fn planted(canary: Canary) -> bool {
         CHOSEN.get() == Some(canary)
     }

@@ -1,18 +1,21 @@
-//! What answers wake, all at once after the last of them: woken one by one, threads would take the processor from whoever wakes them, and the last
-//! would wait until it has it again; and a queue of answers would be looked at for each by itself.
+//! Batched wake-ups: waiters are woken together after the last result of a batch is delivered.
 //!
-//! Guards: who is about to sleep when its crowd is woken does not.
+//! Threads that are woken one by one would preempt the waking thread, and the last waiter would
+//! wait until that thread runs again. A completion queue would also be polled once per result.
+//!
+//! Guards: a thread that is about to sleep when its wait group is woken does not sleep.
 
 use std::sync::Arc;
 
 use super::sync::Futex;
 
-/// Whoever waits for several answers, or for any of them.
+/// A waiter for several results, or for any one of them.
 pub trait Awaited: Send + Sync {
+    /// Wakes the waiter. Called once per [`Wakes`] to which it was added.
     fn wake(&self);
 }
 
-/// What threads that wait for the same write sleep on.
+/// The futex shared by all threads that wait for the same write.
 pub type Crowd = Futex;
 
 impl Awaited for Crowd {
@@ -21,11 +24,12 @@ impl Awaited for Crowd {
     }
 }
 
-/// Those that have what they wait for. They are woken when this is dropped.
+/// A set of waiters whose results are ready. Dropping the set wakes them.
 #[derive(Default)]
 pub struct Wakes(Vec<Arc<dyn Awaited>>);
 
 impl Wakes {
+    /// Adds a waiter, unless it is already in the set.
     pub fn add<T: Awaited + 'static>(&mut self, awaited: &Arc<T>) {
         if !self.0.iter().any(|known| std::ptr::addr_eq(Arc::as_ptr(known), Arc::as_ptr(awaited))) {
             self.0.push(Arc::clone(awaited) as Arc<dyn Awaited>);

@@ -1,6 +1,8 @@
-//! An open database: hands out clients, runs tasks on the shards' threads, and closes.
+//! [`Engine`], the handle to an open database: it creates clients, runs tasks on shard threads, and
+//! closes the database.
 //!
-//! Guards: the last handle that goes closes the database; a close returns when everything answered is durable.
+//! Guards: dropping the last handle closes the database. A close returns once every acknowledged
+//! write is durable.
 //! Does not: open shards (`open/`).
 
 use std::path::{Path, PathBuf};
@@ -28,7 +30,11 @@ use crate::shard::service::SpawnTask;
 use crate::watch::dispatch::dispatch;
 use crate::{wall, warden};
 
-/// An open database; clones are handles to the same one. The last handle that goes closes it.
+/// An open database.
+///
+/// Clones are handles to the same database, and dropping the last one closes it. Call
+/// [`Engine::close`] to receive any error of the close. Reads and writes go through
+/// [`Engine::client`].
 #[derive(Clone)]
 pub struct Engine {
     inner: Arc<Inner>,
@@ -38,7 +44,7 @@ struct Inner {
     client: Client,
     shared: Arc<Shared>,
     spawns: Vec<Arc<Mailbox<SpawnTask>>>,
-    /// Taken by whoever closes.
+    /// Taken by the first call that closes the database.
     running: Mutex<Option<Running>>,
     report: OpenReport,
     path: PathBuf,
@@ -48,7 +54,16 @@ struct Inner {
 }
 
 impl Engine {
-    /// Open the database in `path`, creating it if there is none and the options allow it.
+    /// Opens the database in the directory `path`, and recovers it if it was not closed. Creates it
+    /// if there is none and [`Options::create_if_missing`] is set. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::InvalidArgument`]: an option is out of range.
+    /// - [`Error::Locked`]: the database is already open.
+    /// - [`Error::Corrupt`], [`Error::Incompatible`]: its files are damaged, or this version cannot
+    ///   read them.
+    /// - [`Error::Unsupported`], [`Error::Io`]: the operating system refused an operation.
     pub fn open(path: impl AsRef<Path>, options: Options) -> Result<Engine> {
         let path = path.as_ref();
         let host: Arc<dyn Host> = Arc::new(if options.read_only {
@@ -60,14 +75,15 @@ impl Engine {
         futures_lite::future::block_on(Engine::open_on(host, options))
     }
 
-    /// Open the database of a host, be it a machine or a simulated one.
+    /// Like [`Engine::open`], for the directory of a real or simulated host.
     pub async fn open_on(host: Arc<dyn Host>, options: Options) -> Result<Engine> {
-        // A read-only opening works on a temporary copy, whose log positions must not reach the archive.
+        // A read-only open works on a temporary copy, whose log positions must not reach the
+        // archive.
         let kept_log = options.keep_log.as_ref().filter(|_| !options.read_only);
         let kept_log = kept_log.map(|dir| host.fs_at(dir)).transpose()?;
         let serving = open(&host, options).await?;
         let mut engine = Engine::of(host, serving, kept_log)?;
-        // The archive begins before the first write, and the report tells whether it continues the earlier one.
+        // Start the archive before the first write. The report says whether it has a gap.
         let archive_error = engine.inner.backups.seal_archive().await.err();
         let archive_gap = engine.backup_stats().archive.and_then(|archive| archive.gap);
         let report = &mut Arc::get_mut(&mut engine.inner).expect("no other handle exists yet").report;
@@ -75,7 +91,7 @@ impl Engine {
         Ok(engine)
     }
 
-    /// The engine of a database that serves.
+    /// Wraps a database whose shards are running, and starts its background tasks.
     pub(crate) fn of(host: Arc<dyn Host>, serving: Serving, kept_log: Option<Arc<dyn Fs>>) -> Result<Engine> {
         let Serving { shared, spawns, pulse, report, running } = serving;
         let client = Client::new(Arc::clone(&shared));
@@ -97,11 +113,12 @@ impl Engine {
         Ok(engine)
     }
 
-    /// A client for any number of threads.
+    /// Returns a client, which any number of threads can share.
     pub fn client(&self) -> Client {
         self.inner.client.clone()
     }
 
+    /// Returns the number of shards.
     pub fn shard_count(&self) -> u16 {
         self.inner.shared.ring.shards()
     }
@@ -118,34 +135,41 @@ impl Engine {
         self.inner.backups.stats(self.inner.shared.clock.monotonic_ms())
     }
 
+    /// Returns the database directory.
     pub fn path(&self) -> &Path {
         &self.inner.path
     }
 
-    /// What opening found and did.
+    /// Returns what recovery found and did when the database was opened.
     pub fn report(&self) -> &OpenReport {
         &self.inner.report
     }
 
-    /// Write what is in memory as tables and trim the logs. Blocks.
+    /// Flushes all memtables to SSTables and trims the write-ahead logs. Blocks.
     pub fn checkpoint(&self) -> Result<()> {
         self.inner.client.checkpoint().wait()
     }
 
-    /// As [`Engine::checkpoint`], for tasks.
+    /// Async version of [`Engine::checkpoint`].
     pub fn checkpoint_async(&self) -> Pending<()> {
         self.inner.client.checkpoint()
     }
 
-    /// Write everything anew, each shard's as one run of tables, without what was replaced, deleted or has expired: the disk space of that is
-    /// free again, and reads of tables look in one place. It writes as much as the database has, and needs as much space meanwhile. The log's spare files are freed too. Blocks.
+    /// Runs a full compaction: flushes the memtables, then rewrites each shard's SSTables as one
+    /// sorted run. Blocks.
+    ///
+    /// This frees the disk space of overwritten, deleted and expired values and of preallocated log
+    /// segments. Afterwards a read searches only one run. The compaction writes as many bytes as
+    /// the database holds, and needs that much free space while it runs.
+    ///
+    /// Fails if the database is read-only.
     pub fn compact(&self) -> Result<()> {
         self.inner.shared.check_writes()?;
         self.checkpoint()?;
         self.inner.client.merge().wait()
     }
 
-    /// As [`Engine::compact`], for tasks.
+    /// Async version of [`Engine::compact`].
     pub fn compact_async(&self) -> LocalFuture<'static, Result<()>> {
         let (client, shared) = (self.inner.client.clone(), Arc::clone(&self.inner.shared));
         Box::pin(async move {
@@ -155,7 +179,7 @@ impl Engine {
         })
     }
 
-    /// Counters of all shards.
+    /// Returns the current counters and gauges of all shards.
     pub fn stats(&self) -> Stats {
         let shards = self.inner.shared.shards.iter().map(|handle| ShardStats::of(handle)).collect();
         let (snapshots, now_ms) = (self.inner.shared.snapshots.count(), self.inner.shared.clock.monotonic_ms());
@@ -163,22 +187,27 @@ impl Engine {
         Stats { shards, snapshots, transactions, io, backups: self.backup_stats() }
     }
 
-    /// Have this shard's thread make short writes durable for those who do not do so themselves: most of them are its own tasks. `None`, as
-    /// after an opening: the thread of each key's shard does.
+    /// Selects the shard thread that makes small writes durable for callers that do not flush them
+    /// themselves. Choose the shard whose tasks issue most of those writes.
+    ///
+    /// With `None`, the default after opening, the thread of each key's shard does it.
     pub fn make_durable_on(&self, shard: Option<ShardId>) {
         if let Some(handle) = self.inner.shared.shards.first() {
             handle.journal.write_from(shard);
         }
     }
 
-    /// Run a task on a shard's own thread.
+    /// Runs a task on a shard's thread.
+    ///
+    /// Fails with [`Error::InvalidArgument`] if the shard does not exist, and with
+    /// [`Error::Closed`] after a close.
     pub fn spawn_on(
         &self,
         shard: ShardId,
         task: impl FnOnce(Local) -> LocalFuture<'static, ()> + Send + 'static,
     ) -> Result<()> {
         let Some(spawns) = self.inner.spawns.get(shard.index()) else {
-            return Err(Error::invalid(format!("there is no shard {shard}")));
+            return Err(Error::invalid(format!("shard {shard} does not exist")));
         };
         if self.inner.shared.closed.load(Ordering::Acquire) {
             return Err(Error::Closed);
@@ -188,8 +217,10 @@ impl Engine {
         Ok(())
     }
 
-    /// Refuse further calls, make everything answered durable, write it as tables, and end the shards' threads. Blocks; must
-    /// not be called on a shard's thread. Later calls return at once.
+    /// Closes the database: refuses further calls, makes all acknowledged writes durable, flushes
+    /// the memtables and stops the shard threads. Later calls return immediately.
+    ///
+    /// Blocks, and must not be called on a shard thread.
     pub fn close(&self) -> Result<()> {
         let backups = futures_lite::future::block_on(self.inner.backups.close());
         let closed = match self.inner.begin_close() {
@@ -200,7 +231,7 @@ impl Engine {
         closed
     }
 
-    /// As [`Engine::close`], for a task that is not on one of the shards' threads.
+    /// Async version of [`Engine::close`]. The task must not run on a shard thread.
     pub async fn close_async(&self) -> Result<()> {
         let backups = self.inner.backups.close().await;
         let closed = match self.inner.begin_close() {
@@ -229,14 +260,15 @@ impl Drop for Inner {
     fn drop(&mut self) {
         let backups = self.backups.cancel();
         let Some(running) = self.begin_close() else { return };
-        // Threads first: in a simulation, where nothing can be waited for here, this returns at once.
+        // Join the threads first. In a simulation, which cannot block here, this returns
+        // immediately.
         running.threads.iter().for_each(|thread| thread.join());
         backups.join();
         for ended in running.ended {
             if ended.is_ready()
                 && let Err(error) = ended.wait()
             {
-                tracing::error!(path = %self.path.display(), %error, "the engine was closed by its last handle, not cleanly");
+                tracing::error!(path = %self.path.display(), %error, "the engine did not close cleanly when its last handle was dropped");
             }
         }
     }

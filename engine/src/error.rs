@@ -1,4 +1,7 @@
-//! What can go wrong, with the facts a caller needs; callers decide by predicates, not by lists of variants.
+//! The engine's error type. Each variant carries the facts that a caller needs.
+//!
+//! Decide what to do with predicates such as [`Error::is_retryable`] and
+//! [`Error::may_have_committed`], not with lists of variants.
 
 use std::fmt;
 use std::io;
@@ -9,18 +12,25 @@ use crate::ids::{CommitTs, ShardId};
 use crate::lock::LockError;
 use crate::txn::TxError;
 
+/// The result of an engine call.
 pub type Result<T> = std::result::Result<T, Error>;
 
-const READ_ONLY: &str = "the database was opened to be read only";
+const READ_ONLY: &str = "the database was opened as read only";
 
-/// Where a shard was when it could not go on.
+/// The operation during which a shard failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Stage {
+    /// Appending a record to the write-ahead log.
     Append,
+    /// Writing to a log file.
     Write,
+    /// Making the log durable: a sync, or replication in a cluster.
     Sync,
+    /// Applying a record to the memtable.
     Apply,
+    /// Flushing memtables to SSTables.
     Checkpoint,
+    /// An internal check failed, or the shard's code panicked.
     Assertion,
 }
 
@@ -37,86 +47,103 @@ impl fmt::Display for Stage {
     }
 }
 
-/// The first cause that stopped a shard, kept for good.
+/// The first failure that stopped a shard. Later failures do not replace it.
 #[derive(Clone, Debug)]
 pub struct Poisoned {
+    /// The shard that stopped.
     pub shard: ShardId,
+    /// The operation that failed.
     pub stage: Stage,
+    /// The text of the underlying error.
     pub cause: String,
 }
 
-/// A failure of the engine. Cheap to clone, so that one failed sync can answer all who waited for it.
+/// An error of the engine. It is cheap to clone, so that one failed sync can be reported to all its
+/// waiters.
 #[derive(Clone, Debug)]
 pub enum Error {
-    /// The call's arguments make no sense; nothing was done.
+    /// An argument or option is invalid. The call had no effect.
     InvalidArgument {
         what: String,
     },
+    /// The key has `len` bytes, more than the limit `max`.
     KeyTooLarge {
         len: u64,
         max: u64,
     },
+    /// The value has `len` bytes, more than the limit `max`.
     ValueTooLarge {
         len: u64,
         max: u64,
     },
+    /// The batch has `bytes` bytes of keys and values, more than the limit `max`.
     BatchTooLarge {
         bytes: u64,
         max: u64,
     },
-    /// A step uses a key of a shard that it does not hold.
+    /// An atomic operation on shard `first` used a key of shard `other`, which it does not hold.
     CrossShard {
         first: ShardId,
         other: ShardId,
     },
-    /// `incr` met a value that is not a decimal 64-bit integer, or would overflow.
+    /// `incr` found a value that is not a decimal 64-bit integer.
     NotAnInteger,
+    /// The result of `incr` does not fit in a signed 64-bit integer.
     Overflow,
-    /// A queue is full; nothing was done; try again. With a limit of zero `queue` says what else is missing.
+    /// The queue named `queue` has reached its `limit`. The call had no effect and can be retried.
+    /// If `limit` is zero, `queue` describes another temporary obstacle.
     Busy {
         queue: &'static str,
         limit: u64,
     },
-    /// The disk has no room for more log; nothing was done. Reads and deletes go on.
+    /// The disk has no space for more log records. The call had no effect. Reads and deletes still
+    /// work.
     NoSpace {
         path: PathBuf,
     },
-    /// The shard could not go on; the write was not acknowledged and may or may not be durable.
+    /// A shard has stopped after a failure. The write was not acknowledged and may or may not be
+    /// durable. Reopen the database.
     Poisoned(Arc<Poisoned>),
-    /// A lock, a session or a guard refused; nothing was done.
+    /// A lock, session or guard check failed. The call had no effect.
     Lock(LockError),
-    /// A transaction was refused.
+    /// A transaction failed.
     Tx(TxError),
-    /// A watch from further back than what is kept; `oldest` is the earliest commit after which everything still is.
+    /// A watch starts before the retained history. All changes after commit `oldest` are still
+    /// available.
     Compacted {
         oldest: CommitTs,
     },
-    /// A watch that was not taken from was cut off; one from `resume` loses nothing.
+    /// A watch was cancelled because its events were not consumed in time. A new watch from commit
+    /// `resume` misses nothing.
     Lagged {
         resume: CommitTs,
     },
-    /// The engine was closed.
+    /// The engine is closed.
     Closed,
-    /// Another process, or another handle of this one, has the directory open.
+    /// The directory is open in another process, or through another handle in this process.
+    /// `holder_pid` identifies that process, if it is known.
     Locked {
         path: PathBuf,
         holder_pid: Option<u32>,
     },
-    /// Bytes on disk are not what was written there; the database is not opened.
+    /// The file `path` is corrupt at byte `offset`: its contents differ from what was written. If
+    /// recovery finds this, the database is not opened.
     Corrupt {
         path: PathBuf,
         offset: u64,
         what: String,
     },
-    /// The directory was written by something this version cannot read.
+    /// The directory or file has a format that this version cannot read.
     Incompatible {
         path: PathBuf,
         what: String,
     },
-    /// The kernel, the container or a limit does not allow what the engine needs; `what` says what to do.
+    /// The kernel, the container or a resource limit denies something that the engine needs. `what`
+    /// names the remedy.
     Unsupported {
         what: String,
     },
+    /// The file operation `op` failed on `path`, at byte `offset` if it had one.
     Io {
         op: &'static str,
         path: PathBuf,
@@ -126,6 +153,7 @@ pub enum Error {
 }
 
 impl Error {
+    /// Creates an [`Error::InvalidArgument`].
     pub fn invalid(what: impl Into<String>) -> Error {
         Error::InvalidArgument { what: what.into() }
     }
@@ -134,24 +162,27 @@ impl Error {
         Error::invalid(READ_ONLY)
     }
 
-    /// A write was refused because the database was opened to be read only.
+    /// Returns whether a write was refused because the database was opened read-only.
     pub fn is_read_only(&self) -> bool {
         matches!(self, Error::InvalidArgument { what } if what == READ_ONLY)
     }
 
+    /// Creates an [`Error::Io`] without an offset.
     pub fn io(op: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Error {
         Error::Io { op, path: path.into(), offset: None, source: Arc::new(source) }
     }
 
+    /// Creates an [`Error::Io`] at a byte offset.
     pub fn io_at(op: &'static str, path: impl Into<PathBuf>, offset: u64, source: io::Error) -> Error {
         Error::Io { op, path: path.into(), offset: Some(offset), source: Arc::new(source) }
     }
 
+    /// Creates an [`Error::Corrupt`].
     pub fn corrupt(path: impl Into<PathBuf>, offset: u64, what: impl Into<String>) -> Error {
         Error::Corrupt { path: path.into(), offset, what: what.into() }
     }
 
-    /// Nothing was done and the same call may succeed later.
+    /// Returns whether the call had no effect and may succeed if it is repeated later.
     pub fn is_retryable(&self) -> bool {
         match self {
             Error::Busy { .. } | Error::NoSpace { .. } => true,
@@ -161,17 +192,19 @@ impl Error {
         }
     }
 
-    /// A transaction lost against others' work: what to run again at once, after a pause. A full disk is retryable, too, but not so.
+    /// Returns whether a transaction failed because of concurrent work, and should be rerun after a
+    /// short backoff. A full disk is retryable too, but is not a lost race.
     pub fn is_lost_race(&self) -> bool {
         matches!(self, Error::Tx(_) | Error::Busy { .. }) && self.is_retryable()
     }
 
-    /// The write was not acknowledged, yet may be found after the next opening.
+    /// Returns whether the outcome is unknown: the write was not acknowledged, but may be present
+    /// after the database is reopened.
     pub fn may_have_committed(&self) -> bool {
         matches!(self, Error::Poisoned(_))
     }
 
-    /// The operating system said that the disk is full.
+    /// Returns whether the disk is full or a disk quota is exhausted.
     pub fn is_no_space(&self) -> bool {
         match self {
             Error::NoSpace { .. } => true,
@@ -181,10 +214,10 @@ impl Error {
     }
 }
 
-/// Which limit of the process the kernel means, and what to do about it.
+/// Returns advice on the resource limit that caused `error`, or an empty string.
 fn limit_behind(error: &io::Error) -> &'static str {
     match error.raw_os_error() {
-        Some(libc::EFBIG) => "; raise the limit on the length of files: `ulimit -f`, LimitFSIZE= in a systemd unit",
+        Some(libc::EFBIG) => "; raise the file size limit: `ulimit -f`, LimitFSIZE= in a systemd unit",
         Some(libc::EMFILE) => "; raise the limit on open files: `ulimit -n`, LimitNOFILE= in a systemd unit",
         Some(libc::ENFILE) => "; raise the machine's limit on open files: `sysctl fs.file-max`",
         _ => "",
@@ -202,28 +235,28 @@ impl fmt::Display for Error {
             }
             Error::CrossShard { first, other } => write!(
                 f,
-                "a step on shard {first} uses a key of shard {other}; name all its keys, or give them one {{tag}} to keep them together"
+                "an atomic operation on shard {first} uses a key of shard {other}; declare all its keys, or give them the same {{tag}} to put them on one shard"
             ),
             Error::NotAnInteger => f.write_str("the value is not an integer or out of range"),
             Error::Overflow => f.write_str("increment or decrement would overflow"),
             Error::Busy { queue, limit: 0 } => write!(f, "busy: {queue}; try again"),
             Error::Busy { queue, limit } => write!(f, "busy: the {queue} is full ({limit}); try again"),
             Error::NoSpace { path } => {
-                write!(f, "no space left for {}; make room and try again", path.display())
+                write!(f, "no space left for {}; free disk space and try again", path.display())
             }
             Error::Poisoned(p) => write!(
                 f,
-                "shard {} stopped at {}: {}; what was not acknowledged may or may not be durable; reopen the database",
+                "shard {} stopped at {}: {}; unacknowledged writes may or may not be durable; reopen the database",
                 p.shard, p.stage, p.cause
             ),
             Error::Lock(refusal) => write!(f, "{refusal}"),
             Error::Tx(refusal) => write!(f, "{refusal}"),
             Error::Compacted { oldest } => write!(
                 f,
-                "changes so far back are not kept any more; the earliest watch is from commit {oldest}: read what is there, and watch from there"
+                "the requested changes are no longer retained; the earliest watch is from commit {oldest}: read the current state, then watch from there"
             ),
             Error::Lagged { resume } => {
-                write!(f, "the watch was cut off because it was not taken from; watch again from commit {resume}")
+                write!(f, "the watch was cancelled because its events were not consumed in time; watch again from commit {resume}")
             }
             Error::Closed => f.write_str("the engine is closed"),
             Error::Locked { path, holder_pid: Some(pid) } if *pid == std::process::id() => {

@@ -1,4 +1,4 @@
-//! A flag that one task waits for and anybody sets.
+//! An auto-reset event: a flag that one task waits for and any thread sets.
 
 use std::future::poll_fn;
 use std::sync::atomic::Ordering;
@@ -6,7 +6,8 @@ use std::task::Poll;
 
 use super::sync::{AtomicBool, AtomicWaker};
 
-/// Set by many, awaited by one task. A set before the wait is not lost; several sets are one.
+/// An event with many setters and one waiting task. A set before the wait is not lost, and several
+/// sets count as one.
 #[derive(Default)]
 pub struct Event {
     set: AtomicBool,
@@ -20,7 +21,7 @@ impl Event {
         }
     }
 
-    /// Wait for the next set and take it.
+    /// Waits until the event is set, then resets it.
     pub async fn wait(&self) {
         poll_fn(|cx| {
             if self.set.swap(false, Ordering::AcqRel) {

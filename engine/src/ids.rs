@@ -1,15 +1,16 @@
-//! Numbers that must not be mixed, each with only the arithmetic that has a meaning.
+//! Newtypes for identifiers, positions and timestamps. Each has only the arithmetic that is
+//! meaningful for it.
 
 use std::fmt;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// One core's slice of the data.
+/// Identifies a shard: one core's partition of the data. Shards are numbered from zero.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct ShardId(pub u16);
 
 impl ShardId {
-    /// The shard's place in a slice that holds one element for each shard.
+    /// Returns the shard's index in a per-shard slice.
     pub fn index(self) -> usize {
         usize::from(self.0)
     }
@@ -21,25 +22,27 @@ impl fmt::Display for ShardId {
     }
 }
 
-/// A byte position in one shard's log. It only ever grows, over all segments and all lives of the database.
+/// A log sequence number: a byte position in one shard's write-ahead log. It increases
+/// monotonically across all segments and epochs.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Lsn(pub u64);
 
 impl Lsn {
+    /// The start of a log.
     pub const ZERO: Lsn = Lsn(0);
-    /// No log gets this far: at 10 GB a second it takes fifteen years. Decoders refuse positions beyond, so that sums with
-    /// positions that were read from a disk stay in range.
+    /// An upper bound that no log reaches: it would take fifteen years at 10 GB/s. Decoders reject
+    /// larger positions, so that sums of positions read from disk cannot overflow.
     pub const LIMIT: Lsn = Lsn(1 << 62);
 
-    /// The position `bytes` further on.
+    /// Returns the position `bytes` later. Panics on overflow.
     #[must_use]
     pub fn advance(self, bytes: u64) -> Lsn {
         Lsn(self.0.checked_add(bytes).expect("a log holds less than 2^64 bytes"))
     }
 
-    /// Bytes from `earlier` to here.
+    /// Returns the number of bytes from `earlier` to this position. Panics if `earlier` is later.
     pub fn bytes_since(self, earlier: Lsn) -> u64 {
-        self.0.checked_sub(earlier.0).expect("positions compared in order")
+        self.0.checked_sub(earlier.0).expect("the earlier LSN is not after the later one")
     }
 }
 
@@ -49,12 +52,15 @@ impl fmt::Display for Lsn {
     }
 }
 
-/// The order of commits over all shards. Zero is before every commit.
+/// A commit number: a logical timestamp that orders the commits of all shards. It is also the
+/// version of the values that the commit wrote.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct CommitTs(pub u64);
 
 impl CommitTs {
+    /// Precedes every commit.
     pub const ZERO: CommitTs = CommitTs(0);
+    /// Follows every commit.
     pub const MAX: CommitTs = CommitTs(u64::MAX);
 }
 
@@ -64,7 +70,7 @@ impl fmt::Display for CommitTs {
     }
 }
 
-/// Who holds locks: drawn at random when a session is made.
+/// Identifies a session, which owns locks. It is chosen at random when the session is created.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SessionId(pub u64);
 
@@ -74,7 +80,8 @@ impl fmt::Display for SessionId {
     }
 }
 
-/// The number of a grant: larger than those of all grants before it. It is the commit that recorded the grant.
+/// The fencing token of a lock grant. It is larger than the tokens of all earlier grants, because
+/// it is the number of the commit that recorded the grant.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct FencingToken(pub u64);
 
@@ -84,70 +91,81 @@ impl fmt::Display for FencingToken {
     }
 }
 
-/// Counts the openings of a database for writing; every byte written carries the life that wrote it.
+/// Counts how often a database was opened for writing. All written data carries the epoch that
+/// wrote it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Life(pub u64);
 
 impl Life {
+    /// Returns the following epoch.
     #[must_use]
     pub fn next(self) -> Life {
         Life(self.0 + 1)
     }
 }
 
-/// A place on the hash ring.
+/// A position on the hash ring.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Token(pub u64);
 
-/// A name space of keys. `0..=15` are what a Redis client calls databases; from `0xff00` on they are the engine's own.
+/// A namespace of keys. Keyspaces `0..=15` are the databases that Redis clients see. Those from
+/// `0xff00` on are internal to the engine.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Keyspace(pub u16);
 
 impl Keyspace {
+    /// Keyspace 0.
     pub const DEFAULT: Keyspace = Keyspace(0);
+    /// The first keyspace that is reserved for the engine.
     pub const FIRST_INTERNAL: Keyspace = Keyspace(0xff00);
 
-    /// Of one of its keys, for tables in memory. The seed, best one that nobody knows, keeps others from choosing keys that collide.
+    /// Hashes a key of this keyspace for in-memory hash tables. A secret seed prevents hash
+    /// flooding.
     #[inline]
     pub(crate) fn hash(self, key: &[u8], seed: u64) -> u64 {
         xxh3_64_with_seed(key, seed.wrapping_add(u64::from(self.0) << 32))
     }
 }
 
-/// What the bytes of a value are. The engine stores it and gives it back; only its users give it a meaning.
+/// The type tag of a value. The engine stores and returns it; its meaning is up to the application.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Kind(pub u8);
 
 impl Kind {
-    /// Plain bytes: what C, Python and Redis strings put.
+    /// Plain bytes: the values of C and Python programs, and Redis strings.
     pub const BYTES: Kind = Kind(0);
-    /// From here on values are collections (`collection/`).
+    /// This kind and those above it are collections (`collection/`).
     pub const FIRST_COLLECTION: Kind = Kind(0x80);
-    /// Plain bytes that are stored in pieces (`collection/pieces.rs`). Reads give them as [`Kind::BYTES`],
-    /// but for those that say that they give what is stored.
+    /// Plain bytes that are stored in pieces (`collection/pieces.rs`). Reads return them as
+    /// [`Kind::BYTES`], except for reads that are documented to return the stored form.
     pub const PIECES: Kind = Kind(0xff);
 }
 
-/// Wall-clock milliseconds since 1970 at which a value ceases to exist; `NEVER` is stored as zero.
+/// The wall-clock time at which a value expires, in milliseconds since the Unix epoch. Zero means
+/// never.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Expiry(pub u64);
 
 impl Expiry {
+    /// The value does not expire.
     pub const NEVER: Expiry = Expiry(0);
 
-    /// An expiry at `unix_ms`; a time at or before 1970 becomes the first millisecond after it.
+    /// Returns an expiry at `unix_ms`. Zero is rounded up to 1, because it would mean never.
     pub fn at_ms(unix_ms: u64) -> Expiry {
         Expiry(unix_ms.max(1))
     }
 
+    /// Returns whether this is [`Expiry::NEVER`].
     pub fn is_never(self) -> bool {
         self.0 == 0
     }
 
+    /// Returns whether the expiry is at or before `now_unix_ms`.
     pub fn is_past(self, now_unix_ms: u64) -> bool {
         self.0 != 0 && self.0 <= now_unix_ms
     }
 
+    /// Returns the time in Unix milliseconds, or `None` for [`Expiry::NEVER`].
     pub fn unix_ms(self) -> Option<u64> {
         (self.0 != 0).then_some(self.0)
     }

@@ -1,27 +1,28 @@
-//! Every path of a database directory: how files are named, and how names are read back.
+//! The layout of a database directory: builds and parses every file name.
 //!
 //! ```text
-//! LOCK                              locked while the database is open or read as a whole
-//! superblock                        the root record
-//! creating                          there while a database is being made
-//! journal                           short writes of all shards; `journal.new` while it is being made
-//! pulse                             tells a copy from the original
-//! restoring                         there until a restore has made all of the database
-//! control                           a server's socket, at which it is asked for images
-//! member                            what a copy of a group promised to the others
-//! entries/…016.seg                  the group's log
-//! entries/…009.old                  what of it is kept for other copies
-//! node                              a node's key, which the daemon keeps; `node.new` while it is being written
-//! shard-0000/manifest               names the shard's tables
-//! shard-0000/stage                  batches that are not in the log yet
+//! LOCK                              locked while the database is open or being read offline
+//! superblock                        the database's identity and settings
+//! creating                          present while the database is being created
+//! journal                           small writes of all shards; `journal.new` during creation
+//! pulse                             the copy detector: distinguishes a copy from the original
+//! restoring                         present until a restore is complete
+//! control                           a server's socket for backup requests
+//! member                            a replica's persistent Raft state
+//! entries/…016.seg                  the Raft log
+//! entries/…009.old                  Raft log segments retained for other replicas
+//! node                              a node's key, owned by the daemon; `node.new` while written
+//! shard-0000/manifest               lists the shard's tables
+//! shard-0000/stage                  the log buffer: batches that are not in the log yet
 //! shard-0000/pulse
-//! shard-0000/wal.begun              names the log's last segment
-//! shard-0000/wal/…016.seg           a segment of the log; `.new` while it is being made
-//! shard-0000/tables/…010.table      a sorted table
+//! shard-0000/wal.begun              the segment marker: names the log's last segment
+//! shard-0000/wal/…016.seg           a write-ahead log segment; `.new` during creation
+//! shard-0000/tables/…010.table      an SSTable
 //! ```
 //!
-//! Guards: each name is written and parsed here alone, and parsing accepts only what writing makes.
-//! All paths are relative to the database directory. What the files hold is in `format/`.
+//! Guards: names are built and parsed only here, and a parser accepts only names that are built
+//! here. All paths are relative to the database directory. `corering_format` defines the files'
+//! contents.
 
 use std::path::{Path, PathBuf};
 
@@ -29,26 +30,26 @@ use crate::ids::ShardId;
 
 pub const LOCK_FILE: &str = "LOCK";
 pub const SUPERBLOCK_FILE: &str = "superblock";
-/// The mark that a database is being created; removed once its superblock stands.
+/// Marks a database that is being created. It is removed once the superblock is durable.
 pub const CREATING_FILE: &str = "creating";
 pub const JOURNAL_FILE: &str = "journal";
-/// A journal that is being made.
+/// A journal that is being created.
 pub const UNFINISHED_JOURNAL_FILE: &str = "journal.new";
-/// In the database directory, and one in the directory of each shard.
+/// The copy detector's file. There is one in the database directory and one in each shard's.
 pub const PULSE_FILE: &str = "pulse";
-/// The mark that a restore fills the directory.
+/// Marks a directory in which a restore is in progress.
 pub const RESTORING_FILE: &str = "restoring";
-/// A server's socket, at which it is asked for images. The engine only knows that it belongs there.
+/// A server's socket for backup requests. The engine only recognizes the name.
 pub const CONTROL_FILE: &str = "control";
-/// What a copy of a group promised to the others.
+/// A replica's persistent Raft state.
 pub const MEMBER_FILE: &str = "member";
-/// The group's log, in files with the names of segments.
+/// The directory of the Raft log. Its files are named like write-ahead log segments.
 pub const ENTRIES_DIR: &str = "entries";
-/// By what a node of a cluster is known. The engine only knows that it belongs there.
+/// The key that identifies a cluster node. The engine only recognizes the name.
 pub const NODE_FILE: &str = "node";
 pub const UNFINISHED_NODE_FILE: &str = "node.new";
 
-/// What a name in the database directory stands for.
+/// The kinds of entries in the database directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TopEntry {
     Lock,
@@ -66,7 +67,7 @@ pub enum TopEntry {
 }
 
 impl TopEntry {
-    /// `None`: the name is not one of a database.
+    /// Returns `None` if the name does not belong to a database.
     pub fn parse(name: &str) -> Option<TopEntry> {
         match name {
             LOCK_FILE => Some(TopEntry::Lock),
@@ -107,12 +108,12 @@ pub fn is_file_system_name(name: &str) -> bool {
     NAMES.contains(&name) || [".nfs", ".Trash-"].iter().any(|prefix| name.starts_with(prefix))
 }
 
-/// The directory of one shard.
+/// Returns the directory of a shard.
 pub fn shard_dir(shard: ShardId) -> PathBuf {
     PathBuf::from(format!("shard-{:04}", shard.0))
 }
 
-/// The shard in a directory's name.
+/// Parses the name of a shard directory.
 pub fn parse_shard_dir(name: &str) -> Option<ShardId> {
     let digits = name.strip_prefix("shard-")?;
     (digits.len() == 4 && digits.bytes().all(|b| b.is_ascii_digit())).then(|| digits.parse().ok().map(ShardId))?
@@ -126,7 +127,7 @@ pub struct ShardPaths {
     pub tables: PathBuf,
     pub manifest: PathBuf,
     pub stage: PathBuf,
-    /// The note of the segment that the log began last.
+    /// The marker that names the log's most recently started segment.
     pub begun: PathBuf,
     pub pulse: PathBuf,
 }
@@ -146,60 +147,61 @@ impl ShardPaths {
         }
     }
 
-    /// The table with this number.
+    /// Returns the path of the table with this number.
     pub fn table(&self, id: u64) -> PathBuf {
         self.tables.join(table_name(id))
     }
 
-    /// The segment of the log with this sequence number.
+    /// Returns the path of the log segment with this sequence number.
     pub fn segment(&self, sequence: u64) -> PathBuf {
         self.wal.join(segment_name(sequence))
     }
 }
 
-/// The note of the segment that a log began last. It lies beside the log's directory, so that a copy which broke off in there has it.
+/// Returns the path of a log's segment marker. The marker is next to the log's directory, so that a
+/// copy that was interrupted inside that directory still has it.
 pub fn begun_beside(wal: &Path) -> PathBuf {
     wal.with_extension("begun")
 }
 
-/// The name of the table with this number.
+/// Returns the file name of the table with this number.
 pub fn table_name(id: u64) -> String {
     format!("{id:010}.table")
 }
 
-/// The number in a table's name.
+/// Parses the table number from a file name.
 pub fn parse_table_name(name: &str) -> Option<u64> {
     let id = name.strip_suffix(".table")?.parse().ok()?;
     (table_name(id) == name).then_some(id)
 }
 
-/// The name of the segment with this sequence number.
+/// Returns the file name of the segment with this sequence number.
 pub fn segment_name(sequence: u64) -> String {
     format!("{sequence:016}.seg")
 }
 
-/// The sequence number in a segment's name.
+/// Parses the sequence number from a segment's file name.
 pub fn parse_segment_name(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(".seg")?;
     (digits.len() == 16 && digits.bytes().all(|b| b.is_ascii_digit())).then(|| digits.parse().ok())?
 }
 
-/// The name of a file that is being made, to become the segment with this sequence number.
+/// Returns the temporary name of a segment that is being created.
 pub fn unfinished_segment_name(sequence: u64) -> String {
     format!("{sequence:016}.new")
 }
 
-/// Whether a name is one of [`unfinished_segment_name`].
+/// Returns whether `name` has the form of [`unfinished_segment_name`].
 pub fn is_unfinished_segment(name: &str) -> bool {
     is_numbered(name, ".new")
 }
 
-/// The name of a segment of a group's log that its own copy needs no more, and keeps for others.
+/// Returns the name of a Raft log segment that is retained only for other replicas.
 pub fn old_segment_name(sequence: u64) -> String {
     format!("{sequence:016}.old")
 }
 
-/// Whether a name is one of [`old_segment_name`].
+/// Returns whether `name` has the form of [`old_segment_name`].
 pub fn is_old_segment(name: &str) -> bool {
     is_numbered(name, ".old")
 }

@@ -1,6 +1,8 @@
 //! The thread-per-core storage engine behind Corering.
 //!
-//! Each core owns a [`ShardId`] of the hash ring with its own log, index and tables; `ARCHITECTURE.md` is the map.
+//! Each core owns one shard ([`ShardId`]) of a hash ring, with its own write-ahead log and LSM
+//! tree. Start with [`Engine::open`], then read and write through a [`Client`]. `ARCHITECTURE.md`
+//! describes the design.
 
 #![deny(unsafe_code)]
 

@@ -1,4 +1,5 @@
-//! Orders from the thread that opens or closes an engine to a shard's thread. Few and rare; one task takes them.
+//! An unbounded channel for the few commands that the thread opening or closing an engine sends to
+//! a shard thread. One task receives them.
 
 use std::collections::VecDeque;
 

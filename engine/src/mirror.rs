@@ -1,8 +1,10 @@
-//! A small record on disk in two copies: the superblock and each shard's manifest.
+//! A small record stored as two copies in one file. The superblock and each shard's manifest use
+//! it.
 //!
-//! Guards: [`MirrorFile::save`] returns only when both copies are durable; [`MirrorFile::load`] repairs a copy that a
-//! crash or a bad sector took, and refuses when neither can be read.
-//! Crash leaves: copy A newer than copy B, or A torn and B the record before; `format/mirror.rs` has the table.
+//! Guards: [`MirrorFile::save`] returns only when both copies are durable. [`MirrorFile::load`]
+//! repairs a copy that a crash or a bad sector destroyed, and fails if neither is readable.
+//! Crash leaves: copy A newer than copy B, or A torn and B with the previous record.
+//! `format/mirror.rs` has the table.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,20 +13,20 @@ use crate::error::{Error, Result};
 use crate::format::mirror::{COPY_LEN, CopyAt, MIRROR_PAYLOAD_MAX, MirrorState, decode, encode, judge};
 use crate::runtime::{File, Fs, OpenMode};
 
-/// So much of each copy's room has blocks on the disk at first. The rest is a hole until a record comes
-/// near it: a manifest of about a hundred tables.
+/// Bytes initially allocated for each copy, enough for a manifest of about a hundred tables. The
+/// rest stays a hole until a record approaches this size.
 const FIRST_LEN: usize = 32 << 10;
 
 pub struct MirrorFile {
     file: Arc<dyn File>,
     path: PathBuf,
     sequence: u64,
-    /// All of the file is known to have blocks.
+    /// The whole file is known to be allocated.
     is_allocated: bool,
 }
 
 impl MirrorFile {
-    /// Create the file and make its name durable. Its record is `NeverWritten` until the first save.
+    /// Creates the file and syncs its directory. The record is `NeverWritten` until the first save.
     pub fn create(fs: &Arc<dyn Fs>, path: &Path) -> Result<MirrorFile> {
         let shown = fs.root().join(path);
         let file = fs.open(path, OpenMode::CreateNew).map_err(|e| Error::io("create", &shown, e))?;
@@ -37,14 +39,14 @@ impl MirrorFile {
         Ok(MirrorFile { file, path: shown, sequence: 0, is_allocated: false })
     }
 
-    /// Both copies as they stand; changes nothing.
+    /// Reads both copies without changing anything.
     pub fn copies(fs: &Arc<dyn Fs>, path: &Path) -> Result<[CopyAt; 2]> {
         let shown = fs.root().join(path);
         let file = fs.open(path, OpenMode::Read).map_err(|e| Error::io("open", &shown, e))?;
         Ok([read_copy(&file, &shown, 0)?, read_copy(&file, &shown, COPY_LEN as u64)?])
     }
 
-    /// Open an existing file for reading its record only.
+    /// Reads the record of an existing file without changing anything.
     pub fn peek(fs: &Arc<dyn Fs>, path: &Path) -> Result<Option<Vec<u8>>> {
         let shown = fs.root().join(path);
         let file = fs.open(path, OpenMode::Read).map_err(|e| Error::io("open", &shown, e))?;
@@ -55,7 +57,7 @@ impl MirrorFile {
         }
     }
 
-    /// Open an existing file. `None` as the record means that nothing was ever acknowledged in it.
+    /// Opens an existing file and returns its record. `None` means that no save ever completed.
     pub fn load(fs: &Arc<dyn Fs>, path: &Path) -> Result<(MirrorFile, Option<Vec<u8>>)> {
         let shown = fs.root().join(path);
         let file = fs.open(path, OpenMode::ReadWrite).map_err(|e| Error::io("open", &shown, e))?;
@@ -67,10 +69,11 @@ impl MirrorFile {
             MirrorState::Valid { sequence, payload, repair } => {
                 mirror.sequence = sequence;
                 if repair {
-                    tracing::warn!(path = %mirror.path.display(), "a copy was torn or damaged; rewriting it from the other");
+                    tracing::warn!(path = %mirror.path.display(), "one copy of the record is torn or damaged; rewriting it from the other");
                     mirror.save(&payload)?;
                 } else {
-                    // A save whose last sync failed leaves a second copy that reads well and is not durable.
+                    // A save whose last sync failed leaves a second copy that is readable but not
+                    // durable.
                     mirror.write_copy(COPY_LEN as u64, &encode(sequence, &payload))?;
                 }
                 Ok((mirror, Some(payload)))
@@ -78,27 +81,27 @@ impl MirrorFile {
         }
     }
 
-    /// As [`MirrorFile::place`], of a file that is not open.
+    /// Like [`MirrorFile::identity`], for a file that is not open.
     pub fn peek_place(fs: &Arc<dyn Fs>, path: &Path) -> Result<u64> {
         let file = fs.open(path, OpenMode::Read).map_err(|e| Error::io("open", fs.root().join(path), e))?;
         Ok(file.place())
     }
 
-    /// Tells this file from every copy of it; zero where nothing does.
+    /// Returns a number that distinguishes this file from any copy of it, or zero if there is none.
     pub fn place(&self) -> u64 {
         self.file.place()
     }
 
-    /// Replace the record. After an error the old or the new record will be found.
+    /// Replaces the record. After an error, a later load finds either the old or the new record.
     pub fn save(&mut self, payload: &[u8]) -> Result<()> {
         if payload.len() > MIRROR_PAYLOAD_MAX {
             return Err(Error::invalid(format!(
-                "{}: a record of {} bytes; at most {MIRROR_PAYLOAD_MAX}",
+                "{}: the record has {} bytes; at most {MIRROR_PAYLOAD_MAX} are allowed",
                 self.path.display(),
                 payload.len()
             )));
         }
-        // A number of its own for every attempt: what a failed one left must be older than the next.
+        // Each attempt gets a new sequence number, so that the remains of a failed one are older.
         self.sequence += 1;
         let bytes = encode(self.sequence, payload);
         self.make_room(bytes.len())?;
@@ -108,7 +111,7 @@ impl MirrorFile {
         Ok(())
     }
 
-    /// A full disk must not tear a copy. Blocks are asked for well before they are needed.
+    /// Allocates disk blocks well before they are needed, so that a full disk cannot tear a copy.
     fn make_room(&mut self, len: usize) -> Result<()> {
         if len > FIRST_LEN / 2 && !self.is_allocated {
             match self.file.allocate(2 * COPY_LEN as u64) {
@@ -133,7 +136,7 @@ fn read_both(file: &Arc<dyn File>, path: &Path) -> Result<MirrorState> {
     Ok(judge(read_copy(file, path, 0)?, read_copy(file, path, COPY_LEN as u64)?))
 }
 
-/// One copy; reads the header's block first, so that an opening does not read megabytes.
+/// Reads one copy. It tries a short prefix first, so that opening does not read megabytes.
 fn read_copy(file: &Arc<dyn File>, path: &Path, at: u64) -> Result<CopyAt> {
     match decode(&read_up_to(file, path, at, 64 << 10)?) {
         CopyAt::Unreadable => Ok(decode(&read_up_to(file, path, at, COPY_LEN)?)),
@@ -141,7 +144,8 @@ fn read_copy(file: &Arc<dyn File>, path: &Path, at: u64) -> Result<CopyAt> {
     }
 }
 
-/// So many bytes, or what the file has. A read that stops short is an error, not a damaged record.
+/// Reads `len` bytes, or up to the end of the file. A short read is an I/O error, not a damaged
+/// record.
 fn read_up_to(file: &Arc<dyn File>, path: &Path, at: u64, len: usize) -> Result<Vec<u8>> {
     let problem = |e| Error::io_at("read", path, at, e);
     let there = file.size().map_err(problem)?.saturating_sub(at);

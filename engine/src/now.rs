@@ -1,24 +1,25 @@
-//! The moment by which expiries are judged.
+//! The time against which expiries (TTLs) are evaluated.
 //!
-//! Guards: a key that had expired stays gone when the wall clock is set back. What was written before that is judged by the latest time that the
-//! clock had shown as well, what is written later by the clock alone: so a clock that was ahead for a while has no effect on keys that
-//! come after it.
+//! Guards: an expired key stays expired when the wall clock is set back. Values written before the
+//! set-back are also checked against the latest time that the clock had shown. Values written after
+//! it are checked against the clock alone. A clock that ran ahead for a while therefore does not
+//! affect later writes.
 
 use crate::ids::{CommitTs, Expiry};
 
-/// The clock was set back.
+/// A backward jump of the wall clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SetBack {
-    /// Commits up to this one were made before.
+    /// The last commit before the jump.
     pub up_to: CommitTs,
-    /// The latest time that the clock had shown, in milliseconds since 1970.
+    /// The latest time that the clock had shown, in Unix milliseconds.
     pub latest_ms: u64,
 }
 
-/// So many set-backs are remembered while the clock has not come back to where it was before any of them.
+/// Maximum number of set-backs remembered while the clock has not caught up with any of them.
 pub const SET_BACKS_MAX: usize = 8;
 
-/// The last times that the clock was set back, as far as they matter; the newest first. Zeros stand for none.
+/// The recent set-backs that still matter, newest first. Unused slots are zero.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SetBacks([SetBack; SET_BACKS_MAX]);
 
@@ -28,7 +29,7 @@ impl Default for SetBacks {
     }
 }
 
-/// Of the first [`SET_BACKS_MAX`].
+/// Collects the first [`SET_BACKS_MAX`] set-backs.
 impl FromIterator<SetBack> for SetBacks {
     fn from_iter<I: IntoIterator<Item = SetBack>>(backs: I) -> SetBacks {
         let mut all = SetBacks::NONE;
@@ -48,40 +49,42 @@ impl SetBacks {
         self.iter().any(|back| written <= back.up_to && expiry.is_past(back.latest_ms))
     }
 
-    /// With another one, which is the newest. An older one matters only if the clock had shown a later time by then. Of too many, the one before
-    /// the newest is forgotten: the oldest concerns all keys that there were.
+    /// Adds the newest set-back. An older one still matters only if the clock had shown a later
+    /// time before it. If there are too many, the second newest is dropped, because the oldest
+    /// covers all keys that existed then.
     pub fn with(self, newest: SetBack) -> SetBacks {
         let older = || self.iter().filter(|older| older.latest_ms > newest.latest_ms);
         std::iter::once(newest).chain(older().skip(usize::from(older().count() == SET_BACKS_MAX))).collect()
     }
 
-    /// Where there are no commits behind this one yet.
+    /// Caps the commit number of each set-back at `last`, the last commit so far.
     pub fn up_to(self, last: CommitTs) -> SetBacks {
         self.iter().map(|back| SetBack { up_to: back.up_to.min(last), ..back }).collect()
     }
 }
 
-/// A moment by which expiries are judged.
+/// A point in time against which expiries are evaluated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Now {
-    /// Milliseconds since 1970.
+    /// Milliseconds since the Unix epoch.
     pub unix_ms: u64,
     pub(crate) set_backs: SetBacks,
 }
 
 impl Now {
-    /// By a clock that was never set back.
+    /// Returns the time of a clock that was never set back.
     pub fn at_ms(unix_ms: u64) -> Now {
         Now { unix_ms, set_backs: SetBacks::default() }
     }
 
-    /// Judges the commits up to `last` alike, without the set-backs that the clock has made up for.
+    /// Returns a time that is equivalent for commits up to `last`, without the set-backs that the
+    /// clock has caught up with.
     pub fn as_of(self, last: CommitTs) -> Now {
         let set_backs = self.set_backs.up_to(last).iter().filter(|back| back.latest_ms > self.unix_ms).collect();
         Now { set_backs, ..self }
     }
 
-    /// Whether a value with this expiry, written by this commit, is gone.
+    /// Returns whether a value with this expiry, written by commit `written`, has expired.
     #[inline]
     pub fn is_past(&self, expiry: Expiry, written: CommitTs) -> bool {
         !expiry.is_never() && (expiry.is_past(self.unix_ms) || self.set_backs.is_past(expiry, written))

@@ -1,4 +1,5 @@
-//! Settings of an engine and of single calls. Nothing that decides durability has a silent default inside a call.
+//! Options and size limits of the engine. No call applies a hidden default to a setting that
+//! decides durability.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -7,38 +8,51 @@ use std::time::Duration;
 use crate::backup::KEPT_BEHIND;
 use crate::error::{Error, Result};
 
+/// Maximum length of a key in bytes (64 KiB).
 pub const KEY_LEN_MAX: usize = 64 << 10;
+/// Maximum length of a value in bytes (512 MiB).
 pub const VALUE_LEN_MAX: usize = 512 << 20;
-/// Bytes of keys and values in one atomic batch. One key alone may have more.
+/// Maximum total bytes of keys and values in one atomic batch (128 MiB). A batch with a single
+/// write may be larger.
 pub const BATCH_BYTES_MAX: usize = 128 << 20;
+/// Maximum number of shards.
 pub const SHARDS_MAX: u16 = 1024;
-/// A segment's header and one block of records. So small ones are for tests, to have a segment end at every other write.
+/// Minimum of [`Options::segment_bytes`] (8 KiB): a segment header and one block of records. Tests
+/// use such small segments to force a rollover at every other write.
 pub const SEGMENT_BYTES_MIN: u64 = 8 << 10;
+/// Maximum of [`Options::segment_bytes`] (4 GiB).
 pub const SEGMENT_BYTES_MAX: u64 = 4 << 30;
-/// A few records, for tests as well.
+/// Minimum nonzero [`Options::memtable_bytes`] (4 KiB): a few records, also meant for tests.
 pub const MEMTABLE_BYTES_MIN: u64 = 4 << 10;
 
-/// What a memtable has where memory is plenty and the program does not say.
+/// The default memtable size (64 MiB) when there is enough memory.
 pub const MEMTABLE_BYTES: u64 = 64 << 20;
+/// Minimum of [`Options::memory`] (8 MiB).
 pub const MEMORY_MIN: u64 = 8 << 20;
-/// Below this, tables would be too many.
+/// Minimum automatic memtable size. Smaller memtables would produce too many tables.
 const MEMTABLE_BYTES_FITTED_MIN: u64 = 256 << 10;
-/// A shard has the memory of so many memtables: the one that is filled, four that wait for their checkpoint, two kept for those to come, and
-/// as much as another three for tables that are written, read and merged meanwhile.
+/// A shard's memory budget, in memtables: one active, four waiting to be flushed, two pooled for
+/// reuse, and the equivalent of three for the tables being written, read and compacted.
 const MEMTABLES: u64 = 10;
-/// A new database that a program embeds has no more shards than this, unless the program says so. The program has work of its own for its
-/// processors, and often several databases; a busy shard takes some 18 MB of disk and two to four threads. Durable writes hardly gain from more
-/// shards, because those of all shards share one write of the journal.
+/// Upper bound on the default shard count of a new embedded database.
+///
+/// The host program needs processors for its own work and often opens several databases. A busy
+/// shard takes about 18 MB of disk and two to four threads. Durable writes gain little from more
+/// shards, because all shards share one journal write.
 pub const EMBEDDED_SHARDS_MAX: u16 = 4;
 
-/// When a write is answered. At every level a killed process loses nothing that was answered.
+/// The durability level, which decides when a write is acknowledged.
+///
+/// At every level, acknowledged writes survive a crash of the process. The levels differ in what a
+/// power loss or kernel crash can lose.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Durability {
-    /// Once it is durable on disk.
+    /// Acknowledged once the write is durable on disk.
     Sync,
-    /// At once; durable within the time given.
+    /// Acknowledged immediately, and durable within the given interval (1 ms to 1 hour).
     Interval(Duration),
-    /// At once; written to the log when convenient, durable when something else makes it so.
+    /// Acknowledged immediately. The write goes to the log in the background, and becomes durable
+    /// with the next sync that something else causes.
     None,
 }
 
@@ -52,13 +66,15 @@ impl fmt::Display for Durability {
     }
 }
 
-/// How the blocks of new tables are compressed. Tables of every kind are read, whatever is chosen.
+/// The block compression of new SSTables. Existing tables are readable whatever is chosen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Compression {
+    /// No compression.
     None,
+    /// LZ4, the default.
     #[default]
     Lz4,
-    /// Smaller than LZ4, and several times slower to write and to read.
+    /// Zstandard: smaller than LZ4, but several times slower to write and to read.
     Zstd,
 }
 
@@ -72,42 +88,60 @@ impl fmt::Display for Compression {
     }
 }
 
-/// How an engine is opened.
+/// Options for opening a database. Opening fails with [`Error::InvalidArgument`] if one is out of
+/// range.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Shards, each with its own core and log; `None` keeps what an existing database has, and gives a new one `new_shards`.
+    /// Number of shards, 1 to [`SHARDS_MAX`]. Each has its own core and write-ahead log. With
+    /// `None`, the default, an existing database keeps its count and a new one gets `new_shards`.
     pub shards: Option<u16>,
-    /// Shards of a new database where `shards` does not say; `None` takes one for each processor whose time the process may use, at most
-    /// [`EMBEDDED_SHARDS_MAX`].
+    /// Number of shards of a new database if `shards` is `None`. The default, `None`, means one per
+    /// processor available to the process, up to [`EMBEDDED_SHARDS_MAX`].
     pub new_shards: Option<u16>,
-    /// Bytes of memory for all shards: memtables are made so small that those of all of them, with what is needed beside them, fit. Writers
-    /// wait when it is full. `None` takes half of what the machine, or the process's control group, grants.
+    /// Memory budget of all shards in bytes, at least [`MEMORY_MIN`]. Memtables are sized to fit it
+    /// together with their overhead, and writers wait when it is used up. The default, `None`,
+    /// means half of the memory of the machine or of the process's cgroup.
     pub memory: Option<u64>,
-    /// The level of writes that do not name one.
+    /// The durability level of writes that do not specify one. Default: [`Durability::Sync`].
     pub durability: Durability,
+    /// Create the database if it does not exist. Default: `true`.
     pub create_if_missing: bool,
-    /// Refuse a directory that already holds a database.
+    /// Fail if the directory already holds a database. Default: `false`.
     pub error_if_exists: bool,
-    /// Change nothing in the directory, which may lie on a read-only file system, and refuse writes and locks. Others may read it at the same time, but nobody
-    /// may write. The logs are copied to the machine's temporary files; tables are read where they are.
+    /// Open without changing the directory, which may be on a read-only file system. Writes and
+    /// locks are refused. Default: `false`.
+    ///
+    /// Other readers may have the database open at the same time, but no writer. The logs are
+    /// copied to the system's temporary directory; SSTables are read in place. This option cannot
+    /// be combined with `shards` or `error_if_exists`.
     pub read_only: bool,
-    /// Bytes of memory per shard before the memtable is sealed and written as a sorted table. Where writers are faster than that, up to four
-    /// more wait for it: count on six times as much. It is given back after ten seconds without writes.
-    /// What is in memory is replayed from the log after a crash. Zero, the default, takes what fits into `memory`, at most
-    /// [`MEMTABLE_BYTES`]; any other value holds whatever `memory` is.
+    /// Size in bytes at which a shard's memtable is sealed and flushed to an SSTable.
+    ///
+    /// If writes outpace flushes, up to four more memtables wait, so plan for six times this size
+    /// per shard. The memory is released after ten seconds without writes. After a crash, unflushed
+    /// writes are replayed from the log.
+    ///
+    /// Zero, the default, selects the largest size that fits `memory`, up to [`MEMTABLE_BYTES`].
+    /// Any other value must be at least [`MEMTABLE_BYTES_MIN`] and applies regardless of `memory`.
     pub memtable_bytes: u64,
-    /// Bytes of a full-grown log segment; the first ones are smaller.
+    /// Full size of a write-ahead log segment in bytes, from [`SEGMENT_BYTES_MIN`] to
+    /// [`SEGMENT_BYTES_MAX`]. The first segments are smaller. Default: 64 MiB.
     pub segment_bytes: u64,
-    /// Bytes of each shard's log that are kept beyond what recovery needs, for watches from further back.
+    /// Bytes of each shard's log to retain beyond what recovery needs, so that watches can start in
+    /// the past. Default: 0.
     pub history_bytes: u64,
-    /// Keep every commit in this directory, too, for restores to any second. The logs then keep 256 MiB of each shard's past.
+    /// Directory of the log archive, which receives every commit and allows point-in-time recovery
+    /// to any second. Each shard then retains at least 256 MiB of its log. Default: no archive.
     pub keep_log: Option<PathBuf>,
-    /// Requests that may wait in one shard's inbox.
+    /// Maximum number of requests queued for one shard, at least 2. Further requests fail with
+    /// [`Error::Busy`]. Default: 8192.
     pub inbox_len: u32,
-    /// Pin each shard's thread to its processor. Only where no other program may run there: one that has to wait for its processor while
-    /// another is free was measured to serve a third less.
+    /// Pin each shard thread to its processor. Use this only if no other program runs on those
+    /// processors: a thread that waits for its processor while another is idle was measured to
+    /// serve a third less. Default: `false`.
     pub pin_threads: bool,
-    /// Of tables that are written from now on. A block that gains little is stored as it is.
+    /// Compression of the SSTables written from now on. A block that compresses poorly is stored
+    /// uncompressed. Default: [`Compression::Lz4`].
     pub compression: Compression,
 }
 
@@ -133,7 +167,8 @@ impl Default for Options {
 }
 
 impl Options {
-    /// The same for so many shards, where so much memory is granted.
+    /// Returns these options with `memory` and `memtable_bytes` resolved for `shards` shards and
+    /// `available_bytes` of memory.
     pub(crate) fn fitted(&self, shards: u16, granted: u64) -> Options {
         let memory = self.memory.unwrap_or(granted / 2);
         let mut fitted = Options { memory: Some(memory), ..self.clone() };
@@ -144,19 +179,21 @@ impl Options {
         fitted
     }
 
-    /// Bytes of each log that are kept beyond what recovery needs: for watches, and for `keep_log`.
+    /// Returns the bytes of each log retained beyond what recovery needs, for watches and the log
+    /// archive.
     pub(crate) fn log_kept_bytes(&self) -> u64 {
         self.history_bytes.max(if self.keep_log.is_some() { KEPT_BEHIND } else { 0 })
     }
 
-    /// Memory of one shard for unpacked blocks, by [fitted](Options::fitted) options. It is half of
-    /// what memtables leave, since a merge may keep as much again of blocks that were given up.
+    /// Returns the size of one shard's block cache, given [fitted](Options::fitted) options. It is
+    /// half of the memory that memtables leave, because a compaction may pin as many bytes again of
+    /// evicted blocks.
     pub(crate) fn unpacked_bytes(&self, shards: u16) -> u64 {
         let each = self.memory.unwrap_or(MEMORY_MIN) / u64::from(self.shards.unwrap_or(shards).max(1));
         (each.saturating_sub(self.memtable_bytes.saturating_mul(MEMTABLES)) / 2).max(each / MEMTABLES)
     }
 
-    /// Shards of a new database, where the process may use the time of so many processors.
+    /// Returns the shard count of a new database if the process may use `processors` processors.
     pub(crate) fn shards_of_new(&self, processors: usize) -> u16 {
         let granted = u16::try_from(processors.max(1)).unwrap_or(SHARDS_MAX);
         self.shards.or(self.new_shards).unwrap_or(granted.min(EMBEDDED_SHARDS_MAX))
@@ -166,36 +203,36 @@ impl Options {
         if let Some(n) = self.shards
             && !(1..=SHARDS_MAX).contains(&n)
         {
-            return Err(Error::invalid(format!("shards = {n}: give 1 to {SHARDS_MAX}")));
+            return Err(Error::invalid(format!("shards = {n}: must be 1 to {SHARDS_MAX}")));
         }
         if let Some(n) = self.new_shards
             && !(1..=SHARDS_MAX).contains(&n)
         {
-            return Err(Error::invalid(format!("new_shards = {n}: give 1 to {SHARDS_MAX}")));
+            return Err(Error::invalid(format!("new_shards = {n}: must be 1 to {SHARDS_MAX}")));
         }
         if let Some(given) = self.memory
             && given < MEMORY_MIN
         {
-            return Err(Error::invalid(format!("memory = {given}: give at least {MEMORY_MIN}")));
+            return Err(Error::invalid(format!("memory = {given}: must be at least {MEMORY_MIN} bytes")));
         }
         if let Durability::Interval(time) = self.durability
             && (time.is_zero() || time > Duration::from_secs(3600))
         {
-            return Err(Error::invalid("a durability interval is 1 ms to 1 hour"));
+            return Err(Error::invalid("the durability interval must be 1 ms to 1 hour"));
         }
         if (1..MEMTABLE_BYTES_MIN).contains(&self.memtable_bytes) {
             let given = self.memtable_bytes;
-            return Err(Error::invalid(format!("memtable_bytes = {given}: give at least {MEMTABLE_BYTES_MIN}")));
+            return Err(Error::invalid(format!("memtable_bytes = {given}: must be 0 (automatic) or at least {MEMTABLE_BYTES_MIN}")));
         }
         if !(SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX).contains(&self.segment_bytes) {
             let given = self.segment_bytes;
-            return Err(Error::invalid(format!("segment_bytes = {given}: give {SEGMENT_BYTES_MIN} to 4 GiB")));
+            return Err(Error::invalid(format!("segment_bytes = {given}: must be {SEGMENT_BYTES_MIN} to 4 GiB")));
         }
         if self.read_only && (self.error_if_exists || self.shards.is_some()) {
-            return Err(Error::invalid("a database that is only read exists already, and keeps its shards"));
+            return Err(Error::invalid("read_only cannot be combined with error_if_exists or shards"));
         }
         if self.inbox_len < 2 {
-            return Err(Error::invalid("inbox_len is at least 2"));
+            return Err(Error::invalid("inbox_len must be at least 2"));
         }
         Ok(())
     }

@@ -1,7 +1,10 @@
-//! The answer to a write that is under way: a future, a blocking wait, or a call when it is there.
+//! [`Pending`], the result of a request in flight. It can be awaited, blocked on, or delivered to a
+//! callback.
 //!
-//! Guards: an answer is given exactly once; whoever gives up waiting leaves nothing behind but the write itself.
-//! A thread that waits for its own write may perform the flush itself ([`Helper`]), which spares two wake-ups.
+//! Guards: a result is delivered exactly once. A waiter that gives up leaves nothing behind but the
+//! write itself.
+//! A thread that waits for its own write may perform the flush itself ([`Helper`]), which saves two
+//! wake-ups.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -12,21 +15,25 @@ use super::crowd::{Crowd, Wakes};
 use super::sync::{Condvar, Mutex};
 use crate::error::{Error, Result};
 
-/// What brings a pending answer nearer.
+/// Drives the work that a pending result waits for.
 pub trait Helper: Send + Sync {
-    /// Do, in the calling thread, what the answer waits for, if nobody else does; returns when there is nothing to do.
+    /// Does that work on the calling thread, unless another thread is doing it. Returns when there
+    /// is nothing to do.
     fn help(&self, ready: &dyn Fn() -> bool);
-    /// See to it that somebody else does.
+    /// Ensures that another thread does the work.
     fn kick(&self);
-    /// The thread was called to do what others wait for, too, and has its answer: somebody else is to do it.
+    /// Hands the work to another thread. Called when this thread was asked to work for other
+    /// waiters too, but already has its result.
     fn pass_on(&self);
 }
 
-/// A thread that sleeps until it has its answer.
+/// A thread that blocks until its result is ready.
 pub trait Sleeper: Send + Sync {
-    /// Have it sleep with others, if it does not sleep yet. It cannot be called then.
+    /// Adds the thread to a wait group, unless it is already asleep. It cannot be asked to help
+    /// afterwards.
     fn join(&self, crowd: &Arc<Crowd>);
-    /// Have it do what its answer waits for. False if it does not sleep, or was called already.
+    /// Wakes the thread to do the work that it waits for. Returns false if it is not asleep or was
+    /// already asked.
     fn call(&self) -> bool;
 }
 
@@ -34,55 +41,59 @@ type OnReady<T> = Box<dyn FnOnce(Result<T>, &mut Wakes) + Send>;
 
 enum State<T> {
     Empty,
-    /// A thread that comes to sleep is to do so with others.
+    /// A thread that blocks later will sleep in this wait group.
     Joined(Arc<Crowd>),
     Polled(Waker),
-    /// A thread sleeps.
+    /// A thread sleeps on the slot's condition variable.
     Waiting,
-    /// It does so with others.
+    /// A thread sleeps in this wait group.
     Among(Arc<Crowd>),
-    /// It is to help before it sleeps on.
+    /// The sleeping thread was asked to help before it sleeps again.
     Called,
     Callback(OnReady<T>),
     Ready(Result<T>),
-    /// It has its answer, and was called before.
+    /// The result arrived after the thread was asked to help.
     Relieved(Result<T>),
     Done,
 }
 
 struct Slot<T> {
-    /// Whoever waits has a [`Helper`].
+    /// The waiter has a [`Helper`].
     can_help: bool,
     state: Mutex<State<T>>,
     arrived: Condvar,
 }
 
-/// The giving end. Dropped without an answer it gives [`Error::Closed`].
+/// The sending half of a [`Pending`]. Dropping it without a result delivers [`Error::Closed`].
 pub struct Completer<T> {
     slot: Option<Arc<Slot<T>>>,
 }
 
-/// The waiting end.
-#[must_use = "a write is answered through this; wait for it, or drop it on purpose"]
+/// The result of a request that may still be in flight.
+///
+/// Await it, block with [`Pending::wait`], or register a callback with [`Pending::on_ready`].
+/// Dropping it does not cancel the request.
+#[must_use = "this carries the result of the request; wait for it, or drop it explicitly"]
 pub struct Pending<T> {
     source: Source<T>,
     helper: Option<Arc<dyn Helper>>,
-    /// It found no room, and comes again.
+    /// The request found no log space and will be retried.
     pub(crate) comes_again: bool,
 }
 
-/// Where an answer is.
+/// Where the result is stored.
 enum Source<T> {
-    /// There already: most are when nothing has to be durable, and cost no slot.
+    /// The result was ready immediately and needs no slot. This is the usual case when nothing has
+    /// to be durable.
     Here(Result<T>),
     Slot(Arc<Slot<T>>),
     Given,
 }
 
-/// It is moved freely; nothing points into it.
+/// Nothing points into a `Pending`, so it can be moved freely.
 impl<T> Unpin for Pending<T> {}
 
-/// Both ends of an answer to come.
+/// Creates both halves of a pending result.
 pub fn pending<T>(helper: Option<Arc<dyn Helper>>) -> (Completer<T>, Pending<T>) {
     let can_help = helper.is_some();
     let slot = Arc::new(Slot { can_help, state: Mutex::new(State::Empty), arrived: Condvar::new() });
@@ -90,11 +101,12 @@ pub fn pending<T>(helper: Option<Arc<dyn Helper>>) -> (Completer<T>, Pending<T>)
 }
 
 impl<T> Completer<T> {
+    /// Delivers the result and wakes the waiter.
     pub fn complete(self, result: Result<T>) {
         self.complete_with(result, &mut Wakes::default());
     }
 
-    /// A thread that waits with others is woken with them.
+    /// Delivers the result. A waiter in a wait group is woken when `wakes` is dropped.
     pub fn complete_with(mut self, result: Result<T>, wakes: &mut Wakes) {
         self.give(result, wakes);
     }
@@ -128,15 +140,15 @@ impl<T> Completer<T> {
                 drop(state);
                 call(result, wakes);
             }
-            State::Ready(_) | State::Relieved(_) => unreachable!("an answer is given once"),
-            // Nobody waits any more.
+            State::Ready(_) | State::Relieved(_) => unreachable!("a result is delivered only once"),
+            // The waiter is gone.
             State::Done => {}
         }
     }
 }
 
 impl<T: Send + 'static> Completer<T> {
-    /// Who may sleep until this is completed, and could help meanwhile.
+    /// Returns the thread that may block on this result, if it can help with the work.
     pub fn sleeper(&self) -> Option<Arc<dyn Sleeper>> {
         let slot = self.slot.as_ref().filter(|slot| slot.can_help)?;
         Some(Arc::clone(slot) as Arc<dyn Sleeper>)
@@ -148,7 +160,7 @@ impl<T> Slot<T> {
         matches!(*self.state.lock(), State::Ready(_) | State::Relieved(_))
     }
 
-    /// Have the waiting thread do what brings the answer.
+    /// Does the outstanding work on the waiting thread.
     fn help(&self, helper: &dyn Helper) {
         if !self.is_ready() {
             helper.help(&|| self.is_ready());
@@ -183,11 +195,12 @@ impl<T> Drop for Completer<T> {
 }
 
 impl<T> Pending<T> {
-    /// An answer that is there already.
+    /// Creates a `Pending` whose result is already available.
     pub fn ready(result: Result<T>) -> Pending<T> {
         Pending { source: Source::Here(result), helper: None, comes_again: false }
     }
 
+    /// Returns whether the result is available, without blocking.
     pub fn is_ready(&self) -> bool {
         match &self.source {
             Source::Here(_) | Source::Given => true,
@@ -195,7 +208,8 @@ impl<T> Pending<T> {
         }
     }
 
-    /// The answer, if nothing had to be waited for; else this again.
+    /// Returns the result if this `Pending` was created ready. Otherwise returns `Err(self)`, even
+    /// if the result has arrived since.
     pub fn now(mut self) -> std::result::Result<Result<T>, Pending<T>> {
         match self.take() {
             Ok(result) => Ok(result),
@@ -206,30 +220,35 @@ impl<T> Pending<T> {
         }
     }
 
-    /// The answer, or where it will come to. Whoever does not wait there gives the slot back.
+    /// Takes the result, or the slot in which it will arrive. A caller that does not wait on the
+    /// slot must put it back.
     fn take(&mut self) -> std::result::Result<Result<T>, Arc<Slot<T>>> {
         match std::mem::replace(&mut self.source, Source::Given) {
             Source::Here(result) => Ok(result),
             Source::Slot(slot) => Err(slot),
-            Source::Given => panic!("an answer was asked for after it was given"),
+            Source::Given => panic!("the result was already taken"),
         }
     }
 
-    /// Whether what the calling thread asks for from now on comes behind this. If not, it may overtake it until there is an answer: a step
-    /// over several shards that found no room in one of them.
+    /// Returns whether later requests of the calling thread are ordered after this one.
+    ///
+    /// It is false for a cross-shard operation that found no log space on one of its shards. Later
+    /// requests may overtake that operation until it completes.
     pub fn has_place(&self) -> bool {
         !self.comes_again
     }
 
-    /// Do in this thread what the answer waits for, as far as nobody else does it: the flush of its batch, for one. Returns without
-    /// waiting for anybody; the answer may be there then.
+    /// Does outstanding work for this result on the calling thread, such as flushing its batch,
+    /// unless another thread is doing it. Does not wait for other threads. The result may be ready
+    /// afterwards.
     pub fn help(&mut self) {
         if let (Some(helper), Source::Slot(slot)) = (self.helper.take(), &self.source) {
             slot.help(&*helper);
         }
     }
 
-    /// Wait in this thread. Must not be called on a shard's own thread, which would wait for itself.
+    /// Blocks until the result is ready. Must not be called on a shard thread, which would
+    /// deadlock.
     pub fn wait(mut self) -> Result<T> {
         let slot = match self.take() {
             Ok(result) => return result,
@@ -265,19 +284,20 @@ impl<T> Pending<T> {
                     state = slot.state.lock();
                 }
                 State::Polled(_) | State::Callback(_) | State::Done => {
-                    unreachable!("an answer is awaited in one way")
+                    unreachable!("a result is awaited in only one way")
                 }
             }
         }
     }
 
-    /// Have `call` called with the answer: at once in this thread if it is there, else in the thread that completes it.
-    /// It must be quick and must not block.
+    /// Calls `call` with the result: immediately on this thread if it is ready, otherwise on the
+    /// thread that completes it. The callback must be quick and must not block.
     pub fn on_ready(self, call: impl FnOnce(Result<T>) + Send + 'static) {
         self.on_ready_among(move |result, _wakes| call(result));
     }
 
-    /// As [`Pending::on_ready`], with a place for what is to be woken once the answers that come with this one are given, too.
+    /// Like [`Pending::on_ready`]. The callback can add waiters to a [`Wakes`], which wakes them
+    /// once all results of the same batch are delivered.
     pub fn on_ready_among(mut self, call: impl FnOnce(Result<T>, &mut Wakes) + Send + 'static) {
         let helper = self.helper.take();
         if !self.call_when_ready(call)
@@ -287,13 +307,13 @@ impl<T> Pending<T> {
         }
     }
 
-    /// As [`Pending::on_ready_among`], for whoever asks for several answers: nobody is told to bring this one nearer. That is for
-    /// `Client::help` or `Client::kick`, once all were asked for.
+    /// Like [`Pending::on_ready_among`], but does not trigger the outstanding work. Use it to
+    /// submit several requests, then call `Client::help` or `Client::kick` once.
     pub fn on_ready_unhurried(self, call: impl FnOnce(Result<T>, &mut Wakes) + Send + 'static) {
         self.call_when_ready(call);
     }
 
-    /// False if the answer is not there yet.
+    /// Registers the callback. Returns true if the result was ready and the callback has run.
     fn call_when_ready(mut self, call: impl FnOnce(Result<T>, &mut Wakes) + Send + 'static) -> bool {
         let slot = match self.take() {
             Ok(result) => {
@@ -319,14 +339,14 @@ impl<T> Pending<T> {
             | State::Relieved(_)
             | State::Callback(_)
             | State::Done => {
-                unreachable!("an answer is awaited in one way")
+                unreachable!("a result is awaited in only one way")
             }
         }
     }
 }
 
 impl<T: Send + 'static> Pending<T> {
-    /// The answer that `f` makes of this one.
+    /// Maps a successful result with `f`. Errors pass through.
     pub fn then<U: Send + 'static>(self, f: impl FnOnce(T) -> Result<U> + Send + 'static) -> Pending<U> {
         let comes_again = self.comes_again;
         let mut answer = match self.now() {
@@ -341,7 +361,8 @@ impl<T: Send + 'static> Pending<T> {
         answer
     }
 
-    /// All answers, in the order of `all`, or the first error of them.
+    /// Waits for all results. Yields their values in the order of `all`, or the first error in that
+    /// order.
     pub fn all(all: Vec<Pending<T>>) -> Pending<Vec<T>> {
         if all.is_empty() {
             return Pending::ready(Ok(Vec::new()));
@@ -391,9 +412,9 @@ impl<T> Future for Pending<T> {
                 }
                 Poll::Pending
             }
-            State::Done => panic!("an answer was polled after it was given"),
+            State::Done => panic!("a Pending was polled after it completed"),
             State::Waiting | State::Among(_) | State::Called | State::Relieved(_) | State::Callback(_) => {
-                unreachable!("an answer is awaited in one way")
+                unreachable!("a result is awaited in only one way")
             }
         }
     }
@@ -401,7 +422,7 @@ impl<T> Future for Pending<T> {
 
 impl<T> Drop for Pending<T> {
     fn drop(&mut self) {
-        // Whoever drops an answer still wants the write.
+        // The write must still complete after its result is dropped.
         if let Some(helper) = self.helper.take()
             && !self.is_ready()
         {

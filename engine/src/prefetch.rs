@@ -1,16 +1,16 @@
-//! Asks memory for what is needed soon, so that waiting for it and working go on side by side.
+//! CPU cache prefetch hints, which overlap memory latency with work.
 //!
-//! Guards: nothing; it changes only when something is there.
+//! Guards: nothing. A prefetch affects only timing.
 
 #![allow(unsafe_code)]
 
-/// Bytes that memory brings together.
+/// Size of a cache line in bytes.
 pub const CACHE_LINE: usize = 64;
-/// Where something is written piece after piece, memory is asked for what lies so far ahead. What is stored to a place that memory has not brought
-/// holds up all later stores, and whoever reads one of these.
+/// Prefetch distance for sequential writes, in bytes. A store that misses the cache delays all
+/// later stores, and any load of those.
 const AHEAD: usize = 512;
 
-/// Starts a read of the cache line at `ptr`, wherever that is.
+/// Prefetches the cache line at `ptr`, which may be any address.
 #[inline]
 pub fn prefetch(ptr: *const u8) {
     #[cfg(all(target_arch = "x86_64", not(miri)))]
@@ -22,7 +22,7 @@ pub fn prefetch(ptr: *const u8) {
     let _ = ptr;
 }
 
-/// As [`prefetch`], for so many lines from `ptr` on.
+/// Prefetches `lines` cache lines starting at `ptr`.
 #[inline]
 pub fn prefetch_lines(ptr: *const u8, lines: usize) {
     for line in 0..lines {
@@ -30,11 +30,11 @@ pub fn prefetch_lines(ptr: *const u8, lines: usize) {
     }
 }
 
-/// The next `len` bytes from `next` on are about to be written, as were those before: asks for as many further on.
+/// Prefetches ahead of a sequential writer that is about to write `len` bytes at `next`.
 #[inline]
 pub fn prefetch_ahead(next: *const u8, len: usize) {
     let from = next.wrapping_add(AHEAD);
-    // A long piece brings its own lines soon enough.
+    // A long write brings in its own cache lines soon enough.
     for at in (0..len.min(AHEAD)).step_by(CACHE_LINE) {
         prefetch(from.wrapping_add(at));
     }

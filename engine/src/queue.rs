@@ -1,7 +1,7 @@
-//! What threads hand to each other, oldest first, up to a number.
+//! A bounded FIFO queue between threads.
 //!
-//! Guards: nobody spins for a thread that was stopped while it put something in, as the takers of queues without a lock do for as long as
-//! the scheduler pleases: they sleep, and it goes on.
+//! Guards: no thread spins on a producer that was preempted during a push. Consumers of a lock-free
+//! queue do that until the scheduler resumes the producer. Here they sleep, which lets it run.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -10,7 +10,7 @@ use super::sync::{AtomicUsize, Mutex};
 
 pub struct Queue<T> {
     entries: Mutex<VecDeque<T>>,
-    /// Of `entries`, for who only asks whether there are any.
+    /// The length of `entries`, so that `is_empty` needs no lock.
     len: AtomicUsize,
     capacity: usize,
 }
@@ -20,7 +20,7 @@ impl<T> Queue<T> {
         Queue { entries: Mutex::new(VecDeque::new()), len: AtomicUsize::new(0), capacity }
     }
 
-    /// Gives it back if the queue is full.
+    /// Appends an entry, or returns it if the queue is full.
     pub fn push(&self, entry: T) -> Result<(), T> {
         let mut entries = self.entries.lock();
         if entries.len() == self.capacity {
@@ -31,7 +31,8 @@ impl<T> Queue<T> {
         Ok(())
     }
 
-    /// The oldest. It takes the lock also when there is none: who pushes what this misses sees all that was written before.
+    /// Removes the oldest entry. It locks even if the queue is empty, so that a producer whose
+    /// entry it misses sees all of the consumer's earlier writes.
     pub fn pop(&self) -> Option<T> {
         let mut entries = self.entries.lock();
         let oldest = entries.pop_front();

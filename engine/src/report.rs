@@ -1,4 +1,4 @@
-//! What opening a database found and did, and what its shards have done since.
+//! The recovery report of an opened database, and the statistics of its shards.
 
 use std::fmt;
 
@@ -14,23 +14,27 @@ use crate::shard::{Counters, ShardHandle, Stages};
 use crate::txn::fate::Decided;
 use crate::txn::stats::TxStats;
 
-/// What an opening did before its shards served.
+/// What recovery did before the shards started serving.
 #[derive(Clone, Debug, Default)]
 pub struct Found {
     pub resharded: Option<Resharded>,
     pub decided: Decided,
 }
 
-/// The account of one opening.
+/// What recovery found and did when the database was opened. `Display` gives a one-line summary.
 #[derive(Clone, Debug, Default)]
 pub struct OpenReport {
+    /// The database's identity.
     pub db_id: u64,
+    /// The recovery report of each shard.
     pub shards: Vec<ShardReport>,
+    /// Set if the shard count was changed.
     pub resharded: Option<Resharded>,
+    /// The outcomes of cross-shard commits that were in doubt.
     pub decided: Decided,
-    /// The log archive (`keep_log`) lacks commits that were made before this opening.
+    /// The log archive (`keep_log`) lacks commits that were made before the database was opened.
     pub archive_gap: Option<ArchiveGap>,
-    /// The log archive could not be written. It is tried again every second.
+    /// The log archive could not be written. It is retried every second.
     pub archive_error: Option<Error>,
 }
 
@@ -40,10 +44,12 @@ impl OpenReport {
         OpenReport { db_id, shards, resharded, decided, archive_gap: None, archive_error: None }
     }
 
+    /// Returns the number of log records replayed on all shards.
     pub fn records_replayed(&self) -> u64 {
         self.shards.iter().map(|s| s.log.records_replayed).sum()
     }
 
+    /// Returns the bytes of log replayed on all shards.
     pub fn bytes_replayed(&self) -> u64 {
         self.shards.iter().map(|s| s.log.bytes_replayed).sum()
     }
@@ -67,14 +73,14 @@ impl fmt::Display for OpenReport {
             if let Some((path, offset, blocks)) = &report.log.cut {
                 write!(
                     f,
-                    "; shard {shard}: cut a torn tail at byte {offset} of {} ({blocks} blocks cleared)",
+                    "; shard {shard}: truncated a torn tail at byte {offset} of {} ({blocks} blocks cleared)",
                     path.display()
                 )?;
             }
         }
         let Decided { stood, fell } = self.decided;
         if stood + fell > 0 {
-            write!(f, "; of the last commits over several shards {stood} had happened, {fell} had not")?;
+            write!(f, "; in-doubt cross-shard commits: {stood} committed, {fell} aborted")?;
         }
         if let Some(moved) = &self.resharded {
             write!(
@@ -87,67 +93,88 @@ impl fmt::Display for OpenReport {
             write!(f, "; {gap}")?;
         }
         if let Some(error) = &self.archive_error {
-            write!(f, "; the kept log cannot be written: {error}")?;
+            write!(f, "; the log archive cannot be written: {error}")?;
         }
         Ok(())
     }
 }
 
-/// Counters of an open engine.
+/// Statistics of an open engine.
 #[derive(Clone, Debug, Default)]
 pub struct Stats {
+    /// The statistics of each shard.
     pub shards: Vec<ShardStats>,
-    /// Views in use.
+    /// Number of open snapshots.
     pub snapshots: u64,
+    /// Transaction counters.
     pub transactions: TxStats,
-    /// How shards read and write files and sockets.
+    /// The I/O backend that shards use for files and sockets.
     pub io: RingUse,
     /// Backups and the log archive.
     pub backups: BackupStats,
 }
 
-/// One shard's counters and levels.
+/// The counters and gauges of one shard. Fields ending in `_lsn` are byte positions in its
+/// write-ahead log.
 #[derive(Clone, Debug, Default)]
 pub struct ShardStats {
+    /// The shard's number.
     pub shard: u16,
+    /// Operation counters.
     pub counters: Counters,
+    /// End of the records appended to the log buffer.
     pub appended_lsn: u64,
+    /// End of the records written to the log's files.
     pub written_lsn: u64,
+    /// End of the records that are durable in the log.
     pub durable_lsn: u64,
-    /// Durable in the log or in the journal.
+    /// End of the records that are durable in the log or in the journal.
     pub secured_lsn: u64,
+    /// End of the records that have been applied.
     pub applied_lsn: u64,
+    /// The position up to which the log has been trimmed.
     pub trimmed_lsn: u64,
+    /// The newest commit that readers of this shard see.
     pub visible: CommitTs,
+    /// Bytes in the active and sealed memtables.
     pub memory_bytes: u64,
+    /// Number of sealed memtables waiting to be flushed.
     pub sealed_memtables: u64,
     pub waiting: u64,
+    /// Bytes of the log's files.
     pub log_file_bytes: u64,
+    /// Number of SSTables.
     pub tables: u64,
+    /// Bytes of all SSTables.
     pub table_bytes: u64,
-    /// Memory of their compressed blocks that were read.
+    /// Bytes of decompressed blocks in the block cache.
     pub unpacked_bytes: u64,
+    /// Number of sorted runs.
     pub runs: u64,
-    /// Blocks of tables that were found damaged. Their keys answer errors until they are written anew or deleted.
+    /// Number of SSTable blocks found damaged. Reads of their keys fail until the keys are
+    /// overwritten or deleted.
     pub damaged_blocks: u64,
-    /// The disk is full: writes are refused until there is room, but for those that make some.
+    /// The disk is full. Writes are refused until space is free, except for those that free space.
     pub refuses_writes: bool,
-    /// Keys that expired while keys were counted, as of the last call of [`Client::key_counts`](crate::Client::key_counts).
+    /// Keys that expired while key counting was active, as of the last call of
+    /// [`Client::key_counts`](crate::Client::key_counts).
     pub expired_keys: u64,
-    /// Names of locks that are held or wanted.
+    /// Number of locks that are held or waited for.
     pub locks: u64,
-    /// Who waits in line for them.
+    /// Number of waiters for those locks.
     pub lock_waiters: u64,
+    /// Number of holds on those locks.
     pub lock_holds: u64,
-    /// What became of locks since the opening.
+    /// Lock events since the database was opened.
     pub lock_counts: LockCounts,
-    /// How long those waited who wait no more.
+    /// Durations of finished lock waits.
     pub lock_waits: Waits,
-    /// Times of writes, by stage.
+    /// Write latencies, by stage.
     pub stages: Stages,
 }
 
 impl ShardStats {
+    /// Reads the statistics of a shard.
     pub fn of(handle: &ShardHandle) -> ShardStats {
         let ShardId(shard) = handle.view.id;
         let visible = handle.view.visible();
@@ -187,27 +214,28 @@ impl ShardStats {
 }
 
 impl Stats {
-    /// What became of locks since the opening.
+    /// Returns the lock events of all shards since the database was opened.
     pub fn lock_counts(&self) -> LockCounts {
         let mut all = LockCounts::default();
         self.shards.iter().for_each(|shard| all.add(&shard.lock_counts));
         all
     }
 
-    /// How long those waited for locks who wait no more.
+    /// Returns the durations of finished lock waits on all shards.
     pub fn lock_waits(&self) -> Waits {
         let mut all = Waits::default();
         self.shards.iter().for_each(|shard| all.add(&shard.lock_waits));
         all
     }
 
-    /// Times of writes of all shards, by stage.
+    /// Returns the write latencies of all shards, by stage.
     pub fn stages(&self) -> Stages {
         let mut all = Stages::default();
         self.shards.iter().for_each(|shard| all.add(&shard.stages));
         all
     }
 
+    /// Sums a per-shard value over all shards.
     pub fn sum(&self, of: impl Fn(&ShardStats) -> u64) -> u64 {
         self.shards.iter().map(of).sum()
     }

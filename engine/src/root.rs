@@ -1,7 +1,8 @@
-//! The root record of an open database, as it is changed while the engine runs.
+//! The superblock of an open database, and its updates while the engine runs.
 //!
-//! Guards: what it promises ahead is durable before anybody relies on it: commit numbers that a crash of the machine may take are
-//! not given out again, and a lease that is not on disk is waited for. A copy in memory never runs ahead of the disk.
+//! Guards: a reservation is durable before anything relies on it. Commit numbers that a machine
+//! crash may lose are never reissued, and a lease that was not on disk is waited out. The in-memory
+//! superblock is never ahead of the one on disk.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,31 +17,37 @@ use crate::mirror::MirrorFile;
 use crate::runtime::{Clock, Host};
 use crate::wall::WallClock;
 
-/// Commits reserved ahead: at two million a second, enough for half an hour without a checkpoint.
+/// Commit numbers reserved ahead. At two million commits per second, they last half an hour without
+/// a checkpoint.
 const RESERVE: u64 = 1 << 32;
-/// A leader reserves so many numbers ahead for each of its shards: several times the commits that fit into a shard's log buffer, where they
-/// wait until they are committed. A failover skips the reservation, so it is kept to one second of [`COMMITS_OF_A_MS`]. The numbers of a group
-/// then stay near the clock, which is all that a restore knows of the failovers since its backup.
+/// Commit numbers that a leader reserves per shard. This is several times the commits that fit into
+/// a shard's log buffer, where they wait until Raft commits them. A failover skips the reservation,
+/// so it is limited to one second of [`COMMITS_PER_MS`]. A group's numbers then stay near the
+/// clock, which is all that a restore knows about failovers since its backup.
 const RESERVE_OF_SHARD: u64 = 1 << 20;
-/// A replica records so many numbers more than were reserved, so that it seldom saves the record.
+/// Extra commit numbers that a replica records beyond a reservation, so that it seldom saves the
+/// superblock.
 const REPLICA_SLACK: u64 = 1 << 20;
-/// A life begins at the milliseconds of the wall clock times this, see [`Root::begin_life`]: a million numbers a second.
+/// An epoch's commit numbers start at the wall clock's milliseconds times this, or a million per
+/// second. See [`Root::begin_epoch`].
 const COMMITS_OF_A_MS: u64 = 1 << 10;
-/// A clock beyond the year 2109 is wrong; and clients whose numbers are doubles know those up to 2^53.
+/// A clock beyond the year 2109 is wrong. The cap also keeps commit numbers below 2^53, for clients
+/// whose numbers are doubles.
 const CLOCK_MS_MAX: u64 = 1 << 42;
 
-/// A restored database begins so many commit numbers behind those that its original is known to have reserved, and behind the wall clock's: each
-/// crash of the original since then may have skipped [`RESERVE`] of them.
+/// How far a restored database's commit numbers start above both the original's known reservation
+/// and the wall clock. Each later crash of the original may have skipped [`RESERVED_COMMITS`]
+/// numbers.
 const AHEAD_OF_ORIGINAL: u64 = 1 << 40;
 
-/// Behind every commit number, and so every fencing token, that the database of this record may have given out until now, unless it crashed some
-/// hundred times since.
+/// Returns a commit number above every commit number and fencing token that the `original` database
+/// may have issued so far, unless it has crashed hundreds of times since.
 pub fn behind_all_given_out(original: &Superblock, last: CommitTs, now_ms: u64) -> CommitTs {
     let known = original.reserved_commits.max(last).max(by_clock(now_ms));
     CommitTs(known.0 + AHEAD_OF_ORIGINAL)
 }
 
-/// How many numbers a leader with so many shards reserves with each cut.
+/// Returns how many commit numbers a leader with `shards` shards reserves with each proposal.
 pub fn leader_reserve(shards: usize) -> u64 {
     shards as u64 * RESERVE_OF_SHARD
 }
@@ -49,20 +56,22 @@ fn by_clock(now_ms: u64) -> CommitTs {
     CommitTs(now_ms.min(CLOCK_MS_MAX) * COMMITS_OF_A_MS)
 }
 
+/// The superblock of an open database.
 pub struct Root {
     kept: Mutex<(MirrorFile, Superblock)>,
     boot: u64,
-    /// The longest unsynced lease promised durably in this boot; read without the lock.
+    /// The longest unsynced lease that is durably recorded for this boot. Read without the lock.
     promised_ms: AtomicU64,
     clock: Arc<WallClock>,
-    /// Where the record lies; zero if that cannot be told.
+    /// The identity of the superblock's file, or zero if it is unknown.
     place: u64,
-    /// Until then a lock may be held of which nothing is on disk: the machine was stopped since it was granted.
+    /// End of the grace period after a machine crash, on the monotonic clock. Until then a lock may
+    /// be held that was never on disk.
     closed_until_ms: u64,
 }
 
 impl Root {
-    /// `record` is what `mirror` has.
+    /// `record` must be the superblock stored in `mirror`.
     pub fn new(host: &Arc<dyn Host>, clock: Arc<dyn Clock>, mirror: MirrorFile, record: Superblock) -> Root {
         let boot = host.boot();
         let clock = Arc::new(WallClock::new(clock, record.latest_ms, record.set_backs));
@@ -72,7 +81,7 @@ impl Root {
         Root { kept, boot, promised_ms: AtomicU64::new(0), clock, place, closed_until_ms }
     }
 
-    /// The database was copied, file by file, and had not been closed.
+    /// Returns whether the database is a file-by-file copy of one that was not closed.
     pub fn is_copy(&self) -> bool {
         self.record().is_copied_to(self.place)
     }
@@ -85,7 +94,7 @@ impl Root {
         self.kept.lock().1
     }
 
-    /// Change the record, durably. After a failure the old one is in force.
+    /// Updates the superblock durably. After a failure the old one stays in effect.
     pub fn change(&self, change: impl FnOnce(&mut Superblock)) -> Result<Superblock> {
         let (mirror, record) = &mut *self.kept.lock();
         let mut changed = *record;
@@ -97,9 +106,13 @@ impl Root {
         Ok(changed)
     }
 
-    /// The next life, and the commit behind which it begins: behind all that was found, all that may have been lost, and, unless the
-    /// wall clock was set back, all that was given out before by a database of which this one is an older copy. All logs have by now what the
-    /// journal had; what it will have carries `journal_salt`.
+    /// Starts the next epoch. Returns the superblock and the commit number after which the epoch
+    /// starts.
+    ///
+    /// That number is above all recovered commits and all that may have been lost. Unless the wall
+    /// clock was set back, it is also above all numbers issued by a database of which this one is
+    /// an older copy. The logs must already hold the journal's records. New journal records carry
+    /// `journal_salt`.
     pub fn begin_life(&self, found: CommitTs, journal_salt: u64) -> Result<(Superblock, CommitTs)> {
         let start = found.max(self.record().reserved_commits).max(by_clock(self.clock.wall_ms()));
         let (latest_ms, set_backs) = self.clock.noted(start);
@@ -109,7 +122,7 @@ impl Root {
             record.journal_salt = journal_salt;
             (record.place, record.is_noted) = (self.place, true);
             record.reserved_commits = CommitTs(start.0 + reserve_of(record));
-            // Once in this boot: who opens a session after that knows what it has.
+            // Only once per boot: sessions that are created afterwards have lost nothing.
             if lost_ms(record, self.boot) > 0 && record.sessions_lost_boot != self.boot {
                 (record.sessions_lost, record.sessions_lost_boot) = (start, self.boot);
             }
@@ -117,8 +130,8 @@ impl Root {
         Ok((record, start))
     }
 
-    /// Keep the reservation ahead of the last commit given out. Called at every checkpoint, between two of which there are far
-    /// fewer commits than half of what is reserved.
+    /// Keeps the reservation ahead of the last issued commit number. Called at every checkpoint;
+    /// far fewer than half of the reserved numbers are used between two checkpoints.
     pub fn reserve_ahead_of(&self, last: CommitTs) -> Result<()> {
         let record = self.record();
         if record.is_copy_of_group {
@@ -131,7 +144,7 @@ impl Root {
         self.change(|record| record.reserved_commits = CommitTs(last.0 + RESERVE)).map(drop)
     }
 
-    /// Another copy of the group may have given out numbers up to this one.
+    /// Records that another replica may have issued commit numbers up to `reserved`.
     pub fn note_reserved(&self, reserved: CommitTs) -> Result<()> {
         if reserved <= self.record().reserved_commits {
             return Ok(());
@@ -139,19 +152,19 @@ impl Root {
         self.change(|record| record.reserved_commits = CommitTs(reserved.0.saturating_add(REPLICA_SLACK))).map(drop)
     }
 
-    /// Have on disk how late it is and when the clock was set back. Gives the former.
+    /// Persists the current time and the clock's set-backs. Returns the persisted time.
     pub fn note_time(&self) -> Result<u64> {
         let (latest_ms, set_backs) = self.clock.noted(CommitTs::MAX);
         self.change(|record| (record.latest_ms, record.set_backs) = (latest_ms, set_backs)).map(|_| latest_ms)
     }
 
-    /// A lock will be held for up to `lease_ms` without being on disk.
+    /// Durably records that a lock may be held for up to `lease_ms` without being on disk.
     pub fn promise_unsynced(&self, lease_ms: u64) -> Result<()> {
         if lease_ms <= self.promised_ms.load(Ordering::Acquire) {
             return Ok(());
         }
         let record = self.record();
-        // While a boot before this one is waited for, it stays on record.
+        // The previous boot stays on record during its grace period.
         let boot = if self.is_waiting() { record.boot } else { self.boot };
         let record = if lease_ms <= record.unsynced_lease_ms && boot == record.boot {
             record
@@ -171,12 +184,12 @@ impl Root {
         self.closed_until_ms
     }
 
-    /// Whether leases of a boot before this one are still waited for.
+    /// Returns whether leases of a previous boot may still be running.
     fn is_waiting(&self) -> bool {
         self.clock.monotonic_ms() < self.closed_until_ms
     }
 
-    /// Everything of this life is on disk, in the logs and tables.
+    /// Ends the epoch. All its commits must be on disk, in the logs and tables.
     pub fn end_life(&self, last: CommitTs) -> Result<()> {
         let waiting = self.is_waiting();
         let (latest_ms, set_backs) = self.clock.noted(last);
@@ -192,12 +205,12 @@ impl Root {
     }
 }
 
-/// The numbers that a new life reserves.
+/// Returns how many commit numbers a new epoch reserves.
 fn reserve_of(record: &Superblock) -> u64 {
     if record.is_copy_of_group { leader_reserve(record.shards.into()) + REPLICA_SLACK } else { RESERVE }
 }
 
-/// The longest lease of a lock that the end of another boot may have taken; zero if there was none.
+/// Returns the longest lock lease that may have been lost when another boot ended, or zero.
 fn lost_ms(record: &Superblock, boot: u64) -> u64 {
     if record.boot == boot { 0 } else { record.unsynced_lease_ms }
 }

@@ -1,59 +1,73 @@
-//! What is stored under a key, as readers and writers see it.
+//! Values, scan entries and write conditions, as readers and writers see them.
 
 use crate::ids::{CommitTs, Expiry, Kind};
 
-/// A stored value, borrowed from where it lives. Never expired and never deleted: such are not shown.
+/// A stored value, borrowed from the engine's memory. Expired and deleted values are never
+/// returned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ValueRef<'a> {
+    /// The value's contents.
     pub bytes: &'a [u8],
+    /// The value's type tag.
     pub kind: Kind,
+    /// When the value expires.
     pub expiry: Expiry,
-    /// The commit that wrote it.
+    /// The commit that wrote the value.
     pub version: CommitTs,
 }
 
 impl ValueRef<'_> {
+    /// Copies the value.
     pub fn to_value(self) -> Value {
         Value { bytes: self.bytes.to_vec(), kind: self.kind, expiry: self.expiry, version: self.version }
     }
 }
 
-/// A stored value, copied out.
+/// An owned copy of a stored value.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Value {
+    /// The value's contents.
     pub bytes: Vec<u8>,
+    /// The value's type tag.
     pub kind: Kind,
+    /// When the value expires.
     pub expiry: Expiry,
+    /// The commit that wrote the value.
     pub version: CommitTs,
 }
 
 impl Value {
+    /// Borrows the value.
     pub fn lend(&self) -> ValueRef<'_> {
         ValueRef { bytes: &self.bytes, kind: self.kind, expiry: self.expiry, version: self.version }
     }
 }
 
-/// A key and its value, as a scan gives them.
+/// A key and its value, as returned by a scan.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Entry {
     pub key: Vec<u8>,
     pub value: Value,
 }
 
-/// What a conditional write asks of the key's present value.
+/// The condition of a conditional write (compare-and-swap) on the key's current value.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Condition {
+    /// No condition.
     Always,
+    /// The key does not exist.
     Absent,
+    /// The key exists.
     Present,
-    /// The bytes are exactly these.
+    /// The value has exactly these bytes.
     Equal(Vec<u8>),
     /// The value was written by exactly this commit.
     Version(CommitTs),
 }
 
 impl Condition {
-    /// Whether a present value, with its version, meets it.
+    /// Returns whether the condition holds for the current value and version. `None` means that the
+    /// key does not exist.
     pub fn holds(&self, current: Option<(&[u8], CommitTs)>) -> bool {
         match (self, current) {
             (Condition::Always, _) | (Condition::Absent, None) | (Condition::Present, Some(_)) => true,
@@ -66,8 +80,8 @@ impl Condition {
     }
 }
 
-/// A decimal integer in the one spelling that printing it would give, as Redis takes it: no sign but a leading `-`, no space, no leading zero,
-/// no `-0`.
+/// Parses a decimal integer in canonical form, as Redis does. Returns `None` for a `+` sign,
+/// spaces, leading zeros, `-0`, or a number outside `i64`.
 #[inline]
 pub fn parse_integer(text: &[u8]) -> Option<i64> {
     let (is_negative, digits) = match text {

@@ -1,9 +1,9 @@
-//! A database's wall clock, which remembers that the machine's was set back.
+//! A database's wall clock, which remembers when the system clock was set back.
 //!
-//! Guards: a key that had expired stays gone then (`now.rs`), also over a restart.
-//! Crash leaves: the latest time as it was noted within the last [`NOTE_MS`]. If the clock is set back while the process is down, keys that expired
-//! after the note are there again.
-//! Does not: serve leases, locks and intervals, which use the monotonic clock.
+//! Guards: an expired key stays expired after a set-back (`now.rs`), also across a restart.
+//! Crash leaves: the time as it was persisted within the last [`PERSIST_INTERVAL_MS`]. If the clock
+//! is set back while the process is down, keys that expired after that time reappear.
+//! Does not: time leases, locks and intervals, which use the monotonic clock.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -19,27 +19,27 @@ use crate::root::Root;
 use crate::runtime::{Clock, off_core};
 use crate::txn::timestamps::Timestamps;
 
-/// While somebody asks for the time, it is noted on disk this often.
+/// How often the time is persisted while the clock is being read.
 pub const NOTE_MS: u64 = 60_000;
-/// After a note that failed.
+/// Delay before a failed attempt to persist the time is repeated.
 const RETRY: Duration = Duration::from_secs(10);
 
-/// A database's clock, which notices when the machine's is set back.
+/// A clock that detects when the system clock is set back.
 pub struct WallClock {
     clock: Arc<dyn Clock>,
-    /// The latest that the clock has shown since it was last set back.
+    /// The latest time that the clock has shown since it was last set back.
     latest_ms: AtomicU64,
     was_set_back: AtomicBool,
     set_backs: Mutex<SetBacks>,
-    /// Commits of this opening; none before it serves.
+    /// The source of this epoch's commit numbers. Unset until the database serves.
     timestamps: OnceLock<Arc<Timestamps>>,
-    /// From this time on another note is wanted.
+    /// The time at which the clock is next due to be persisted.
     note_at_ms: AtomicU64,
     note: Event,
 }
 
 impl WallClock {
-    /// Goes on from what the root record has noted.
+    /// Continues from the clock state stored in the superblock.
     pub fn new(clock: Arc<dyn Clock>, latest_ms: u64, set_backs: SetBacks) -> WallClock {
         WallClock {
             clock,
@@ -52,23 +52,25 @@ impl WallClock {
         }
     }
 
-    /// What a root record is to say of the clock: the latest time, and when it was set back. All commits so far are up to `last`.
+    /// Returns the clock state to store in the superblock: the latest time and the set-backs.
+    /// `last` is an upper bound on all commits so far.
     pub fn noted(&self, last: CommitTs) -> (u64, SetBacks) {
-        // Notices what happened while the database was closed.
+        // Detects a set-back that happened while the database was closed.
         self.now();
         let mut set_backs = self.set_backs.lock();
         *set_backs = set_backs.up_to(last);
         (self.latest_ms.load(Ordering::Acquire), *set_backs)
     }
 
-    /// Goes on from the clock of a group, before the database serves: what had expired by that is not to come back.
+    /// Continues from a Raft group's clock, so that keys that expired by that clock stay expired.
+    /// Called before the database serves.
     pub fn heard(&self, now: Now) {
         *self.set_backs.lock() = now.set_backs;
         self.was_set_back.store(now.set_backs != SetBacks::default(), Ordering::Release);
         self.latest_ms.store(now.unix_ms, Ordering::Release);
     }
 
-    /// The database serves: commits are drawn from `timestamps`.
+    /// Called when the database starts serving. Commit numbers come from `timestamps`.
     pub fn begin(&self, timestamps: &Arc<Timestamps>) {
         let _ = self.timestamps.set(Arc::clone(timestamps));
         let (latest_ms, _) = self.noted(timestamps.last());
@@ -79,7 +81,7 @@ impl WallClock {
         let mut set_backs = self.set_backs.lock();
         let latest_ms = self.latest_ms.load(Ordering::Acquire);
         let unix_ms = self.clock.wall_ms();
-        // Another thread may have been first.
+        // Another thread may have recorded it already.
         if unix_ms < latest_ms {
             let up_to = self.timestamps.get().map_or(CommitTs::MAX, |timestamps| timestamps.last());
             *set_backs = set_backs.with(SetBack { up_to, latest_ms });
@@ -105,14 +107,15 @@ impl Clock for WallClock {
     }
 
     fn now(&self) -> Now {
-        // Read first: a clock that then shows less was set back.
+        // Read this first: if the clock then shows an earlier time, it was set back.
         let latest_ms = self.latest_ms.load(Ordering::Acquire);
         let unix_ms = self.clock.wall_ms();
         if unix_ms < latest_ms {
             return self.set_back();
         }
         if unix_ms > latest_ms {
-            // Whoever comes late changes nothing: the clock may have been set back meanwhile.
+            // A thread that loses the race changes nothing, because the clock may have been set
+            // back meanwhile.
             let _ = self.latest_ms.compare_exchange(latest_ms, unix_ms, Ordering::AcqRel, Ordering::Relaxed);
             if unix_ms >= self.note_at_ms.load(Ordering::Relaxed) {
                 self.note.set();
@@ -128,7 +131,7 @@ impl Clock for WallClock {
     }
 }
 
-/// Notes on disk how late it is: while somebody asks for the time, and when the clock was set back.
+/// Persists the time periodically while the clock is being read, and after each set-back.
 pub async fn keep(local: Local, root: Arc<Root>) {
     let clock = root.clock();
     loop {
@@ -138,7 +141,7 @@ pub async fn keep(local: Local, root: Arc<Root>) {
         match off_core(&*local.executor, move || root.note_time()).await {
             Ok(noted_ms) => clock.note_at_ms.store(noted_ms.saturating_add(NOTE_MS), Ordering::Relaxed),
             Err(error) => {
-                tracing::warn!(%error, "cannot note the time: keys that expire now may be there again if the clock is set back");
+                tracing::warn!(%error, "cannot persist the current time; keys that expire now may reappear if the clock is set back");
                 local.executor.sleep(RETRY).await;
                 clock.note.set();
             }

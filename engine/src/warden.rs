@@ -1,7 +1,8 @@
-//! Looks after what no single shard sees: sessions that were not kept alive are ended, circles of waiting sessions broken.
+//! The session reaper and deadlock detector: it ends expired sessions and breaks cycles of waiting
+//! sessions. No single shard can see either.
 //!
-//! Guards: a session's end, once begun, is carried through on every shard; a circle that stands loses its youngest wait within
-//! two looks. While there is nothing to look after, nothing is done.
+//! Guards: once a session starts to end, it is ended on every shard. A lasting deadlock loses its
+//! youngest wait within two checks. The task is idle while there is nothing to check.
 
 use std::time::Duration;
 
@@ -11,17 +12,19 @@ use crate::client::{Client, Local};
 use crate::error::{Error, Result};
 use crate::lock::deadlock::{Detector, Victim};
 
-/// How often waits are looked at, while there are any; a circle is broken by the second look that sees it, within a second.
+/// Interval of deadlock checks while there are waiters. The second check that sees a cycle breaks
+/// it, within a second.
 const LOOK: Duration = Duration::from_millis(200);
-/// Not as often if looking takes long: a tenth of the time is enough for it, as long as two looks fit into a second.
+/// Longest interval. Slow checks are spaced out to take a tenth of the time, as long as two of them
+/// fit into a second.
 const LOOK_MAX: Duration = Duration::from_millis(400);
-/// The second look at what may be a circle.
+/// Delay before a suspected cycle is checked again.
 const SECOND_LOOK: Duration = Duration::from_millis(20);
 
 pub async fn watch(local: Local) {
     let Local { client, executor, .. } = local;
     let mut detector = Detector::default();
-    // When to look at the waits again, while there are any.
+    // The time of the next deadlock check, while there are waiters.
     let mut next_look_ms = None;
     let mut is_second = false;
     loop {
@@ -35,7 +38,8 @@ pub async fn watch(local: Local) {
             let pause = if is_second { SECOND_LOOK } else { (looked * 9).clamp(LOOK, LOOK_MAX) };
             next_look_ms = Some(now_ms + pause.as_millis() as u64);
         }
-        // Who begins to wait when nobody did stirs; a wait that is over by the first look costs none.
+        // The first new waiter wakes this task. A wait that ends before the first check causes no
+        // check.
         if !client.watch_waits(true) && !client.watch_waits(false) {
             next_look_ms = None;
             detector.see_nothing();
@@ -43,7 +47,7 @@ pub async fn watch(local: Local) {
             next_look_ms.get_or_insert(now_ms + LOOK.as_millis() as u64);
         }
         if unfinished {
-            // Not before: what could not be done stirs, too.
+            // Sleep unconditionally, because a failed attempt also wakes this task.
             executor.sleep(LOOK).await;
             continue;
         }
@@ -58,7 +62,8 @@ pub async fn watch(local: Local) {
     }
 }
 
-/// End the sessions whose time is over. True: some could not be ended for now. An error: the engine closes.
+/// Ends the expired sessions. Returns true if some could not be ended yet, and an error if the
+/// engine is closing.
 async fn end_sessions(client: &Client) -> Result<bool> {
     let mut failed = false;
     for some in client.sessions_to_end().chunks(client.sessions_at_once()) {
@@ -69,7 +74,7 @@ async fn end_sessions(client: &Client) -> Result<bool> {
                 Err(Error::Closed) => return Err(Error::Closed),
                 Err(error) => {
                     if !matches!(error, Error::Poisoned(_)) {
-                        tracing::warn!(session = %id, %error, "a session's end could not be completed; will try again");
+                        tracing::warn!(session = %id, %error, "cannot finish ending a session; will retry");
                     }
                     failed = true;
                 }
@@ -79,7 +84,8 @@ async fn end_sessions(client: &Client) -> Result<bool> {
     Ok(failed)
 }
 
-/// End one wait of each circle that was seen before. True: there may be others.
+/// Aborts one wait of each cycle that the previous check also saw. Returns true if more cycles are
+/// suspected.
 async fn look_for_circles(client: &Client, detector: &mut Detector) -> Result<bool> {
     let entangled = client.entangled().await?;
     if entangled.is_empty() {
@@ -90,7 +96,7 @@ async fn look_for_circles(client: &Client, detector: &mut Detector) -> Result<bo
     for Victim { wait, cycle } in detector.look(&blocked) {
         if let Some(name) = client.give_way(wait, cycle.clone()).await? {
             let name = String::from_utf8_lossy(&name).into_owned();
-            tracing::info!(lock = %name, sessions = ?cycle, "a circle of waiting sessions is broken");
+            tracing::info!(lock = %name, sessions = ?cycle, "broke a deadlock between waiting sessions");
         }
     }
     Ok(detector.has_suspects())

@@ -1,7 +1,7 @@
-//! Writes collected to take effect together.
+//! [`WriteBatch`]: writes that are applied atomically.
 //!
-//! Guards: the order in which they were given. Keys and values lie one behind the other in one piece of memory, so that a batch of many
-//! small writes costs few allocations.
+//! Guards: the order in which the writes were added. Keys and values share one contiguous buffer,
+//! so that a batch of many small writes needs few allocations.
 
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
@@ -11,10 +11,11 @@ use crate::format::block::Op;
 use crate::format::record::OpRef;
 use crate::ids::{Expiry, Keyspace, Kind};
 
-/// Fewer bytes of replaced writes are not worth moving the others.
+/// Fewer bytes of replaced writes are not worth compacting the buffer.
 const UNUSED_MIN: usize = 64 << 10;
 
-/// Where a write is put. Only edits of collections and their pages go to one place alone (`shard/edits.rs`).
+/// Where a write is applied. Only collection edits and their pages go to a single destination
+/// (`shard/edits.rs`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Goes {
     Everywhere,
@@ -22,7 +23,7 @@ pub(crate) enum Goes {
     ToMemory,
 }
 
-/// Writes, each with where it is put.
+/// An iterator over writes and their destinations.
 pub(crate) trait Bound<'a>: Iterator<Item = (OpRef<'a>, Goes)> + Clone {
     #[inline(always)]
     fn logged(self) -> impl Iterator<Item = OpRef<'a>> + Clone {
@@ -37,20 +38,20 @@ pub(crate) trait Bound<'a>: Iterator<Item = (OpRef<'a>, Goes)> + Clone {
 
 impl<'a, I: Iterator<Item = (OpRef<'a>, Goes)> + Clone> Bound<'a> for I {}
 
-/// Where one write lies, and what it says beside its bytes.
+/// The position of one write in the buffer, and its metadata.
 #[derive(Clone, Copy, Debug)]
 struct Place {
-    /// Of the key; the value comes right behind it.
+    /// Offset of the key. The value follows it directly.
     start: usize,
     key_len: usize,
-    /// None for a delete.
+    /// `None` for a delete.
     put: Option<Put>,
     keyspace: Keyspace,
     goes: Goes,
 }
 
 impl Place {
-    /// Of the key and the value.
+    /// Returns the total length of the key and the value.
     fn byte_len(&self) -> usize {
         self.key_len + self.put.map_or(0, |put| put.value_len)
     }
@@ -63,41 +64,48 @@ struct Put {
     expiry: Expiry,
 }
 
-/// Writes that take effect together or not at all. Later writes of one key win.
+/// A list of writes that are applied atomically. If a key is written more than once, the last write
+/// wins.
+///
+/// Submit it with `Client::write_batch`, which also checks the size limits.
 #[derive(Clone, Debug, Default)]
 pub struct WriteBatch {
     bytes: Vec<u8>,
     places: Vec<Place>,
-    /// Of `bytes`, those of writes that others replaced.
+    /// Bytes in `bytes` that belong to replaced writes.
     unused: usize,
-    /// Of the client that writes it; see `Client::marked`.
+    /// The tag of the client that writes the batch; see `Client::marked`.
     pub(crate) mark: u64,
-    /// The collection that its step leaves for those that follow.
+    /// The collection that this batch's operation leaves cached for later operations.
     pub(crate) recent: Ticket,
-    /// So many of its first writes are known to be of different keys.
+    /// Number of leading writes that are known to have distinct keys.
     distinct: usize,
 }
 
 impl WriteBatch {
+    /// Creates an empty batch.
     pub fn new() -> WriteBatch {
         WriteBatch::default()
     }
 
-    /// With room for so many writes, whose keys and values have so many bytes together.
+    /// Creates an empty batch with capacity for `writes` writes and `bytes` total bytes of keys and
+    /// values.
     pub fn with_capacity(writes: usize, bytes: usize) -> WriteBatch {
         WriteBatch { bytes: Vec::with_capacity(bytes), places: Vec::with_capacity(writes), ..WriteBatch::default() }
     }
 
-    /// Make room for so many more.
+    /// Reserves capacity for additional writes and bytes.
     pub(crate) fn reserve(&mut self, writes: usize, bytes: usize) {
         self.bytes.reserve(bytes);
         self.places.reserve(writes);
     }
 
+    /// Adds a put of plain bytes that do not expire.
     pub fn put(&mut self, keyspace: Keyspace, key: &[u8], value: &[u8]) -> &mut WriteBatch {
         self.put_full(keyspace, key, value, Kind::BYTES, Expiry::NEVER)
     }
 
+    /// Adds a put with a kind and an expiry.
     pub fn put_full(
         &mut self,
         keyspace: Keyspace,
@@ -109,11 +117,13 @@ impl WriteBatch {
         self.push(OpRef { keyspace, key, change: Op::Put { kind, expiry, value } })
     }
 
+    /// Adds a delete.
     pub fn delete(&mut self, keyspace: Keyspace, key: &[u8]) -> &mut WriteBatch {
         self.push(OpRef { keyspace, key, change: Op::Delete })
     }
 
-    /// Says that no key stands twice among the writes so far, which saves looking for such keys. If one does, watches tell both writes.
+    /// Declares that the writes so far have distinct keys, which saves the search for duplicates.
+    /// If a key does occur twice, watches report both writes.
     pub fn promise_distinct_keys(&mut self) {
         self.distinct = self.places.len();
     }
@@ -124,12 +134,12 @@ impl WriteBatch {
         self
     }
 
-    /// Write something else in the place of a write; gives the bytes that the old one had. However often writes are replaced, the batch
-    /// takes no more than about twice the memory of those that stand.
+    /// Replaces the write at index `at` and returns the old write's length in bytes. However often
+    /// writes are replaced, the batch takes at most about twice the memory of its live writes.
     pub(crate) fn replace(&mut self, at: usize, op: OpRef<'_>) -> usize {
         let place = self.places[at];
         let old = place.byte_len();
-        debug_assert_eq!((place.keyspace, self.key(&place)), (op.keyspace, op.key), "it is the key that stays");
+        debug_assert_eq!((place.keyspace, self.key(&place)), (op.keyspace, op.key), "a replacement has the same key");
         if let (Some(put), Op::Put { kind, expiry, value }) = (place.put, op.change)
             && put.value_len == value.len()
         {
@@ -140,16 +150,16 @@ impl WriteBatch {
         }
         self.places[at] = self.store(op);
         self.unused += old;
-        // Moving the writes costs no more than writing what they replaced did.
+        // Compacting then costs no more than writing the replaced bytes did.
         if self.unused > UNUSED_MIN + self.byte_len() + self.places.len() * size_of::<Place>() {
             self.close_up();
         }
         old
     }
 
-    /// Give back the memory of the writes that were replaced.
+    /// Frees the memory of replaced writes.
     fn close_up(&mut self) {
-        // As much again will be used before the next time.
+        // The buffer grows by as much again before the next compaction.
         let mut bytes = Vec::with_capacity(2 * self.byte_len() + UNUSED_MIN);
         for place in &mut self.places {
             let start = bytes.len();
@@ -175,20 +185,22 @@ impl WriteBatch {
         Place { start, key_len: key.len(), put, keyspace, goes: Goes::Everywhere }
     }
 
+    /// Returns the number of writes.
     pub fn len(&self) -> usize {
         self.places.len()
     }
 
-    /// Of all writes, in their order.
+    /// Returns the keys of all writes, in order.
     pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
         self.ops().map(|op| op.key)
     }
 
+    /// Returns whether the batch has no writes.
     pub fn is_empty(&self) -> bool {
         self.places.is_empty()
     }
 
-    /// Forgets the writes and keeps the memory, for use again.
+    /// Removes all writes, but keeps the allocated memory for reuse.
     pub fn clear(&mut self) {
         self.bytes.clear();
         self.places.clear();
@@ -196,7 +208,7 @@ impl WriteBatch {
         self.unused = 0;
     }
 
-    /// Bytes of all keys and values given, without those of writes that were replaced.
+    /// Returns the total bytes of keys and values, excluding replaced writes.
     pub(crate) fn byte_len(&self) -> usize {
         self.bytes.len() - self.unused
     }
@@ -241,8 +253,8 @@ impl WriteBatch {
         OpRef { keyspace: place.keyspace, key: self.key(place), change }
     }
 
-    /// Of several writes of one key only the last stays; the order of those that stay is kept. The seed, best one that nobody knows, keeps
-    /// others from choosing keys that collide.
+    /// Removes all but the last write of each key, preserving order. A secret seed prevents hash
+    /// flooding.
     pub(crate) fn keep_last_of_each_key(&mut self, seed: u64) {
         if self.places.len() <= self.distinct.max(1) {
             return;

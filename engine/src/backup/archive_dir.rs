@@ -1,7 +1,8 @@
-//! The directory of the log archive, as its writer uses it: the lock, and the file that is appended to.
+//! The writer's side of the log archive's directory: its lock and the file being appended to.
 //!
-//! Guards: the writer notices when the configured path no longer leads to its directory or its newest file. An open file accepts writes after
-//! it was removed, and a disk that is mounted again is another directory.
+//! Guards: the writer notices when the configured path no longer leads to its directory or its
+//! newest file. An open file still accepts writes after it is removed, and a remounted disk is a
+//! different directory.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use crate::ids::CommitTs;
 use crate::runtime::{File, Fs, OpenMode};
 use crate::shard::recover::sync_dir;
 
-/// A file ends with the seal at which it is so long.
+/// A file ends with the first seal that brings it to this size.
 const FILE_BYTES: u64 = 64 << 20;
 
 pub struct ArchiveDir {
@@ -65,7 +66,8 @@ impl ArchiveDir {
         Ok(())
     }
 
-    /// The last seal of this database that a restore can reach in the newest file that has one.
+    /// Returns the last seal of this database that a restore can reach, from the newest file that
+    /// has one.
     pub fn last_seal(&self) -> Result<Option<Seal>> {
         for (path, after) in files_of(&self.fs, self.db_id)?.into_iter().rev() {
             if let Some(seal) = read_file(&self.fs, self.db_id, path, after, u64::MAX)?.last {
@@ -79,7 +81,7 @@ impl ArchiveDir {
         self.newest.as_ref().is_some_and(|newest| newest.is_open)
     }
 
-    /// The next frame begins a new file.
+    /// Ends the current file, so that the next frame starts a new one.
     pub fn end_file(&mut self) {
         if let Some(newest) = &mut self.newest {
             newest.is_open = false;
@@ -92,7 +94,7 @@ impl ArchiveDir {
         }
     }
 
-    /// Appends a frame. If no file is open, it begins one for the commits after `after`.
+    /// Appends a frame. If no file is open, creates one for the commits after `after`.
     pub fn append(&mut self, after: CommitTs, frame: &[u8]) -> Result<()> {
         let newest = match self.newest.take_if(|newest| newest.is_open) {
             Some(newest) => newest,
@@ -108,7 +110,7 @@ impl ArchiveDir {
         let path = PathBuf::from(file_name(self.db_id, after));
         let shown = self.fs.root().join(&path);
         if self.fs.exists(&path).map_err(|error| Error::io("look for", &shown, error))? {
-            // Begun behind the same commit, and no later one can be read from it.
+            // That file starts after the same commit and has no readable later commit.
             self.fs.remove_file(&path).map_err(|error| Error::io("remove", &shown, error))?;
         }
         let file = self.fs.open(&path, OpenMode::CreateNew).map_err(|error| Error::io("create", &shown, error))?;

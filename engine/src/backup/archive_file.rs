@@ -1,4 +1,5 @@
-//! Scans one file of the log archive: how far it is sealed, and whether its end is a torn write or damage.
+//! Scans one file of the log archive: how far it is sealed, and whether it ends in a torn write or
+//! in damage.
 //!
 //! Guards: an invalid frame counts as the end of the file only if no valid seal follows it.
 
@@ -13,30 +14,31 @@ use crate::format::kept::{
 use crate::ids::CommitTs;
 use crate::runtime::{File, Fs, OpenMode};
 
-/// Bytes of one read while seals are searched for after an invalid frame.
+/// Bytes per read when searching for seals after an invalid frame.
 const SEARCH_STEP: usize = 1 << 20;
 
-/// One file, as far as it was sealed.
+/// The result of scanning one archive file.
 pub struct KeptFile {
     pub path: PathBuf,
-    /// Bytes up to the last seal that counts.
+    /// Length of the file up to the last accepted seal.
     pub sealed: u64,
     pub last: Option<Seal>,
     pub later: Option<LaterSeal>,
     pub damage: Option<Damaged>,
 }
 
-/// The seal that follows the last one that counts.
+/// The seal that follows the last accepted one.
 #[derive(Clone, Copy)]
 pub struct LaterSeal {
     pub upto: CommitTs,
     pub wall_ms: u64,
-    /// It covers records that may have been committed at any time since the seal before it. Without heartbeats a long interval usually
-    /// means that the database was idle, so this is never set then.
+    /// The seal covers records that may have been committed at any time since the previous seal.
+    /// This is never set for a file without heartbeats, where a long interval usually means that
+    /// the database was idle.
     pub covers_interval: bool,
 }
 
-/// An invalid frame that valid seals follow.
+/// An invalid frame that is followed by valid seals.
 #[derive(Clone, Copy)]
 pub struct Damaged {
     pub offset: u64,
@@ -44,14 +46,14 @@ pub struct Damaged {
     pub upto: CommitTs,
 }
 
-/// The files of one database, in the order of its commits.
+/// Lists the archive files of one database, in commit order.
 pub fn files_of(fs: &Arc<dyn Fs>, db_id: u64) -> Result<Vec<(PathBuf, CommitTs)>> {
     let names = list(fs, "")?;
     let of = |name: &String| parse_file_name(name).filter(|(of, _)| *of == db_id);
     Ok(names.iter().filter_map(|name| of(name).map(|(_, after)| (PathBuf::from(name), after))).collect())
 }
 
-/// What a file of this database has up to its last seal that is not after `until_ms`.
+/// Scans a file of this database up to its last seal at or before `until_ms`.
 pub fn read_file(fs: &Arc<dyn Fs>, db_id: u64, path: PathBuf, after: CommitTs, until_ms: u64) -> Result<KeptFile> {
     let shown = fs.root().join(&path);
     let file = fs.open(&path, OpenMode::Read).map_err(|error| Error::io("open", &shown, error))?;
@@ -60,7 +62,7 @@ pub fn read_file(fs: &Arc<dyn Fs>, db_id: u64, path: PathBuf, after: CommitTs, u
     while let Some(frame) = read_frame(&*file, at)? {
         let end = at + frame.len() as u64;
         match decode(&frame) {
-            // A file that was renamed begins with other numbers than its name has.
+            // The header of a renamed file does not match its name.
             Ok(begin) if at == 0 && begin != (KeptFrame::Begin { db_id, after }) => break,
             Ok(KeptFrame::Begin { .. }) => is_continuous = has_heartbeats(&frame),
             Ok(KeptFrame::Records(_)) => has_records = true,
@@ -81,7 +83,7 @@ pub fn read_file(fs: &Arc<dyn Fs>, db_id: u64, path: PathBuf, after: CommitTs, u
     Ok(kept)
 }
 
-/// The highest commit of any valid seal at or after this byte.
+/// Returns the highest commit of any valid seal at or after byte `from`.
 fn last_sealed_from(file: &dyn File, from: u64) -> Result<Option<CommitTs>> {
     // The size is taken first: what the writer appends during the search must not look like a seal after damage.
     let size = file.size().map_err(|error| Error::io("measure", file.path(), error))?;
@@ -103,7 +105,7 @@ fn last_sealed_from(file: &dyn File, from: u64) -> Result<Option<CommitTs>> {
     Ok(upto)
 }
 
-/// The frame at a place of a file; `None` if none is there whole.
+/// Reads the frame at byte `at`. Returns `None` if there is no complete frame.
 pub fn read_frame(file: &dyn File, at: u64) -> Result<Option<Vec<u8>>> {
     let problem = |error| Error::io_at("read", file.path(), at, error);
     let mut frame = vec![0; FRAME_LEN];

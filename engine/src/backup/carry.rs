@@ -1,7 +1,7 @@
-//! Brings whole tables from one directory to another, in steps between which others run.
+//! Copies SSTables between directories in small, throttled steps.
 //!
-//! Guards: a table that was brought is durable under its name, but for the directory's sync, and holds what its source holds; each block of that
-//! was checked.
+//! Guards: a transferred table is identical to its source, and durable once its directory is
+//! synced. Every block of the source was verified.
 
 use std::path::Path;
 use std::rc::Rc;
@@ -15,19 +15,20 @@ use crate::runtime::{AlignedBuf, BLOCK, Clock, Executor, File, Fs, IoBuf, IoOp, 
 use crate::shard::pace::{Pace, URGENT};
 use crate::table::file::Table;
 
-/// Bytes of one transfer, and how long it works between two rests. A client's durable write may wait for either, so they are about as short.
+/// Bytes per I/O request, and the working time between two pauses. A client's durable write may
+/// wait for either, so both are about equally short.
 pub(super) const STEP: usize = 128 << 10;
 const WORK: Duration = Duration::from_micros(250);
 
-/// How the bytes of a file came.
+/// How a file was transferred.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Brought {
-    /// The file system has them once, for both.
+    /// Cloned or hard-linked: the file system stores the bytes once.
     Shared,
     Copied,
 }
 
-/// Carries files, and rests between its steps until it is told to hurry.
+/// Copies and verifies files. It pauses between steps unless it is made urgent.
 pub struct Carrier {
     pub executor: Rc<dyn Executor>,
     pub clock: Arc<dyn Clock>,
@@ -40,28 +41,28 @@ impl Carrier {
         Carrier { executor, clock: Arc::clone(clock), pace: Pace::in_stretches(clock.monotonic_ns(), WORK), urgency: 0 }
     }
 
-    /// One that never rests.
+    /// Creates a copier that never pauses.
     pub fn urgent(executor: Rc<dyn Executor>, clock: &Arc<dyn Clock>) -> Carrier {
         Carrier { urgency: URGENT, ..Carrier::new(executor, clock) }
     }
 
-    /// Rest less from now on; after [`URGENT`] calls not at all.
+    /// Shortens the pauses. After [`URGENT`] calls there are none.
     pub fn hurry(&mut self) {
         self.urgency += 1;
     }
 
-    /// Between two steps.
+    /// Pauses or yields between two steps.
     pub async fn rest(&self) {
         let rest = self.pace.rest(self.clock.monotonic_ns(), || self.urgency);
         if rest.is_zero() { self.executor.yield_now().await } else { self.executor.sleep(rest).await }
     }
 
-    /// Do what may block beside the executor's core.
+    /// Runs blocking work off the executor's core.
     pub async fn aside<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         off_core(&*self.executor, work).await
     }
 
-    /// Reads all of a table from its disk and checks every block.
+    /// Reads a whole table from disk and verifies every block.
     pub async fn check(&self, table: &Arc<Table>) -> Result<()> {
         let mut checked = 0;
         for at in (0..table.meta().bytes).step_by(STEP) {
@@ -73,12 +74,14 @@ impl Carrier {
         Ok(())
     }
 
-    /// As [`Carrier::check`], but accepts a gap table: it has no data, and the rest of it was checked when it was opened.
+    /// Like [`TableCopier::check`], but accepts a gap table. It has no data, and the rest of it was
+    /// verified when it was opened.
     pub async fn check_unless_gap(&self, table: &Arc<Table>) -> Result<()> {
         if table.is_gap() { Ok(()) } else { self.check(table).await }
     }
 
-    /// Reads a whole file. A failing disk gives an error here, where a mapping would give a signal.
+    /// Reads a whole file. A failing disk causes an error here, whereas a mapped read would cause a
+    /// signal.
     pub async fn read_through(&self, file: &Arc<dyn File>) -> Result<()> {
         let len = file.size().map_err(|error| Error::io("measure", file.path(), error))?;
         let mut buf = AlignedBuf::zeroed(STEP);
@@ -89,7 +92,8 @@ impl Carrier {
         Ok(())
     }
 
-    /// Have the file `source` as `path`, which does not exist: without a copy of its bytes if the file system can.
+    /// Creates `path` as a copy of the file `source`. It clones or hard-links the file if the file
+    /// system allows.
     pub async fn bring(&self, from: &Arc<dyn Fs>, source: &Path, to: &Arc<dyn Fs>, path: &Path) -> Result<Brought> {
         let shown = to.root().join(path);
         let file =
@@ -109,17 +113,18 @@ impl Carrier {
         let copy = made.await.map_err(|error| Error::io("create", &shown, error))?;
         let copied = self.copy(&file, &copy).await;
         if copied.is_err() {
-            // A full disk has room for others again at once; what cannot be removed the next backup removes.
+            // Free the space now, in case the disk is full. If this fails, the next backup removes
+            // the file.
             let _ = self.aside(move || to.remove_file(&path)).await;
         }
         copied.map(|()| Brought::Copied)
     }
 
-    /// Copy a table, and read back what the disk has of the copy.
+    /// Copies a table, then reads the copy back from disk and compares checksums.
     async fn copy(&self, file: &Arc<dyn File>, copy: &Arc<dyn File>) -> Result<()> {
         let len = file.size().map_err(|error| Error::io("measure", file.path(), error))?;
         if !len.is_multiple_of(BLOCK as u64) {
-            return Err(Error::corrupt(file.path(), len, "a table of whole blocks ends here in the middle of one"));
+            return Err(Error::corrupt(file.path(), len, "the table's length is not a multiple of the block size"));
         }
         let mut sent = Xxh3::new();
         let mut buf = AlignedBuf::zeroed(STEP);
@@ -145,12 +150,12 @@ impl Carrier {
             self.rest().await;
         }
         if sent.digest() != found.digest() {
-            return Err(Error::corrupt(copy.path(), 0, "the disk gives back something else than was just written"));
+            return Err(Error::corrupt(copy.path(), 0, "the data read back differs from the data just written"));
         }
         Ok(())
     }
 
-    /// The next step of a file that has so many bytes.
+    /// Reads the chunk at offset `at` of a file of `len` bytes.
     pub async fn read(&self, file: &Arc<dyn File>, at: u64, len: u64, buf: AlignedBuf) -> Result<AlignedBuf> {
         let part = part_of(at, len);
         let done = self.executor.io(file, IoOp::Read { offset: at, buf: IoBuf::heap(buf, part) }).await;
@@ -158,11 +163,11 @@ impl Carrier {
         if got < part {
             return Err(Error::corrupt(file.path(), at + got as u64, "the file became shorter while it was read"));
         }
-        Ok(done.buf.expect("a read gives its buffer back").into_heap())
+        Ok(done.buf.expect("a read returns its buffer").into_heap())
     }
 }
 
-/// Bytes of the step that begins here, in a file of so many.
+/// Returns the length of the chunk at offset `at` in a file of `len` bytes.
 pub(super) fn part_of(at: u64, len: u64) -> usize {
     usize::try_from(len - at).map_or(STEP, |left| left.min(STEP))
 }

@@ -1,10 +1,14 @@
-//! Keeps the log of a serving database in another directory, so that an image can be taken further to any second.
+//! The log archiver: copies the write-ahead logs of a running database to another directory, for
+//! point-in-time recovery to any second.
 //!
-//! Guards: each second is sealed once all of it, of all shards, is durable there. A seal names a moment just before a full second, and what it covers was
-//! committed by then.
-//! A second without commits gets a heartbeat, so that a restore can tell an idle database from an archive that ends early.
-//! Does not: hold up writers or the database's own log. The log keeps some of its past for this; whoever is slower than that leaves a gap, which is
-//! reported, and which a restore refuses to pass. It blocks, so it runs on a thread of its own.
+//! Guards: each second is sealed once its records of all shards are durable in the archive. A seal
+//! has a time just before a full second, and covers only commits made by then. A second without
+//! commits gets a heartbeat, so that a restore can distinguish an idle database from an archive
+//! that ends early.
+//!
+//! Does not: delay writers or the database's own log. The log retains some history for the
+//! archiver. An archiver that falls further behind leaves a gap, which is reported and which a
+//! restore refuses to cross. The archiver blocks, so it runs on its own thread.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -26,14 +30,14 @@ use crate::shard::ShardCore;
 use crate::sync::Mutex;
 use crate::wal::reread::{Reread, Rereader, Stretch};
 
-/// So much of each shard's log stays for the keeper.
+/// Bytes of each shard's log that are retained for the archiver.
 pub const KEPT_BEHIND: u64 = 256 << 20;
-/// A seal comes so long before each full second: a restore to that second then has it.
+/// A seal is made this long before each full second, so that a restore to that second includes it.
 const EARLY_MS: u64 = 10;
-/// A frame of records ends with the one that makes it so long.
+/// A frame ends with the record that brings it to this size.
 const FRAME_BYTES: usize = 1 << 20;
 
-/// Asks the keeper to seal what there is.
+/// A handle for requesting seals from the archiver.
 #[derive(Default)]
 pub struct Keeping {
     asked: Mutex<Vec<Completer<()>>>,
@@ -41,7 +45,7 @@ pub struct Keeping {
 }
 
 impl Keeping {
-    /// Answered once every commit so far is kept, or with why it is not.
+    /// Resolves once every commit so far is archived, or with the error that prevents it.
     pub fn seal(&self) -> Pending<()> {
         let (done, sealed) = pending(None);
         self.asked.lock().push(done);
@@ -50,7 +54,7 @@ impl Keeping {
     }
 }
 
-/// Keep the log until the task is cancelled.
+/// Archives the log until the task is cancelled.
 pub(super) async fn keep(
     client: Client,
     executor: Rc<dyn Executor>,
@@ -66,17 +70,17 @@ pub(super) async fn keep(
         let began_ms = keeper.client.clock().monotonic_ms();
         let mut sealed = keeper.seal_in_place().await;
         if !asked.is_empty() {
-            // Damage in the last seal of a file could not be told from a torn write.
+            // Damage in the last seal of a file would be indistinguishable from a torn write.
             sealed = sealed.and_then(|()| keeper.repeat_seal());
         }
         match &sealed {
-            Ok(()) if has_failed => tracing::info!("the log is kept again"),
-            Err(error) if !has_failed => tracing::error!(%error, "cannot keep the log; will try again each second"),
+            Ok(()) if has_failed => tracing::info!("log archiving has resumed"),
+            Err(error) if !has_failed => tracing::error!(%error, "cannot archive the log; retrying every second"),
             Ok(()) | Err(_) => {}
         }
         has_failed = sealed.is_err();
         if has_failed {
-            // Nobody knows what the file has now.
+            // The file's contents are unknown now.
             keeper.dir.end_file();
         }
         keeper.recorder.archived(began_ms, &sealed);
@@ -87,12 +91,12 @@ pub(super) async fn keep(
     }
 }
 
-/// How far the log is kept.
+/// How far the log has been archived.
 #[derive(Clone)]
 struct Done {
     upto: CommitTs,
     ring_version: u64,
-    /// From where each shard's log is read next.
+    /// The next position to read in each shard's log.
     next: Vec<Lsn>,
 }
 
@@ -101,9 +105,9 @@ struct Keeper {
     executor: Rc<dyn Executor>,
     dir: ArchiveDir,
     recorder: Arc<Recorder>,
-    /// None until it was found out.
+    /// `None` until it has been determined.
     done: Option<Done>,
-    /// How far the archive had come before its directory or its newest file was replaced.
+    /// The progress before the archive's directory or newest file was replaced.
     done_elsewhere: Option<Done>,
 }
 
@@ -119,12 +123,12 @@ impl Keeper {
         }
     }
 
-    /// True if the archive is no longer where it was written.
+    /// Returns true if the archive is no longer where it was written.
     fn follow_path(&mut self) -> Result<bool> {
         let is_replaced = self.dir.follow_path()?;
         if is_replaced && let Some(done) = self.done.take() {
             tracing::warn!(
-                "the directory of the kept log, or its newest file, was replaced; continuing with what is there now"
+                "the directory of the log archive, or its newest file, was replaced; continuing with the current contents"
             );
             self.done_elsewhere = Some(done);
         }
@@ -147,7 +151,8 @@ impl Keeper {
             Some(done) => done,
             None => self.find_done(upto)?,
         };
-        // Numbers are given out by who holds a shard, so that all up to this one are in the logs.
+        // Commit numbers are issued only while a shard is held, so all commits up to `upto` are in
+        // the logs.
         let shards = self.client.shards();
         let logged: Vec<_> = shards.iter().zip(self.log_ends()).map(|(shard, end)| shard.logged(end)).collect();
         for logged in logged {
@@ -164,9 +169,9 @@ impl Keeper {
         self.write_seal(done.upto, Done { upto, next, ring_version: done.ring_version }, wall_ms)
     }
 
-    /// `after` is where the file begins, if a new one is needed.
+    /// Appends a seal durably. If a new file is needed, it starts after commit `after`.
     fn write_seal(&mut self, after: CommitTs, done: Done, wall_ms: u64) -> Result<()> {
-        // Records first, so that no crash leaves a valid seal behind torn records.
+        // Sync the records first, so that no crash leaves a valid seal after torn records.
         self.dir.sync()?;
         let seal = Seal { upto: done.upto, wall_ms, ring_version: done.ring_version, next: done.next.clone() };
         self.dir.append(after, &seal.encode())?;
@@ -189,7 +194,8 @@ impl Keeper {
         self.client.shards().iter().map(|shard| shard.with_core(|core| core.log().marks().appended())).collect()
     }
 
-    /// How far the archive has come, if it is of this database's history; else a new beginning.
+    /// Determines where archiving continues. If the archive does not match this database's history,
+    /// it starts anew.
     fn find_done(&mut self, now: CommitTs) -> Result<Done> {
         let (record, ends) = (self.client.root().record(), self.log_ends());
         Ok(match (self.dir.last_seal()?, self.done_elsewhere.clone()) {
@@ -200,7 +206,7 @@ impl Keeper {
                 }
                 Done { upto: seal.upto, ring_version: seal.ring_version, next: seal.next }
             }
-            // All that the logs of another ring had was settled when this one came into force.
+            // The logs of the previous ring were fully resolved when this ring took effect.
             (Some(seal), _) if seal.ring_version < record.ring_version && seal.upto >= record.history_after => {
                 let first = |stretches: Vec<Stretch>| stretches.first().map(|stretch| stretch.segment.base);
                 Done { upto: seal.upto, ring_version: record.ring_version, next: self.places(first) }
@@ -214,19 +220,20 @@ impl Keeper {
         })
     }
 
-    /// Keep what comes behind this commit.
+    /// Returns the progress from which the commits after `after` are archived.
     fn begin_at(&self, after: CommitTs, ring_version: u64) -> Done {
         let next = self.places(|stretches| stretches.last().map(|stretch| stretch.segment.base));
         Done { upto: after, ring_version, next }
     }
 
-    /// A place in each shard's log.
+    /// Selects one position in each shard's log.
     fn places(&self, choose: impl Fn(Vec<Stretch>) -> Option<Lsn>) -> Vec<Lsn> {
         let place = |core: &mut ShardCore| choose(core.log().stretches()).unwrap_or(Lsn::ZERO);
         self.client.shards().iter().map(|shard| shard.with_core(place)).collect()
     }
 
-    /// The commits between the two cannot be archived any more. Returns where the archive begins again.
+    /// Reports that the commits between `after` and `upto` can no longer be archived. Returns where
+    /// the archive resumes.
     fn leave_gap(&mut self, after: CommitTs, upto: CommitTs, ring_version: u64) -> Done {
         self.report_gap(ArchiveGap { after, upto });
         self.dir.end_file();
@@ -238,7 +245,8 @@ impl Keeper {
         self.recorder.gap_found(gap);
     }
 
-    /// Copy a shard's records behind what is done, up to a commit. Says from where to read next; `None` if some of them are gone.
+    /// Archives a shard's records after `progress`, up to commit `upto`. Returns the next position
+    /// to read, or `None` if some records have been trimmed.
     async fn copy(&mut self, shard: usize, done: &Done, upto: CommitTs, is_first: bool) -> Result<Option<Lsn>> {
         let handle = &self.client.shards()[shard];
         let (id, stretches) = handle.with_core(|core| (core.log().identity(), core.log().stretches()));
@@ -249,7 +257,8 @@ impl Keeper {
         }
         let mut log = Rereader::starting_at(Rc::clone(&self.executor), id, stretches.into(), from);
         let mut frame = RecordsFrame::default();
-        // What an opening declared void stands behind it, in the part of the log that this life found.
+        // An abort marker follows the records that recovery aborted, in the part of the log that
+        // this epoch recovered.
         let mut found: Vec<(CommitTs, Vec<u8>)> = Vec::new();
         let mut next = log.at();
         loop {
@@ -261,7 +270,7 @@ impl Keeper {
             };
             let mut is_past = false;
             for (lsn, payload) in frames {
-                let bad = |bad| Error::invalid(format!("the record at {lsn} cannot be read again: {bad}"));
+                let bad = |bad| Error::invalid(format!("cannot reread the log record at LSN {lsn}: {bad}"));
                 let record = RecordRef::decode(payload).map_err(bad)?;
                 let ts = record.commit_ts;
                 if record.kind == RecordKind::Void {

@@ -1,6 +1,7 @@
-//! Reads the logs that were kept since an image was made, and adds them to what a restore makes of it.
+//! Point-in-time recovery: replays the log archive on top of a restored backup.
 //!
-//! Guards: the result is a state that the original had: every commit up to one number. Where a commit may be missing, nothing is made.
+//! Guards: the result is a state that the original had, with every commit up to one number. If a
+//! commit may be missing, the restore fails.
 
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -25,33 +26,33 @@ use crate::table::compaction::{Extent, Retention, RunTarget, TABLE_BYTES, write_
 use crate::table::source::Source;
 use crate::table::{MemWriter, NewVersion, Order};
 
-/// So much of one shard is gathered before it becomes tables.
+/// Bytes collected per shard before they are written as tables.
 const MEMTABLE_BYTES: u64 = 32 << 20;
 
-/// Seals are a second apart, so the last one is the state for that long.
+/// Seals are a second apart, so the last one represents the state for that long.
 const SEAL_INTERVAL_MS: u64 = 1000;
 
-/// The logs that lead from an image to a later moment.
+/// The archive files that lead from a backup to a later point in time.
 pub struct Kept {
     fs: Arc<dyn Fs>,
-    /// Each with the commit up to which those before it have all.
+    /// Each file, with the last commit that the backup and the earlier files cover.
     files: Vec<(KeptFile, CommitTs)>,
     at: CommitTs,
     wall_ms: u64,
 }
 
 impl Kept {
-    /// The way from an image to the last sealed moment not after `until_ms`, or to the last of all. Fails if commits before that moment may
-    /// be missing.
+    /// Plans the replay from a backup to the last seal at or before `until_ms`, or to the last seal
+    /// of all. Fails if commits before that time may be missing.
     pub fn since(fs: &Arc<dyn Fs>, image: &Image, until_ms: Option<u64>) -> Result<Kept> {
         if until_ms.is_some_and(|until_ms| until_ms < image.wall_ms) {
-            return Err(Error::invalid("the image is of a later moment than that: take an earlier one"));
+            return Err(Error::invalid("the backup is newer than the requested time: use an earlier backup"));
         }
         let db_id = image.superblock.db_id;
         let files = files_of(fs, db_id)?;
         if files.is_empty() {
             return Err(Error::invalid(format!(
-                "{} holds no archived log of database {db_id:016x}, which the backup is of: give its keep-log directory",
+                "{} holds no archived log of database {db_id:016x}, from which the backup was made: specify its keep-log directory",
                 fs.root().display()
             )));
         }
@@ -76,7 +77,7 @@ impl Kept {
                 Some(last) if last.upto == kept.at => kept.wall_ms = kept.wall_ms.max(last.wall_ms),
                 Some(_) | None => {}
             }
-            // What comes later is of no use, also where a clock was set back.
+            // Later files are of no use, even if the clock was set back.
             if later.is_some() {
                 break;
             }
@@ -90,25 +91,25 @@ impl Kept {
             return Err(Error::corrupt(fs.root().join(path), damaged.offset, what));
         }
         if let Some((path, after)) = gap {
-            let what = format!("commits {} to {after} were not kept: {advice}", kept.at.0 + 1);
+            let what = format!("commits {} to {after} were not archived: {advice}", kept.at.0 + 1);
             return Err(Error::corrupt(fs.root().join(path), 0, what));
         }
         until_ms.map_or(Ok(()), |until_ms| kept.check_reaches(until_ms, later))?;
         Ok(kept)
     }
 
-    /// Whether the last seal is known to be the state at `until_ms`. `later` is the seal after it.
+    /// Fails unless the last seal is known to be the state at `until_ms`. `later` is the next seal.
     fn check_reaches(&self, until_ms: u64, later: Option<LaterSeal>) -> Result<()> {
         let (root, lag_ms) = (self.fs.root(), until_ms - self.wall_ms);
         let (root, end, until) = (root.display(), seconds(self.wall_ms), seconds(until_ms));
         match later {
             None if lag_ms >= SEAL_INTERVAL_MS => Err(Error::invalid(format!(
-                "the archived log in {root} ends at {end} (seconds since 1970), before {until}: give no time to restore to its end"
+                "the archived log in {root} ends at {end} (seconds since 1970), before {until}: omit the time to restore to its end"
             ))),
             // One seal may be late, or be missing because the process was killed.
             Some(later) if later.covers_interval && later.upto > self.at && lag_ms >= 2 * SEAL_INTERVAL_MS => {
                 Err(Error::invalid(format!(
-                    "the archived log in {root} was interrupted from {end} to {} (seconds since 1970), and does not tell which commits \
+                    "the archived log in {root} was interrupted from {end} to {} (seconds since 1970), so it is unknown which commits \
                      came before {until}: restore until one of those two times",
                     seconds(later.wall_ms)
                 )))
@@ -117,12 +118,13 @@ impl Kept {
         }
     }
 
-    /// The last commit that they have, and when it was the last.
+    /// Returns the last commit to replay and the time of its seal.
     pub fn end(&self) -> (CommitTs, u64) {
         (self.at, self.wall_ms)
     }
 
-    /// Write what they have as tables of a database that is being restored, and name them. Gives the number of commits, counted in each shard.
+    /// Writes the archived records as tables of the database being restored, and adds them to the
+    /// manifests. Returns the number of commits, counted once per shard.
     pub async fn apply(&self, carrier: &Carrier, home: &Home, manifests: &mut [Manifest], now_ms: u64) -> Result<u64> {
         let ring = Ring::new(home.shards, home.vnodes);
         let new = || MemWriter::new(Order::Deferred, home.hash_seed);
@@ -170,12 +172,12 @@ impl Kept {
     }
 }
 
-/// A time as `corering restore --until` accepts it.
+/// Formats a time as `corering restore --until` accepts it.
 fn seconds(ms: u64) -> String {
     format!("{}.{:03}", ms / 1000, ms % 1000)
 }
 
-/// Write a memtable as the newest run of a shard.
+/// Writes a memtable as the newest run of a shard.
 async fn write(carrier: &Carrier, home: &Home, manifest: &mut Manifest, memory: MemWriter, now_ms: u64) -> Result<()> {
     let memtable = memory.seal();
     if memtable.is_empty() {

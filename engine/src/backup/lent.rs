@@ -1,7 +1,10 @@
-//! The tables of a database that serves, for a new copy on another machine.
+//! The leader's side of a snapshot transfer: the SSTables of a running database, sent to a new
+//! replica.
 //!
-//! Guards: nothing is written for it here, and the tables stay on disk as long as [`Lent`] lives.
-//! Does not: have what is in memory. The new copy takes that from the group's log (`copy/fill.rs`).
+//! Guards: nothing is written for the snapshot, and the tables stay on disk while the
+//! [`SnapshotSource`] lives.
+//! Does not: include memtables. The new replica gets those writes from the Raft log
+//! (`replication/snapshot.rs`).
 
 use std::sync::Arc;
 
@@ -19,17 +22,17 @@ use crate::runtime::chunks::Chunks;
 use crate::runtime::{AlignedBuf, Clock, Fs, OpenMode};
 use crate::table::table_set::TableSet;
 
-/// See the module.
+/// A pinned set of tables to send to a new replica.
 pub struct Lent {
-    /// Each shard's manifest says up to which commit its tables have everything; these differ.
+    /// Each shard's manifest has the last commit that its tables cover. It differs between shards.
     pub image: Image,
     source: Arc<dyn Fs>,
-    /// Keep the files.
+    /// Keeps the files on disk.
     _tables: Vec<Arc<TableSet>>,
 }
 
 impl Lent {
-    /// The tables of this moment.
+    /// Pins the current tables.
     pub fn take(client: &Client) -> Result<Lent> {
         let Some(first) = client.shards().first() else { return Err(Error::Closed) };
         let source = first.with_core(|core| Arc::clone(&core.log().dir().fs));
@@ -37,12 +40,13 @@ impl Lent {
         let (latest_ms, set_backs) = clock.noted(CommitTs::MAX);
         let mut superblock = Superblock { latest_ms, set_backs, journal_salt: 0, place: 0, ..root.record() };
         if clock.monotonic_ms() >= root.closed_until_ms() {
-            // No lock of a group is held that only memory has.
+            // In a Raft group, no lock is held only in memory.
             superblock.unsynced_lease_ms = 0;
         }
         let (mut shards, mut tables) = (Vec::new(), Vec::new());
         for handle in client.shards() {
-            // What this shard commits from here on has later numbers: whoever gives them out holds it.
+            // Later commits of this shard have higher numbers, because numbers are issued only
+            // while the shard is held.
             let (set, at) =
                 handle.with_core(|core| (Arc::clone(core.tables()), core.in_tables().min(client.last_commit())));
             let runs: Vec<_> = set.runs().iter().map(|run| run.tables().to_vec()).collect();
@@ -59,17 +63,17 @@ impl Lent {
         carrier.check(&super::restore::open_named(&self.source, table, &path)?).await
     }
 
-    /// Send a table, and behind it its checksum.
+    /// Sends a table, followed by its checksum.
     pub async fn send(&self, carrier: &Carrier, shard: ShardId, id: u64, chunks: &mut dyn Chunks) -> Result<()> {
         let table = self.image.tables().find(|table| (table.shard, table.meta.id) == (shard, id));
         let Some(table) = table else {
-            return Err(Error::invalid(format!("the new copy asks for table {id} of shard {shard}, which is none")));
+            return Err(Error::invalid(format!("the new replica requested table {id} of shard {shard}, which is not in the snapshot")));
         };
         let (len, path, source) = (table.meta.bytes, ShardPaths::of(shard).table(id), Arc::clone(&self.source));
         let shown = source.root().join(&path);
         let opened = carrier.aside(move || source.open(&path, OpenMode::Read)).await;
         let file = opened.map_err(|error| Error::io("open", &shown, error))?;
-        let failed = |error| Error::io("send to a new copy", &shown, error);
+        let failed = |error| Error::io("send to a new replica", &shown, error);
         let mut sum = Xxh3::new();
         let mut buf = AlignedBuf::zeroed(STEP);
         for at in (0..len).step_by(STEP) {

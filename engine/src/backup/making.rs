@@ -1,7 +1,8 @@
-//! Makes an image of a serving database.
+//! Creates a backup of a running database.
 //!
-//! Guards: the order of steps in docs/internals/backup.md. Memory that the moment holds is written, and let go, before any table is brought.
-//! Every table that the image names was verified by this backup. It blocks, so it runs on a thread of its own.
+//! Guards: the order of steps in docs/internals/backup.md. The snapshot's memtables are written and
+//! released before any table is copied. Every table that the backup lists was verified by this
+//! backup. The work blocks, so it runs on its own thread.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -39,7 +40,7 @@ pub async fn make(carrier: &Carrier, client: &Client, dest: &Arc<dyn Fs>, option
     }
     let made = make_in(carrier, client, &source, &store).await;
     if made.is_err() {
-        // What was begun takes room that somebody may need, be it the database on the same disk.
+        // Free the space of unfinished files. The database may be on the same disk.
         let _ = store.clear_unfinished();
     }
     made
@@ -49,7 +50,7 @@ pub async fn make(carrier: &Carrier, client: &Client, dest: &Arc<dyn Fs>, option
 fn check_lineage(store: &Store, source: &Arc<dyn Fs>, db_id: u64) -> Result<()> {
     let there = store.databases()?;
     let Some(other) = there.first().filter(|_| !there.contains(&db_id)) else { return Ok(()) };
-    // A restore notes the original among the writers of every manifest, where it stays.
+    // A restore records the original permanently among the writers of every manifest.
     let path = ShardPaths::of(ShardId(0)).manifest;
     let manifest = Manifest::decode(&MirrorFile::peek(source, &path)?.unwrap_or_default())
         .map_err(|damage| damage.in_file(&source.root().join(&path), 0))?;
@@ -57,7 +58,7 @@ fn check_lineage(store: &Store, source: &Arc<dyn Fs>, db_id: u64) -> Result<()> 
         return Ok(());
     }
     Err(Error::invalid(format!(
-        "{} holds a backup of another database ({other:016x}; this is {db_id:016x}): give another directory, or overwrite it with \
+        "{} holds a backup of another database ({other:016x}; this is {db_id:016x}): choose another directory, or overwrite it with \
          `corering backup --replace`",
         store.fs.root().display()
     )))
@@ -96,7 +97,7 @@ async fn make_in(carrier: &Carrier, client: &Client, source: &Arc<dyn Fs>, store
     Ok(Backup { report: BackupReport { tables, bytes, lost_ranges: lost.len() as u64, ..making.report }, lost })
 }
 
-/// The ranges of an image's gap tables.
+/// Returns the key ranges of a backup's gap tables.
 pub(super) fn lost_ranges(image: &Image) -> Vec<LostRange> {
     let key = |bound: &KeyBound| (bound.keyspace, bound.prefix().to_vec());
     let gaps = image.tables().filter(|table| table.meta.entries == 0);
@@ -110,12 +111,12 @@ struct Making<'a> {
     report: BackupReport,
     ring_version: u64,
     db_id: u64,
-    /// By shard, the number of the next table that is written for the image alone. The database may give the same number to another table later,
-    /// which the fingerprint tells apart.
+    /// Per shard, the number of the next table that is written only for the backup. The database
+    /// may later use the same number for another table; the fingerprint distinguishes them.
     next_files: Vec<u64>,
 }
 
-/// How tables are written for the image alone.
+/// Parameters for tables that are written only for the backup.
 struct Rewrite {
     shard: ShardId,
     ring_version: u64,
@@ -124,7 +125,8 @@ struct Rewrite {
 }
 
 impl Making<'_> {
-    /// Writes the sources as tables of the image. The second list has the gap tables for their damaged blocks.
+    /// Writes the sources as tables of the backup. The second list has the gap tables for their
+    /// damaged blocks.
     async fn write(&mut self, sources: Vec<Source>, rewrite: Rewrite) -> Result<(Tables, Tables)> {
         let Rewrite { shard, ring_version, bottom } = rewrite;
         let (executor, fs, db_id) = (&self.carrier.executor, &*self.store.fs, self.db_id);
@@ -155,7 +157,7 @@ impl Making<'_> {
         Ok((self.keep_written(shard, tables).await?, self.keep_written(shard, gaps).await?))
     }
 
-    /// Verifies tables that were just written, and gives them their names.
+    /// Verifies newly written tables and moves them to their final names.
     async fn keep_written(&mut self, shard: ShardId, metas: Vec<TableMeta>) -> Result<Tables> {
         let (dir, mut tables) = (Store::unfinished(""), Vec::new());
         for meta in metas {
@@ -168,7 +170,7 @@ impl Making<'_> {
         Ok(tables)
     }
 
-    /// Have all tables of a shard in the image's directory.
+    /// Copies all tables of a shard into the backup directory.
     async fn bring_tables(&mut self, shard: &ShardMoment, newest: Tables, at: CommitTs) -> Result<ImageShard> {
         let mut runs = vec![newest];
         for run in shard.tables.runs() {
@@ -185,7 +187,8 @@ impl Making<'_> {
         Ok(shard_of((self.db_id, self.ring_version), shard.shard, at, &runs))
     }
 
-    /// Returns what the image has for this table: the table itself or, if it has damaged blocks, its intact keys and gap tables.
+    /// Backs up one table. Returns the table itself or, if it has damaged blocks, its intact keys
+    /// and gap tables.
     async fn bring(&mut self, table: &Arc<Table>) -> Result<(Tables, Tables)> {
         let (named, TableMeta { id, bytes, ring_version, .. }) = (described(table), table.meta().clone());
         let unchanged = (vec![Arc::clone(table)], Vec::new());
@@ -197,7 +200,8 @@ impl Making<'_> {
             }
             Err(error) => tracing::warn!(%error, "a table of the earlier backup is damaged; copying it again"),
         }
-        // Opened again, because an open table does not check its index, or a block that it has read, a second time.
+        // Reopen it, because an open table does not verify its index, or a block that it has read,
+        // a second time.
         let from = ShardPaths::of(named.shard).table(id);
         let reopened = open_named(self.source, &named, &from)?;
         match self.carrier.check_unless_gap(&reopened).await {
@@ -218,7 +222,8 @@ impl Making<'_> {
         Ok(unchanged)
     }
 
-    /// Verifies every block of the copy that an earlier backup left. False if there is none.
+    /// Verifies every block of the copy that an earlier backup left. Returns false if there is
+    /// none.
     async fn verify_earlier_copy(&self, table: &ImageTable<'_>) -> Result<bool> {
         let (fs, path) = (&self.store.fs, path_of(table));
         let file = match fs.open(&path, OpenMode::Read) {
@@ -236,7 +241,8 @@ fn described(table: &Table) -> ImageTable<'_> {
     ImageTable { db_id: identity.db_id, shard: identity.shard, meta: table.meta(), print: table.print() }
 }
 
-/// A shard of the image of a database, which is given with the version of its ring: runs of tables, newest first, that have every commit up to `at`.
+/// Builds one shard's entry of a backup. `runs` are sorted newest first and hold every commit up to
+/// `at`.
 pub(super) fn shard_of(
     (db_id, ring_version): (u64, u64),
     shard: ShardId,
@@ -262,7 +268,7 @@ fn writer_of(table: &Table) -> (u64, u64) {
     (table.identity().db_id, table.identity().id)
 }
 
-/// Above the number of every table.
+/// Returns a file number above those of all `tables`.
 fn next_file(tables: &[TableMeta]) -> u64 {
     tables.iter().map(|table| table.id).max().unwrap_or(0) + 1
 }

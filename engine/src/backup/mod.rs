@@ -1,8 +1,9 @@
-//! Images of a database: a backup of one moment, made while the database serves, and the database that a restore makes of it.
+//! Online backup, restore, and the log archive for point-in-time recovery.
 //!
-//! Guards: an image holds every commit up to one number and no other, of all shards. The one that was there before stays whole until its successor
-//! is. What a restore has not finished is never taken for a database.
-//! Crash leaves: see docs/internals/backup.md, which has a table of the states of both.
+//! Guards: a backup holds exactly the commits up to one number, on all shards. The previous backup
+//! stays intact until its successor is complete. An unfinished restore is never mistaken for a
+//! database.
+//! Crash leaves: see the tables of states in docs/internals/backup.md.
 
 mod archive_dir;
 mod archive_file;
@@ -41,27 +42,29 @@ use crate::pending::{Pending, pending};
 use crate::runtime::{Fs, Host, ShardMain};
 pub(crate) use carry::Carrier;
 
-/// What a backup did.
+/// The summary of a finished backup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BackupReport {
-    /// The image holds every commit up to this one.
+    /// The backup holds every commit up to this one.
     pub at: CommitTs,
-    /// When that was, in milliseconds since 1970.
+    /// The time of that state, in Unix milliseconds.
     pub wall_ms: u64,
-    /// Of the whole image.
+    /// Number of SSTables in the whole backup.
     pub tables: u64,
+    /// Bytes of those tables.
     pub bytes: u64,
-    /// Those of its bytes that an earlier image in the same place had.
+    /// Bytes reused from the previous backup in the same directory.
     pub bytes_there: u64,
-    /// Those that the file system shares with the database, so that they take no room of their own.
+    /// Bytes that the file system shares with the database, and that take no extra space.
     pub bytes_shared: u64,
-    /// Those that were written.
+    /// Bytes written.
     pub bytes_copied: u64,
-    /// Key ranges that the database has lost with damaged blocks. The image lacks them too; see [`Backup::lost`].
+    /// Number of key ranges that the database has lost to damaged blocks. The backup lacks them
+    /// too; see [`Backup::lost`].
     pub lost_ranges: u64,
 }
 
-/// How to make a backup.
+/// Options for [`Engine::backup_with`].
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct BackupOptions {
@@ -73,7 +76,9 @@ pub struct BackupOptions {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Backup {
+    /// The backup's summary.
     pub report: BackupReport,
+    /// The key ranges that were lost to damaged blocks.
     pub lost: Vec<LostRange>,
 }
 
@@ -88,7 +93,7 @@ pub struct LostRange {
 pub(crate) struct Backups {
     workers: Workers,
     recorder: Arc<Recorder>,
-    /// Taken by whoever closes.
+    /// Taken by the first call that closes the engine.
     keeping: parking_lot::Mutex<Option<Arc<Keeping>>>,
 }
 
@@ -113,12 +118,13 @@ impl Backups {
 
     /// Archives the last commits, then cancels all work.
     pub async fn close(&self) -> Cancelled {
-        // Not held while waiting: if another close cancels the archive's task, dropping it ends the wait.
+        // Do not hold the lock while waiting. If another close cancels the archiver's task,
+        // dropping the handle ends the wait.
         let sealed = self.keeping.lock().take().map(|keeping| keeping.seal());
         if let Some(sealed) = sealed
             && let Err(error) = sealed.await
         {
-            tracing::error!(%error, "the last commits are not in the kept log yet; the next opening adds them");
+            tracing::error!(%error, "the last commits are not in the log archive yet; they will be added when the database is next opened");
         }
         self.cancel()
     }
@@ -133,18 +139,28 @@ impl Backups {
 }
 
 impl Engine {
-    /// Make an image of this moment in the directory `dest`, which must be missing, empty, or hold an image of this database or of one that it was restored from. That one stays whole until this
-    /// one is; of what both have in common nothing is written again. The database serves meanwhile. Blocks; not to be called on a shard's thread.
+    /// Makes a consistent online backup in the directory `dest`. Blocks, and must not be called on
+    /// a shard thread.
+    ///
+    /// Backups are incremental: tables that `dest` already holds are not written again. The
+    /// previous backup stays intact until this one is complete.
+    ///
+    /// # Errors
+    ///
+    /// [`InvalidArgument`](crate::Error::InvalidArgument) unless `dest` is missing, is empty, or
+    /// holds a backup of this database or of one that it was restored from.
+    /// [`Locked`](crate::Error::Locked) if another backup is using `dest`.
     pub fn backup(&self, dest: impl AsRef<Path>) -> Result<BackupReport> {
         self.backup_async(dest).wait()
     }
 
-    /// As [`Engine::backup`], for tasks.
+    /// Async version of [`Engine::backup`].
     pub fn backup_async(&self, dest: impl AsRef<Path>) -> Pending<BackupReport> {
         self.backup_with(dest, BackupOptions::default()).then(|backup| Ok(backup.report))
     }
 
-    /// As [`Engine::backup_async`], with options. The result also names the keys that damaged blocks have cost.
+    /// Like [`Engine::backup_async`], with options. The result also lists the key ranges that were
+    /// lost to damaged blocks.
     pub fn backup_with(&self, dest: impl AsRef<Path>, options: BackupOptions) -> Pending<Backup> {
         let (host, client, dest) = (Arc::clone(self.host()), self.client(), dest.as_ref().to_path_buf());
         let Backups { workers, recorder, .. } = self.backups();

@@ -1,7 +1,7 @@
-//! One moment of all shards, held in memory: the tables of each, and what is in its memtables.
+//! A consistent point-in-time capture of all shards for a backup: their SSTables and memtables.
 //!
-//! Guards: it has every commit up to [`Moment::at`] and none behind it, and all of them are durable in the database itself. Its tables stay on disk as
-//! long as it is held.
+//! Guards: it has exactly the commits up to [`Capture::at`], and all of them are durable in the
+//! database itself. Its tables stay on disk while it is held.
 
 use std::sync::Arc;
 
@@ -23,18 +23,19 @@ pub struct Moment {
 
 pub struct ShardMoment {
     pub shard: ShardId,
-    /// Newest first. They change no more.
+    /// Sealed memtables, newest first.
     pub memtables: Vec<Arc<Memtable>>,
     pub tables: Arc<TableSet>,
 }
 
 impl Moment {
     pub async fn take(client: &Client) -> Result<Moment> {
-        // So that little is in memory at the moment itself, which would be held there until it is written once more. On a full disk there is more.
+        // Flush first, because captured memtables stay in memory until the backup has written them.
+        // On a full disk the flush fails, and they are larger.
         if let Err(error) = client.checkpoint().await {
             match error {
                 Error::Closed | Error::Poisoned(_) => return Err(error),
-                error => tracing::info!(%error, "making an image without a checkpoint before it"),
+                error => tracing::info!(%error, "the checkpoint before the backup failed; continuing without it"),
             }
         }
         let handles: Vec<&Arc<ShardHandle>> = client.shards().iter().collect();
@@ -43,7 +44,8 @@ impl Moment {
             early.push(ShardHandle::with_cores(&handles[..1], |cores| ShardMoment::take(cores[0], handles[0])));
             client.sync().await?;
         }
-        // Numbers are given out by who holds a shard: none is given out here, and all that were are in the memtables.
+        // Commit numbers are issued only while a shard is held. So none is issued here, and all
+        // earlier commits are in the memtables.
         let (mut moment, ends) = ShardHandle::with_cores(&handles, |cores| {
             let shards = cores.iter_mut().zip(&handles).map(|(core, handle)| ShardMoment::take(core, handle));
             let (mut shards, ends): (Vec<ShardMoment>, Vec<Lsn>) = shards.unzip();
@@ -53,7 +55,8 @@ impl Moment {
             let (at, wall_ms) = (client.last_commit(), client.clock().wall_ms());
             (Moment { at, wall_ms, superblock: client.root().record(), shards }, ends)
         });
-        // An image must not know of what a crash of the machine takes from its original. Asked of all at once, they share the disk's time.
+        // A backup must not hold commits that a machine crash could take from the original. The
+        // syncs are requested together so that they overlap.
         let logged: Vec<_> = handles.iter().zip(ends).map(|(handle, end)| handle.logged(end)).collect();
         for logged in logged {
             logged.await?;
@@ -65,7 +68,7 @@ impl Moment {
 }
 
 impl ShardMoment {
-    /// All that a shard has now, and where its log ends.
+    /// Captures a shard's current state, and returns the end of its log.
     fn take(core: &mut ShardCore, handle: &ShardHandle) -> (ShardMoment, Lsn) {
         core.seal_memtable();
         let state = core.read_state();

@@ -1,8 +1,10 @@
-//! A new copy of a group, made of tables that its leader sends.
+//! The receiving side of a snapshot transfer: builds a new replica from the SSTables that the
+//! leader sends.
 //!
-//! Guards: until all of it is durable the directory is marked, and nothing opens it. Each table is compared with its checksum as it comes, then read
-//! back from the disk and checked block by block.
-//! Crash leaves: the mark `restoring`, as an interrupted restore does. Filling it again begins from nothing.
+//! Guards: the directory is marked, and cannot be opened, until everything is durable. Each table
+//! is compared with its checksum on arrival, then read back from disk and verified block by block.
+//! Crash leaves: the marker `restoring`, like an interrupted restore. The next transfer starts from
+//! scratch.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -25,19 +27,19 @@ use crate::runtime::chunks::Chunks;
 use crate::runtime::{AlignedBuf, BLOCK, Executor, Host, IoBuf, IoOp, OpenMode};
 use crate::shard::recover::{Home, create_shard, sync_dir};
 
-/// See the module.
+/// The directory of a new replica that is receiving a snapshot.
 pub struct Received {
     host: Arc<dyn Host>,
     carrier: Carrier,
     db_id: u64,
-    /// Known with the first plan.
+    /// Set by the first plan.
     home: Option<Home>,
-    /// The fingerprints of the tables that are here.
+    /// The fingerprints of the tables received so far.
     there: BTreeMap<(ShardId, u64), u64>,
     lock: Lock,
 }
 
-/// A [`Received`] between two connections. It may move to another thread.
+/// A [`SnapshotTarget`] between two connections. It may move to another thread.
 pub struct Suspended {
     db_id: u64,
     home: Option<Home>,
@@ -50,14 +52,15 @@ impl Received {
         Suspended { db_id: self.db_id, home: self.home, there: self.there, lock: self.lock }
     }
 
-    /// Continues in the same directory. The next plan keeps the tables that it names.
+    /// Continues in the same directory. The next plan keeps the received tables that it lists.
     pub fn resume(host: &Arc<dyn Host>, executor: &Rc<dyn Executor>, suspended: Suspended) -> Received {
         let Suspended { db_id, home, there, lock } = suspended;
         let carrier = Carrier::new(Rc::clone(executor), &host.clock());
         Received { host: Arc::clone(host), carrier, db_id, home, there, lock }
     }
 
-    /// Take an empty directory, one that was being filled, or that of a copy, which is given up.
+    /// Takes over a directory that is empty, holds an interrupted transfer, or holds a replica,
+    /// which is discarded.
     pub async fn begin(host: &Arc<dyn Host>, executor: &Rc<dyn Executor>) -> Result<Received> {
         let carrier = Carrier::new(Rc::clone(executor), &host.clock());
         let fs = host.fs();
@@ -66,13 +69,13 @@ impl Received {
         Ok(Received { host: Arc::clone(host), carrier, db_id, home: None, there: BTreeMap::new(), lock })
     }
 
-    /// The tables of now. Those of an earlier plan that are none of these go.
+    /// Accepts the current list of tables. Removes tables of an earlier plan that are not in it.
     pub async fn plan(&mut self, image: &Image) -> Result<()> {
         let fs = self.host.fs();
         if let Some(home) = &self.home {
             let Superblock { ring_version, shards, .. } = image.superblock;
             if (home.ring_version, home.shards) != (ring_version, shards) {
-                return Err(Error::invalid("the leader's shards have changed meanwhile"));
+                return Err(Error::invalid("the leader's shard layout changed during the snapshot transfer"));
             }
             self.carrier.hurry();
             let named: BTreeMap<_, _> = image.tables().map(|table| (key_of(&table), table.print)).collect();
@@ -111,7 +114,7 @@ impl Received {
         self.there.get(&key_of(table)) == Some(&table.print)
     }
 
-    /// Take a table, which comes in whole blocks with a checksum behind them.
+    /// Receives a table, which arrives as whole blocks followed by a checksum.
     pub async fn receive(&mut self, table: ImageTable<'_>, chunks: &mut dyn Chunks) -> Result<()> {
         let (fs, path, len) = (self.host.fs(), ShardPaths::of(table.shard).table(table.meta.id), table.meta.bytes);
         let shown = fs.root().join(&path);
@@ -126,32 +129,34 @@ impl Received {
             let chunk = chunks.receive().await.map_err(failed)?;
             let part = chunk.len() as u64;
             if part == 0 || !chunk.len().is_multiple_of(BLOCK) || at + part > len {
-                return Err(Error::corrupt(&shown, at, format!("{part} bytes came, of a table of {len}")));
+                return Err(Error::corrupt(&shown, at, format!("received an invalid chunk of {part} bytes for a table of {len} bytes")));
             }
             sum.update(&chunk);
             let mut buf = AlignedBuf::zeroed(chunk.len());
             buf.copy_from_slice(&chunk);
-            // Each by itself: a long sync would hold up whoever else writes to this disk.
+            // Each chunk is written durably, because one long sync would delay other writers on
+            // this disk.
             let op = IoOp::WriteDurable { offset: at, buf: IoBuf::heap(buf, chunk.len()) };
             let written = self.carrier.executor.io(&file, op).await.written();
             written.map_err(|error| Error::io_at("write", &shown, at, error))?;
             at += part;
         }
         if chunks.receive().await.map_err(failed)? != sum.digest().to_le_bytes() {
-            return Err(Error::corrupt(&shown, 0, "the table did not come as it was sent"));
+            return Err(Error::corrupt(&shown, 0, "the received table does not match its checksum"));
         }
         self.carrier.check(&open_named(&fs, &table, &path)?).await?;
         self.there.insert(key_of(&table), table.print);
         Ok(())
     }
 
-    /// All tables of the plan are here: have everything durable but for the removal of the mark, which whoever has the lock does.
+    /// Makes the replica durable once all tables of the plan have arrived. The holder of the
+    /// returned lock removes the marker.
     pub async fn finish(self, image: &Image) -> Result<Lock> {
         let manifests: Vec<Manifest> = image.shards.iter().map(|shard| manifest_in(self.db_id, shard)).collect();
         let superblock = Superblock {
             db_id: self.db_id,
             life: Life(1),
-            // A lease that the leader waits for is waited for here, too.
+            // This replica also waits out any lease that the leader waits out.
             boot: !self.host.boot(),
             is_noted: true,
             is_copy_of_group: true,

@@ -1,8 +1,10 @@
-//! Makes a database of an image: one of its own, which has the image's data and none of the original's identity.
+//! Restores a backup as a new database, which has the backup's data but its own identity.
 //!
-//! Guards: until all of it is durable the directory is not taken for a database. Commit numbers, and so fencing tokens, begin behind all that the
-//! original may have given out, also after the image was made.
-//! Crash leaves: the mark `restoring`. With it an opening refuses the directory, unless all was done; another restore begins anew.
+//! Guards: the directory is not accepted as a database until everything is durable. Commit numbers,
+//! and thus fencing tokens, start above all that the original may have issued, even after the
+//! backup.
+//! Crash leaves: the marker `restoring`. Opening then refuses the directory, unless the restore was
+//! complete. Another restore starts from scratch.
 
 use std::path::Path;
 use std::rc::Rc;
@@ -27,34 +29,45 @@ use crate::runtime::{AtOnce, Executor, Fs, Host, OpenMode};
 use crate::shard::recover::{Home, create_shard, sync_dir};
 use crate::table::file::{Table, TableIdentity};
 
-/// What to restore.
+/// Options for [`restore`].
 #[derive(Clone, Debug, Default)]
 pub struct RestoreOptions {
-    /// Milliseconds since 1970: go on from the image by the logs that were kept since, up to the last moment before this that they know. `None`: to
-    /// their end, if they are given.
+    /// The target time of a point-in-time recovery, in Unix milliseconds. The log archive is
+    /// replayed up to its last seal at or before this time. With `None` the archive, if one is
+    /// given, is replayed to its end.
     pub until_ms: Option<u64>,
 }
 
-/// What a restore made.
+/// The summary of a finished restore.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RestoreReport {
     /// The database has every commit of the original up to this one.
     pub at: CommitTs,
-    /// When that was, in milliseconds since 1970.
+    /// The time of that state, in Unix milliseconds.
     pub wall_ms: u64,
+    /// Number of shards.
     pub shards: u16,
+    /// Number of SSTables in the restored database.
     pub tables: u64,
+    /// Bytes of those tables.
     pub bytes: u64,
-    /// Those of its bytes that the file system shares with the image.
+    /// Bytes that the file system shares with the backup.
     pub bytes_shared: u64,
-    /// Commits that came from kept logs, a commit over several shards counted in each.
+    /// Commits replayed from the log archive. A cross-shard commit counts once per shard.
     pub commits_from_logs: u64,
-    /// Key ranges that the original had lost with damaged blocks when the image was made.
+    /// Number of key ranges that the original had lost to damaged blocks at the time of the backup.
     pub lost_ranges: u64,
 }
 
-/// Make a database in `dir`, which must be missing or empty, of the image in `image`, and of the logs kept in `logs` since then. Fails, and names the
-/// file, if the image or the logs are damaged. Also fails if the logs are of another database, or are not known to reach `until_ms`.
+/// Creates a database in `dir` from the backup in the directory `backup`, then replays the log
+/// archive in `logs`, if given. Blocks.
+///
+/// # Errors
+///
+/// - [`Error::Corrupt`], which names the file: the backup or the archive is damaged, or the archive
+///   has a gap.
+/// - [`Error::InvalidArgument`]: `dir` is not empty, or the archive belongs to another database or
+///   is not known to reach `until_ms`.
 pub fn restore(image: &Path, logs: Option<&Path>, dir: &Path, options: &RestoreOptions) -> Result<RestoreReport> {
     let open = |path| -> Result<Arc<dyn Fs>> { Ok(Machine::new(path, false)?.fs()) };
     let (image, logs) = (open(image)?, logs.map(open).transpose()?);
@@ -63,7 +76,8 @@ pub fn restore(image: &Path, logs: Option<&Path>, dir: &Path, options: &RestoreO
     futures_lite::future::block_on(restore_on(&executor, &image, logs.as_ref(), &host, options))
 }
 
-/// As [`restore`], for directories of any host; the new database is `host`'s.
+/// Like [`restore`], for directories of any host. The new database is created in `host`'s
+/// directory.
 pub async fn restore_on(
     executor: &Rc<dyn Executor>,
     image: &Arc<dyn Fs>,
@@ -76,7 +90,7 @@ pub async fn restore_on(
     let kept = match (logs, options.until_ms) {
         (Some(logs), until_ms) => Some(Kept::since(logs, &image, until_ms)?),
         (None, Some(_)) => {
-            return Err(Error::invalid("what came after the image is in logs that were kept: name their directory"));
+            return Err(Error::invalid("restoring to a point in time needs the log archive: specify its directory"));
         }
         (None, None) => None,
     };
@@ -118,7 +132,7 @@ pub async fn restore_on(
         sync_dir(&fs, &paths.tables)?;
         MirrorFile::load(&fs, &paths.manifest)?.0.save(&manifest.encode()?)?;
     }
-    // From here on it is a database; the mark goes after that.
+    // The superblock makes the directory a database. The marker is removed afterwards.
     MirrorFile::create(&fs, Path::new(SUPERBLOCK_FILE))?.save(&superblock.encode())?;
     end(&fs)?;
     let tables = manifests.iter().flat_map(|manifest| manifest.runs.iter().flatten());
@@ -126,36 +140,36 @@ pub async fn restore_on(
     Ok(RestoreReport { tables, bytes, lost_ranges: lost_ranges(&image).len() as u64, ..restoring.report })
 }
 
-/// The root record of a new database that has the commits of an image's original up to `at`.
+/// Returns the superblock of a new database that has the original's commits up to `at`.
 pub fn restored_superblock(image: &Image, at: CommitTs, host: &dyn Host) -> Superblock {
     let clock = host.clock();
     let superblock = Superblock {
         db_id: host.random_u64(),
         life: Life(1),
         reserved_commits: behind_all_given_out(&image.superblock, at, clock.wall_ms()),
-        // Locks that the original had not on disk are as gone as after the loss of its machine.
+        // Locks that the original did not have on disk are lost, as after a crash of its machine.
         boot: !host.boot(),
         journal_salt: 0,
         place: 0,
         is_noted: true,
         ..image.superblock
     };
-    // Whoever watched the original must not go on here as if nothing was lost.
+    // A watch of the original must not resume here as if nothing was lost.
     Superblock { history_after: superblock.reserved_commits, ..superblock }
 }
 
-/// Take an empty directory, or one in which a restore was interrupted, and mark it.
+/// Locks and marks a directory that is empty or holds an interrupted restore.
 fn begin(fs: &Arc<dyn Fs>) -> Result<Lock> {
     let names = list(fs, "")?;
     let is_begun = names.iter().any(|name| name == RESTORING_FILE);
     if let Some(name) = names.iter().find(|name| !is_begun && *name != LOCK_FILE) {
         let root = fs.root();
-        return Err(Error::invalid(format!("{} is not empty: it has {name}", root.display())));
+        return Err(Error::invalid(format!("{} is not empty: it contains {name}", root.display())));
     }
     clear(fs)
 }
 
-/// As [`begin`], for a copy of a group. One that is there is given up.
+/// Like [`begin_restore`], for a new replica. An existing replica is discarded.
 pub(super) fn begin_copy(fs: &Arc<dyn Fs>) -> Result<Lock> {
     let path = Path::new(SUPERBLOCK_FILE);
     let is_there = fs.exists(path).map_err(|error| Error::io("look for", fs.root().join(path), error))?;
@@ -164,7 +178,7 @@ pub(super) fn begin_copy(fs: &Arc<dyn Fs>) -> Result<Lock> {
     if is_copy { clear(fs) } else { begin(fs) }
 }
 
-/// Mark a directory, and remove what would make it a database.
+/// Marks a directory and removes the files that would make it a database.
 fn clear(fs: &Arc<dyn Fs>) -> Result<Lock> {
     let mark = Path::new(RESTORING_FILE);
     let lock = lock(fs)?;
@@ -172,9 +186,9 @@ fn clear(fs: &Arc<dyn Fs>) -> Result<Lock> {
     if !names.iter().any(|name| name == RESTORING_FILE) {
         fs.open(mark, OpenMode::CreateNew).map_err(|error| Error::io("create", fs.root().join(mark), error))?;
     }
-    // Also one that was found: its name may not be durable yet.
+    // Sync an existing marker too: its directory entry may not be durable yet.
     sync_dir(fs, Path::new(""))?;
-    // With the mark beside it, nobody has opened this database yet, or it was given up.
+    // A database next to the marker has never been opened, or has been discarded.
     for file in [MEMBER_FILE, SUPERBLOCK_FILE].into_iter().filter(|file| names.iter().any(|name| name == file)) {
         fs.remove_file(Path::new(file)).map_err(|error| Error::io("remove", fs.root().join(file), error))?;
         sync_dir(fs, Path::new(""))?;
@@ -183,20 +197,21 @@ fn clear(fs: &Arc<dyn Fs>) -> Result<Lock> {
     Ok(lock)
 }
 
-/// All of it is there.
+/// Removes the marker of a complete restore.
 pub fn end(fs: &Arc<dyn Fs>) -> Result<()> {
     let mark = Path::new(RESTORING_FILE);
     fs.remove_file(mark).map_err(|error| Error::io("remove", fs.root().join(mark), error))?;
     sync_dir(fs, Path::new(""))
 }
 
-/// Refuses a directory that is no database, though it may look like one or like a place for one. `has_root`: it has a superblock that was written.
+/// Refuses to open a backup or an unfinished restore as a database. `has_superblock` says whether a
+/// superblock was written in the directory.
 pub fn check_opening(fs: &Arc<dyn Fs>, has_root: bool) -> Result<()> {
     let is_there =
         |name: &str| fs.exists(Path::new(name)).map_err(|error| Error::io("look for", fs.root().join(name), error));
     if !has_root && is_there(IMAGE_FILE)? {
         let what =
-            "this is an image that a backup made; `corering restore` makes a database of it, in another directory";
+            "this is a backup, not a database; use `corering restore` to create a database from it in another directory";
         return Err(Error::Incompatible { path: fs.root().join(IMAGE_FILE), what: what.to_owned() });
     }
     if !is_there(RESTORING_FILE)? {
@@ -206,11 +221,11 @@ pub fn check_opening(fs: &Arc<dyn Fs>, has_root: bool) -> Result<()> {
         return end(fs);
     }
     let what =
-        "a restore, or the filling of a new copy, was interrupted here, and the database is not whole: run it again";
+        "a restore or a snapshot transfer was interrupted here, and the database is incomplete: run it again";
     Err(Error::Incompatible { path: fs.root().join(RESTORING_FILE), what: what.to_owned() })
 }
 
-/// The lock of a directory.
+/// A held directory lock.
 pub(super) type Lock = Box<dyn std::any::Any + Send + Sync>;
 
 struct Restoring<'a> {
@@ -238,19 +253,19 @@ impl Restoring<'_> {
     }
 }
 
-/// A table of an image, which must be the one that the image names.
+/// Opens a table of a backup, and checks that it is the table that the backup lists.
 pub fn open_named(fs: &Arc<dyn Fs>, table: &ImageTable<'_>, path: &Path) -> Result<Arc<Table>> {
     let shown = fs.root().join(path);
     let file = fs.open(path, OpenMode::Read).map_err(|error| Error::io("open", &shown, error))?;
     let identity = TableIdentity { db_id: table.db_id, shard: table.shard, id: table.meta.id };
     let opened = Table::open(&*file, identity)?;
     if opened.print() != table.print || opened.meta() != table.meta {
-        return Err(Error::corrupt(shown, 0, "this is another table than the image names"));
+        return Err(Error::corrupt(shown, 0, "the table does not match the one that the backup lists"));
     }
     Ok(Arc::new(opened))
 }
 
-/// The manifest of a shard of an image, in a new database.
+/// Returns the manifest of a backup's shard, adapted to the new database `db_id`.
 pub(super) fn manifest_in(db_id: u64, shard: &ImageShard) -> Manifest {
     let old = &shard.manifest;
     let mut writers = old.writers.clone();

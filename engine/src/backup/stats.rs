@@ -1,4 +1,4 @@
-//! What backups and the log archive of an open database have done, for programs and metrics.
+//! Statistics of the backups and the log archive of an open database, for programs and metrics.
 
 use std::fmt;
 
@@ -12,11 +12,13 @@ use crate::ids::CommitTs;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BackupStats {
+    /// Number of backups that succeeded.
     pub succeeded: u64,
+    /// Number of backups that failed.
     pub failed: u64,
     /// The most recent backup failed.
     pub is_failing: bool,
-    /// Of the last backup that succeeded.
+    /// The report of the last successful backup.
     pub last: Option<BackupReport>,
     /// `None` without `keep_log`.
     pub archive: Option<ArchiveStats>,
@@ -28,22 +30,26 @@ pub struct BackupStats {
 pub struct ArchiveStats {
     /// Time since the archive last had every commit. About a second at most while it works.
     pub lag_ms: u64,
-    /// The last attempt to write failed. It is repeated every second.
+    /// The last write failed. It is retried every second.
     pub is_failing: bool,
-    /// The last gap found since the opening, until a backup has been made after it.
+    /// The last gap found since the database was opened. It is cleared by a backup made after the
+    /// gap.
     pub gap: Option<ArchiveGap>,
 }
 
-/// Commits that the log archive lacks. No restore can pass them, so a new backup is needed.
+/// A range of commits that the log archive lacks. A restore cannot cross it, so a new backup is
+/// needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ArchiveGap {
+    /// The last commit before the gap.
     pub after: CommitTs,
+    /// The last missing commit.
     pub upto: CommitTs,
 }
 
 impl fmt::Display for ArchiveGap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the kept log has a gap from commit {} to {}: make a new backup", self.after.0 + 1, self.upto)
+        write!(f, "the log archive has a gap from commit {} to {}: make a new backup", self.after.0 + 1, self.upto)
     }
 }
 
@@ -74,7 +80,7 @@ impl Recorder {
         stats.last = report.or(stats.last);
     }
 
-    /// An attempt to archive all commits before `began_ms` has ended.
+    /// Records the outcome of an attempt to archive all commits before `began_ms`.
     pub fn archived(&self, began_ms: u64, outcome: &Result<()>) {
         let mut recorded = self.0.lock();
         recorded.stats.archive.get_or_insert_default().is_failing = outcome.is_err();

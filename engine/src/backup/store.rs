@@ -1,8 +1,10 @@
-//! The directory of an image: its root, its tables, and what is still being made.
+//! The backup directory: its root file, its tables and its unfinished files.
 //!
-//! Guards: `image` names the tables that count, each of which is whole and durable by then. It is replaced in one step, so that there is always the old
-//! image or the new one.
-//! Crash leaves: files in `unfinished`, which the next backup removes, and tables that no image names, which it uses or removes.
+//! Guards: the root file `image` lists the backup's tables, each of which is complete and durable
+//! by then. The root file is replaced atomically, so the directory always holds the old backup or
+//! the new one.
+//! Crash leaves: files in `unfinished`, which the next backup removes, and unlisted tables, which
+//! it reuses or removes.
 
 use std::any::Any;
 use std::collections::HashSet;
@@ -17,7 +19,7 @@ use crate::runtime::host::Machine;
 use crate::runtime::{Fs, Host, LockError, OpenMode};
 use crate::shard::recover::sync_dir;
 
-/// The root of an image. A directory with this file is no database.
+/// The root file of a backup. A directory with this file is not a database.
 pub const IMAGE_FILE: &str = "image";
 const TABLES: &str = "tables";
 const UNFINISHED: &str = "unfinished";
@@ -28,7 +30,7 @@ pub struct Store {
 }
 
 impl Store {
-    /// Take a directory for an image: an empty one, or one that has an image or the beginning of one.
+    /// Locks a directory for a backup. It must be empty, or hold a complete or unfinished backup.
     pub fn open(fs: Arc<dyn Fs>) -> Result<Store> {
         let names = own_names(&fs)?;
         let lock = lock(&fs)?;
@@ -43,7 +45,7 @@ impl Store {
         Ok(store)
     }
 
-    /// Remove what was not finished.
+    /// Removes all unfinished files.
     pub fn clear_unfinished(&self) -> Result<()> {
         for name in list(&self.fs, UNFINISHED)? {
             self.remove(&Path::new(UNFINISHED).join(name))?;
@@ -55,12 +57,13 @@ impl Store {
         self.fs.remove_file(path).map_err(|error| Error::io("remove", self.fs.root().join(path), error))
     }
 
-    /// Where files are made.
+    /// Returns the path of a file that is being written.
     pub fn unfinished(name: &str) -> PathBuf {
         Path::new(UNFINISHED).join(name)
     }
 
-    /// The databases that the backup here may be of: none if there is no backup, several if only the names of its tables can tell.
+    /// Returns the ids of the databases that this backup may belong to. There is none without a
+    /// backup, and there may be several if only the table names are readable.
     pub fn databases(&self) -> Result<Vec<u64>> {
         if !is_image(&self.fs)? {
             return Ok(Vec::new());
@@ -75,13 +78,14 @@ impl Store {
         }
     }
 
-    /// Give a table that is whole and durable its name. It replaces a damaged file of that name.
+    /// Moves a complete and durable table to its final name. It replaces a damaged file of that
+    /// name.
     pub fn keep(&self, unfinished: &Path, name: &str) -> Result<()> {
         let path = table_path(name);
         self.fs.rename(unfinished, &path).map_err(|error| Error::io("rename", self.fs.root().join(&path), error))
     }
 
-    /// From now on this is the image. Its tables are there.
+    /// Makes `backup` the current backup. Its tables must be installed.
     pub fn publish(&self, image: &Image) -> Result<()> {
         if !planted(Canary::PublishEarly) {
             for dir in [TABLES, UNFINISHED] {
@@ -98,7 +102,7 @@ impl Store {
         sync_dir(&self.fs, Path::new(""))
     }
 
-    /// Remove tables that the image in force does not name.
+    /// Removes the tables that the current backup does not list.
     pub fn forget_others(&self, image: &Image) -> Result<()> {
         let named: HashSet<String> = image.tables().map(|table| table.file_name()).collect();
         for name in list(&self.fs, TABLES)? {
@@ -110,14 +114,14 @@ impl Store {
     }
 }
 
-/// The names in a backup destination. Fails if it holds anything but a backup.
+/// Lists a backup destination. Fails if it holds anything but a backup.
 fn own_names(fs: &Arc<dyn Fs>) -> Result<Vec<String>> {
     let names = list(fs, "")?;
     if let Some(strange) =
         names.iter().find(|name| ![LOCK_FILE, IMAGE_FILE, TABLES, UNFINISHED].contains(&name.as_str()))
     {
         let root = fs.root();
-        let what = format!("{} holds {strange}, which is of no image: give an empty directory", root.display());
+        let what = format!("{} holds {strange}, which is not part of a backup: choose an empty directory", root.display());
         return Err(Error::invalid(what));
     }
     Ok(names)
@@ -134,7 +138,7 @@ pub fn is_image(fs: &Arc<dyn Fs>) -> Result<bool> {
     Ok(names.iter().any(|name| name == IMAGE_FILE) && !names.iter().any(|name| name == SUPERBLOCK_FILE))
 }
 
-/// Where a table of an image lies.
+/// Returns the path of a table in the backup directory.
 pub fn path_of(table: &ImageTable<'_>) -> PathBuf {
     table_path(&table.file_name())
 }
@@ -143,21 +147,21 @@ fn table_path(name: &str) -> PathBuf {
     Path::new(TABLES).join(name)
 }
 
-/// The image in a directory.
+/// Reads the root file of the backup in a directory.
 pub fn read_image(fs: &Arc<dyn Fs>) -> Result<Image> {
     let path = Path::new(IMAGE_FILE);
     let shown = fs.root().join(path);
     if !fs.exists(path).map_err(|error| Error::io("look for", &shown, error))? {
-        return Err(Error::invalid(format!("{} holds no image, or the beginning of one", fs.root().display())));
+        return Err(Error::invalid(format!("{} holds no complete backup", fs.root().display())));
     }
     let file = fs.open(path, OpenMode::Read).map_err(|error| Error::io("open", &shown, error))?;
     let len = file.size().map_err(|error| Error::io("measure", &shown, error))?;
-    let mut bytes = vec![0; usize::try_from(len).map_err(|_| Error::corrupt(&shown, 0, "too long for an image"))?];
+    let mut bytes = vec![0; usize::try_from(len).map_err(|_| Error::corrupt(&shown, 0, "too large for the root file of a backup"))?];
     file.read_all_blocking(0, &mut bytes).map_err(|error| Error::io("read", &shown, error))?;
     Image::decode(&bytes).map_err(|damage| damage.in_file(&shown, 0))
 }
 
-/// Take a directory for this process alone.
+/// Locks a directory exclusively.
 pub fn lock(fs: &Arc<dyn Fs>) -> Result<Box<dyn Any + Send + Sync>> {
     fs.lock(Path::new(LOCK_FILE)).map_err(|error| match error {
         LockError::Held { pid } => Error::Locked { path: fs.root(), holder_pid: pid },
@@ -165,7 +169,7 @@ pub fn lock(fs: &Arc<dyn Fs>) -> Result<Box<dyn Any + Send + Sync>> {
     })
 }
 
-/// The names in a directory, without those of the file system itself.
+/// Lists a directory, without the entries that the file system itself creates.
 pub fn list(fs: &Arc<dyn Fs>, dir: &str) -> Result<Vec<String>> {
     let mut names = fs.list(Path::new(dir)).map_err(|error| Error::io("list", fs.root().join(dir), error))?;
     names.retain(|name| !is_file_system_name(name));

@@ -23,7 +23,7 @@ struct Worker {
     thread: Box<dyn ShardThread>,
 }
 
-/// Threads that were told to end.
+/// Worker threads that have been cancelled.
 pub struct Cancelled(Vec<Worker>);
 
 impl Workers {

@@ -1,10 +1,10 @@
-//! Where scans need not look, because nothing there has a value (`table/voids.rs`).
+//! Lets scans skip deleted ranges, in which no key has a value (`table/deleted_ranges.rs`).
 
 use super::Shared;
 use crate::ids::{CommitTs, Keyspace};
 use crate::table::voids::Barren;
 
-/// The parts of a scan are all shards.
+/// Each part of a scan is one shard.
 impl Barren for Shared {
     fn has_voids(&self) -> bool {
         self.shards.iter().any(|shard| shard.view.voids.is_used())

@@ -1,6 +1,6 @@
-//! The commit of a transaction, and what can be learnt of it later.
+//! Transaction commit: validation, the retry loop, and the lookup of commit outcomes.
 //!
-//! Guards: it takes effect only if, at that moment, what the transaction read is still so.
+//! Guards: a commit takes effect only if the transaction's reads are still valid at that moment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,19 +21,21 @@ use crate::table::range::Range;
 use crate::txn::stats::Transactions;
 use crate::txn::{TxError, TxLife, TxNumber};
 
-/// Pauses between attempts of [`Client::transact`] are drawn below this, doubled with each attempt up to the other.
+/// The random backoff of [`Client::transact`] is below a bound that starts here and doubles with
+/// each attempt, up to `BACKOFF_MAX`.
 const PAUSE_FIRST: Duration = Duration::from_micros(50);
 const PAUSE_MAX: Duration = Duration::from_millis(5);
 
-/// What became of a transaction.
+/// The outcome of a transaction; see [`Client::fate`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fate {
+    /// The transaction committed with this commit number.
     Committed(CommitTs),
-    /// It did not happen, or wrote nothing.
+    /// The transaction did not commit, or wrote nothing.
     NotCommitted,
 }
 
-/// What must still hold at the commit.
+/// The conditions that are validated at commit.
 pub(super) struct Check {
     pub isolation: Isolation,
     pub view: Option<Arc<Snapshot>>,
@@ -44,11 +46,11 @@ pub(super) struct Check {
     pub life: Arc<TxLife>,
 }
 
-/// A transaction at its end.
+/// A transaction that is ready to commit.
 pub(super) struct Attempted {
     pub check: Check,
     pub writes: BTreeMap<Key, TxWrite>,
-    /// Shards where it keeps keys.
+    /// The shards on which it holds key locks.
     pub places: BTreeSet<ShardId>,
 }
 
@@ -72,7 +74,7 @@ impl Check {
         Ok(())
     }
 
-    /// What another attempt will wait for.
+    /// Records the conflicting keys, which the next attempt locks first.
     fn note_lost(&self, tx: &Tx<'_>, writes: &BTreeMap<Key, TxWrite>) -> Result<()> {
         let is_kept = |(keyspace, name): &Key| tx.is_kept_by_other(*keyspace, name, self.life.number);
         for (key, seen) in self.checked_reads() {
@@ -88,13 +90,14 @@ impl Check {
         Ok(())
     }
 
-    /// The reads that must still hold.
+    /// Returns the reads that must be validated.
     fn checked_reads(&self) -> impl Iterator<Item = (&Key, &Option<CommitTs>)> {
         let all = self.isolation == Isolation::StrictSerializable;
         self.reads.iter().filter(move |(key, _)| all || self.kept.contains(key))
     }
 
-    /// Whether somebody wrote a key since the state that was read, which only the weaker isolation asks.
+    /// Returns whether the key was written after the transaction's snapshot. Only snapshot
+    /// isolation checks this.
     fn was_written_since(&self, tx: &Tx<'_>, (keyspace, name): &Key) -> Result<bool> {
         match (self.isolation, &self.view) {
             (Isolation::Snapshot, Some(view)) => Ok(tx.last_change(*keyspace, name)? > view.mark(tx.shard_of(name))),
@@ -102,7 +105,7 @@ impl Check {
         }
     }
 
-    /// What it read and scanned would be answered in the same way now.
+    /// Checks that all reads and scans would return the same results now.
     fn check_reads(&self, tx: &Tx<'_>) -> Result<()> {
         let refuse = |refusal| Err(Error::Tx(refusal));
         for (key, seen) in self.checked_reads() {
@@ -142,9 +145,9 @@ impl JointProgram for Commit {
         tx.set_mark(self.mark);
         if let Err(refused) = self.check.run(tx, &self.writes) {
             if let Err(error) = self.check.note_lost(tx, &self.writes) {
-                tracing::debug!(%error, "where a transaction lost is not known");
+                tracing::debug!(%error, "cannot determine the conflicting keys of a transaction");
             }
-            // Once it has heard, it may run again at once, and sees what was in its way.
+            // Once the conflict is reported, an immediate retry must see the conflicting writes.
             if self.check.scans.is_empty() {
                 let keys = self.check.reads.keys().chain(self.writes.keys());
                 tx.refused_for(keys.map(|(keyspace, key)| (*keyspace, &key[..])));
@@ -155,7 +158,7 @@ impl JointProgram for Commit {
     }
 
     fn done(self: Box<Self>, result: Result<CommitTs>) {
-        // It keeps nothing any more, should it not have come to its shards.
+        // Release its key locks, in case the commit never reached its shards.
         self.check.life.end();
         self.transactions.ended(self.check.life.number, result.as_ref().map(drop));
         self.completer.complete(result);
@@ -184,20 +187,23 @@ impl Client {
         answer
     }
 
-    /// Have the transaction leave a trace of itself among its writes.
+    /// Adds the record of the transaction's commit outcome to its writes.
     pub(super) fn remember(&self, id: TransactionId, time: Duration, writes: &mut BTreeMap<Key, TxWrite>) {
-        // On a shard that it writes to, if one has a tag; else on one more.
+        // Prefer a shard that it already writes to, if one has a tag. Otherwise this adds a shard.
         let tag = writes.keys().find_map(|(_, key)| tag_of(&self.shared.ring, self.shard_of(key))).unwrap_or(0);
         let until = self.shared.clock.wall_ms().saturating_add(u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
         let trace = TxWrite::Put { value: Vec::new(), kind: Kind::BYTES, expiry: Expiry::at_ms(until), owner: None };
         writes.insert((FATES, fate_key(tag, id.0).to_vec()), trace);
     }
 
-    /// What became of a transaction whose client did not hear it, in this opening of the database or in one before. It must not be
-    /// under way any more. [`TxError::Forgotten`] if that is longer ago than it was to be remembered.
+    /// Looks up the outcome of a transaction whose commit result was lost, even across a restart.
+    /// The transaction must no longer be in progress.
+    ///
+    /// Fails with [`TxError::Forgotten`] if there is no record of it and
+    /// [`TransactionOptions::remember`] has passed.
     pub fn fate(&self, id: TransactionId) -> Pending<Fate> {
         let client = self.clone();
-        // Behind all that is under way.
+        // Wait for all commits in flight.
         self.on_every_shard(|reply| Request::Fence { reply }).then(move |()| {
             for tag in 0..TAGS {
                 if let Some(trace) = client.get(FATES, &fate_key(tag, id.0))? {
@@ -211,9 +217,12 @@ impl Client {
         })
     }
 
-    /// Run `f` in a transaction and commit it, again and again until that succeeds or fails for another reason than others' work. Blocks,
-    /// also for pauses between the attempts. An error that [`Error::may_have_committed`] ends it, and so does any error of an `f` that
-    /// committed by itself: it is not run twice.
+    /// Runs `f` in a transaction and commits it, retrying after conflicts. Returns the result of
+    /// `f` and the commit number. Blocks, also for the backoff between attempts.
+    ///
+    /// Only errors for which [`Error::is_lost_race`] holds are retried. An error that
+    /// [`Error::may_have_committed`] is returned, and so is any error after `f` has called `commit`
+    /// itself. The writes are therefore never applied twice.
     pub fn transact<T>(
         &self,
         options: TransactionOptions,
@@ -225,7 +234,7 @@ impl Client {
             let mut transaction = self.begin(options.clone())?;
             options.again = Some(transaction.number());
             let value = transaction.wait_turn().and_then(|()| f(&mut transaction));
-            // Then what it did stands, or may stand: it is not done again.
+            // If `f` called `commit`, its writes may have taken effect and must not be repeated.
             let by_itself = transaction.was_committed();
             let done = value.and_then(|value| Ok((value, transaction.commit().wait()?)));
             match done {
@@ -239,8 +248,9 @@ impl Client {
         }
     }
 
-    /// How long to wait before the next attempt of a transaction that failed `attempt` times before: not at all if it will wait for its
-    /// turn ([`Transaction::turn`]).
+    /// Returns the backoff before the next attempt of a transaction that has failed `attempt` times
+    /// before. It is zero if that attempt will wait for its conflicting keys instead
+    /// ([`Transaction::turn`]).
     pub fn pause(&self, number: Option<TxNumber>, attempt: u32) -> Duration {
         if number.is_some_and(|number| self.shared.transactions.has_turn(number)) {
             return Duration::ZERO;

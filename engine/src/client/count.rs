@@ -1,4 +1,4 @@
-//! How many keys there are, and one of them by chance.
+//! Key counts and random keys.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,17 +19,17 @@ use crate::table::sample::Places;
 use crate::table::{KeyCount, Tally};
 use crate::txn::snapshots::Registered;
 
-/// Places that are looked at for a key. Where fewer than one in so many has one, the keys are few.
+/// Positions sampled for a random key. If fewer than one in this many has a key, keys are sparse.
 const TRIES: usize = 1000;
 
-/// All keys are being counted; see [`Client::count_keys`].
+/// A count of all keys in progress; see [`Client::count_keys`].
 pub struct Counting {
     client: Client,
     keyspaces: u16,
     now: Now,
-    /// What shards had when it began, from the one on that is counted now.
+    /// The state of each remaining shard when the count began, starting with the current shard.
     states: VecDeque<(ShardId, Arc<ReadState>)>,
-    /// The keys of that shard so far, and the rest of a keyspace.
+    /// The current shard's counts so far. `keyspace` and `scan` are the position in that shard.
     tally: Tally,
     keyspace: u16,
     scan: Option<MergedScan<'static>>,
@@ -37,8 +37,10 @@ pub struct Counting {
 }
 
 impl Client {
-    /// How many keys each keyspace has, from the first one on. `None` if that is not known: then [`Client::count_keys`] finds it out. Takes as long however
-    /// many keys there are. A key that has expired may count for a moment longer.
+    /// Returns the number of keys in each keyspace, starting with keyspace 0. The cost does not
+    /// depend on the number of keys. An expired key may be counted for a moment longer.
+    ///
+    /// Returns `None` if the counts are unknown; [`Client::count_keys`] establishes them.
     pub fn key_counts(&self) -> LocalFuture<'static, Result<Option<Vec<KeyCount>>>> {
         let begun = self.look_at_tallies();
         Box::pin(async move {
@@ -50,7 +52,7 @@ impl Client {
         })
     }
 
-    /// The counts, and what has to be visible before they are told.
+    /// Returns the counts, and the fences to wait for before reporting them.
     #[allow(clippy::type_complexity)]
     fn look_at_tallies(&self) -> Result<(Option<Vec<KeyCount>>, Vec<Pending<()>>)> {
         self.check_open()?;
@@ -76,9 +78,14 @@ impl Client {
         self.check_open().map(|()| looked)
     }
 
-    /// Begin to count the keys of the first keyspaces. Once all were [passed](Counting::pass), [`Client::key_counts`] knows how many there are, and goes
-    /// on to know it while the engine is open and keys are written, as long as what is replaced is in memory. `None`: somebody is at it, or a
-    /// shard has stopped.
+    /// Starts to count the keys of the first `keyspaces` keyspaces. Call [`Counting::pass`] until
+    /// it returns false.
+    ///
+    /// [`Client::key_counts`] then has the counts. They stay current while the engine is open, as
+    /// long as the values that writes replace are in memory.
+    ///
+    /// Returns `None` if another count is in progress, a shard has stopped, or the database is
+    /// read-only.
     pub fn count_keys(&self, keyspaces: u16) -> Result<Option<Counting>> {
         self.check_open()?;
         if self.shared.read_only {
@@ -90,7 +97,8 @@ impl Client {
             if !cores.iter().all(|core| core.may_begin_tally()) {
                 return None;
             }
-            // No shard has a commit under way that is not applied: all up to this view are there, and all others come behind it.
+            // No shard has an unapplied commit now. The states hold all commits up to this
+            // snapshot, and all others come after it.
             let view = self.shared.snapshots.register(&*self.shared.clock);
             let states =
                 cores.iter_mut().map(|core| core.begin_tally(keyspaces, now, view.newest())).collect::<Vec<_>>();
@@ -103,8 +111,10 @@ impl Client {
         Ok(Some(Counting { client, keyspaces, now, states, tally, keyspace: 0, scan: None, view }))
     }
 
-    /// Some key of a keyspace, each as likely as any other. `draw` gives a random number below the one given. `None`: none was found soon, because there are few
-    /// keys, or none.
+    /// Returns a uniformly random key of a keyspace. `draw(n)` must return a random number below
+    /// `n`.
+    ///
+    /// Returns `None` if sampling finds no key, because there are few keys or none.
     pub fn random_key(&self, keyspace: Keyspace, mut draw: impl FnMut(u64) -> u64) -> Result<Option<Vec<u8>>> {
         self.check_open()?;
         let views: Vec<_> = self.shared.shards.iter().map(|handle| handle.view.latest()).collect();
@@ -120,7 +130,7 @@ impl Client {
 }
 
 impl Counting {
-    /// Count so many keys more, at most. False: all are counted.
+    /// Counts up to `at_most` more keys. Returns false once all keys are counted.
     pub fn pass(&mut self, at_most: usize) -> Result<bool> {
         self.client.check_open()?;
         for _ in 0..at_most {
@@ -141,7 +151,7 @@ impl Counting {
         Ok(true)
     }
 
-    /// The next keyspace, maybe of the next shard. False if there is none.
+    /// Starts the next keyspace, possibly on the next shard. Returns false if there is none.
     fn begin_next(&mut self) -> Result<bool> {
         if self.keyspace == self.keyspaces {
             let next = Tally::new(self.keyspaces, self.now, self.view.newest());

@@ -1,4 +1,5 @@
-//! Steps over several shards: which shards they hold, and what happens when one of those has no room.
+//! Cross-shard atomic operations: which shards they hold, and how they retry when a shard's log has
+//! no space.
 
 use std::sync::Arc;
 
@@ -12,22 +13,28 @@ use crate::shard::joint::{Joint, JointProgram, Reads, shards_of};
 use crate::shard::tx::check_sizes;
 use crate::shard::{Request, ShardHandle, Tx};
 
-/// Which keys a step over several shards uses.
+/// The keys that a cross-shard atomic operation may use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Keys<'a> {
-    /// These.
+    /// Exactly these keys.
     Of(&'a [&'a [u8]]),
-    /// Any that lie on these shards. The step comes behind all that this thread asked for there before, also where it writes nothing to a shard:
-    /// nobody sees it earlier, and no crash keeps it without that, as far as that is durable at its level.
+    /// Any key on these shards.
+    ///
+    /// The operation is ordered after this thread's earlier requests to these shards, even on a
+    /// shard to which it writes nothing. It does not become visible before them, and it does not
+    /// survive a crash without those that are durable at their level.
     On(&'a [ShardId]),
-    /// Any.
+    /// Any key.
     All,
 }
 
 impl Client {
-    /// Run `f` in one step with all its reads and writes, whatever shards its keys belong to; all it writes becomes visible at one
-    /// moment, or nothing does. The answer comes when that is durable, and when all it read is. `f` may use the keys given and
-    /// no others, must be quick, must not block, and may be called again if the log had no room for what it wrote.
+    /// Runs `f` as one atomic operation on keys of any shards. Its writes become visible together
+    /// or not at all. The result is ready once its writes, and all writes that it read, are
+    /// durable.
+    ///
+    /// `f` may use only the declared `keys`. It must be quick and must not block. It may be called
+    /// again if the log had no space for its writes.
     pub fn run_over<T: Send + 'static>(
         &self,
         keys: Keys<'_>,
@@ -38,7 +45,8 @@ impl Client {
         self.run_over_commit(keys, guards, options, f, |value, _| value)
     }
 
-    /// As [`Client::run_over`]; `finish` is given the commit too, zero if nothing was written.
+    /// Like [`Client::run_over`], and passes the commit number to `finish`. It is zero if nothing
+    /// was written.
     pub fn run_over_commit<T: Send + 'static, U: Send + 'static>(
         &self,
         keys: Keys<'_>,
@@ -53,7 +61,7 @@ impl Client {
         }
     }
 
-    /// As [`Client::run_over_commit`], with the shards of the keys, ascending.
+    /// Like [`Client::run_over_commit`], given the keys' shards in ascending order.
     pub(super) fn run_at<T: Send + 'static, U: Send + 'static>(
         &self,
         places: Vec<ShardId>,
@@ -78,14 +86,14 @@ impl Client {
         answer
     }
 
-    /// The shards of `keys`, ascending.
+    /// Returns the shards of `keys` in ascending order.
     pub(super) fn places(&self, keys: Keys<'_>) -> Result<Vec<ShardId>> {
         match keys {
             Keys::All => Ok((0..self.shard_count()).map(ShardId).collect()),
-            Keys::Of([]) => Err(Error::invalid("a step names no key")),
+            Keys::Of([]) => Err(Error::invalid("an atomic operation needs at least one key")),
             Keys::On(shards) => {
                 if shards.is_empty() || shards.iter().any(|shard| shard.0 >= self.shard_count()) {
-                    return Err(Error::invalid("a step names no shard, or one that there is not"));
+                    return Err(Error::invalid("an atomic operation needs at least one shard, and all its shards must exist"));
                 }
                 let mut places = shards.to_vec();
                 places.sort_unstable();
@@ -107,8 +115,9 @@ impl Client {
         Ok(guards.into_iter().map(|guard| (self.shard_of_lock(&guard.name), guard)).collect())
     }
 
-    /// An answer that the calling thread may bring nearer by flushing what it waits for: also where it only looks at a guard, it stands behind
-    /// what others have written there, and may be the only one that waits for that.
+    /// Creates a pending result whose waiter can help by flushing the shards involved. That
+    /// includes shards where it only checks a guard: it is ordered after other writes there, and
+    /// may be their only waiter.
     pub(super) fn joint_pending<T>(
         &self,
         places: &[ShardId],
@@ -119,35 +128,39 @@ impl Client {
         pending(Some(Arc::new(shards) as Arc<dyn Helper>))
     }
 
-    /// Take the step's shards together, in their order, and execute it. No thread waits for a shard while it holds a higher one.
-    /// False if it found no room and comes again.
+    /// Locks the operation's shards in ascending order and executes it. No thread waits for a shard
+    /// while it holds a higher one. Returns false if a log had no space and the operation will be
+    /// retried.
     pub(super) fn attempt(&self, joint: Joint) -> bool {
         let held = joint.shards();
         let shards: Vec<&Arc<ShardHandle>> = held.iter().map(|shard| &self.shared.shards[shard.index()]).collect();
         let Err((joint, shard)) = joint.attempt(&shards) else { return true };
-        // The shard waits for room; come back behind what it has taken before.
+        // The shard is waiting for log space. Retry after the requests that it has already
+        // accepted.
         let (completer, answer) = pending(None::<Arc<dyn Helper>>);
         submit(&self.shared.shards[shard.index()], Request::Fence { reply: completer });
         let client = self.clone();
         answer.on_ready(move |done| match done {
             Ok(()) => {
                 client.attempt(joint);
-                // Whoever waits for it has looked for something to flush before.
+                // The waiter has already looked for work to flush, so wake the shards.
                 held.iter().for_each(|shard| client.shared.shards[shard.index()].kick());
             }
-            // It may be told with a shard held, so that none is taken here: keys that it kept are free for whoever asks from now on, and
-            // for those who asked before when its time is over.
+            // This callback may run while a shard is held, so it must not lock one. The operation's
+            // key locks are free for new requests at once, and for existing waiters after its
+            // deadline.
             Err(error) => joint.program.done(Err(error)),
         });
         false
     }
 }
 
-/// For whoever waits for several shards.
+/// The helper of a waiter for several shards.
 impl Helper for Vec<Arc<ShardHandle>> {
-    /// Of the logs that have to be written, this thread writes one; each other is written by its own core meanwhile.
+    /// Flushes one of the logs on this thread, while the other shards flush theirs on their own
+    /// cores.
     fn help(&self, ready: &dyn Fn() -> bool) {
-        // One record of the journal serves all of them.
+        // One journal record serves all shards.
         if let Some(shard) = self.iter().find(|shard| shard.wants_journal()) {
             shard.help(ready);
         }
@@ -166,7 +179,7 @@ impl Helper for Vec<Arc<ShardHandle>> {
     }
 }
 
-/// A closure as the program of a step.
+/// Adapts a closure to a cross-shard program.
 struct Steps<F, G, T, U> {
     f: F,
     finish: G,
@@ -182,7 +195,7 @@ where
     U: Send + 'static,
 {
     fn run(&mut self, tx: &mut Tx<'_>) -> Result<()> {
-        // What a run without room has made is gone before the next one begins.
+        // Drop the result of an attempt that found no space before running again.
         self.value = None;
         self.value = Some((self.f)(tx)?);
         Ok(())
@@ -190,6 +203,6 @@ where
 
     fn done(self: Box<Self>, result: Result<CommitTs>) {
         let Steps { finish, value, completer, .. } = *self;
-        completer.complete(result.map(|commit| finish(value.expect("it ran"), commit)));
+        completer.complete(result.map(|commit| finish(value.expect("the closure has run"), commit)));
     }
 }

@@ -1,7 +1,8 @@
-//! Requests to a copy that leads its group: it may have been replaced without knowing it (docs/internals/copies.md).
+//! Linearizable requests on a Raft leader, which may have been deposed without knowing it
+//! (docs/internals/copies.md).
 //!
-//! Guards: a request that was let in sees all that anybody was answered before it came. Nothing else checks that, so whoever takes
-//! requests for a copy lets each one in before it runs.
+//! Guards: an admitted request sees every write that was acknowledged before it arrived. Nothing
+//! else checks this, so a server must admit each request before running it on a replica.
 
 use super::Client;
 use crate::canary::{Canary, planted};
@@ -9,14 +10,16 @@ use crate::pending::{Pending, pending};
 use crate::shard::entries::Entries;
 
 impl Client {
-    /// Whether the requests that came before this call may run at once. At a copy of a group that is so while it has its lease.
+    /// Returns whether the requests that arrived before this call may run immediately. That is
+    /// always so outside a cluster, and in a cluster while this node holds the leader lease.
     #[inline]
     pub fn lets_in(&self) -> bool {
         self.entries().is_none_or(|entries| planted(Canary::AnswerWithoutLease) || entries.group.has_lease())
     }
 
-    /// Ready when the requests that came before this call may run. Without a lease a majority is asked, which takes a round trip. Fails if
-    /// this copy leads no more.
+    /// Resolves when the requests that arrived before this call may run. Without a lease, a quorum
+    /// must confirm the leadership (read index), which takes a round trip. Fails if this replica is
+    /// no longer the leader.
     pub fn let_in(&self) -> Pending<()> {
         let Some(entries) = self.entries().filter(|_| !self.lets_in()) else { return Pending::ready(Ok(())) };
         let (completer, answer) = pending(None);
@@ -24,7 +27,7 @@ impl Client {
         answer
     }
 
-    /// Whether this is the engine of a copy that leads its group, as far as the copy was told.
+    /// Returns whether this engine belongs to a replica that believes it is the leader.
     pub(crate) fn leads(&self) -> bool {
         self.entries().is_some_and(|entries| !entries.is_over())
     }

@@ -1,4 +1,4 @@
-//! Sessions and locks, as threads and tasks use them.
+//! The client API for sessions and locks.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,45 +18,53 @@ use crate::options::Durability;
 use crate::pending::{Completer, Helper, Pending, pending};
 use crate::shard::{InPlace, LockRequest, NameFilter, Released, Request, ShardCore, ShardHandle, Wait};
 
-/// Holders and waiters that [`Client::lock_info`] tells of.
+/// Maximum number of holders, and of waiters, that [`Client::lock_info`] reports.
 const SHOWN_MAX: usize = 1000;
-/// Sessions that run out together end so many at a time.
+/// Maximum number of expired sessions that are ended in one batch.
 const ENDS_MAX: usize = 256;
-/// Labels are for people.
+/// Maximum length of a label in bytes. Labels are meant for people.
 const LABEL_MAX: usize = 256;
 
-/// A session to be made.
+/// The parameters of a new session.
 #[derive(Clone, Debug)]
 pub struct NewSession {
-    /// It ends when it was not kept alive for so long.
+    /// The session ends if it is not kept alive for this long.
     pub ttl: Duration,
-    /// Shown to people who look at locks.
+    /// A description of at most 256 bytes, shown in lock and session listings.
     pub label: Vec<u8>,
 }
 
-/// A lock to be taken.
+/// The parameters of a lock request.
 #[derive(Clone, Copy, Debug)]
 pub struct Acquire {
+    /// The session that will hold the lock.
     pub session: SessionKey,
+    /// The lock mode.
     pub mode: Mode,
+    /// Whether and how long to wait if the lock is not available.
     pub wait: Wait,
-    /// `None`: as long as the session lives.
+    /// The duration of the lease. With `None` the lock is held as long as the session lives.
     pub lease: Option<Duration>,
-    /// `None`: durable before it is answered, whatever the engine's level. Below that, a crash of the machine may lose the grant, and
-    /// the next opening waits for as long as it could still run before it grants anything.
+    /// With `None` the grant is durable before it is acknowledged, whatever the engine's level.
+    ///
+    /// At a weaker level, a machine crash may lose the grant. After reopening, the engine then
+    /// grants no lock until the lost lease would have expired.
     pub durability: Option<Durability>,
 }
 
-/// A session's hold of a lock, to be released, renewed or changed.
+/// Identifies a session's hold on a lock, to release, renew or downgrade it.
 #[derive(Clone, Copy, Debug)]
 pub struct LockHandle<'a> {
+    /// The lock's name.
     pub name: &'a [u8],
+    /// The session that holds the lock.
     pub session: SessionKey,
-    /// `None`: whatever the session holds by this name.
+    /// The fencing token of the hold. `None` selects whichever hold the session has on this lock.
     pub token: Option<FencingToken>,
 }
 
-/// Where a look at all locks goes on. It is shown and read back as a number; the first is zero.
+/// The position of a lock listing; see [`Client::locks`]. It can be passed around as a number, and
+/// zero is the start.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct LockCursor(pub u64);
 
@@ -74,21 +82,25 @@ impl LockCursor {
     }
 }
 
-/// What a look at all locks is for.
+/// Selects the locks of a listing, and limits its size.
 #[derive(Clone)]
 pub struct LockFilter {
-    /// Names for which this says yes. It is called on shards' threads and must be quick.
+    /// Selects locks by name. It is called on shard threads and must be quick.
     pub matches: NameFilter,
-    /// Locks in one answer.
+    /// Maximum number of locks in one page.
     pub at_most: usize,
-    /// Holders and waiters told of each.
+    /// Maximum number of holders, and of waiters, reported for each lock.
     pub shown_max: usize,
 }
 
 impl Client {
     // -- sessions
 
-    /// Answered when the session is durable, whatever the engine's level: locks of it outlive a restart, as it does.
+    /// Creates a session. The result is ready once the session is durable, whatever the engine's
+    /// level. The session and its locks survive a restart.
+    ///
+    /// Fails with [`Error::InvalidArgument`] if the TTL or the label is out of range, or the
+    /// database is read-only.
     pub fn create_session(&self, new: NewSession) -> Pending<SessionKey> {
         let (key, ttl_ms) = match self.draw_session_key(&new) {
             Ok(drawn) => drawn,
@@ -104,25 +116,29 @@ impl Client {
         })
     }
 
-    /// A session that does not outlive this opening of the database, unless [`Client::persist_session`] is called. It is not stored, so
-    /// the next opening finds its locks and ephemeral keys without a session, and removes them before it serves.
+    /// Creates a session that does not survive a restart, unless [`Client::persist_session`] is
+    /// called. It is not stored, so recovery finds its locks and ephemeral keys without a session
+    /// and removes them before serving.
+    ///
+    /// Fails with [`Error::InvalidArgument`] on a cluster node.
     pub fn create_transient_session(&self, new: NewSession) -> Result<SessionKey> {
         if self.shared.entries.is_some() {
             // After a failover its locks would be free while the old leader's process still relies on them.
-            return Err(Error::invalid("a node of a cluster has no transient sessions"));
+            return Err(Error::invalid("transient sessions are not supported in a cluster"));
         }
         let (key, ttl_ms) = self.draw_session_key(&new)?;
         self.shared.sessions.add(key, ttl_ms, new.label, self.now_ms());
         Ok(key)
     }
 
-    /// Stores a transient session, so that it outlives a restart with all that it holds. Answered when that is durable. A session that
-    /// is stored already is left as it is.
+    /// Stores a transient session, so that it and all that it holds survive a restart. The result
+    /// is ready once that is durable. A session that is already stored is unchanged.
     pub fn persist_session(&self, session: SessionKey) -> Pending<()> {
         let (key, client) = (session_key(session.id), self.clone());
         let options = WriteOptions { durability: Some(Durability::Sync), session: Some(session), ..Default::default() };
         self.run(&key, options, move |tx| {
-            // Checked on the record's shard: an end of the session is either seen here, or deletes the record afterwards.
+            // Check on the record's shard: if the session ends, that is either seen here or deletes
+            // the record afterwards.
             let gone = Error::Lock(crate::lock::LockError::NoSession { id: session.id });
             let SessionInfo { ttl_ms, label, .. } = client.session(session.id).ok_or(gone)?;
             if tx.stored(SESSIONS, &key)?.is_some() {
@@ -139,7 +155,7 @@ impl Client {
         self.shared.check_writes()?;
         let ttl_ms = check_lease("a session's time to live", new.ttl)?;
         if new.label.len() > LABEL_MAX {
-            return Err(Error::invalid(format!("a label has at most {LABEL_MAX} bytes")));
+            return Err(Error::invalid(format!("a session's label must have at most {LABEL_MAX} bytes")));
         }
         let random = &self.shared.random;
         let secret = u128::from(random()) << 64 | u128::from(random());
@@ -150,13 +166,13 @@ impl Client {
         Ok((SessionKey { id, secret }, ttl_ms))
     }
 
-    /// Begin the session's time anew.
+    /// Restarts the session's TTL. Fails with [`Error::Lock`] if the session has ended.
     pub fn keep_alive(&self, session: SessionKey) -> Result<()> {
         self.check_open()?;
         self.shared.sessions.keep_alive(session, self.now_ms()).map_err(Error::Lock)
     }
 
-    /// End the session, all its holds and waits; answered when that is durable.
+    /// Ends the session, with all its holds and waits. The result is ready once that is durable.
     pub fn end_session(&self, session: SessionKey) -> Pending<()> {
         match self.check_open().and_then(|()| self.shared.sessions.knows(session).map_err(Error::Lock)) {
             Ok(()) => self.kill_session(session.id),
@@ -164,7 +180,8 @@ impl Client {
         }
     }
 
-    /// As [`Client::end_session`], by whoever may.
+    /// Like [`Client::end_session`], but without the session's secret. The caller is responsible
+    /// for authorization.
     pub fn kill_session(&self, id: SessionId) -> Pending<()> {
         if let Err(error) = self.check_open() {
             return Pending::ready(Err(error));
@@ -175,7 +192,7 @@ impl Client {
         self.finish_session(id)
     }
 
-    /// Carry through the end of a session, which lives no more. What cannot be done now is left to the warden.
+    /// Cleans up a session that is marked as ended. The session reaper retries whatever fails now.
     pub(crate) fn finish_session(&self, id: SessionId) -> Pending<()> {
         let client = self.clone();
         let erased = self.delete(SESSIONS, &session_key(id), WriteOptions::default());
@@ -189,7 +206,8 @@ impl Client {
         };
         erased.on_ready(move |erased| {
             if let Err(error) = erased {
-                // It would be there again after a restart, with its holds; but it waits no more.
+                // A restart would bring the session back with its holds, but its waits are
+                // cancelled now.
                 client.ask_every_shard(|reply| Request::Lock(LockRequest::LeaveLines { session: id, reply }));
                 return finish(&client, Err(error));
             }
@@ -200,13 +218,15 @@ impl Client {
         answer
     }
 
-    /// How many may end together: many cost as few flushes as one, and leave room in the inboxes for others.
+    /// Returns how many sessions to end in one batch. A batch shares its flushes, and must leave
+    /// inbox capacity for other requests.
     pub(crate) fn sessions_at_once(&self) -> usize {
         let inbox = self.shared.shards.first().map_or(0, |shard| shard.inbox_capacity());
         usize::try_from(inbox / 4).unwrap_or(ENDS_MAX).clamp(1, ENDS_MAX)
     }
 
-    /// Sessions whose time is over, or whose end is not complete; they live no more.
+    /// Returns the sessions that have expired or whose cleanup is incomplete. They are no longer
+    /// live.
     pub(crate) fn sessions_to_end(&self) -> Vec<SessionId> {
         self.shared.sessions.take_due(self.now_ms())
     }
@@ -215,7 +235,7 @@ impl Client {
         self.shared.sessions.next_due_ms()
     }
 
-    /// A session was made, or somebody begins to wait.
+    /// Waits until a session is created or a lock wait begins.
     pub(crate) async fn lock_stir(&self) {
         self.shared.sessions.stir.wait().await;
     }
@@ -225,8 +245,8 @@ impl Client {
         self.shared.sessions.watch_waits(on)
     }
 
-    /// Sessions that may be part of a circle: they hold what others wait for, and wait themselves. A shard that cannot answer now is
-    /// left out.
+    /// Returns the sessions that may be deadlocked: they hold a lock that others wait for, and are
+    /// waiting themselves. A shard that cannot reply now is skipped.
     pub(crate) async fn entangled(&self) -> Result<BTreeSet<SessionId>> {
         let mut found = BTreeSet::new();
         for handle in &self.shared.shards {
@@ -241,7 +261,8 @@ impl Client {
         Ok(found)
     }
 
-    /// What such sessions wait for, shard by shard. A shard that cannot answer now is left out: what waits there keeps nobody stuck.
+    /// Returns what the candidates wait for, per shard. A shard that cannot reply now is skipped,
+    /// so its waits count toward no cycle.
     pub(crate) async fn blocked(&self, entangled: BTreeSet<SessionId>) -> Result<Vec<(ShardId, Blocked)>> {
         let entangled = Arc::new(entangled);
         let mut all = Vec::new();
@@ -254,35 +275,41 @@ impl Client {
         Ok(all)
     }
 
-    /// End a wait that is part of a circle. Tells for which name it was, if it still stood and could be ended.
+    /// Aborts a wait that is part of a deadlock. Returns the lock's name if the wait still existed
+    /// and was aborted.
     pub(crate) async fn give_way(&self, wait: WaitAt, cycle: Vec<SessionId>) -> Result<Option<Vec<u8>>> {
         let handle = &self.shared.shards[wait.shard.index()];
         let asked = ask_shard(handle, |reply| LockRequest::GiveWay { part: wait.part, cycle, reply });
         Ok(unless_closed(asked.await)?.flatten())
     }
 
-    /// Have `listener` told of each hold that ends because its lease or its session has ended. It is called on shards' threads
-    /// and must be quick.
+    /// Calls `listener` for each hold that is lost because its lease or its session has ended. The
+    /// listener runs on shard threads and must be quick.
     pub fn on_lock_lost(&self, listener: impl Fn(&LockLost) + Send + Sync + 'static) {
         self.shared.sessions.listen(Box::new(listener));
     }
 
-    /// The next hold that the session lost, since the first call of this or of [`Client::on_loss_ready`]: its lease ran out, or the
-    /// session ended. Waited for up to `at_most` in this thread, which must not be a shard's own; `None`: there was none in time.
-    /// Once the session has ended, all its holds have, and the answer is [`crate::lock::LockError::NoSession`].
+    /// Returns the next hold that the session lost because its lease expired or the session ended.
+    /// Losses are recorded from the first call of this method or of [`Client::on_loss_ready`].
+    ///
+    /// Blocks for up to `at_most`, and returns `None` on timeout. Must not be called on a shard
+    /// thread. Once the session has ended, all its holds are lost, and the call fails with
+    /// [`crate::lock::LockError::NoSession`].
     pub fn take_loss(&self, session: SessionKey, at_most: Option<Duration>) -> Result<Option<LockLost>> {
         self.check_open()?;
         self.shared.sessions.with_losses(session, |losses| losses.take(at_most)).map_err(Error::Lock)?
     }
 
-    /// Have `notify` called once, when [`Client::take_loss`] has something to say: now, if it is so already. One waits at a time: who
-    /// asked before is dropped. It may be called on a shard's thread, must be quick, and calls nothing of the engine.
+    /// Calls `notify` once, as soon as [`Client::take_loss`] has a result, which may be
+    /// immediately. It replaces the session's previous callback.
+    ///
+    /// The callback may run on a shard thread. It must be quick and must not call the engine.
     pub fn on_loss_ready(&self, session: SessionKey, notify: impl FnOnce() + Send + 'static) -> Result<()> {
         self.check_open()?;
         self.shared.sessions.with_losses(session, |losses| losses.on_ready(Box::new(notify))).map_err(Error::Lock)
     }
 
-    /// As [`Client::on_loss_ready`], for tasks.
+    /// Async version of [`Client::on_loss_ready`].
     pub fn loss_ready(&self, session: SessionKey) -> Pending<()> {
         let (completer, answer) = pending(None);
         match self.on_loss_ready(session, move || completer.complete(Ok(()))) {
@@ -291,34 +318,41 @@ impl Client {
         }
     }
 
-    /// How many sessions there are.
+    /// Returns the number of sessions.
     pub fn session_count(&self) -> usize {
         self.shared.sessions.count()
     }
 
-    /// All sessions that live.
+    /// Lists all live sessions.
     pub fn sessions(&self) -> Vec<SessionInfo> {
         self.shared.sessions.list(self.now_ms())
     }
 
+    /// Describes a session, or returns `None` if it is unknown.
     pub fn session(&self, id: SessionId) -> Option<SessionInfo> {
         self.shared.sessions.info(id, self.now_ms())
     }
 
     // -- locks
 
-    /// Answered when the lock is granted and that is durable, or when it is clear that it will not be.
+    /// Acquires a lock. The result is ready once the lock is granted at the requested durability
+    /// level, or the request has failed.
+    ///
+    /// Fails with [`Error::Lock`] if the lock is not granted or the session has ended, and with
+    /// [`Error::InvalidArgument`] if the name, mode or lease is invalid.
     pub fn acquire(&self, name: &[u8], acquire: Acquire) -> Pending<Grant> {
         self.ask_for(name, acquire, None)
     }
 
-    /// As [`Client::acquire`]; the wait can be ended by [`Client::cancel`].
+    /// Like [`Client::acquire`], with an id by which [`Client::cancel`] can cancel the wait.
     pub fn acquire_as(&self, id: AskId, name: &[u8], acquire: Acquire) -> Pending<Grant> {
         self.ask_for(name, acquire, Some(id))
     }
 
-    /// End a wait: it is answered `TimedOut`. False if it did not wait, because it was answered or is about to be: who wants
-    /// no trace of it looks at that answer, and releases what it granted.
+    /// Cancels a wait, which then fails with `TimedOut`.
+    ///
+    /// Returns false if the request was not waiting, because it has completed or is about to. In
+    /// that case, check its result and release the lock if it was granted.
     pub fn cancel(&self, id: AskId, name: &[u8], session: SessionId) -> Pending<bool> {
         match self.check_open().and_then(|()| check_name(name)) {
             Ok(()) => self.ask_lock(name, |name, reply| LockRequest::Cancel { name, session, id, reply }),
@@ -349,6 +383,7 @@ impl Client {
         self.ask_lock(name, |name, reply| LockRequest::Acquire { name, ask, wait, level, id, reply })
     }
 
+    /// Releases a lock. With a `durability` of `None` the engine's level applies.
     pub fn release(&self, lock: LockHandle<'_>, durability: Option<Durability>) -> Pending<Released> {
         let (session, token, level) = (lock.session.id, lock.token, self.level_of(durability));
         if let Err(error) = self.check_lock(lock.name, lock.session) {
@@ -366,7 +401,7 @@ impl Client {
         self.ask_lock(lock.name, |name, reply| LockRequest::Release { name, session, token, level, reply })
     }
 
-    /// From exclusive to shared, without letting go.
+    /// Converts an exclusive hold to a shared one without releasing the lock.
     pub fn downgrade(&self, lock: LockHandle<'_>, durability: Option<Durability>) -> Pending<Grant> {
         let (session, token, level) = (lock.session.id, lock.token, self.level_of(durability));
         match self.check_lock(lock.name, lock.session) {
@@ -377,7 +412,7 @@ impl Client {
         }
     }
 
-    /// The lease begins anew.
+    /// Restarts the lease of a hold, and returns its fencing token.
     pub fn renew(&self, lock: LockHandle<'_>) -> Pending<FencingToken> {
         let (session, token) = (lock.session.id, lock.token);
         match self.check_lock(lock.name, lock.session) {
@@ -386,12 +421,12 @@ impl Client {
         }
     }
 
-    /// Who holds a lock and who waits for it, a thousand of each at most; `None` if nobody does.
+    /// Returns up to 1000 holders and 1000 waiters of a lock, or `None` if it has neither.
     pub fn lock_info(&self, name: &[u8]) -> Pending<Option<LockInfo>> {
         self.lock_info_of(name, SHOWN_MAX)
     }
 
-    /// As [`Client::lock_info`], with so many holders and waiters at most.
+    /// Like [`Client::lock_info`], with at most `shown_max` holders and `shown_max` waiters.
     pub fn lock_info_of(&self, name: &[u8], shown_max: usize) -> Pending<Option<LockInfo>> {
         match self.check_open().and_then(|()| check_name(name)) {
             Ok(()) => self.ask_lock(name, |name, reply| LockRequest::Info { name, shown_max, reply }),
@@ -399,8 +434,11 @@ impl Client {
         }
     }
 
-    /// Some of the locks that are held or waited for, in no order, and where to go on; no more, then, if there is none. A lock
-    /// that is there all the while is found exactly once. An answer may be empty and not the last.
+    /// Returns one page of the locks that are held or waited for, in no particular order, and the
+    /// cursor of the next page. The cursor is `None` after the last page.
+    ///
+    /// A lock that exists during the whole listing appears exactly once. A page may be empty
+    /// without being the last.
     pub fn locks(&self, from: LockCursor, filter: LockFilter) -> Pending<(Vec<LockInfo>, Option<LockCursor>)> {
         let (shard, place) = (from.shard(), from.place());
         let handle = match (self.check_open(), self.shared.shards.get(shard)) {
@@ -415,14 +453,15 @@ impl Client {
             .then(move |Page { found, next }| Ok((found, next.map(|place| LockCursor::new(shard, place)).or(after))))
     }
 
-    /// The shard that keeps a lock; the one of its name's key, but for names with stray braces.
+    /// Returns the shard that manages a lock. It is the shard of the key with the same name, except
+    /// for names with stray braces.
     pub fn shard_of_lock(&self, name: &[u8]) -> ShardId {
         self.shared.ring.owner(token_of_place(name))
     }
 
-    // -- within
+    // -- internals
 
-    /// The session's time to live.
+    /// Validates a lock name and a session. Returns the session's TTL in milliseconds.
     fn check_lock(&self, name: &[u8], session: SessionKey) -> Result<u64> {
         self.check_open()?;
         check_name(name)?;
@@ -433,7 +472,7 @@ impl Client {
         &self.shared.shards[self.shard_of_lock(name).index()]
     }
 
-    /// Try to have something done to a lock in this thread. `None`: nothing was done.
+    /// Tries a lock operation on the calling thread. Returns `None` if nothing was done.
     fn in_place<T>(
         &self,
         handle: &Arc<ShardHandle>,
@@ -465,7 +504,7 @@ impl Client {
     }
 }
 
-/// An answer; none from a shard that has no room now or has stopped. An error: the engine closes.
+/// Maps the error of a busy or stopped shard to `None`. Fails only if the engine is closing.
 fn unless_closed<T>(answer: Result<T>) -> Result<Option<T>> {
     match answer {
         Ok(found) => Ok(Some(found)),

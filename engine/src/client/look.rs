@@ -1,4 +1,4 @@
-//! Several reads of one shard at one moment, in the caller's thread.
+//! Several consistent reads of one shard, on the calling thread.
 
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use crate::runtime::Clock;
 pub use crate::shard::look::Look;
 
 impl Client {
-    /// Read what lies on the shard of `key`, as [`Client::get`] would, all of one moment.
+    /// Calls `f` with a consistent view of the shard that owns `key`. Its reads see what
+    /// [`Client::get`] would see at one moment.
     pub fn look<T>(&self, key: &[u8], f: impl FnOnce(&Look<'_>) -> T) -> Result<T> {
         let view = &self.handle_of(key).view;
         let (state, at) = view.latest();
@@ -17,7 +18,7 @@ impl Client {
         Ok(f(&Look { shard: view.id, state: &state, at, clock: &*self.shared.clock }))
     }
 
-    /// As [`Client::look`], in a view.
+    /// Like [`Client::look`], but reads from a snapshot.
     pub fn look_at<T>(&self, snapshot: &Snapshot, key: &[u8], f: impl FnOnce(&Look<'_>) -> T) -> Result<T> {
         self.check_open()?;
         let view = &self.handle_of(key).view;
@@ -27,7 +28,7 @@ impl Client {
     }
 }
 
-/// A clock whose wall time stands at the moment of a snapshot.
+/// A clock whose wall time is fixed at the time of a snapshot.
 struct SnapshotClock<'a> {
     clock: &'a dyn Clock,
     snapshot: &'a Snapshot,

@@ -1,6 +1,7 @@
-//! What threads and tasks use: finds the shard of a key, reads it in place, and hands writes to it.
+//! The client API: routes each key to its shard, reads on the calling thread, and submits writes.
 //!
-//! Guards: a read costs no hop; a write costs at most one, and none while its shard is idle.
+//! Guards: a read never switches threads. A write does so at most once, and not at all while its
+//! shard is idle.
 
 mod barren;
 mod commit;
@@ -42,7 +43,7 @@ use crate::txn::snapshots::Snapshots;
 use crate::txn::stats::Transactions;
 use crate::watch::hub::Hub;
 
-/// What an engine's clients share.
+/// The state that all clients of an engine share.
 pub struct Shared {
     pub ring: Arc<Ring>,
     pub ring_version: u64,
@@ -55,12 +56,12 @@ pub struct Shared {
     pub sessions: Arc<Sessions>,
     pub transactions: Arc<Transactions>,
     pub hub: Arc<Hub>,
-    /// Numbers that nobody can guess.
+    /// A source of unpredictable random numbers.
     pub random: Box<dyn Fn() -> u64 + Send + Sync>,
-    /// Of the hash by which a batch finds its keys again.
+    /// The seed of the hash with which a batch finds duplicate keys.
     pub batch_seed: u64,
     pub closed: AtomicBool,
-    /// Of a copy that leads its group.
+    /// Set if this engine is the leader of a Raft group.
     pub entries: Option<Arc<Entries>>,
 }
 
@@ -69,25 +70,32 @@ impl Shared {
         self.closed.store(true, Ordering::Release);
     }
 
-    /// The database was not opened to be read only.
+    /// Fails if the database was opened read-only.
     pub fn check_writes(&self) -> Result<()> {
         if self.read_only { Err(Error::read_only()) } else { Ok(()) }
     }
 }
 
-/// A handle to an open engine; cheap to clone, usable from any thread. It does not keep the engine open.
+/// A handle for reads, writes, locks, transactions and watches. It is cheap to clone and usable
+/// from any thread.
+///
+/// A client does not keep the engine open. After a close, requests fail with [`Error::Closed`].
+/// Reads run on the calling thread; writes return a [`Pending`](crate::Pending).
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<Shared>,
-    /// Who follows changes knows its writes by this; zero: they have no mark.
+    /// The tag by which a `Follower` recognizes this client's writes, or zero for none.
     mark: u64,
 }
 
-/// Handed to a task on a shard's own thread.
+/// The context of a task that runs on a shard thread.
 #[derive(Clone)]
 pub struct Local {
+    /// A client of the engine.
     pub client: Client,
+    /// The executor of this thread.
     pub executor: Rc<dyn Executor>,
+    /// The shard that this thread serves.
     pub shard: ShardId,
 }
 
@@ -96,42 +104,49 @@ impl Client {
         Client { shared, mark: 0 }
     }
 
-    /// One whose writes a [`crate::Follower`] knows by this mark.
+    /// Returns a client whose writes carry the tag `mark`, by which a [`crate::Follower`]
+    /// recognizes them. Zero means no tag.
     pub fn marked(&self, mark: u64) -> Client {
         Client { mark, ..self.clone() }
     }
 
+    /// Returns whether this client's writes carry a tag; see [`Client::marked`].
     pub fn is_marked(&self) -> bool {
         self.mark != 0
     }
 
-    /// The shard that owns `key`.
+    /// Returns the shard that owns `key`.
     pub fn shard_of(&self, key: &[u8]) -> ShardId {
         self.shared.ring.owner_of_key(key)
     }
 
+    /// Returns the number of shards.
     pub fn shard_count(&self) -> u16 {
         self.shared.ring.shards()
     }
 
+    /// Returns the engine's clock.
     pub fn clock(&self) -> &Arc<dyn Clock> {
         &self.shared.clock
     }
 
-    /// The level of writes that do not name one.
+    /// Returns the durability level of writes that do not specify one.
     pub fn default_durability(&self) -> Durability {
         self.shared.durability
     }
 
-    /// Do in this thread what answers wait for, as far as nobody else does it, until there is enough to be `ready`: the write that makes them
-    /// durable, for one. Returns without waiting for anybody. For [`crate::Pending::on_ready_unhurried`]; not on a shard's own thread.
+    /// Does outstanding work for pending results on the calling thread, such as the disk write that
+    /// makes them durable, until `ready` returns true. It skips work that another thread is doing,
+    /// and waits for no other thread.
+    ///
+    /// Use it with [`crate::Pending::on_ready_unhurried`]. Must not be called on a shard thread.
     pub fn help(&self, ready: &dyn Fn() -> bool) {
         self.shared.shards.help(ready);
-        // If there was enough before all was begun, the rest is for others.
+        // If `ready` became true before all work was started, other threads do the rest.
         self.kick();
     }
 
-    /// See to it that the shards' threads do.
+    /// Asks the shard threads to do the outstanding work for pending results.
     pub fn kick(&self) {
         self.shared.shards.kick();
     }

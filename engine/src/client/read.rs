@@ -1,4 +1,4 @@
-//! Reads, in the caller's thread.
+//! Point reads, which run on the calling thread.
 
 use std::sync::Arc;
 
@@ -14,15 +14,15 @@ use crate::table::ahead::{Expected, TOGETHER, look_ahead};
 use crate::table::read_state::ReadState;
 use crate::value::{Value, ValueRef};
 
-/// What is read of shards in one call, for at most [`TOGETHER`] keys.
+/// The shard states that one batch of at most [`TOGETHER`] keys reads.
 struct Views {
     taken: Vec<(ShardId, Guard<Arc<ReadState>>, CommitTs)>,
-    /// The place among them, for each key.
+    /// For each key, the index of its shard in `states`.
     of: [usize; TOGETHER],
 }
 
 impl Views {
-    /// The keys that they were taken for, after memory was asked for what reading them touches.
+    /// Prefetches the memory that reading `keys` will touch, and returns their pending reads.
     fn look_ahead<'a>(&'a self, keyspace: Keyspace, keys: &[&'a [u8]]) -> Vec<Expected<'a>> {
         let expected = |(key, of): (&&'a [u8], &usize)| {
             let (_, state, at) = &self.taken[*of];
@@ -35,12 +35,16 @@ impl Views {
 }
 
 impl Client {
-    /// The value of `key`: every write acknowledged before is seen, and nothing that a crash could take back at its level.
+    /// Returns the value of `key`, or `None` if it is absent or has expired.
+    ///
+    /// The read sees every write acknowledged before it, and no write that is not yet durable at
+    /// its own level. It fails with [`Corrupt`](crate::Error::Corrupt) if the key is in a damaged
+    /// block.
     pub fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Value>> {
         self.get_with(keyspace, key, |value| value.map(ValueRef::to_value))
     }
 
-    /// As [`Client::get`], with the value lent to `f` where it lies.
+    /// Like [`Client::get`], but passes the value to `f` by reference instead of copying it.
     #[inline]
     pub fn get_with<T>(&self, keyspace: Keyspace, key: &[u8], f: impl FnOnce(Option<ValueRef<'_>>) -> T) -> Result<T> {
         let (state, at) = self.handle_of(key).view.latest();
@@ -52,7 +56,8 @@ impl Client {
         }
     }
 
-    /// When a key ends; `None` if it is not there. No long value is put together for that.
+    /// Returns the expiry of `key`, or `None` if the key does not exist. It does not assemble a
+    /// value that is stored in pieces.
     pub fn expiry_of(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Expiry>> {
         self.look(key, |look| Ok(look.value(keyspace, key)?.map(|value| value.expiry)))?
     }
@@ -70,7 +75,8 @@ impl Client {
         Ok(f(Some(self.joined(state, keyspace, key, stored)?.lend())))
     }
 
-    /// A value that `state` has in pieces. Each change of these writes the value, too: so its version is theirs.
+    /// Assembles a value that is stored in pieces. Every change of a piece also rewrites the value,
+    /// so the value's version applies to its pieces.
     pub(super) fn joined(
         &self,
         state: &ReadState,
@@ -82,15 +88,16 @@ impl Client {
         joined(&look, keyspace, key, stored)
     }
 
-    /// Several values, each as [`Client::get`] gives it; not one view of all (a [`Snapshot`] is).
+    /// Returns the values of several keys, each as [`Client::get`] would. The reads are not atomic;
+    /// use a [`Snapshot`] for that.
     pub fn multi_get(&self, keyspace: Keyspace, keys: &[&[u8]]) -> Result<Vec<Option<Value>>> {
         let mut values = Vec::with_capacity(keys.len());
         self.multi_get_with(keyspace, keys, |value| values.push(value.map(ValueRef::to_value)))?;
         Ok(values)
     }
 
-    /// As [`Client::multi_get`], with each value lent to `f` where it lies, in the order of the keys. What memory has to bring for some of
-    /// them it brings at the same time.
+    /// Like [`Client::multi_get`], but passes each value to `f` by reference, in the order of
+    /// `keys`. It prefetches memory for several keys at once.
     pub fn multi_get_with(
         &self,
         keyspace: Keyspace,
@@ -112,14 +119,15 @@ impl Client {
         Ok(())
     }
 
-    /// These keys are about to be read one by one: memory and the disk bring what that touches for several at the same time.
+    /// Hints that `keys` are about to be read one by one. Their data is prefetched from memory and
+    /// disk, for several keys at once.
     pub fn expect(&self, keyspace: Keyspace, keys: &[&[u8]]) {
         for keys in keys.chunks(TOGETHER) {
             self.views_of(keys).look_ahead(keyspace, keys);
         }
     }
 
-    /// The views of the keys' shards, each taken once, and which of them is each key's.
+    /// Loads the state of each key's shard, once per shard.
     fn views_of(&self, keys: &[&[u8]]) -> Views {
         let mut views =
             Views { taken: Vec::with_capacity(keys.len().min(usize::from(self.shard_count()))), of: [0; TOGETHER] };
@@ -134,7 +142,7 @@ impl Client {
         views
     }
 
-    /// The value of `key` in a view.
+    /// Returns the value of `key` in a snapshot.
     pub fn get_at(&self, snapshot: &Snapshot, keyspace: Keyspace, key: &[u8]) -> Result<Option<Value>> {
         self.check_open()?;
         let shard = &self.handle_of(key).view;

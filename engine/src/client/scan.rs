@@ -1,4 +1,4 @@
-//! Views over all shards, and scans of them in key order.
+//! Snapshots of all shards, and range scans in key order.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -18,11 +18,14 @@ use crate::table::voids::Barren;
 use crate::txn::snapshots::Registered;
 use crate::value::{Entry, Value, ValueRef};
 
-/// Attempts to read all shards' marks at one moment before the shards are held for it.
+/// Attempts to read the watermarks of all shards consistently, before falling back to locking the
+/// shards.
 const COLLECTS_MAX: usize = 64;
 
-/// A view over all shards: every commit up to its version, and nothing later. Expiry is judged by the time at which it
-/// was made. Old versions are kept while it lives, and so are values that expire meanwhile.
+/// A consistent view of all shards, with every commit up to its version and none after it.
+///
+/// Expiries are evaluated at the time of its creation. While it lives, old versions are retained,
+/// and so are values that expire meanwhile.
 pub struct Snapshot {
     registered: Registered,
 }
@@ -36,26 +39,32 @@ impl Snapshot {
         self.registered.now()
     }
 
+    /// Returns the newest commit number in the snapshot.
     pub fn version(&self) -> CommitTs {
         self.registered.newest()
     }
 }
 
-/// Which keys of a keyspace to scan, and in which direction.
+/// The key range and direction of a scan. Keys are ordered bytewise.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ScanRange {
+    /// The keyspace to scan.
     pub keyspace: Keyspace,
+    /// The lower bound, in either direction.
     pub lower: Bound<Vec<u8>>,
+    /// The upper bound, in either direction.
     pub upper: Bound<Vec<u8>>,
+    /// Scan in descending key order.
     pub reverse: bool,
 }
 
 impl ScanRange {
+    /// Returns the range of all keys in a keyspace, ascending.
     pub fn all(keyspace: Keyspace) -> ScanRange {
         ScanRange { keyspace, lower: Bound::Unbounded, upper: Bound::Unbounded, reverse: false }
     }
 
-    /// The keys that begin with `prefix`.
+    /// Returns the range of the keys that start with `prefix`, ascending.
     pub fn prefix(keyspace: Keyspace, prefix: &[u8]) -> ScanRange {
         let upper = match prefix.iter().rposition(|b| *b != 0xff) {
             Some(last) => {
@@ -77,25 +86,26 @@ impl From<ScanRange> for Range {
     }
 }
 
-/// Entries of a range in key order. It keeps its view by itself.
+/// An iterator over a key range. It holds its own snapshot, so it may outlive the one it was
+/// created from.
 pub struct Scan {
     merged: MergedScan<'static>,
-    /// Versions that the scan may still come to are kept as long as it lives.
+    /// Retains the versions that the scan may still reach.
     _view: Registered,
     rows: u64,
     joiner: Joiner,
 }
 
-/// Puts together the values of a scan that are stored in pieces.
+/// Assembles the values of a scan that are stored in pieces.
 struct Joiner {
     client: Client,
     keyspace: Keyspace,
-    /// Those that are still looked at.
+    /// The assembled values that the caller may still reference.
     values: Vec<Value>,
 }
 
 impl Joiner {
-    /// The row, when no earlier one is looked at any more.
+    /// Assembles a row and frees the earlier ones, which are no longer referenced.
     #[cold]
     #[inline(never)]
     fn join_alone<'a>(&'a mut self, key: &'a [u8], stored: ValueRef<'_>) -> Result<Option<(&'a [u8], ValueRef<'a>)>> {
@@ -106,7 +116,7 @@ impl Joiner {
     #[cold]
     #[inline(never)]
     fn join(&mut self, key: &[u8], stored: ValueRef<'_>) -> Result<ValueRef<'_>> {
-        // The scan's view keeps the versions of the pieces, in whatever tables.
+        // The scan's snapshot retains the versions of the pieces, whichever tables hold them.
         let (state, _) = self.client.handle_of(key).view.at(stored.version);
         self.values.push(self.client.joined(&state, self.keyspace, key, stored)?);
         Ok(self.values[self.values.len() - 1].lend())
@@ -114,8 +124,8 @@ impl Joiner {
 }
 
 impl Scan {
-    /// The next entry, lent where it lies.
-    #[inline(always)] // as a call, with its long result, a row costs a sixth more
+    /// Returns the next entry by reference, or `None` at the end of the range.
+    #[inline(always)] // as a call with this large result, a row costs a sixth more
     pub fn next_ref(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
         self.rows += 1;
         match self.merged.next()? {
@@ -124,14 +134,14 @@ impl Scan {
         }
     }
 
-    /// As [`Scan::next_ref`], with the value as it is stored: see [`Kind::PIECES`].
+    /// Like [`Scan::next_ref`], but returns the value in its stored form; see [`Kind::PIECES`].
     pub fn next_stored(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
         self.rows += 1;
         self.merged.next()
     }
 
-    /// As [`Scan::next_ref`], for callers that hand out pointers: the bytes stay where they are,
-    /// unchanged, until another call than this one, such as [`Scan::release`].
+    /// Like [`Scan::next_ref`], for callers that hand out pointers. The returned bytes stay valid
+    /// and unchanged until a different method is called, such as [`Scan::release`].
     #[inline(always)]
     pub fn next_kept(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
         self.rows += 1;
@@ -141,13 +151,13 @@ impl Scan {
         }
     }
 
-    /// As [`Scan::next_kept`], with the value as it is stored: see [`Kind::PIECES`].
+    /// Like [`Scan::next_kept`], but returns the value in its stored form; see [`Kind::PIECES`].
     pub fn next_stored_kept(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
         self.rows += 1;
         self.merged.next_kept()
     }
 
-    /// No entry that it gave is looked at any more.
+    /// Releases all entries returned so far. Pointers to them become invalid.
     pub fn release(&mut self) {
         self.merged.release();
         self.joiner.values.clear();
@@ -178,8 +188,11 @@ impl Iterator for Scan {
 }
 
 impl Client {
-    /// A view of every commit up to its version and none beyond, among them all that was acknowledged before. Waits, at most for one flush of each shard, until what is under way and
-    /// older than the view is visible. Not for a shard's own thread: see [`Client::snapshot_async`].
+    /// Takes a snapshot of exactly the commits up to its version, which include all acknowledged
+    /// writes.
+    ///
+    /// Blocks until older commits in flight are visible, for at most one log flush of each shard.
+    /// On a shard thread, use [`Client::snapshot_async`].
     pub fn snapshot(&self) -> Result<Snapshot> {
         let (snapshot, waits) = self.begin_snapshot()?;
         for wait in waits {
@@ -188,7 +201,7 @@ impl Client {
         Ok(snapshot)
     }
 
-    /// As [`Client::snapshot`], for tasks.
+    /// Async version of [`Client::snapshot`].
     pub fn snapshot_async(&self) -> LocalFuture<'static, Result<Snapshot>> {
         let begun = self.begin_snapshot();
         Box::pin(async move {
@@ -200,19 +213,23 @@ impl Client {
         })
     }
 
-    /// A view of what is visible now, as transactions have it: all that anybody was told of, and all that single reads have seen. It waits for
-    /// nobody. Beside single reads this is the one to take: a [`Client::snapshot`] goes by the numbers of commits, and may hold one that a read
-    /// did not see yet without another, higher one that was answered before that read.
+    /// Takes a snapshot of what is visible now, as transactions do. It includes all acknowledged
+    /// writes and everything that point reads have seen. It never waits.
+    ///
+    /// Prefer it when mixing snapshots with point reads. [`Client::snapshot`] follows commit
+    /// numbers instead: it may include a commit that a read did not see yet, and omit a higher one
+    /// that was acknowledged before that read.
     pub fn view(&self) -> Result<Snapshot> {
         let view = self.visible_view();
         self.check_open().map(|()| view)
     }
 
-    /// A view of what is visible now, on all shards at one moment: everything that anybody was told of. It waits for nobody.
+    /// Takes a snapshot of what is visible on all shards at one moment, including all acknowledged
+    /// writes. It never waits.
     pub(super) fn visible_view(&self) -> Snapshot {
         let shards = &self.shared.shards;
         let read = || -> Vec<CommitTs> { shards.iter().map(|handle| handle.view.visible()).collect() };
-        // Marks only grow: what is the same twice was so at every moment between.
+        // Watermarks only increase, so values that are read twice also held between the two reads.
         let twice = || {
             let mut first = read();
             for _ in 0..COLLECTS_MAX {
@@ -226,15 +243,15 @@ impl Client {
         };
         let (snapshots, clock) = (&self.shared.snapshots, &*self.shared.clock);
         let registered = snapshots.register_visible(clock, twice).unwrap_or_else(|| {
-            // Too busy for that: while all shards are held, no mark moves.
+            // The shards are too busy for that. No watermark moves while all shards are held.
             let all: Vec<&Arc<ShardHandle>> = shards.iter().collect();
             let held = ShardHandle::with_cores(&all, |_| snapshots.register_visible(clock, || Some(read().into())));
-            held.expect("marks were given")
+            held.expect("the watermarks were supplied")
         });
         Snapshot { registered }
     }
 
-    /// Register the view and ask each shard that has older commits under way to say when they are visible.
+    /// Registers a snapshot, and fences each shard that has older commits in flight.
     fn begin_snapshot(&self) -> Result<(Snapshot, Vec<Pending<()>>)> {
         let registered = self.shared.snapshots.register(&*self.shared.clock);
         self.check_open()?;
@@ -244,22 +261,24 @@ impl Client {
         Ok((Snapshot { registered }, waits))
     }
 
-    /// The entries of `range` as the view has them, in key order over all shards. From the first scan on, memory is kept in key order, and a
-    /// put of a new key costs more.
+    /// Scans `range` in a snapshot, in key order across all shards.
+    ///
+    /// The first scan blocks until the memtables are sorted. They are kept sorted from then on,
+    /// which makes puts of new keys more expensive.
     pub fn scan(&self, snapshot: &Snapshot, range: ScanRange) -> Result<Scan> {
         self.check_open()?;
         self.keep_order()?;
         self.scan_of(snapshot, range)
     }
 
-    /// As [`Client::scan`], where memory is known to be in order.
+    /// Like [`Client::scan`], when the memtables are known to be sorted.
     pub(super) fn scan_of(&self, snapshot: &Snapshot, range: ScanRange) -> Result<Scan> {
-        // A registration of its own, so that the snapshot may go before the scan does.
+        // Register separately, so that the snapshot can be dropped before the scan.
         let view = self.shared.snapshots.register_at(&snapshot.registered);
         self.begin_scan(range, view)
     }
 
-    /// As [`Client::scan`], for tasks on a shard's thread.
+    /// Async version of [`Client::scan`], for tasks on a shard thread.
     pub fn scan_async(&self, snapshot: &Snapshot, range: ScanRange) -> LocalFuture<'static, Result<Scan>> {
         let client = self.clone();
         let view = self.shared.snapshots.register_at(&snapshot.registered);
@@ -272,8 +291,8 @@ impl Client {
         })
     }
 
-    /// As [`Client::scan_async`], for a program that scans once, as at its start: later puts cost no more for it. Each call has what is in
-    /// memory sorted, and written as tables.
+    /// Like [`Client::scan_async`], for a program that scans only once, such as at startup. Later
+    /// puts do not become more expensive. Instead, each call has the memtables sorted and flushed.
     pub async fn scan_once(&self, snapshot: &Snapshot, range: ScanRange) -> Result<Scan> {
         self.check_open()?;
         for handle in &self.shared.shards {
@@ -300,7 +319,8 @@ impl Client {
         Ok(scan.leaping(Arc::clone(&self.shared) as Arc<dyn Barren>))
     }
 
-    /// Tables written before the last change of the shard count may hold keys that moved away since.
+    /// Returns a filter for the keys that `shard` owns, if it needs one. Tables written before the
+    /// last resharding may hold keys that have moved away.
     pub(super) fn owner_filter(&self, state: &ReadState, shard: ShardId) -> Option<Owns<'static>> {
         let version = self.shared.ring_version;
         let pure = state.tables.runs().iter().flat_map(|run| run.tables()).all(|t| t.meta().ring_version == version);
@@ -315,7 +335,8 @@ impl Client {
         Ok(())
     }
 
-    /// Have memory kept in key order from now on, as steps need it that scan ([`Tx::scan`](crate::Tx::scan)).
+    /// Keeps the memtables sorted from now on, as atomic operations that scan require
+    /// ([`Tx::scan`](crate::Tx::scan)).
     pub fn in_order(&self) -> LocalFuture<'static, Result<()>> {
         let waits = self.order_waits();
         Box::pin(async move {
@@ -326,7 +347,7 @@ impl Client {
         })
     }
 
-    /// Shards whose memtable is not kept in key order yet are asked to.
+    /// Asks each shard whose memtable is not kept sorted yet to start doing so.
     pub(super) fn order_waits(&self) -> Vec<Pending<()>> {
         let unordered = self.shared.shards.iter().filter(|handle| !handle.view.is_ordered());
         unordered.map(|handle| ask(handle, |reply| Request::Order { lasts: true, reply })).collect()

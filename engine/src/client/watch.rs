@@ -1,4 +1,4 @@
-//! Watches, as threads and tasks make them (docs/watch.md).
+//! The client API for watches and change listeners (docs/watch.md).
 
 use std::sync::Arc;
 
@@ -15,7 +15,8 @@ use crate::watch::queue::Queue;
 use crate::watch::{Follower, Watch, WatchKeys, WatchOptions};
 
 impl Client {
-    /// Every change of these keys after `options.from`, or from now on.
+    /// Watches every change of `keys` after commit `options.from`, or from now on if that is
+    /// `None`.
     pub fn watch(&self, keyspace: Keyspace, keys: WatchKeys, options: WatchOptions) -> Result<Watch> {
         self.check_open()?;
         check_sizes(keys.bytes(), 0)?;
@@ -34,23 +35,25 @@ impl Client {
         }
     }
 
-    /// Have `follower`, in place of any before it, told of each change of keys as soon as readers see it and before its writer is answered. The
-    /// answer comes when that holds for whatever a read can find from then on.
+    /// Registers `follower` as the change listener, replacing any previous one. It is notified of
+    /// each key change as soon as readers see it, and before the write is acknowledged.
+    ///
+    /// The result is ready once that holds for every change that later reads can see.
     pub fn follow(&self, follower: &Arc<dyn Follower>) -> Pending<()> {
         self.shared
             .shards
             .iter()
             .for_each(|handle| handle.with_core(|core| core.follow(Some(follower), &self.shared.hub)));
-        // Of what was written before, and is not seen yet, nobody is told.
+        // Earlier writes that are not visible yet are not reported, so wait for them.
         self.on_every_shard(|reply| Request::Fence { reply })
     }
 
-    /// Nobody is told any more.
+    /// Removes the change listener.
     pub fn unfollow(&self) {
         self.shared.shards.iter().for_each(|handle| handle.with_core(|core| core.follow(None, &self.shared.hub)));
     }
 
-    /// The last commit given out: a watch from here begins now.
+    /// Returns the last commit number issued. A watch from this commit starts now.
     pub fn last_commit(&self) -> CommitTs {
         self.shared.hub.last()
     }
@@ -67,7 +70,7 @@ impl Client {
         &self.shared.root
     }
 
-    /// Before this, the log tells of another ring.
+    /// Returns the commit before which the log belongs to another ring.
     pub(crate) fn history_after(&self) -> CommitTs {
         self.shared.root.record().history_after
     }

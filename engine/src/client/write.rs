@@ -1,4 +1,4 @@
-//! Writes: checked here, executed by the shard that owns their keys.
+//! Writes: they are validated here and executed by the shard that owns their keys.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,45 +17,61 @@ use crate::shard::{Refused, Request, ShardHandle, Tx};
 use crate::value::Condition;
 use crate::write_batch::WriteBatch;
 
-/// Requests that a caller's thread executes at once for others.
+/// Maximum number of queued requests that a caller's thread executes for others in one call.
 const WAITING_MAX: usize = 256;
 
-/// How one write is made.
+/// Options of a single write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WriteOptions {
-    /// `None`: the level the engine was opened with.
+    /// The durability level. With `None` the engine's level applies.
     pub durability: Option<Durability>,
-    /// When the value written ceases to exist.
+    /// When the written value expires. Default: never.
     pub expiry: Expiry,
-    /// The key that is put is ephemeral: it goes when this session ends.
+    /// Makes the written key ephemeral: it is deleted when this session ends.
     pub session: Option<SessionKey>,
 }
 
-/// A key that was made for its number.
+/// The result of [`Client::put_sequential`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Made {
+    /// The generated key.
     pub key: Vec<u8>,
+    /// The commit that wrote it.
     pub version: CommitTs,
 }
 
 impl WriteOptions {
-    /// Whose the keys that are put will be.
+    /// Returns the session that will own the written keys, if they are ephemeral.
     pub fn owner(&self) -> Option<SessionId> {
         self.session.map(|session| session.id)
     }
 }
 
-/// What became of a conditional write.
+/// The result of a conditional write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PutIf {
+    /// The value was written by this commit.
     Done(CommitTs),
-    /// The condition did not hold; the version that stands there.
+    /// The condition did not hold. `current` is the key's version, or `None` if the key does not
+    /// exist.
     Refused {
         current: Option<CommitTs>,
     },
 }
 
 impl Client {
+    /// Stores `value` under `key`. The result is the commit number, and is ready once the write has
+    /// reached its durability level.
+    ///
+    /// # Errors
+    ///
+    /// These apply to all writes:
+    ///
+    /// - [`Error::KeyTooLarge`], [`Error::ValueTooLarge`]: a size limit is exceeded.
+    /// - [`Error::Busy`], [`Error::NoSpace`]: nothing was written, and the call can be retried.
+    /// - [`Error::Lock`]: `options.session` has ended.
+    /// - [`Error::InvalidArgument`]: the database is read-only.
+    /// - [`Error::Poisoned`]: the shard has stopped, and the write may or may not be durable.
     pub fn put(&self, keyspace: Keyspace, key: &[u8], value: &[u8], options: WriteOptions) -> Pending<CommitTs> {
         if options.session.is_some() {
             let (owned_key, owned_value) = (key.to_vec(), value.to_vec());
@@ -69,7 +85,8 @@ impl Client {
         self.write_one(OpRef { keyspace, key, change }, options)
     }
 
-    /// Put under a new key: `prefix` and a number of 20 digits, larger than that of any key made so before (docs/watch.md).
+    /// Stores `value` under a new key: `prefix` followed by a 20-digit number that is larger than
+    /// that of any earlier sequential key (docs/watch.md).
     pub fn put_sequential(
         &self,
         keyspace: Keyspace,
@@ -85,13 +102,13 @@ impl Client {
         self.run_commit(prefix, options, put, |key, version| Made { key, version })
     }
 
-    /// The session that a key is of, if it is ephemeral.
+    /// Returns the session that owns `key`, if the key is ephemeral.
     pub fn ephemeral_owner(&self, keyspace: Keyspace, key: &[u8]) -> Pending<Option<SessionId>> {
         let owned = key.to_vec();
         self.run(key, WriteOptions::default(), move |tx| tx.owner(keyspace, &owned))
     }
 
-    /// Says whether the key existed.
+    /// Deletes `key`. The result says whether it existed.
     pub fn delete(&self, keyspace: Keyspace, key: &[u8], options: WriteOptions) -> Pending<bool> {
         let owned = key.to_vec();
         self.run(key, options, move |tx| {
@@ -103,7 +120,7 @@ impl Client {
         })
     }
 
-    /// Put if the present value meets the condition.
+    /// Stores `value` if the key's current value meets `condition` (compare-and-swap).
     pub fn put_if(
         &self,
         keyspace: Keyspace,
@@ -124,19 +141,26 @@ impl Client {
         )
     }
 
-    /// Add to a decimal integer; an absent key counts as zero. The expiry of the key stays, and whose it is unless a session is named.
+    /// Adds `by` to a decimal integer and returns the sum. An absent key counts as zero.
+    ///
+    /// An existing key keeps its expiry, and also its owner unless `options` names a session. Fails
+    /// with [`Error::NotAnInteger`] or [`Error::Overflow`].
     pub fn incr(&self, keyspace: Keyspace, key: &[u8], by: i64, options: WriteOptions) -> Pending<i64> {
         let owned = key.to_vec();
         self.run(key, options, move |tx| tx.incr(keyspace, &owned, by, options.expiry, options.owner()))
     }
 
-    /// Write all of the batch atomically, whatever shards its keys belong to. Over several it is always durable when it is answered.
+    /// Writes a batch atomically, whichever shards own its keys. The result is the commit number,
+    /// or zero for an empty batch. A cross-shard batch is always durable when it is acknowledged.
+    ///
+    /// Fails with [`Error::BatchTooLarge`] if a batch of several writes exceeds
+    /// [`BATCH_BYTES_MAX`].
     pub fn write_batch(&self, batch: WriteBatch, options: WriteOptions) -> Pending<CommitTs> {
         self.write_batch_guarded(batch, Vec::new(), options)
     }
 
-    /// As [`Client::write_batch`], if every guard's token holds its lock, with a running lease, at the moment at which the batch takes
-    /// effect. An empty batch has nothing to guard.
+    /// Like [`Client::write_batch`], but only if each guard's fencing token holds its lock, with an
+    /// unexpired lease, when the batch takes effect. The guards of an empty batch are not checked.
     pub fn write_batch_guarded(
         &self,
         batch: WriteBatch,
@@ -157,8 +181,8 @@ impl Client {
         self.run_at(places, guards, options, all, |(), commit| commit)
     }
 
-    /// As [`Client::write_batch_guarded`]. The puts at the positions in `sessions` are ephemeral keys of these sessions, whatever
-    /// `options` says of the other puts.
+    /// Like [`Client::write_batch_guarded`]. `sessions` maps positions in the batch to sessions:
+    /// those puts create ephemeral keys of those sessions. `options` applies to the other puts.
     pub fn write_batch_with_sessions(
         &self,
         batch: WriteBatch,
@@ -184,8 +208,9 @@ impl Client {
         self.run_at(places, guards, options, all, |(), commit| commit)
     }
 
-    /// As [`Client::run`], but only if every guard's token holds its lock, with a running lease, at the moment at which the
-    /// step takes effect. `f` may be called again if the log had no room for what it wrote.
+    /// Like [`Client::run`], but only if each guard's fencing token holds its lock, with an
+    /// unexpired lease, when the operation takes effect. `f` may be called again if the log had no
+    /// space for its writes.
     pub fn run_guarded<T: Send + 'static>(
         &self,
         key: &[u8],
@@ -196,8 +221,11 @@ impl Client {
         self.run_over(Keys::Of(&[key]), guards, options, f)
     }
 
-    /// Run `f` on the shard that owns `key`, in one step with all its reads and writes. The answer comes when its writes,
-    /// and any write that it read, are durable at their level. `f` must be quick and must not block.
+    /// Runs `f` as one atomic operation on the shard that owns `key`. The result is ready once its
+    /// writes, and all writes that it read, are durable at their level.
+    ///
+    /// `f` must be quick and must not block. If it fails, its writes are discarded. Using a key of
+    /// another shard fails with [`Error::CrossShard`].
     pub fn run<T: Send + 'static>(
         &self,
         key: &[u8],
@@ -207,7 +235,7 @@ impl Client {
         self.run_commit(key, options, f, |value, _| value)
     }
 
-    /// As [`Client::run`]; `finish` is given the commit too.
+    /// Like [`Client::run`], and passes the commit number to `finish`.
     pub fn run_commit<T: Send + 'static, U: Send + 'static>(
         &self,
         key: &[u8],
@@ -225,12 +253,12 @@ impl Client {
             f(tx)
         };
         let new = || pending(Some(Arc::clone(handle) as Arc<dyn Helper>));
-        // Both ends of the answer are made only if it has to wait.
+        // The pending result is allocated only if the operation has to wait.
         let (mut finish, mut waiting) = (Some(finish), None);
         let ran = handle.run_now(f, level, |made| {
             let (completer, answer) = new();
             waiting = Some(answer);
-            answer_with(completer, made, finish.take().expect("one answer is made"))
+            answer_with(completer, made, finish.take().expect("only one reply is built"))
         });
         match (ran, waiting, finish) {
             (Ok(None), Some(answer), _) => answer,
@@ -240,28 +268,28 @@ impl Client {
                 submit(handle, Request::Run { program: Box::new(Call { f, finish, completer }), level });
                 answer
             }
-            (Ok(_), ..) | (Err(_), _, None) => unreachable!("the step was answered, or its answer waits"),
+            (Ok(_), ..) | (Err(_), _, None) => unreachable!("the operation either completed or has a pending result"),
         }
     }
 
-    /// Execute what was asked of a shard and waits until somebody comes to it, in this thread.
+    /// Executes requests from a shard's inbox on the calling thread.
     pub fn run_waiting(&self, shard: ShardId) {
         if let Some(handle) = self.shared.shards.get(shard.index()) {
             handle.drain_inbox(WAITING_MAX);
         }
     }
 
-    /// Everything answered before, on every shard, becomes durable.
+    /// Makes all previously acknowledged writes durable, on every shard.
     pub fn sync(&self) -> Pending<()> {
         self.on_every_shard(|reply| Request::Sync { reply })
     }
 
-    /// Write what is in memory as tables and trim the logs.
+    /// Flushes the memtables and trims the logs.
     pub(crate) fn checkpoint(&self) -> Pending<()> {
         self.on_every_shard(|reply| Request::Checkpoint { reply })
     }
 
-    /// Merge the tables that there are.
+    /// Compacts the existing tables.
     pub(crate) fn merge(&self) -> Pending<()> {
         self.on_every_shard(|reply| Request::Merge { reply })
     }
@@ -273,7 +301,7 @@ impl Client {
         }
     }
 
-    /// What each shard answers, in their order.
+    /// Submits a request to every shard. Returns the results in shard order.
     pub(super) fn ask_every_shard<T>(&self, make: impl Fn(Completer<T>) -> Request) -> Vec<Pending<T>> {
         let ask = |handle: &Arc<ShardHandle>| {
             let (completer, answer) = pending(Some(Arc::clone(handle) as Arc<dyn Helper>));
@@ -299,7 +327,8 @@ impl Client {
         })
     }
 
-    /// Write what was checked, each key once, in this thread if the shard is free; else it is handed over as `to_batch` makes it.
+    /// Writes validated operations with distinct keys. It runs on this thread if the shard is free,
+    /// and otherwise submits the batch that `to_batch` builds.
     fn write_on<'a>(
         &self,
         handle: &Arc<ShardHandle>,
@@ -310,13 +339,14 @@ impl Client {
         if let Err(error) = self.shared.check_writes() {
             return Pending::ready(Err(error));
         }
-        // Was the clock set back, the commit must come behind that: the expiry may have been reckoned from it.
+        // Detect a clock set-back before the commit, because the expiry may be based on the new
+        // time.
         if ops.clone().any(|op| op.change.expires()) {
             self.shared.clock.now();
         }
         let level = self.level(options);
         let new = || pending(Some(Arc::clone(handle) as Arc<dyn Helper>));
-        // Both ends are made only for a write that has to wait.
+        // The pending result is allocated only if the write has to wait.
         let mut waiting = None;
         let taken = handle.write_now(ops, level, || {
             let (completer, answer) = new();
@@ -327,7 +357,7 @@ impl Client {
             (Some(Ok(Some(commit))), _) => Pending::ready(Ok(commit)),
             (Some(Ok(None)), Some(answer)) => answer,
             (Some(Err(error)), _) => Pending::ready(Err(error)),
-            (Some(Ok(None)), None) => unreachable!("a write that waits was given a reply"),
+            (Some(Ok(None)), None) => unreachable!("a waiting write has a pending result"),
             (None, _) => {
                 let (reply, answer) = new();
                 submit(handle, Request::Write { batch: to_batch(), level, reply });
@@ -336,13 +366,14 @@ impl Client {
         }
     }
 
-    /// The session lives and this is its secret.
+    /// Checks that the session is live and that its secret matches. Fails with [`Error::Lock`]
+    /// otherwise.
     pub fn check_session_key(&self, session: SessionKey) -> Result<()> {
         self.check_open()?;
         self.shared.sessions.check(session, self.now_ms()).map(drop).map_err(Error::Lock)
     }
 
-    /// Whoever writes for a session knows its secret.
+    /// Checks the session of an ephemeral write, including its secret.
     pub(super) fn check_session(&self, options: WriteOptions) -> Result<()> {
         match options.session {
             Some(session) => self.shared.sessions.check(session, self.now_ms()).map(drop).map_err(Error::Lock),
@@ -354,7 +385,7 @@ impl Client {
         self.level_of(options.durability)
     }
 
-    /// The shards of all keys, ascending.
+    /// Validates the batch's sizes, and returns the shards of its keys in ascending order.
     fn check_batch(&self, batch: &WriteBatch) -> Result<Vec<ShardId>> {
         self.check_open()?;
         let mut places = Vec::new();
@@ -373,7 +404,7 @@ impl Client {
     }
 }
 
-/// Called with the commit, gives the answer that `finish` makes of it and of what the step made.
+/// Builds a reply that completes with `finish(output, commit)` once the commit number is known.
 fn answer_with<T: Send + 'static, U: Send + 'static>(
     completer: Completer<U>,
     made: Result<T>,
@@ -382,7 +413,7 @@ fn answer_with<T: Send + 'static, U: Send + 'static>(
     Reply::to(completer, move |done| made.and_then(|made| done.map(|commit| finish(made, commit))))
 }
 
-/// A closure as a shard's program.
+/// Adapts a closure to a single-shard program.
 struct Call<F, G, U> {
     f: F,
     finish: G,
@@ -410,7 +441,7 @@ where
     }
 }
 
-/// Hand over a request; if the inbox is full it is answered `Busy`.
+/// Submits a request to a shard. It fails with `Busy` if the inbox is full.
 pub(super) fn submit(handle: &Arc<ShardHandle>, request: Request) {
     if handle.is_closed() {
         return request.refuse(Error::Closed);

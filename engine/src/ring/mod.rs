@@ -1,24 +1,26 @@
 //! Consistent hashing: which shard owns a key.
 //!
-//! Each shard puts a number of virtual nodes on a ring of 64-bit tokens; a key belongs to the first node at or behind
-//! its own token (Karger et al., "Consistent Hashing and Random Trees", 1997). A node's place depends only on its
-//! shard and number, so another shard count moves only the keys that the new nodes take, or the gone nodes leave.
+//! Each shard has a number of virtual nodes on a ring of 64-bit tokens. A key belongs to the first
+//! node at or after its own token (Karger et al., "Consistent Hashing and Random Trees", 1997). A
+//! node's position depends only on its shard and number. Changing the shard count therefore moves
+//! only the keys of added or removed nodes.
 //!
-//! Guards: the functions here are frozen. What they say of a key is where its bytes are on disk; the test vectors below
-//! must never change.
+//! Guards: these functions are frozen, because they decide where a key is stored on disk. The test
+//! vectors below must never change.
 
 use memchr::memchr;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::ids::{ShardId, Token};
 
-/// Virtual nodes of one shard in a new database: keeps every shard's part within a few percent of the others'.
+/// Virtual nodes per shard in a new database. This keeps the shards' shares within a few percent of
+/// each other.
 pub const VNODES: u16 = 512;
 const KEY_SEED: u64 = 0x436f_7265_7269_6e67; // "Corering"
 const NODE_SEED: u64 = 0x7669_7274_6e6f_6465; // "virtnode"
 
-/// The part of a key that decides where it lies: what stands between the first `{` and the next `}`, if that is not
-/// empty, else the whole key. The rule of Redis Cluster.
+/// Returns the part of a key that decides its shard, by the rule of Redis Cluster: the bytes
+/// between the first `{` and the next `}` if there are any, otherwise the whole key.
 pub fn hash_tag(key: &[u8]) -> &[u8] {
     if !may_have_open_brace(key) {
         return key;
@@ -31,13 +33,13 @@ pub fn hash_tag(key: &[u8]) -> &[u8] {
     }
 }
 
-/// False for nearly all keys without one, eight bytes at a time.
+/// A quick filter that tests eight bytes at a time. It is false for nearly all keys without a `{`.
 #[inline]
 fn may_have_open_brace(key: &[u8]) -> bool {
     const ONES: u64 = u64::from_ne_bytes([1; 8]);
     const BRACES: u64 = u64::from_ne_bytes([b'{'; 8]);
     let (chunks, rest) = key.as_chunks();
-    // A byte that is zero borrows from its highest bit.
+    // Subtracting 1 from a zero byte sets its highest bit.
     let is_in = |chunk: &[u8; 8]| {
         let zero_where_open = u64::from_ne_bytes(*chunk) ^ BRACES;
         zero_where_open.wrapping_sub(ONES) & !zero_where_open & (ONES << 7) != 0
@@ -56,7 +58,7 @@ fn node_token(shard: ShardId, node: u16) -> Token {
     Token(xxh3_64_with_seed(&name, NODE_SEED))
 }
 
-/// By token; ties go to the lower shard.
+/// Returns all virtual nodes, sorted by token. Ties go to the lower shard.
 fn all_nodes(shards: u16, vnodes: u16) -> Vec<(Token, ShardId)> {
     let nodes = |shard| (0..vnodes).map(move |node| (node_token(ShardId(shard), node), ShardId(shard)));
     let mut all: Vec<_> = (0..shards).flat_map(nodes).collect();
@@ -68,16 +70,17 @@ fn all_nodes(shards: u16, vnodes: u16) -> Vec<(Token, ShardId)> {
 #[derive(Clone, Debug)]
 pub struct Ring {
     shards: u16,
-    /// Nodes by token. Of several in a row that are one shard's, the last stands for all.
+    /// The nodes, sorted by token. Consecutive nodes of one shard are represented by the last of
+    /// them.
     nodes: Vec<(Token, ShardId)>,
-    /// The shard of the first of all, who has what lies behind the last.
+    /// The shard of the first node, which also owns the tokens after the last node.
     first: ShardId,
-    /// For each value of a token's upper bits, the first node at or behind the start of that stretch.
+    /// For each bucket (a value of a token's upper bits), the first node at or after its start.
     starts: Vec<u32>,
     shift: u32,
 }
 
-/// So many stretches for each node, most of which then hold none: what a processor can guess.
+/// Buckets per node. Most buckets then hold no node, which makes the lookup's branch predictable.
 const STRETCHES: usize = 4;
 
 impl Ring {
@@ -110,7 +113,8 @@ impl Ring {
         self.nodes.get(at).map_or(self.first, |node| node.1)
     }
 
-    /// In each get and put: a call costs as much as the look.
+    /// Returns the shard that owns `key`. Inlined into every get and put, because a call would cost
+    /// as much as the lookup.
     #[inline(always)]
     pub fn owner_of_key(&self, key: &[u8]) -> ShardId {
         if self.shards == 1 { ShardId(0) } else { self.owner(token_of(key)) }
@@ -175,7 +179,7 @@ mod tests {
                 let (a, b) = (before.owner_of_key(key), after.owner_of_key(key));
                 if a != b {
                     moved += 1;
-                    // A key moves only to a new shard, or away from one that is gone.
+                    // A key moves only to an added shard or away from a removed one.
                     assert!(b.0 >= from || a.0 >= to, "{from} -> {to} moved a key from {a} to {b}");
                 }
             }

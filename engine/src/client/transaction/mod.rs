@@ -1,7 +1,8 @@
-//! Transactions over any keys, all or nothing (docs/transactions.md).
+//! Atomic transactions over any keys (docs/transactions.md).
 //!
-//! Guards: what it reads is one state of the database, with all that was acknowledged before and nothing that a crash could take back;
-//! what it writes stays here until the commit, which takes effect only if what it read still holds.
+//! Guards: a transaction reads one consistent state, with all earlier acknowledged writes and
+//! nothing that a crash could undo. Its writes are buffered until the commit, which takes effect
+//! only if its reads are still valid.
 
 mod reads;
 mod savepoints;
@@ -22,38 +23,47 @@ use crate::shard::tx::TxWrite;
 use crate::table::range::Range;
 use crate::txn::{TxError, TxLife, TxNumber};
 
-/// Keys and ranges that a transaction may have read, so that its commit is quick.
+/// Maximum number of keys and ranges that a transaction may read. This keeps validation quick.
 const READS_MAX: usize = 1 << 20;
-/// Of the keys read.
+/// Maximum total bytes of the keys read.
 const READ_BYTES_MAX: usize = BATCH_BYTES_MAX;
-/// With what savepoints remember. The trace that the commit leaves is a write, too.
+/// Maximum bytes of writes, including the undo data of savepoints. It leaves space for the commit
+/// outcome record.
 const WRITE_BYTES_MAX: usize = BATCH_BYTES_MAX - 256;
 const GUARDS_MAX: usize = 1000;
 const SAVEPOINTS_MAX: usize = 10_000;
 
-/// Which transactions it must look as if it had run alone among.
+/// The isolation level of a transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Isolation {
-    /// All, in an order that agrees with real time.
+    /// Transactions appear to run one at a time, in an order that is consistent with real time.
     #[default]
     StrictSerializable,
-    /// It reads one state, and nobody else wrote the keys that it writes since; two that read each other's keys may both commit.
+    /// Snapshot isolation: the transaction reads one snapshot, and commits only if the keys that it
+    /// writes are unchanged since. Write skew is possible: two transactions that read each other's
+    /// keys may both commit.
     Snapshot,
 }
 
-/// How a transaction is begun.
+/// Options for [`Client::begin`] and [`Client::transact`].
 #[derive(Clone, Debug)]
 pub struct TransactionOptions {
+    /// The isolation level. Default: [`Isolation::StrictSerializable`].
     pub isolation: Isolation,
-    /// `None`: the engine's. Over several shards a commit is always durable when it is answered.
+    /// The durability level. With `None` the engine's level applies. A cross-shard commit is always
+    /// durable when it is acknowledged.
     pub durability: Option<Durability>,
-    /// Writes are refused. It waits for no other transaction, and none has it abort; its timeout ends it as any other.
+    /// Refuse writes. A read-only transaction never waits for another and is never aborted by
+    /// another, but its timeout still applies.
     pub read_only: bool,
-    /// It is ended when it was open for so long.
+    /// The transaction is aborted once it has been open for this long. Must not be zero. Default:
+    /// 60 seconds.
     pub timeout: Duration,
-    /// How long its fate can be asked after it committed; zero: not at all, which saves a write.
+    /// How long after the commit [`Client::fate`] can report its outcome. Zero disables this and
+    /// saves a write. Default: 10 minutes.
     pub remember: Duration,
-    /// The age of a transaction that is run again: the older one wins.
+    /// For a retry, the [`Transaction::number`] of the previous attempt. The retry keeps that age,
+    /// and the older transaction wins a conflict.
     pub again: Option<TxNumber>,
 }
 
@@ -70,7 +80,10 @@ impl Default for TransactionOptions {
     }
 }
 
-/// Names a transaction for ever: until when its fate can be asked, at least, in milliseconds of the wall clock (48 bits), and 80 random bits.
+/// The unique id of a transaction, for [`Client::fate`].
+///
+/// Its upper 48 bits are the Unix time in milliseconds until which the outcome is at least
+/// available. The other 80 bits are random.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct TransactionId(pub u128);
 
@@ -83,7 +96,8 @@ impl TransactionId {
         TransactionId(until << RANDOM_BITS | random >> (128 - RANDOM_BITS))
     }
 
-    /// Before that, whoever finds no trace of it knows that it did not commit.
+    /// Returns a time in Unix milliseconds. Before it, a missing outcome record proves that the
+    /// transaction did not commit.
     pub fn until_ms(self) -> u64 {
         (self.0 >> RANDOM_BITS) as u64
     }
@@ -95,58 +109,70 @@ impl std::fmt::Display for TransactionId {
     }
 }
 
-/// A place in a transaction to go back to.
+/// A point in a transaction to which its writes can be rolled back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Savepoint(pub u64);
 
-/// How much of what a transaction may have it has.
+/// A transaction's resource usage and limits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Usage {
+    /// Bytes of buffered writes, including the undo data of savepoints.
     pub write_bytes: u64,
+    /// The limit of `write_bytes`.
     pub write_bytes_max: u64,
+    /// Number of keys and ranges read.
     pub reads: u64,
+    /// The limit of `reads`.
     pub reads_max: u64,
+    /// Milliseconds since the transaction began.
     pub age_ms: u64,
+    /// The timeout in milliseconds.
     pub age_ms_max: u64,
 }
 
 pub(super) type Key = (Keyspace, Vec<u8>);
 
-/// See the module. Dropping it rolls it back.
+/// An open transaction; see [`Client::begin`] and [`Client::transact`]. Dropping it rolls it back.
+///
+/// Reads see one snapshot and the transaction's own writes. Writes are buffered until
+/// [`Transaction::commit`]. Conflicts, timeouts and exceeded limits are reported as [`Error::Tx`].
 pub struct Transaction {
     client: Client,
     id: TransactionId,
     life: Arc<TxLife>,
     options: TransactionOptions,
     begun_ms: u64,
-    /// Taken at the first read.
+    /// The snapshot, taken at the first read.
     view: Option<Arc<Snapshot>>,
-    /// The version of each key read; none: it had no value.
+    /// The version of each key read, or `None` if it had no value.
     reads: BTreeMap<Key, Option<CommitTs>>,
     scans: Vec<Range>,
-    /// When the first value that a scan saw expires.
+    /// The earliest expiry of any value that a scan returned.
     expires: Expiry,
     writes: BTreeMap<Key, TxWrite>,
-    /// Of the keys in `reads`.
+    /// Total bytes of the keys in `reads`.
     read_bytes: usize,
     write_bytes: usize,
-    /// Each with what the writes after it, up to the next one, replaced first.
+    /// Each savepoint, with the undo data of the writes between it and the next one.
     savepoints: Vec<(Savepoint, Undo)>,
-    /// Of all that they replaced.
+    /// Total bytes of undo data.
     undo_bytes: usize,
     next_savepoint: u64,
     guards: Vec<Guard>,
-    /// Keys that are kept until the end, and their shards.
+    /// The keys that are locked until the transaction ends, and their shards.
     kept: BTreeSet<Key>,
     kept_at: BTreeSet<ShardId>,
     ended: Option<&'static str>,
 }
 
 impl Client {
+    /// Begins a transaction. [`Client::transact`] also commits it and retries after conflicts.
+    ///
+    /// Fails with [`Error::InvalidArgument`] if the timeout is zero.
     pub fn begin(&self, options: TransactionOptions) -> Result<Transaction> {
         self.check_open()?;
         if options.timeout.is_zero() {
-            return Err(Error::invalid("a transaction's timeout is at least 1 ms"));
+            return Err(Error::invalid("a transaction's timeout must be at least 1 ms"));
         }
         let remember_ms = options.remember.as_millis().try_into().unwrap_or(u64::MAX);
         let id = TransactionId::new(self.shared.clock.wall_ms().saturating_add(remember_ms), &self.shared.random);
@@ -178,16 +204,18 @@ impl Client {
 }
 
 impl Transaction {
+    /// Returns the id with which [`Client::fate`] looks up the outcome.
     pub fn id(&self) -> TransactionId {
         self.id
     }
 
-    /// What to give to the transaction that runs the same again.
+    /// Returns the number to pass as [`TransactionOptions::again`] when retrying.
     pub fn number(&self) -> TxNumber {
         self.life.number
     }
 
-    /// The commit takes effect only if this token holds its lock at that moment.
+    /// Adds a guard: the commit takes effect only if the guard's fencing token holds its lock at
+    /// that moment. A transaction can have up to 1000 guards.
     pub fn guard(&mut self, guard: Guard) -> Result<()> {
         self.check()?;
         crate::lock::check_name(&guard.name)?;
@@ -196,6 +224,7 @@ impl Transaction {
         Ok(())
     }
 
+    /// Returns the current resource usage and limits.
     pub fn usage(&self) -> Usage {
         Usage {
             write_bytes: (self.write_bytes + self.undo_bytes) as u64,
@@ -207,15 +236,20 @@ impl Transaction {
         }
     }
 
-    /// Ends it. Answered with the commit (zero if it wrote nothing) once it is durable and visible everywhere; with a refusal if it did not
-    /// happen; with an error that [`Error::may_have_committed`] if nobody knows before the next opening.
+    /// Commits and ends the transaction. The result is the commit number, or zero if nothing was
+    /// written. It is ready once the commit is durable and visible on all shards.
+    ///
+    /// # Errors
+    ///
+    /// If [`Error::may_have_committed`] holds, the outcome is unknown until the database is
+    /// reopened. Any other error means that the transaction had no effect.
     pub fn commit(&mut self) -> Pending<CommitTs> {
         if let Err(error) = self.check() {
             return Pending::ready(Err(error));
         }
         self.ended = Some(COMMITTED);
         if self.writes.is_empty() && self.kept.is_empty() && self.guards.is_empty() {
-            // It saw one state; nothing can have changed that.
+            // It read one consistent snapshot, so there is nothing to validate.
             self.client.shared.transactions.ended(self.life.number, Ok(()));
             self.let_go();
             return Pending::ready(Ok(CommitTs::ZERO));
@@ -245,7 +279,8 @@ impl Transaction {
         )
     }
 
-    /// Ends it; nothing was done.
+    /// Ends the transaction and discards its writes. Fails with [`TxError::Ended`] if it has
+    /// already ended.
     pub fn rollback(&mut self) -> Result<()> {
         if let Some(how) = self.ended {
             return Err(Error::Tx(TxError::Ended { how }));
@@ -255,21 +290,23 @@ impl Transaction {
         Ok(())
     }
 
-    /// As every other call does first: an error if it has ended, or has to.
+    /// Fails if the transaction has ended or must abort. Other operations check this first.
     pub fn check_open(&mut self) -> Result<()> {
         self.check()
     }
 
+    /// Returns whether the transaction has not yet been committed, rolled back or aborted.
     pub fn is_open(&self) -> bool {
         self.ended.is_none()
     }
 
-    /// Whether its commit was asked for; what came of it, that call's answer says.
+    /// Returns whether [`Transaction::commit`] was called. Only that call's result says whether it
+    /// succeeded.
     pub fn was_committed(&self) -> bool {
         self.ended == Some(COMMITTED)
     }
 
-    // -- within
+    // -- internals
 
     fn end(&mut self, how: &'static str) {
         self.ended = Some(how);
@@ -280,10 +317,10 @@ impl Transaction {
         self.let_go();
     }
 
-    /// Keys that were kept are free.
+    /// Releases all key locks.
     fn let_go(&mut self) {
-        // What still waits in an inbox keeps nothing from now on, so that nothing has to stand in line behind it: a full inbox may have
-        // to wait for this very thread.
+        // Lock requests that are still in an inbox now lock nothing. The release therefore need not
+        // queue behind them, which matters because a full inbox may be waiting for this thread.
         self.life.end();
         for shard in std::mem::take(&mut self.kept_at) {
             self.client.shared.shards[shard.index()].with_core(|core| core.end_key_locks(self.life.number));
@@ -307,11 +344,11 @@ impl Transaction {
         } else {
             return Ok(());
         };
-        let how = if refusal == TxError::Wounded { "an older one needed its keys" } else { "it was open for too long" };
+        let how = if refusal == TxError::Wounded { "an older transaction needed its keys" } else { "it exceeded its timeout" };
         Err(self.abort(refusal, how))
     }
 
-    /// End it with a refusal.
+    /// Ends the transaction with an error.
     fn abort(&mut self, refusal: TxError, how: &'static str) -> Error {
         self.end(how);
         let error = Error::Tx(refusal);
@@ -320,10 +357,11 @@ impl Transaction {
     }
 }
 
-/// How a transaction ended whose commit was asked for.
+/// The end reason of a transaction whose commit was requested.
 const COMMITTED: &str = "it was committed";
 
-/// What to go back to: what each key was to have before; `None`, nothing.
+/// The undo data of a savepoint: the previous buffered write of each key, or `None` if there was
+/// none.
 type Undo = BTreeMap<Key, Option<TxWrite>>;
 
 fn at_most(what: &'static str, used: usize, max: usize) -> Result<()> {

@@ -1,4 +1,5 @@
-//! What a transaction reads: its own writes first, then what is as old as its view, or kept for it.
+//! A transaction's reads: its own writes first, then its snapshot, or the latest value of a key
+//! that it has locked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -18,7 +19,7 @@ use crate::txn::TxError;
 use crate::value::{Entry, Value};
 
 impl Transaction {
-    /// The value of `key`, own writes included.
+    /// Returns the value of `key`, including the transaction's own writes.
     pub fn get(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Value>> {
         self.check()?;
         if let Some(own) = self.own(keyspace, key) {
@@ -33,34 +34,37 @@ impl Transaction {
         Ok(found)
     }
 
-    /// As [`Transaction::get`], and keeps the key: no other transaction changes or keeps it before this one has ended. Waits for an
-    /// older transaction that keeps it; blocks.
+    /// Like [`Transaction::get`], and locks the key. No other transaction can change or lock it
+    /// until this one ends. Blocks while an older transaction holds the lock.
     pub fn get_for_update(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Value>> {
         self.keep(keyspace, key)?.wait()?;
         self.get_kept(keyspace, key)
     }
 
-    /// As [`Transaction::get_for_update`], for tasks.
+    /// Async version of [`Transaction::get_for_update`].
     pub async fn get_for_update_async(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Value>> {
         self.keep(keyspace, key)?.await?;
         self.get_kept(keyspace, key)
     }
 
-    /// What to wait for before anything else: one that is run again keeps the keys at which it lost before, each from when it is the
-    /// oldest of those who want it. So whoever lost comes to its turn, and is not run in vain. It reads them as any other, from one view
-    /// that is taken behind that.
+    /// Requests locks on the keys on which earlier attempts conflicted. A retry should wait for all
+    /// results before doing anything else.
+    ///
+    /// Each lock goes to the oldest transaction that wants it, so a retry eventually gets its turn
+    /// and does not run in vain. It reads these keys like any others, from a snapshot taken
+    /// afterwards.
     pub fn turn(&mut self) -> Result<Vec<Pending<()>>> {
         self.check()?;
         let lost = if self.options.read_only { BTreeSet::new() } else { self.life.lost().keys };
         lost.into_iter().map(|(keyspace, key)| self.keep(keyspace, &key)).collect()
     }
 
-    /// Wait for its turn ([`Transaction::turn`]); blocks.
+    /// Blocks until the locks of [`Transaction::turn`] are granted.
     pub fn wait_turn(&mut self) -> Result<()> {
         self.turn()?.into_iter().try_for_each(Pending::wait)
     }
 
-    /// Ask for a key; once that is answered, [`Transaction::get_kept`] gives its value.
+    /// Requests a lock on `key`. Once it is granted, read the value with [`Transaction::get_kept`].
     pub fn keep(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<Pending<()>> {
         self.check_writable()?;
         check_sizes(key, 0)?;
@@ -74,16 +78,16 @@ impl Transaction {
         Ok(answer)
     }
 
-    /// Whether it keeps the key already, and has read it.
+    /// Returns whether the transaction has already locked and read `key`.
     pub fn is_keeping(&self, keyspace: Keyspace, key: &[u8]) -> bool {
         self.kept.contains(&(keyspace, key.to_vec()))
     }
 
-    /// The value of a key that is kept.
+    /// Returns the value of a key that was locked with [`Transaction::keep`].
     pub fn get_kept(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Value>> {
         self.check()?;
         if let Some(own) = self.own(keyspace, key) {
-            // That it was not changed before it was kept, the commit has still to see.
+            // The commit must still check that the key did not change before it was locked.
             return Ok(own);
         }
         self.kept.insert((keyspace, key.to_vec()));
@@ -96,21 +100,24 @@ impl Transaction {
         Ok(found)
     }
 
-    /// Up to `limit` entries of `range` in its order, own writes included; fewer only at its end. Blocks until memory is in order, the
-    /// first time in a database's life.
+    /// Returns up to `limit` entries of `range` in its order, including the transaction's own
+    /// writes. It returns fewer only at the end of the range.
+    ///
+    /// The first scan after the database is opened blocks until the memtables are sorted.
     pub fn scan(&mut self, range: ScanRange, limit: usize) -> Result<Vec<Entry>> {
         Ok(self.scan_page(range, limit, usize::MAX)?.0)
     }
 
-    /// As [`Transaction::scan`], but the page also ends with the entry that brings its keys and values to `bytes_max`. Also says whether
-    /// the page is full, so that the range may have more entries.
+    /// Like [`Transaction::scan`], but the page also ends with the entry that brings its keys and
+    /// values to `bytes_max` bytes. The flag is true if the page is full, so that the range may
+    /// have more entries.
     pub fn scan_page(&mut self, range: ScanRange, limit: usize, bytes_max: usize) -> Result<(Vec<Entry>, bool)> {
         self.check()?;
         self.client.keep_order()?;
         self.scan_in_order(range, limit, bytes_max)
     }
 
-    /// As [`Transaction::scan`], for tasks.
+    /// Async version of [`Transaction::scan`].
     pub async fn scan_async(&mut self, range: ScanRange, limit: usize) -> Result<Vec<Entry>> {
         self.check()?;
         for wait in self.client.order_waits() {
@@ -148,7 +155,7 @@ impl Transaction {
                 }
                 continue;
             }
-            let entry = next.take().expect("seen above");
+            let entry = next.take().expect("checked above");
             next = stored.next().transpose()?;
             if let Some(at) = entry.value.expiry.unix_ms() {
                 let first = self.expires.unix_ms().map_or(at, |first| first.min(at));
@@ -160,7 +167,7 @@ impl Transaction {
         drop(own);
         let is_full = entries.len() == limit || bytes >= bytes_max;
         if is_full && let Some(last) = entries.last() {
-            // What lies behind was not looked at.
+            // The rest of the range was not read.
             let end = Bound::Included(last.key.clone());
             if forward { consumed.upper = end } else { consumed.lower = end }
         }
@@ -188,7 +195,8 @@ impl Transaction {
         let version = found.as_ref().map(|value| value.version);
         let before = self.reads.insert(name, version);
         if before.is_some_and(|before| before != version) {
-            // It was read from the view, and is kept now: what was told then does not hold any more.
+            // The key was read from the snapshot and has been locked since. The earlier read is
+            // stale.
             return Err(self.abort(TxError::Changed { key: key.into() }, "a key that it had read was changed"));
         }
         Ok(())
@@ -198,7 +206,7 @@ impl Transaction {
         at_most("reads", self.reads.len() + self.scans.len() + 1, READS_MAX)
     }
 
-    /// What this transaction wrote to a key, if it did.
+    /// Returns the transaction's own write to a key, if there is one.
     fn own(&self, keyspace: Keyspace, key: &[u8]) -> Option<Option<Value>> {
         if self.writes.is_empty() {
             return None;
@@ -207,11 +215,12 @@ impl Transaction {
     }
 }
 
-/// The writes to keys of `range`, in its direction. They are found one by one, so a page costs what it holds.
+/// Iterates over the writes in `range`, in its direction. It is lazy, so a page costs only as much
+/// as it holds.
 fn writes_in(writes: &BTreeMap<Key, TxWrite>, range: Range) -> impl Iterator<Item = (&[u8], &TxWrite)> {
     let keyspace = range.keyspace;
     let forward = range.direction == Direction::Forward;
-    // Only the bound at which the walk begins: `BTreeMap::range` panics if two bounds are in the wrong order.
+    // Pass only the starting bound: `BTreeMap::range` panics if two bounds are in the wrong order.
     let bounds = match (forward, range.lower.clone(), range.upper.clone()) {
         (true, Bound::Unbounded, _) => (Bound::Included((keyspace, Vec::new())), Bound::Unbounded),
         (true, lower, _) => (lower.map(|key| (keyspace, key)), Bound::Unbounded),

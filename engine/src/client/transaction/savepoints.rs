@@ -1,4 +1,4 @@
-//! Places in a transaction to which its writes can be taken back.
+//! Savepoints: partial rollback of a transaction's writes.
 
 use super::{Key, SAVEPOINTS_MAX, Savepoint, Transaction, Undo, at_most};
 use crate::error::{Error, Result};
@@ -10,7 +10,7 @@ pub(super) fn undo_bytes(key: &Key, before: Option<&TxWrite>) -> usize {
 }
 
 impl Transaction {
-    /// A place to go back to.
+    /// Creates a savepoint. A transaction can have up to 10,000.
     pub fn savepoint(&mut self) -> Result<Savepoint> {
         self.check()?;
         at_most("savepoints", self.savepoints.len() + 1, SAVEPOINTS_MAX)?;
@@ -20,11 +20,12 @@ impl Transaction {
         Ok(savepoint)
     }
 
-    /// Forget the writes since the savepoint, and the savepoints since; it stays. What was read stays read.
+    /// Discards the writes and savepoints made after `savepoint`, which itself remains. Reads stay
+    /// in the read set. Fails with [`TxError::NoSavepoint`] if it does not exist.
     pub fn rollback_to(&mut self, savepoint: Savepoint) -> Result<()> {
         self.check()?;
         let at = self.savepoint_at(savepoint)?;
-        // The newest first.
+        // Undo the newest first.
         for (_, undo) in self.savepoints.split_off(at).into_iter().rev() {
             for (key, before) in undo {
                 self.undo_bytes -= undo_bytes(&key, before.as_ref());
@@ -42,14 +43,15 @@ impl Transaction {
         Ok(())
     }
 
-    /// Forget a savepoint, and those since; the writes stay.
+    /// Removes `savepoint` and all later savepoints, and keeps the writes. Fails with
+    /// [`TxError::NoSavepoint`] if it does not exist.
     pub fn release(&mut self, savepoint: Savepoint) -> Result<()> {
         self.check()?;
         let at = self.savepoint_at(savepoint)?;
         for (_, undo) in self.savepoints.split_off(at) {
             for (key, before) in undo {
                 match self.savepoints.last_mut() {
-                    // The savepoint before it may have to give that back.
+                    // The previous savepoint may have to restore this write.
                     Some((_, older)) if !older.contains_key(&key) => drop(older.insert(key, before)),
                     Some(_) | None => self.undo_bytes -= undo_bytes(&key, before.as_ref()),
                 }

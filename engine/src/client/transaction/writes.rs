@@ -1,4 +1,4 @@
-//! What a transaction writes: kept here until it commits.
+//! A transaction's writes, which are buffered until it commits.
 
 use super::savepoints::undo_bytes;
 use super::{Transaction, WRITE_BYTES_MAX, at_most};
@@ -10,17 +10,24 @@ use crate::txn::TxError;
 use crate::value::Condition;
 
 impl Transaction {
+    /// Buffers a put of plain bytes that do not expire.
+    ///
+    /// Like all writes of a transaction, it fails with [`TxError::ReadOnly`] in a read-only
+    /// transaction, and with [`TxError::TooLarge`] beyond
+    /// [`Usage::write_bytes_max`](super::Usage::write_bytes_max).
     pub fn put(&mut self, keyspace: Keyspace, key: &[u8], value: &[u8]) -> Result<()> {
         self.put_full(keyspace, key, value, Kind::BYTES, Expiry::NEVER)
     }
 
+    /// Like [`Transaction::put`], with a kind and an expiry.
     pub fn put_full(&mut self, keyspace: Keyspace, key: &[u8], value: &[u8], kind: Kind, expiry: Expiry) -> Result<()> {
         self.check_writable()?;
         check_sizes(key, value.len())?;
         self.write(keyspace, key, TxWrite::Put { value: value.to_vec(), kind, expiry, owner: None })
     }
 
-    /// Put an ephemeral key, which is deleted when `session` ends. The commit is refused if the session has ended by then.
+    /// Buffers a put of an ephemeral key, which is deleted when `session` ends. The commit fails if
+    /// the session has ended by then.
     pub fn put_ephemeral(
         &mut self,
         keyspace: Keyspace,
@@ -36,17 +43,20 @@ impl Transaction {
         self.write(keyspace, key, write)
     }
 
+    /// Buffers a delete.
     pub fn delete(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<()> {
         self.check_writable()?;
         check_sizes(key, 0)?;
         self.write(keyspace, key, TxWrite::Delete)
     }
 
-    /// Put if the present value meets the condition, which is then part of what must still hold at the commit. Says whether it did.
+    /// Buffers a put if the key's current value meets `condition`, and returns whether it does. The
+    /// condition counts as a read, which the commit validates.
     pub fn put_if(&mut self, keyspace: Keyspace, key: &[u8], value: &[u8], condition: &Condition) -> Result<bool> {
         self.put_if_full(keyspace, key, value, condition, Expiry::NEVER)
     }
 
+    /// Like [`Transaction::put_if`], with an expiry.
     pub fn put_if_full(
         &mut self,
         keyspace: Keyspace,
@@ -63,7 +73,8 @@ impl Transaction {
         Ok(holds)
     }
 
-    /// The first half of [`Transaction::put_if`]: whether the present value meets the condition. That is a read of the key.
+    /// The first half of [`Transaction::put_if`]: returns whether the key's current value meets
+    /// `condition`. This counts as a read of the key.
     pub fn may_put(&mut self, keyspace: Keyspace, key: &[u8], condition: &Condition) -> Result<bool> {
         self.check_writable()?;
         let current = match condition {
@@ -77,7 +88,7 @@ impl Transaction {
         let full = (keyspace, key.to_vec());
         let before = self.writes.get(&full);
         let used = self.write_bytes - before.map_or(0, |before| before.bytes(key)) + write.bytes(key);
-        // What it replaces, once for each savepoint.
+        // The replaced write is saved once per savepoint.
         let replaced = match self.savepoints.last() {
             Some((_, undo)) if !undo.contains_key(&full) => undo_bytes(&full, before),
             Some(_) | None => 0,
