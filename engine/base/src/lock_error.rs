@@ -2,27 +2,27 @@
 
 use crate::ids::{FencingToken, SessionId};
 
-/// Why a lock or a session said no. Nothing was done.
+/// Why a lock or session request failed. It had no effect.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LockError {
-    /// Others hold it, and waiting was not asked for.
+    /// Another session holds the lock, and the request does not wait.
     Held,
-    /// Nobody may be known to hold it, but no lock is granted yet: the machine was stopped, and for so long there may be holders of whom
-    /// nothing is on disk.
+    /// The grace period after a machine crash has `left_ms` to run. Until then holds may exist that
+    /// were never persisted, so no lock is granted even if it has no known holder.
     NotYet {
         left_ms: u64,
     },
-    /// It was not granted in the time given.
+    /// The lock was not granted before the timeout.
     TimedOut,
-    /// The session holds nothing by this name.
+    /// The session does not hold this lock.
     NotHeld,
-    /// The token is not that of the session's hold.
+    /// The fencing token does not match the session's hold.
     WrongToken {
         current: FencingToken,
     },
-    /// The lease ran out.
+    /// The lease has expired.
     Expired,
-    /// A guarded write: the token's holder has lost the lock.
+    /// A guarded write was fenced: the token's holder has lost the lock.
     Fenced {
         token: FencingToken,
         current: Option<FencingToken>,
@@ -34,11 +34,11 @@ pub enum LockError {
     WrongSecret {
         id: SessionId,
     },
-    /// The sessions wait for each other in this order; this one was chosen to give way.
+    /// The sessions wait for each other in this order, and this request was chosen as the victim.
     Deadlock {
         cycle: Vec<SessionId>,
     },
-    /// The name is used with another number of permits.
+    /// The semaphore is in use with a different number of permits.
     OtherPermits {
         permits: u32,
     },
@@ -54,38 +54,37 @@ impl LockError {
 impl std::fmt::Display for LockError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            LockError::Held => f.write_str("the lock is held by others; try again, or wait for it"),
+            LockError::Held => f.write_str("the lock is held by another session; try again, or wait for it"),
             LockError::NotYet { left_ms } => write!(
                 f,
-                "no lock is granted for {left_ms} ms yet: the machine was stopped, and whoever was granted one before may believe in it; \
-                 try again then, or wait for it"
+                "no lock is granted for {left_ms} ms yet: the machine stopped, and earlier holders may still rely on their locks; try again then, or wait for the lock"
             ),
-            LockError::TimedOut => f.write_str("the lock was not granted in the time given"),
+            LockError::TimedOut => f.write_str("timed out waiting for the lock"),
             LockError::NotHeld => f.write_str("the session does not hold this lock"),
-            LockError::WrongToken { current } => write!(f, "the session holds this lock by the token {current}"),
-            LockError::Expired => f.write_str("the lease has run out; the lock must be taken anew"),
+            LockError::WrongToken { current } => write!(f, "wrong fencing token: the session holds this lock with token {current}"),
+            LockError::Expired => f.write_str("the lease has expired; acquire the lock again"),
             LockError::Fenced { token, current: Some(current) } => {
-                write!(f, "fenced: the token {token} holds the lock no more; the present one is {current}")
+                write!(f, "fenced: token {token} no longer holds the lock; the current token is {current}")
             }
             LockError::Fenced { token, current: None } => {
-                write!(f, "fenced: the token {token} holds the lock no more; nobody does")
+                write!(f, "fenced: token {token} no longer holds the lock; it has no holder")
             }
-            LockError::NoSession { id } => write!(f, "the session {id} does not exist or has ended; make a new one"),
-            LockError::WrongSecret { id } => write!(f, "the secret is not that of session {id}"),
+            LockError::NoSession { id } => write!(f, "the session {id} does not exist or has ended; create a new one"),
+            LockError::WrongSecret { id } => write!(f, "wrong secret for session {id}"),
             LockError::Deadlock { cycle } => {
                 f.write_str("deadlock: ")?;
                 for id in cycle {
                     write!(f, "{id} waits for ")?;
                 }
                 match cycle.first() {
-                    Some(first) => write!(f, "{first}; this request gave way"),
+                    Some(first) => write!(f, "{first}; this request was aborted"),
                     None => Ok(()),
                 }
             }
             LockError::OtherPermits { permits } => {
                 write!(
                     f,
-                    "the semaphore has {permits} permits; all who use it say the same number, and a session the same units each time"
+                    "the semaphore has {permits} permits; all users must give the same number of permits, and a session the same units each time"
                 )
             }
         }

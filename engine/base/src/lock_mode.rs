@@ -1,13 +1,14 @@
 //! The modes in which a lock can be held.
 
-/// How a lock is taken.
+/// The mode in which a lock is held.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
 pub enum Mode {
-    /// Alone.
+    /// One holder only.
     Exclusive,
-    /// Together with others that share it.
+    /// Any number of shared holders.
     Shared,
-    /// `units` of `permits` in all; everybody who takes part says the same number of permits.
+    /// Takes `units` of `permits` permits in total. All users of the semaphore must give the same
+    /// `permits`.
     Semaphore { permits: u32, units: u32 },
 }
 
@@ -22,7 +23,7 @@ impl std::fmt::Display for Mode {
 }
 
 impl Mode {
-    /// How it is written for people and in commands.
+    /// The mode's name in output and in commands.
     pub fn word(self) -> &'static str {
         match self {
             Mode::Exclusive => "exclusive",

@@ -1,11 +1,11 @@
-//! Where scans need not look, because nothing there has a value (`table/voids.rs`).
+//! Lets scans skip deleted ranges, in which no key has a value (`table/deleted_ranges.rs`).
 
 use corering_base::ids::{CommitTs, Keyspace};
 use corering_lsm::voids::Barren;
 
 use super::Shared;
 
-/// The parts of a scan are all shards.
+/// Each part of a scan is one shard.
 impl Barren for Shared {
     fn has_voids(&self) -> bool {
         self.shards.iter().any(|shard| shard.view.voids.is_used())

@@ -1,4 +1,4 @@
-//! Settles what a crash left of commits over several shards, before anything else is written.
+//! Resolves the cross-shard commits that a crash left in doubt, before anything else is written.
 
 use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Result};
@@ -10,7 +10,8 @@ use super::threads::{Order, Started, ask_all};
 use crate::root::Root;
 use crate::shard::recover::Home;
 
-/// Have all shards agree which of these commits happened. If any did not, a life begins first.
+/// Decides for all shards which in-doubt commits stand. If any is aborted, a new epoch starts
+/// first.
 pub async fn decide(root: &Root, home: &mut Home, started: &[Started]) -> Result<Decided> {
     let known: Vec<_> = started.iter().map(|shard| (Some(shard.opened.max_commit), &shard.opened.owed)).collect();
     let unsettled: Vec<Unsettled> = started.iter().map(|shard| shard.opened.unsettled.clone()).collect();
