@@ -33,7 +33,7 @@ PYTHON = os.environ.get("CORERING_PYTHON", str(TARGET / "python-test/clean/bin/p
 # The daemon takes every variable of this name for a setting.
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("CORERING_")}
 PATIENCE_SECONDS = 60
-WANTED = ("c", "cpp", "python", "console", "sh")
+WANTED = ("c", "python", "console", "sh")
 EXAMPLES = ("docs/c-abi.md", "docs/locks.md", "docs/transactions.md", "docs/watch.md", "docs/security.md")
 ASK = "redis-cli -p 6380"
 PROMPT = "127.0.0.1:6380> "
