@@ -1,19 +1,20 @@
-//! When keys were last written, to within a part of the time since.
+//! Approximate time since a key was last written. The error is a fraction of that time.
 //!
-//! A key's value names the commit that wrote it, not the time. So the last commit is noted now and then, more seldom the longer ago.
+//! A value records the commit that wrote it, not the time. So the latest commit timestamp is
+//! sampled periodically, and older samples are thinned out.
 
 use corering_engine::CommitTs;
 use parking_lot::Mutex;
 
-/// Notes that are kept. Beyond them every other one of the older half goes.
+/// Maximum number of samples. Above it, every second sample of the older half is dropped.
 const NOTES_MAX: usize = 1024;
 
-/// A moment in seconds since the server's start, and the last commit then; the oldest first.
+/// Samples of (seconds since server start, latest commit at that time), oldest first.
 #[derive(Default)]
 pub struct Ages(Mutex<Vec<(u64, CommitTs)>>);
 
 impl Ages {
-    /// `last` is asked for only once a second.
+    /// Records a sample. Calls `last` at most once a second.
     pub fn note(&self, now_s: u64, last: impl FnOnce() -> Option<CommitTs>) {
         let mut notes = self.0.lock();
         if notes.last().is_some_and(|(noted_s, _)| *noted_s >= now_s) {
@@ -29,10 +30,10 @@ impl Ages {
         }
     }
 
-    /// Seconds since a commit, as far as the server was there.
+    /// Seconds since `commit`, at most the server's uptime.
     pub fn since(&self, commit: CommitTs, now_s: u64) -> u64 {
         let notes = self.0.lock();
-        // It came after the last note that does not know of it.
+        // The commit happened after the last sample that does not include it.
         let behind = notes.partition_point(|(_, last)| *last < commit);
         let noted_s = behind.checked_sub(1).and_then(|at| notes.get(at)).map_or(0, |(noted_s, _)| *noted_s);
         now_s.saturating_sub(noted_s)
@@ -53,7 +54,7 @@ mod tests {
         assert!(ages.0.lock().len() <= NOTES_MAX);
         assert_eq!(ages.since(CommitTs(40_000), 4000), 1);
         assert_eq!(ages.since(CommitTs(39_995), 4000), 1);
-        assert_eq!(ages.since(CommitTs(1), 4000), 4000, "before all notes");
+        assert_eq!(ages.since(CommitTs(1), 4000), 4000, "older than all samples");
         let old = ages.since(CommitTs(20_000), 4000);
         assert!((2000..2200).contains(&old), "{old}");
     }

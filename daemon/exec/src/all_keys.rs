@@ -1,4 +1,4 @@
-//! A look at each key of all databases.
+//! A background scan of all keys in all databases.
 
 use std::rc::Rc;
 
@@ -8,10 +8,10 @@ use corering_engine::{Client, Error, Keyspace, ScanRange, ValueRef};
 use super::hub::Hub;
 use crate::config::DATABASES;
 
-/// Keys that are looked at before others have their turn.
+/// Number of keys to visit between yields.
 const LOOK_MAX: usize = 128;
 
-/// Show `look` each key of one moment, until the server stops.
+/// Calls `visit` for each key of one snapshot. Returns early if the server is stopping.
 pub async fn look_at_all(
     hub: &Hub,
     client: &Client,

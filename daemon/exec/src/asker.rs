@@ -1,4 +1,4 @@
-//! Who asks, as far as commands on keys may know it.
+//! The command context: the connection state that key commands may use.
 
 use std::sync::Arc;
 
@@ -9,18 +9,18 @@ use super::cursors::Cursors;
 use super::hub::Hub;
 use crate::config::Settings;
 
-/// The state of a connection that its commands on keys depend on.
+/// The connection state that key commands depend on.
 #[derive(Clone)]
 pub struct Asker {
     pub client: Client,
     pub hub: Arc<Hub>,
-    /// As they were when its last requests came.
+    /// The settings as of the connection's latest requests.
     pub settings: Arc<Settings>,
     pub keyspace: Keyspace,
     pub protocol: Protocol,
-    /// A script asks, which reads replies in this process.
+    /// The caller is a script, which reads replies in this process.
     pub is_script: bool,
-    /// Whose locks its commands are about, unless they say.
+    /// The lock session that commands use unless they name another.
     pub lock_session: Option<SessionKey>,
 }
 
@@ -41,7 +41,7 @@ impl Asker {
         self.keyspace
     }
 
-    /// How its replies are written.
+    /// The encoding of replies.
     pub fn form(&self) -> Form {
         Form { protocol: self.protocol, is_direct: self.is_script }
     }
@@ -50,7 +50,7 @@ impl Asker {
         &self.hub.cursors
     }
 
-    /// Whether anybody may want to know what happens to keys.
+    /// Whether keyspace notifications are enabled.
     pub fn tells(&self) -> bool {
         self.settings.notify_keyspace_events.tells()
     }
@@ -59,7 +59,7 @@ impl Asker {
         WriteOptions { durability: Some(self.settings.durability), expiry, session: None }
     }
 
-    /// Bytes that one reply may have.
+    /// Maximum size of one reply, in bytes.
     pub fn reply_bytes_max(&self) -> u64 {
         match self.settings.client_output_buffer_limit.hard_bytes {
             0 => u64::MAX,
@@ -79,7 +79,7 @@ impl Asker {
         fastrand::u64(..)
     }
 
-    /// Where keys lie, ascending.
+    /// The distinct shards that own `keys`, in ascending order.
     pub fn shards_of(&self, keys: &[&[u8]]) -> Vec<ShardId> {
         let mut shards: Vec<ShardId> = keys.iter().map(|key| self.client.shard_of(key)).collect();
         shards.sort_unstable();

@@ -1,11 +1,15 @@
-//! The commands of a script, one after the other, and then all of them at once.
+//! Optimistic execution of a script: its commands run one by one against a draft, then commit
+//! together.
 //!
-//! Guards: what a script does takes effect in one step, on whatever shards, and only if no key that it has looked at changed since; so
-//! it is as if the whole script had run at that moment. Each command sees what those before it wrote. Nobody else sees anything before.
+//! Guards: a script's writes take effect in one atomic operation, across all shards, and only if no
+//! key that it read has changed since. So the whole script appears to run at the moment of its
+//! commit. Each command sees the writes of earlier ones. No other client sees anything before the
+//! commit.
 //!
-//! A command is executed when the script asks for it, in a step that leaves nothing behind: what it wrote is kept as a draft, and what
-//! it looked at is remembered. The last step checks the latter and writes the former. After a command over all keys that is any change
-//! since then, whoever made it.
+//! Each command runs when the script calls it, in an operation that commits nothing: its writes are
+//! kept as a draft, and its keys are added to the read set. The final operation validates the read
+//! set and writes the draft. After a command over all keys, any later change by any client is a
+//! conflict.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -23,26 +27,27 @@ use super::watched::Watched;
 use super::work::Program;
 use crate::config::DATABASES;
 
-/// One run of a script.
+/// One execution attempt of a script.
 #[derive(Default)]
 pub struct Attempt {
-    /// A key of each shard that it needs: a step over those may use any key of theirs.
+    /// One key for each shard that the script needs. An operation over these keys may use any key
+    /// of their shards.
     places: BTreeMap<ShardId, Vec<u8>>,
     guards: Vec<Guard>,
     known: HashSet<(Keyspace, Vec<u8>)>,
     watched: Vec<Watched>,
-    /// It looked at all keys, and this was the last commit then.
+    /// The latest commit when the script first read all keys, if it did.
     whole: Option<CommitTs>,
     draft: Draft,
     told: Vec<Told>,
-    /// A message was published, which is told whoever listens to what happens to keys.
+    /// The script published a message. It must be delivered even if keyspace notifications are off.
     publishes: bool,
 }
 
-/// What became of one command.
+/// The result of one command of a script.
 pub enum Tried<T = Value> {
     Answered(T),
-    /// A shard has no room at the moment: begin anew when this is answered.
+    /// A shard has no capacity at the moment. Restart the script when this completes.
     NotNow(Pending<()>),
     Failed(CommandError),
 }
@@ -58,7 +63,7 @@ impl<T> Tried<T> {
 }
 
 impl Attempt {
-    /// A message that is heard once all of it is done; gives how many listen now.
+    /// Queues a message for publication after the commit. Returns the current number of receivers.
     pub fn publish(&mut self, asker: &Asker, to: Audience, channel: &[u8], message: &[u8]) -> usize {
         self.publishes = true;
         self.told.push(Told::Published { to, channel: channel.into(), message: message.into() });
@@ -66,7 +71,7 @@ impl Attempt {
     }
 }
 
-/// What a step leaves for the script, whoever runs it.
+/// Passes an operation's result to the script, from whichever thread runs the operation.
 type Slot = Arc<Mutex<Option<Result<Tryout, Error>>>>;
 
 struct Tryout {
@@ -78,7 +83,7 @@ struct Tryout {
 }
 
 impl Asker {
-    /// One that takes effect only if these keys have not changed.
+    /// Starts an attempt that commits only if the `watched` keys have not changed.
     pub fn attempt_if(&self, watched: &[Watched]) -> Attempt {
         let mut attempt = Attempt { watched: watched.to_vec(), ..Attempt::default() };
         for watched in watched {
@@ -88,7 +93,7 @@ impl Asker {
         attempt
     }
 
-    /// Execute what a command came to, as the next of a script's.
+    /// Runs a prepared command as the script's next command.
     pub async fn try_step(&self, attempt: &mut Attempt, program: Program) -> Tried {
         match self.try_answer(attempt, program).await {
             Tried::Answered(answer) => value_of(answer),
@@ -97,7 +102,7 @@ impl Asker {
         }
     }
 
-    /// As [`Asker::try_step`], with the answer as the client would get it.
+    /// Like [`CommandContext::try_command`], but returns the response as a client would get it.
     pub async fn try_answer(&self, attempt: &mut Attempt, mut program: Program) -> Tried<Answer> {
         attempt.guards.append(&mut program.guards);
         let Some(mut step) = program.step.take() else { return Tried::Answered(program.said) };
@@ -121,14 +126,15 @@ impl Asker {
             let mut run = || {
                 let looked =
                     new.iter().map(|key| Watched::look(tx, keyspace, key.clone())).collect::<Result<_, _>>()?;
-                // It writes nothing that could lack room, and so runs once.
+                // The operation commits no write that could run out of capacity, so it runs only
+                // once.
                 tx.resume(draft.take().unwrap_or_default());
                 let (answer, told) = step(tx)?;
                 Ok(Tryout { answer, told, draft: tx.take_draft(), looked, last: tx.last_commit() })
             };
             let done = run();
             if done.is_err() {
-                // Nothing of it may be written.
+                // Discard the draft, so that none of it is committed.
                 drop(tx.take_draft());
             }
             *place.lock() = Some(done);
@@ -136,7 +142,8 @@ impl Asker {
         };
         let keys: Vec<&[u8]> = attempt.places.values().map(Vec::as_slice).collect();
         let keys = if looks_at_all || attempt.whole.is_some() { Keys::All } else { Keys::Of(&keys) };
-        // It runs in this thread at once, unless a shard has no room; when all it read is durable is the last step's concern.
+        // This runs at once on the calling thread, unless a shard has no capacity. The final
+        // operation waits until everything that was read is durable.
         let answer = self.client().run_over(keys, Vec::new(), self.write_options(Expiry::NEVER), program);
         let done = slot.lock().take();
         match done {
@@ -157,7 +164,8 @@ impl Asker {
         }
     }
 
-    /// Make all that a script did take effect. False: something that it looked at has changed, and nothing was done.
+    /// Commits the script's writes. Returns false, without any effect, if something that it read
+    /// has changed.
     pub async fn commit_script(&self, attempt: Attempt) -> Result<bool, CommandError> {
         let Attempt { places, guards, watched, whole, draft, mut told, publishes, .. } = attempt;
         if places.is_empty() && whole.is_none() {
@@ -209,7 +217,7 @@ fn value_of(answer: Answer) -> Tried {
         Answer::Bulk(bytes) => Tried::Answered(Value::Bulk(bytes)),
         Answer::Raw(bytes) => match direct::read(&bytes) {
             Some((value, _)) => Tried::Answered(value),
-            None => Tried::Failed(CommandError::fixed("ERR the command has no reply that a script could read")),
+            None => Tried::Failed(CommandError::fixed("ERR the command's reply cannot be converted for a script")),
         },
         Answer::Failed(error) => Tried::Answered(Value::Error(error.as_bytes().to_vec())),
     }

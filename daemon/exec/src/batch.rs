@@ -1,4 +1,4 @@
-//! The commands of an EXEC, as one step.
+//! Runs the commands of a MULTI/EXEC transaction as one atomic operation.
 
 use std::sync::Arc;
 
@@ -11,13 +11,13 @@ use super::steps::{Step, undoes};
 use super::watched::Watched;
 use super::work::Program;
 
-/// What became of one command of an EXEC.
+/// The result of one command of an EXEC.
 pub enum Part {
     Said(Answer),
     Failed(CommandError),
 }
 
-/// The commands of an EXEC that look at keys, on their way to becoming one step.
+/// Collects the key commands of an EXEC into one atomic operation.
 #[derive(Default)]
 pub struct Batch {
     keys: Vec<Vec<u8>>,
@@ -48,13 +48,15 @@ impl Batch {
 }
 
 impl Asker {
-    /// Run all steps of a batch in one. `None`: a watched key has changed, and nothing was done.
+    /// Runs the whole batch atomically. Returns `None`, without any effect, if a watched key has
+    /// changed.
     pub async fn run_batch(&self, batch: Batch, watched: Vec<Watched>) -> Result<Option<Vec<Part>>, CommandError> {
         let Batch { mut keys, all_keys, guards, mut steps, parts } = batch;
         keys.extend(watched.iter().map(|watched| watched.key().to_vec()));
         let mut answers = Vec::new();
         if keys.is_empty() && !all_keys {
-            // Guards alone are looked at where the first one's lock lies, and wherever the others' do.
+            // With only guards, run on the shard of the first guard's lock, plus the shards of the
+            // other guards.
             keys.extend(guards.first().map(|guard| guard.name.clone()));
         }
         if !keys.is_empty() || all_keys {
@@ -81,7 +83,7 @@ impl Asker {
                     all.push(answer);
                     told.extend(more);
                 }
-                // Whoever waits sees what all of them left.
+                // Blocked clients see only the state after all commands.
                 Ok(Some((all, hub.serve(tx, &mut Vec::new(), told, tells))))
             };
             let options = self.write_options(Expiry::NEVER);

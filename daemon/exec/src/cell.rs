@@ -1,4 +1,5 @@
-//! One key inside an atomic step of its shard, and the answer such a step gives.
+//! Access to one key inside an atomic operation on its shard, and the response of such an
+//! operation.
 
 use corering_engine::{After, Edit, Expiry, Keyspace, Kind, SessionId, Tx, ValueRef};
 use corering_resp::{Form, Reply};
@@ -9,21 +10,22 @@ use super::fields::{self, Budget};
 use super::found::{Found, HASH, Type};
 use super::steps::Told;
 
-/// What a step on a shard answers; written for the client's protocol once the step is durable.
+/// The response of an operation. It is encoded in the client's protocol once the operation is
+/// durable.
 #[derive(Debug)]
 pub enum Answer {
     Ok,
     Null,
     Integer(i64),
     Bulk(Vec<u8>),
-    /// Written already, in the client's protocol.
+    /// Already encoded in the client's protocol.
     Raw(Vec<u8>),
-    /// Nothing was changed.
+    /// The command failed and changed nothing.
     Failed(CommandError),
 }
 
 impl Answer {
-    /// A reply that was written at once, if it is no longer than one may be.
+    /// Wraps an encoded reply. Gives an error response if it is longer than `max` bytes.
     pub fn reply(bytes: Vec<u8>, max: u64) -> Answer {
         if bytes.len() as u64 <= max {
             return Answer::Raw(bytes);
@@ -33,14 +35,14 @@ impl Answer {
         )))
     }
 
-    /// As it is written by a protocol.
+    /// Encodes the response in `form`.
     pub fn to_raw(self, form: Form) -> Vec<u8> {
         let mut bytes = Vec::new();
         let _ = self.write(&mut Reply::new(&mut bytes, form));
         bytes
     }
 
-    /// Write it; the error, if it is one, has been written too.
+    /// Writes the response. An error response is both written and returned.
     pub fn write(self, reply: &mut Reply<'_>) -> Result<(), CommandError> {
         match self {
             Answer::Ok => reply.ok(),
@@ -57,14 +59,14 @@ impl Answer {
     }
 }
 
-/// The latest state of one key, to look at and to change.
+/// Reads and modifies the latest state of one key.
 pub struct Cell<'t, 'a> {
     tx: &'t mut Tx<'a>,
     keyspace: Keyspace,
     key: &'t [u8],
-    /// What was done to it, if anybody wants to know.
+    /// The key's events so far. `None` if keyspace notifications are off.
     told: Option<KeyEvents>,
-    /// Its collection was.
+    /// The key's collection was modified.
     is_changed: bool,
 }
 
@@ -73,7 +75,7 @@ impl<'t, 'a> Cell<'t, 'a> {
         Cell { tx, keyspace, key, told: tells.then(KeyEvents::default), is_changed: false }
     }
 
-    /// What those who listen are to be told, if anybody does.
+    /// The key's notification, if keyspace notifications are on.
     pub fn into_told(self) -> Option<Told> {
         self.told.map(|events| Told::Changed(self.keyspace, self.key.into(), events))
     }
@@ -82,7 +84,7 @@ impl<'t, 'a> Cell<'t, 'a> {
         (self.keyspace, self.key)
     }
 
-    /// Whether its collection was changed.
+    /// Whether the key's collection was modified.
     pub fn is_changed(&self) -> bool {
         self.is_changed
     }
@@ -94,12 +96,12 @@ impl<'t, 'a> Cell<'t, 'a> {
         }
     }
 
-    /// Those who listen are told of this, whether it changed anything or not.
+    /// Records a collection event, whether or not anything changed.
     pub fn tell_of(&mut self, of: Type, event: &'static str) {
         self.tell_change(KeyEvent::Collection { name: event, class: of.class });
     }
 
-    /// The same of any event that leaves the key its expiry.
+    /// Records an event that leaves the key's expiry unchanged.
     fn tell_change(&mut self, event: KeyEvent) {
         if self.told.is_some() {
             let expiry = self.get().ok().flatten().map_or(Expiry::NEVER, |value| value.expiry);
@@ -107,7 +109,7 @@ impl<'t, 'a> Cell<'t, 'a> {
         }
     }
 
-    /// Before the key is written.
+    /// Records the `new` event if the key does not exist. Call it before writing the key.
     fn tell_if_new(&mut self) -> Result<(), CommandError> {
         if self.told.is_some() && self.get()?.is_none() {
             self.tell(KeyEvent::New, Expiry::NEVER);
@@ -115,34 +117,34 @@ impl<'t, 'a> Cell<'t, 'a> {
         Ok(())
     }
 
-    /// The value as it is stored: for its kind and expiry.
+    /// The value in its stored form. Use it for the kind and the expiry.
     pub fn get(&self) -> Result<Option<ValueRef<'_>>, CommandError> {
         Ok(self.tx.stored(self.keyspace, self.key)?)
     }
 
-    /// The value with all bytes of its string.
+    /// The value, with the complete bytes of a string.
     pub fn whole(&self) -> Result<Option<ValueRef<'_>>, CommandError> {
         Ok(self.tx.get(self.keyspace, self.key)?)
     }
 
-    /// Set a string. One that has expired already is not there at all.
+    /// Sets a string. If `expiry` has already passed, the key does not exist afterwards.
     pub fn put(&mut self, value: &[u8], expiry: Expiry) -> Result<(), CommandError> {
         self.put_as(KeyEvent::Set, value, expiry)
     }
 
-    /// Set a string; those who listen are told that it was this.
+    /// Sets a string and records `event`.
     pub fn put_as(&mut self, event: KeyEvent, value: &[u8], expiry: Expiry) -> Result<(), CommandError> {
         self.tell_if_new()?;
         match event {
             KeyEvent::Set => self.tx.put(self.keyspace, self.key, value, Kind::BYTES, expiry)?,
-            // What only changes a value leaves it whose it is.
+            // A command that only modifies the value keeps the session that owns the key.
             _ => self.tx.update(self.keyspace, self.key, value, Kind::BYTES, expiry)?,
         }
         self.tell(event, expiry);
         Ok(())
     }
 
-    /// Write over parts of the string, as [`Tx::patch`]; those who listen are told that it was this.
+    /// Overwrites parts of the string, like [`Tx::patch`], and records `event`.
     pub fn patch(&mut self, event: KeyEvent, parts: &[(usize, &[u8])]) -> Result<usize, CommandError> {
         self.tell_if_new()?;
         let len = self.tx.patch(self.keyspace, self.key, parts)?;
@@ -150,7 +152,7 @@ impl<'t, 'a> Cell<'t, 'a> {
         Ok(len)
     }
 
-    /// Set a string that goes with a session.
+    /// Sets a string that is deleted when `session` ends.
     pub fn put_for(&mut self, value: &[u8], expiry: Expiry, session: SessionId) -> Result<(), CommandError> {
         self.tell_if_new()?;
         self.tx.put_as(self.keyspace, self.key, value, Kind::BYTES, expiry, Some(session))?;
@@ -158,14 +160,14 @@ impl<'t, 'a> Cell<'t, 'a> {
         Ok(())
     }
 
-    /// The last put was given an expiry.
+    /// Records the `expire` event if the last put had an expiry.
     pub fn tell_expire(&mut self, expiry: Expiry) {
         if !expiry.is_never() {
             self.tell(KeyEvent::Expire, expiry);
         }
     }
 
-    /// Keep the value, of whatever kind, and change its expiry.
+    /// Changes the expiry and keeps the value, of any type.
     pub fn set_expiry(&mut self, expiry: Expiry) -> Result<(), CommandError> {
         let Some(value) = self.get()?.map(ValueRef::to_value) else { return Ok(()) };
         self.tx.update(self.keyspace, self.key, &value.bytes, value.kind, expiry)?;
@@ -173,7 +175,7 @@ impl<'t, 'a> Cell<'t, 'a> {
         Ok(())
     }
 
-    /// Change the collection, or make it. Those who listen are told of `event`, if anything changed.
+    /// Modifies or creates the collection. Records `event` if anything changed.
     pub fn edit<T>(
         &mut self,
         of: Type,
@@ -185,7 +187,8 @@ impl<'t, 'a> Cell<'t, 'a> {
         Ok(done)
     }
 
-    /// As [`Cell::edit`] for a hash, of which `f` uses only the named fields. Those that have expired are removed first, with a few others.
+    /// Like [`KeyCell::edit`] for a hash, where `f` uses only the named fields. First removes those
+    /// that have expired, and a few other expired fields.
     pub fn edit_fields<'f, T>(
         &mut self,
         event: &'static str,
@@ -217,7 +220,7 @@ impl<'t, 'a> Cell<'t, 'a> {
         }
     }
 
-    /// As [`Cell::edit`]; nobody is told.
+    /// Like [`KeyCell::edit`], but records only the `new` event.
     pub fn edit_quietly<T>(
         &mut self,
         of: Type,
@@ -245,7 +248,8 @@ impl<'t, 'a> Cell<'t, 'a> {
         self.edit(HASH, "hexpired", |hash| Ok(fields::remove_expired(hash, now_ms, Budget::BACKGROUND).map(drop)?))
     }
 
-    /// Have the key hold this collection, whatever it held, or nothing if the collection is empty.
+    /// Replaces any existing value with the collection that `f` builds. Deletes the key if the
+    /// collection is empty.
     pub fn replace(
         &mut self,
         of: Type,
@@ -269,7 +273,7 @@ impl<'t, 'a> Cell<'t, 'a> {
         Ok(())
     }
 
-    /// As [`Tx::has`].
+    /// See [`Tx::has`].
     pub fn exists(&self) -> Result<bool, CommandError> {
         Ok(self.tx.has(self.keyspace, self.key)?)
     }
@@ -280,7 +284,7 @@ impl<'t, 'a> Cell<'t, 'a> {
         Ok(())
     }
 
-    /// The key and its collection, to read.
+    /// A read-only view of the key and its collection.
     pub fn found(&self) -> Result<Found<'_>, CommandError> {
         Ok(Found::of(self.tx, self.keyspace, self.key)?)
     }

@@ -1,4 +1,4 @@
-//! Counts that one thread writes and others read.
+//! Single-writer counters that any thread may read.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -1,12 +1,17 @@
-//! Cursors of SCAN, HSCAN, SSCAN and ZSCAN: numbers that stand for a place in the order of keys or entries.
+//! Cursors of SCAN, HSCAN, SSCAN and ZSCAN: numbers that stand for a position in the order of keys
+//! or entries.
 //!
-//! Guards: an iteration gives every key that is there from its beginning to its end, whatever becomes of its cursor.
-//! A cursor is below 2^52, because many clients keep it as a double or as a signed integer.
-//! Its low 36 bits name an entry of a bounded table that holds the last key given. The 16 bits above are that key's first two bytes.
-//! Where the entry is gone (evicted, or the server was restarted), the iteration goes on at the first key with those two bytes:
-//! some keys come again, as SCAN allows, and none is missed.
-//! An iteration in progress holds one entry; the cursors that it used before wait for retries in a smaller table of
-//! their own, so that one busy iteration does not push out many slow ones.
+//! Guards: an iteration returns every key that exists from its start to its end, even if its cursor
+//! is evicted.
+//!
+//! A cursor is below 2^52, because many clients store it as a double or as a signed integer. Its
+//! low 36 bits identify an entry of a bounded table, which holds the last key returned. The next 16
+//! bits are that key's first two bytes. If the entry is gone (evicted, or the server was
+//! restarted), the iteration resumes at the first key with those two bytes. Some keys are then
+//! repeated, as SCAN allows, and none is missed.
+//!
+//! An iteration in progress holds one entry. Its earlier cursors are kept for retries in a
+//! separate, smaller table, so that one busy iteration does not evict many slow ones.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -14,18 +19,18 @@ use parking_lot::Mutex;
 
 const LIVE_MAX: usize = 1 << 16;
 const USED_MAX: usize = 1 << 12;
-/// Bytes of keys in each of the two tables.
+/// Maximum bytes of keys in each of the two tables.
 const BYTES_MAX: usize = 16 << 20;
 const ID_BITS: u32 = 36;
 const ID_MASK: u64 = (1 << ID_BITS) - 1;
 const PREFIX_BITS: u32 = 16;
 
-/// Where an iteration goes on.
+/// The position at which an iteration resumes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Place {
     Start,
     After(Vec<u8>),
-    /// At the first key that is not less.
+    /// At the first key that is greater than or equal to this one.
     From(Vec<u8>),
 }
 
@@ -45,7 +50,7 @@ impl Table {
             let Some(oldest) = self.order.pop_front() else { break };
             self.remove(oldest);
         }
-        // Ids that were taken out leave their place in `order`; it is swept before it is mostly these.
+        // Removed ids stay in `order`. Sweep them out once they make up most of it.
         if self.order.len() > 2 * len_max {
             let keys = &self.keys;
             self.order.retain(|id| keys.contains_key(id));
@@ -63,7 +68,8 @@ impl Table {
 struct Tables {
     live: Table,
     used: Table,
-    /// The id given last; `None` before the first. Ids are given in turn, so that none names the entry of another that was forgotten.
+    /// The last id issued; `None` before the first. Ids are sequential, so an evicted cursor never
+    /// refers to another cursor's entry.
     last_id: Option<u64>,
 }
 
@@ -74,9 +80,9 @@ pub struct Cursors {
 }
 
 impl Cursors {
-    /// The place that `cursor` stands for. It is good for this place again, should the client retry.
+    /// The position that `cursor` stands for. The cursor stays valid in case the client retries.
     pub fn place(&self, cursor: u64) -> Place {
-        // No cursor is that large: whatever it was made of, only the beginning misses nothing.
+        // No valid cursor is this large. Only a restart from the beginning is sure to miss no key.
         if cursor == 0 || cursor >> (ID_BITS + PREFIX_BITS) != 0 {
             return Place::Start;
         }
@@ -89,7 +95,7 @@ impl Cursors {
         match tables.used.keys.get(&id) {
             Some(key) => Place::After(key.to_vec()),
             None => {
-                // A zero may stand for no byte at all.
+                // A trailing zero may be padding for a shorter key.
                 let prefix = ((cursor >> ID_BITS) as u16).to_be_bytes();
                 let len = prefix.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
                 Place::From(prefix.get(..len).unwrap_or_default().to_vec())
@@ -97,14 +103,16 @@ impl Cursors {
         }
     }
 
-    /// A cursor for the place after `key`. The first id is `random`, so that cursors of an earlier run are not taken for those of this one.
+    /// Returns a cursor for the position after `key`. Ids start at `random`, so that cursors of an
+    /// earlier server run are not mistaken for current ones.
     pub fn after(&self, key: &[u8], random: impl Fn() -> u64) -> u64 {
         let byte = |i: usize| u64::from(key.get(i).copied().unwrap_or(0));
         let prefix = byte(0) << 8 | byte(1);
         let mut tables = self.tables.lock();
         let last = tables.last_id.unwrap_or_else(random);
         let is_taken = |id: &u64| tables.live.keys.contains_key(id) || tables.used.keys.contains_key(id);
-        // Zero is the beginning's. The tables hold fewer entries than there are ids.
+        // Zero is reserved for the start. The tables hold fewer entries than there are ids, so a
+        // free id exists.
         let id = (1..).map(|step| last.wrapping_add(step) & ID_MASK).find(|id| *id != 0 && !is_taken(id)).unwrap_or(1);
         tables.last_id = Some(id);
         tables.live.insert(id, key.into(), LIVE_MAX);
@@ -132,7 +140,7 @@ mod tests {
             assert_eq!(cursors.place(cursor), Place::After(b"key:17".to_vec()));
         }
         assert_eq!(cursors.place(0), Place::Start);
-        assert_eq!(cursors.place(u64::MAX), Place::Start, "a number that no cursor is");
+        assert_eq!(cursors.place(u64::MAX), Place::Start, "not a valid cursor");
     }
 
     #[test]
@@ -163,7 +171,7 @@ mod tests {
         let cursors = Cursors::default();
         for key in [&b"key:17"[..], b"k", b"", b"\0", b"\0\0", b"k\0x", b"\xff\xff\xff"] {
             let cursor = cursors.after(key, counter(5));
-            let Place::From(from) = Cursors::default().place(cursor) else { panic!("it was known") };
+            let Place::From(from) = Cursors::default().place(cursor) else { panic!("the cursor should be unknown") };
             assert!(from.as_slice() <= key, "{from:?} {key:?}");
         }
     }

@@ -1,4 +1,4 @@
-//! Keys in the order of a time, in bounded memory.
+//! Keys ordered by deadline, in bounded memory.
 //!
 //! Guards: a key has at most one entry. When the table is full, the entries with the latest times are dropped, and the earliest
 //! dropped time is kept, so that the owner can find those keys again by a scan.
@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use corering_engine::Keyspace;
 
-/// Memory of an entry beside its key: a slot of the map and one of the tree, both partly filled, and the key's allocation.
+/// Memory of an entry, excluding its key: a slot in the map and one in the tree, both partly
+/// filled, and the key's allocation overhead.
 const ENTRY_BYTES: usize = 192;
 
 pub type Key = (Keyspace, Arc<[u8]>);
@@ -55,7 +56,7 @@ impl Deadlines {
         self.order.len() >= self.len_max / 2 || self.bytes >= self.bytes_max / 2
     }
 
-    /// How often a time was set. Each entry keeps the number of its last update.
+    /// Number of updates so far. Each entry keeps the number of its last update.
     pub fn updates(&self) -> u64 {
         self.updates
     }
@@ -74,7 +75,7 @@ impl Deadlines {
         }
     }
 
-    /// As [`Deadlines::set`], but an earlier time stays.
+    /// Like [`Deadlines::set`], but keeps an earlier deadline.
     pub fn set_at_most(&mut self, key: Key, due_ms: u64) {
         match self.entries.get_mut(&key) {
             Some(entry) if entry.due_ms <= due_ms => {
@@ -101,7 +102,7 @@ impl Deadlines {
         }
     }
 
-    /// Removes the earliest entry if its time has come.
+    /// Removes and returns the earliest entry if it is due.
     pub fn take_due(&mut self, now_ms: u64) -> Option<Key> {
         let key = self.is_due(now_ms).then(|| self.order.first())??.1.clone();
         self.remove(&key);
@@ -112,7 +113,7 @@ impl Deadlines {
         self.order.first().is_some_and(|(due_ms, _)| *due_ms <= now_ms)
     }
 
-    /// Up to `count` entries in order, behind `after` or from the first.
+    /// Up to `count` entries in order, starting after `after` or at the first.
     pub fn page(&self, after: Option<&(u64, Key)>, count: usize) -> Vec<(u64, Key)> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         self.order.range((from, Bound::Unbounded)).take(count).cloned().collect()

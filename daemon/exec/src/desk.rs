@@ -1,9 +1,10 @@
-//! Where one client's commands on keys are run, and their answers wait in the order of the commands.
+//! The command executor: runs one client's key commands and queues their replies in command order.
 //!
-//! Guards: a read that follows a write of the same client on the same shard sees it, though the write is not yet answered: it is sent after it
-//! to that shard. What a client writes is seen by others in the order of its commands, on whatever shards, and no crash keeps a later one
-//! without an earlier one (docs/internals/life-of-a-request.md).
-//! Does not: wait. Whatever takes several turns is given back, for the client's own task to go on with.
+//! Guards: a read sees the same client's earlier writes on that shard, even unacknowledged ones,
+//! because it is queued behind them. Other clients see a client's writes in command order, across
+//! all shards, and no crash keeps a later write without an earlier one
+//! (docs/internals/life-of-a-request.md).
+//! Does not: wait. Work that must yield is returned to the connection's task, which continues it.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -22,41 +23,42 @@ use super::together::{BYTES_MAX, Company, Pairs, Place, Together, may_join};
 use super::walk::Visit;
 use super::work::{Entries, Kind, Read, Work, pairs, step_of};
 
-/// What a change of a collection counts beside what the client sent. It keeps a step to some 300 changes, and its shard free for others.
+/// Bytes charged for a collection update, on top of the request's size. This limits a batch to
+/// about 300 updates, so that it does not hold its shard for long.
 const COLLECTION_BYTES: usize = 160;
-/// Keys that are looked at in one turn.
+/// Number of keys to read between yields.
 const READS_PER_TURN: usize = 128;
-/// Entries of a collection that are replied in one turn.
+/// Number of collection entries to reply between yields.
 pub const ENTRIES_PER_TURN: u64 = 512;
 
 pub struct Desk {
     pub asker: Asker,
     pub output: Output,
     pub together: Rc<Together>,
-    /// The client wants no reply to this command.
+    /// The client wants no reply to the current command.
     pub muted: bool,
-    /// Replies that nobody wants.
+    /// Scratch buffer for muted replies.
     pub void: Vec<u8>,
-    /// Replies that are not for the client itself, while there are such.
+    /// While set, replies go here instead of to the client.
     captured: Option<Vec<u8>>,
-    /// The request being run came behind others.
+    /// The current request follows others in a pipeline.
     pub pipelined: bool,
     pub company: Company,
 }
 
-/// How far work got that the desk has run.
+/// How far the executor got with a command's work.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Ran {
-    /// It is done, or will be answered in its turn.
+    /// The work is done, or its reply is queued.
     Whole,
-    /// It takes several turns of the client's own task, which goes on with what is left of the work.
+    /// The work must yield. The connection's task continues it.
     Begun,
 }
 
-/// How a program joins those of others.
+/// How an operation is submitted and batched.
 #[derive(Clone, Copy, Default)]
 struct How {
-    /// Bytes of its request, if it joins them.
+    /// The request's size in bytes, if it is batched.
     joins: Option<usize>,
     repeats: bool,
     only_reads: bool,
@@ -77,23 +79,23 @@ impl Desk {
         }
     }
 
-    /// From here on replies are kept.
+    /// Starts capturing replies instead of sending them.
     pub fn capture(&mut self) {
         self.captured = Some(Vec::new());
     }
 
-    /// What was replied since.
+    /// Stops capturing and returns the captured replies.
     pub fn take_captured(&mut self) -> Vec<u8> {
         self.captured.take().unwrap_or_default()
     }
 
-    /// Where the next answer is written.
+    /// The writer for the next reply.
     pub fn reply(&mut self) -> Reply<'_> {
         let form = self.asker.form();
         Reply::new(self.split().1, form)
     }
 
-    /// Who asks, and the bytes of the next answer.
+    /// The command context, and the buffer for the next reply.
     fn split(&mut self) -> (&Asker, &mut Vec<u8>) {
         let buffer = if let Some(captured) = &mut self.captured {
             captured
@@ -106,10 +108,12 @@ impl Desk {
         (&self.asker, buffer)
     }
 
-    /// The bytes of a request whose work is run with others of its pipeline, or of its thread.
+    /// The request's size in bytes, if its work should be batched with others of its pipeline or
+    /// thread.
     #[inline(always)]
     pub fn joins(&self, work: &Work<'_>, request: Request<'_>, is_short: bool) -> Option<usize> {
-        // With nothing under way, a read is answered at once. Writes that are marked are told from others'.
+        // With nothing in flight, a read is answered at once. Marked writes must stay
+        // distinguishable from other clients' writes.
         let is_alone = self.output.is_settled() && work.only_reads() || self.asker.client.is_marked();
         if !work.guards.is_empty() || is_alone {
             return None;
@@ -117,22 +121,23 @@ impl Desk {
         match &work.kind {
             Kind::PutAll(request) => self.may_join(pairs(*request)),
             Kind::Said(_) | Kind::Guards => None,
-            // Whether a key is new is seen by who sets it alone.
+            // Only an unbatched put detects whether its key is new.
             Kind::Put(..) if self.asker.settings.notify_keyspace_events.tells_new() => None,
             _ if is_short => self.may_join_pipeline(work.keys.only()?, work.repeats, request),
             _ => None,
         }
     }
 
-    /// The bytes of a command on one key, which writes no more than those and a number, if it is run with others of its pipeline.
-    /// Changes of collections join those of other connections, too: one step writes each page once.
+    /// The size in bytes of a single-key command, if it should be batched with others of its
+    /// pipeline. The command writes at most that many bytes plus a number. Collection updates are
+    /// also batched across connections, because one operation writes each page only once.
     #[inline(always)]
     fn may_join_pipeline(&self, key: &[u8], repeats: bool, request: Request<'_>) -> Option<usize> {
         let has_company = self.pipelined || repeats && self.together.serves_several();
         if !has_company || !self.company.pays() {
             return None;
         }
-        // Who waits for the key may need another shard in the same step.
+        // A client blocked on the key may need another shard in the same operation.
         if self.is_awaited(key) && !self.asker.hub.poppers.others(self.asker.keyspace, &[key]).is_empty() {
             return None;
         }
@@ -140,15 +145,17 @@ impl Desk {
         (bytes <= BYTES_MAX / 2).then_some(bytes)
     }
 
-    /// The bytes of these strings, if to set them can be run with others, and others are likely to come.
+    /// The size in bytes of these pairs, if they can be batched and more writes are likely to
+    /// follow.
     fn may_join<'a>(&self, pairs: impl Pairs<'a>) -> Option<usize> {
-        // Whether a key is new is seen by who sets it alone.
+        // Only an unbatched put detects whether its key is new.
         let has_company = (self.pipelined || self.together.serves_several())
             && !self.asker.settings.notify_keyspace_events.tells_new();
         has_company.then(|| may_join(pairs)).flatten()
     }
 
-    /// Run what a command wants, or begin to. It stays where it is, since it is handed on for each command.
+    /// Runs or starts a command's work. The work is passed by reference, to avoid a move for each
+    /// command.
     pub fn run(&mut self, work: &mut Work<'_>, joins: Option<usize>) -> Result<Ran, CommandError> {
         let key = work.keys.first();
         match &mut work.kind {
@@ -211,7 +218,7 @@ impl Desk {
         Ok(Ran::Whole)
     }
 
-    /// Run work as a program over its keys.
+    /// Runs the work as an atomic operation over its keys.
     fn run_step(&mut self, work: &mut Work<'_>, joins: Option<usize>) {
         let only_reads = work.only_reads();
         let how = How { joins, repeats: work.repeats || only_reads, only_reads, adds: work.adds };
@@ -227,13 +234,15 @@ impl Desk {
         self.submit(keys, bytes, how, std::mem::take(&mut work.guards), step);
     }
 
-    /// Reply entries of a collection if they are few, or may become fewer meanwhile. False: nothing is written.
+    /// Replies with a range of a collection if it is small, or could shrink during the reply.
+    /// Otherwise writes nothing and returns false.
     pub fn reply_short(&mut self, key: &[u8], request: Request<'_>, entries: &Entries) -> Result<bool, CommandError> {
         let Entries { of, find, shape, .. } = *entries;
         self.look_here(key, |found, reply| {
             found.with(of, |collection| {
                 let stretch = find(collection, request)?;
-                // Fields that expire on the way would be missing in a reply that has said how many there are.
+                // Fields that expire during the reply would be missing after its header has
+                // announced their number.
                 let may_shrink = of == HASH && collection.trees() > of.trees;
                 if stretch.len() as u64 > ENTRIES_PER_TURN && !may_shrink {
                     return Ok(false);
@@ -244,7 +253,7 @@ impl Desk {
         })
     }
 
-    /// Answer by what `f` makes of a key's value, here and now.
+    /// Reads a key's value on the calling thread and lets `f` write the reply.
     fn read_here(&mut self, key: &[u8], f: Read) -> Outcome {
         let (asker, buffer) = self.split();
         let mut reply = Reply::new(buffer, asker.form());
@@ -254,7 +263,7 @@ impl Desk {
         outcome
     }
 
-    /// Answer by what `f` makes of a key and its collection, here and now.
+    /// Reads a key and its collection on the calling thread and lets `f` write the reply.
     pub fn look_here<T>(
         &mut self,
         key: &[u8],
@@ -283,7 +292,7 @@ impl Desk {
         })
     }
 
-    /// Whether a read needs no place among writes, and no locks.
+    /// Whether a read needs no lock guards and no ordering behind this client's writes.
     fn reads_in_place(&self, guards: &[Guard], key: &[u8]) -> bool {
         guards.is_empty() && !self.output.waits_on(|| self.asker.client.shard_of(key))
     }
@@ -292,15 +301,17 @@ impl Desk {
         self.asker.hub.poppers.is_awaited(self.asker.keyspace, key)
     }
 
-    /// The shard of a key, if a write on it concerns nobody else and needs no other shard.
+    /// The key's shard, if a write to the key needs no notification, unblocks no client and needs
+    /// no other shard.
     fn own_shard(&self, key: &[u8]) -> Option<ShardId> {
         let shard = self.asker.client.shard_of(key);
         let is_alone = !self.asker.tells() && !self.is_awaited(key) && self.comes_behind(&[shard], false).is_none();
         is_alone.then_some(shard)
     }
 
-    /// The shards over which a write on `own` has to be a step, because others might see it there before what this client asked for on the rest.
-    /// `None`: on its own it comes behind all that.
+    /// The shards that a write on `key_shards` must span, so that no client sees it before this
+    /// client's in-flight writes on other shards. `None` if the write is already ordered behind
+    /// them.
     fn comes_behind(&self, own: &[ShardId], only_reads: bool) -> Option<Vec<ShardId>> {
         let under_way = self.output.under_way().filter(|_| !only_reads)?;
         let is_apart = match own {
@@ -313,7 +324,7 @@ impl Desk {
     fn put_alone(&mut self, shard: ShardId, key: &[u8], value: &[u8], expiry: Expiry) {
         let Asker { client, keyspace, .. } = &self.asker;
         let pending = client.put(*keyspace, key, value, self.asker.write_options(expiry));
-        // Somebody may wait since we asked.
+        // A client may have blocked on the key since the check.
         self.asker.hub.poppers.look_at(*keyspace, key);
         match pending.now() {
             Ok(Ok(_)) => self.reply().ok(),
@@ -329,7 +340,7 @@ impl Desk {
         self.wait_for(shard, Waiting::Deleted(pending), 0);
     }
 
-    /// Run a program over keys in one step, and answer what it answers once that is durable.
+    /// Runs an atomic operation over `keys` and replies with its response once it is durable.
     fn submit(&mut self, keys: &[&[u8]], bytes: usize, how: How, guards: Vec<Guard>, mut step: Step) {
         if let (Some(len), [key]) = (how.joins, keys) {
             return self.step_joined(key, len, bytes, how, step);
@@ -342,7 +353,7 @@ impl Desk {
         let shards = self.asker.shards_of(keys);
         let mut answer = self.step(keys, &shards, how.only_reads, guards, move |tx| step(tx).map(|(answer, _)| answer));
         if answer.has_place() {
-            // Somebody may wait since we asked.
+            // A client may have blocked on a key since the check.
             keys.iter().for_each(|key| poppers.look_at(keyspace, key));
         } else {
             let poppers = Arc::clone(poppers);
@@ -354,7 +365,7 @@ impl Desk {
         self.wait_for_all(shards.into_iter(), Waiting::Answer(answer), bytes);
     }
 
-    /// Run a program that may add elements which somebody waits for, for who waits for its answer.
+    /// Runs an operation that may add elements for blocked clients. The caller awaits the result.
     pub fn ask_elements<T: Send + 'static>(
         &self,
         keys: &[&[u8]],
@@ -363,7 +374,7 @@ impl Desk {
         self.served_step(keys, false, Vec::new(), f).0
     }
 
-    /// Run a program over all keys, which may add elements that somebody waits for.
+    /// Runs an operation over all keys. It may add elements for blocked clients.
     pub fn ask_over_all(&self, guards: Vec<Guard>, mut step: Step) -> Pending<Answer> {
         let (hub, tells, options) =
             (Arc::clone(&self.asker.hub), self.asker.tells(), self.asker.write_options(Expiry::NEVER));
@@ -377,7 +388,8 @@ impl Desk {
         })
     }
 
-    /// A step that also serves those who wait for what it writes, and then what is told of both. With the shards that it holds.
+    /// Runs an operation that also serves the clients blocked on the keys it writes, then publishes
+    /// the notifications of both. Also returns the shards that it holds.
     fn served_step<T: Send + 'static>(
         &self,
         keys: &[&[u8]],
@@ -419,7 +431,8 @@ impl Desk {
         }
     }
 
-    /// Run a step on one key together with others. The request has `len` bytes; `bytes` count until it is answered.
+    /// Adds a single-key operation to a batch. The request has `len` bytes. `bytes` count as in
+    /// flight until the reply.
     fn step_joined(&mut self, key: &[u8], len: usize, bytes: usize, how: How, step: Step) {
         let options = self.asker.write_options(Expiry::NEVER);
         let written = if how.repeats { len + COLLECTION_BYTES } else { len };
@@ -433,7 +446,7 @@ impl Desk {
         self.wait_for(shard, Waiting::Joined(joined), bytes);
     }
 
-    /// Set strings together with others, whatever their keys held.
+    /// Adds unconditional string writes to a batch.
     fn put_joined<'a>(&mut self, pairs: impl Pairs<'a>, expiry: Expiry) {
         let (tells, keyspace) = (self.asker.tells(), self.asker.keyspace);
         let told = pairs.clone().filter(|_| tells).map(|(key, _)| Told::set(keyspace, key, expiry));
@@ -454,22 +467,22 @@ impl Desk {
         }
     }
 
-    /// Answer once a write on `shard`, which carries about `bytes`, is done.
+    /// Queues the reply to a write on `shard` that carries about `bytes`.
     #[inline(always)]
     fn wait_for(&mut self, shard: ShardId, waiting: Waiting, bytes: usize) {
         self.wait_for_all(std::iter::once(shard), waiting, bytes);
     }
 
-    /// As [`Desk::wait_for`], over several shards.
+    /// Like [`CommandExecutor::queue_reply`], for several shards.
     #[inline(always)]
     fn wait_for_all(&mut self, shards: impl Iterator<Item = ShardId>, waiting: Waiting, bytes: usize) {
         self.together.room.take();
         self.output.push(shards, waiting, self.muted, self.asker.form(), bytes);
     }
 
-    /// Whether what did not join others must be waited for before what does.
+    /// Whether unbatched commands must complete before this batched one.
     pub fn must_settle_apart(&self, joins: Option<usize>) -> bool {
-        // In a row of steps, nothing looks for what did not join it.
+        // A sequence of batches is not ordered behind unbatched commands.
         joins.is_some() && self.output.has_apart() && self.asker.settings.durability != Durability::Sync
     }
 
@@ -481,7 +494,7 @@ impl Desk {
         if found { lookups.hits.add(1) } else { lookups.misses.add(1) }
     }
 
-    /// Whether so many keys are looked at before others have their turn.
+    /// Whether to yield after reading this number of keys.
     pub fn is_turn_over(looked_at: usize) -> bool {
         looked_at.is_multiple_of(READS_PER_TURN)
     }

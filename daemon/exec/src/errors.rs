@@ -1,15 +1,15 @@
-//! What a client is told when a command cannot be done: Redis's own words wherever Redis has the case.
+//! Error replies of commands. They use Redis's text wherever Redis has the same error.
 
 use std::borrow::Cow;
 use std::sync::Arc;
 
 use corering_engine::{Error, LockError, TransactionId, TxError};
 
-/// The line of an error reply, from its code on.
+/// The text of an error reply, starting with its code.
 #[derive(Clone, Debug)]
 pub struct CommandError {
     text: Cow<'static, [u8]>,
-    /// The engine's failure behind it, if there is one.
+    /// The engine error that caused it, if any.
     cause: Option<Arc<Error>>,
 }
 
@@ -20,7 +20,7 @@ impl PartialEq for CommandError {
 }
 
 impl CommandError {
-    /// The subcommand is none, or its words do not fit it.
+    /// The subcommand is unknown, or has the wrong number of arguments.
     pub fn subcommand(request: corering_resp::Request<'_>) -> CommandError {
         let (command, name) = (request.arg(0).to_ascii_uppercase(), request.arg(1));
         let parts =
@@ -43,7 +43,7 @@ impl CommandError {
     pub const WRONG_PASS: CommandError =
         CommandError::fixed("WRONGPASS invalid username-password pair or user is disabled.");
 
-    /// A string would have `len` bytes, which is more than `max`, the limit in force; or more than even Redis allows.
+    /// A string of `len` bytes would exceed `max`, the current limit, or even Redis's limit.
     pub fn too_long(len: u64, max: u64) -> CommandError {
         const REDIS_MAX: u64 = 512 << 20;
         if len > REDIS_MAX {
@@ -72,9 +72,9 @@ impl CommandError {
         CommandError::text(format!("ERR wrong number of arguments for '{full_name}' command"))
     }
 
-    /// Nobody knows whether the transaction happened, before the next opening.
+    /// The transaction's commit outcome is unknown until the database is reopened.
     pub fn unknown_outcome(error: Error, id: TransactionId) -> CommandError {
-        let text = format!("TXUNKNOWN {error}; then ask TX.FATE {id}");
+        let text = format!("TXUNKNOWN {error}; then check the outcome with TX.FATE {id}");
         CommandError { cause: Some(Arc::new(error)), ..CommandError::text(text) }
     }
 
@@ -97,9 +97,10 @@ impl From<Error> for CommandError {
         let told = match &error {
             Error::NotAnInteger => CommandError::NOT_AN_INTEGER,
             Error::Overflow => CommandError::OVERFLOW,
-            // Clients know this code: nothing was done, and the same again may succeed.
+            // Clients know this code: nothing was done, and a retry may succeed.
             Error::Busy { .. } => CommandError::text(format!("TRYAGAIN {error}")),
-            // Clients know this one too: writes are refused because of the disk, reads go on.
+            // Clients know this code too: writes are refused because of the disk, but reads still
+            // work.
             Error::NoSpace { .. } => CommandError::text(format!("MISCONF {error}")),
             Error::Lock(refusal) => CommandError::text(format!("{} {refusal}", lock_code(refusal))),
             Error::Tx(refusal) => CommandError::text(format!("{} {refusal}", tx_code(refusal))),
@@ -109,7 +110,7 @@ impl From<Error> for CommandError {
     }
 }
 
-/// The first word of a transaction's refusal.
+/// The error code of a transaction error.
 fn tx_code(refusal: &TxError) -> &'static str {
     match refusal {
         TxError::Changed { .. } | TxError::RangeChanged | TxError::Kept { .. } | TxError::Wounded => "CONFLICT",
@@ -121,7 +122,7 @@ fn tx_code(refusal: &TxError) -> &'static str {
     }
 }
 
-/// The first word of a lock's or a session's refusal.
+/// The error code of a lock or session error.
 fn lock_code(refusal: &LockError) -> &'static str {
     match refusal {
         LockError::Held => "LOCKED",
@@ -138,7 +139,7 @@ fn lock_code(refusal: &LockError) -> &'static str {
     }
 }
 
-/// Whether a command went on to its end.
+/// Whether a command succeeded.
 pub type Outcome = Result<(), CommandError>;
 
 #[cfg(test)]

@@ -1,9 +1,11 @@
-//! What happens to keys, told to those who asked for it (notify-keyspace-events).
+//! Keyspace notifications (`notify-keyspace-events`).
 //!
-//! Guards: an event is told once its write is durable, in the order of the writes of its key. `expired` is told within about
-//! a tenth of a second of the time: the engine drops expired values without a word, so that their times are kept here. What stood there before
-//! events were switched on, or the server was started, is looked for once somebody listens; so are keys beyond those that fit, when
-//! their time comes nearer. Only of keys that expire while the server is down nobody is told.
+//! Guards: an event is published once its write is durable, in the order of the key's writes.
+//! `expired` is published within about 100 ms of the expiry. The engine drops expired values
+//! silently, so expiry times are tracked here. Keys written before notifications were enabled, or
+//! before the server started, are found by a scan once a client subscribes. Keys that did not fit
+//! into the table are found by another scan as their expiry approaches. Only keys that expire while
+//! the server is down get no event.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -16,7 +18,7 @@ use super::all_keys::look_at_all;
 use super::deadlines::Deadlines;
 use super::hub::{Audience, Hub};
 
-/// Keys whose expiry is watched: those that end first.
+/// Maximum number of keys whose expiry is tracked. The earliest to expire are kept.
 const WATCHED_MAX: usize = 1 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -33,11 +35,11 @@ pub enum Event {
     RenameTo,
     CopyTo,
     Expired,
-    /// A key that was not there is.
+    /// The key was created.
     New,
-    /// Somebody read a key that is not there.
+    /// A client read a key that does not exist.
     Missed,
-    /// Told by the name alone; `class` is the letter that stands for its kind.
+    /// An event identified by its name. `class` is its letter in `notify-keyspace-events`.
     Collection {
         name: &'static str,
         class: char,
@@ -77,17 +79,17 @@ impl Event {
     }
 }
 
-/// What one step did to one key.
+/// The events of one operation on one key.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct KeyEvents {
     pub events: Vec<Event>,
-    /// The expiry that it has now; never, if it is gone.
+    /// The key's expiry afterwards. Never, if the key was deleted.
     pub expiry: Expiry,
 }
 
 struct Watched {
     deadlines: Deadlines,
-    /// The stored keys were looked through, or are being.
+    /// The scan of the stored keys has finished or is running.
     is_surveyed: bool,
 }
 
@@ -100,11 +102,11 @@ impl Watched {
     }
 }
 
-/// The keys whose end by time will be told.
+/// Tracks the keys for which an `expired` event will be published.
 pub struct Expiries(Mutex<Watched>);
 
 impl Default for Expiries {
-    /// Bounded by the number of keys alone.
+    /// Bounded only by the number of keys.
     fn default() -> Expiries {
         Expiries::new(usize::MAX)
     }
@@ -119,19 +121,19 @@ impl Expiries {
         self.0.lock().set(keyspace, key, expiry.unix_ms());
     }
 
-    /// One that is over by now.
+    /// Removes and returns a key that is due at `now_ms`.
     pub fn take_due(&self, now_ms: u64) -> Option<(Keyspace, Vec<u8>)> {
         self.0.lock().deadlines.take_due(now_ms).map(|(keyspace, key)| (keyspace, key.to_vec()))
     }
 
-    /// Forget a database's keys, or all.
+    /// Stops tracking the keys of one database, or of all.
     pub fn clear(&self, keyspace: Option<Keyspace>) {
         let mut watched = self.0.lock();
         watched.deadlines.clear(keyspace);
         watched.is_surveyed &= keyspace.is_some();
     }
 
-    /// Whether the stored keys have to be looked through now; they count as looked through from here on.
+    /// Whether the stored keys must be scanned now. If so, marks them as scanned.
     pub fn begin_survey(&self) -> bool {
         let mut watched = self.0.lock();
         let is_short = watched.deadlines.dropped_from_ms.is_some() && !watched.deadlines.is_half_full();
@@ -142,7 +144,8 @@ impl Expiries {
         true
     }
 
-    /// A key that was found: as it is now, for what became of it since is told behind this.
+    /// Tracks a key that the scan found. Reads its current expiry, because the events of later
+    /// changes are applied after this.
     fn learn(&self, client: &Client, keyspace: Keyspace, key: &[u8]) -> corering_engine::Result<()> {
         let mut watched = self.0.lock();
         let due_ms = client.expiry_of(keyspace, key)?.and_then(Expiry::unix_ms);
@@ -153,7 +156,7 @@ impl Expiries {
     }
 }
 
-/// Look through all keys for those that will expire.
+/// Scans all keys for those that have an expiry.
 pub async fn survey(client: Client, executor: Rc<dyn Executor>, hub: Arc<Hub>, expiries: Arc<Expiries>) {
     let look = look_at_all(&hub, &client, &executor, |keyspace, key, value| {
         if !value.expiry.is_never() {
@@ -162,17 +165,17 @@ pub async fn survey(client: Client, executor: Rc<dyn Executor>, hub: Arc<Hub>, e
         Ok(())
     });
     if let Err(error) = look.await {
-        tracing::warn!(error.message = %error, "keys that will expire could not be looked through; of some nobody will be told");
+        tracing::warn!(error.message = %error, "expiry scan failed; some expired events will not be published");
     }
 }
 
 impl Hub {
-    /// Whether anybody may want to know what happens to keys.
+    /// Whether keyspace notifications are enabled.
     pub fn tells(&self) -> bool {
         self.settings().notify_keyspace_events.tells()
     }
 
-    /// Tell what became of a key, now that it is durable.
+    /// Publishes a key's events. The write must be durable.
     pub fn tell_events(&self, keyspace: Keyspace, key: &[u8], what: &KeyEvents) {
         if what.events.is_empty() {
             return;
@@ -183,7 +186,8 @@ impl Hub {
         what.events.iter().for_each(|event| self.tell_event(keyspace, key, *event));
     }
 
-    /// Tell of watched keys that are gone by time. Called now and then by one thread.
+    /// Publishes `expired` for the tracked keys that have expired. Called periodically by one
+    /// thread.
     pub fn tell_expired(self: &Arc<Self>, client: &Client, executor: &Rc<dyn Executor>) {
         if !self.settings().notify_keyspace_events.tells_expired() {
             return;
@@ -195,7 +199,7 @@ impl Hub {
         while let Some((keyspace, key)) = self.expiries.take_due(client.clock().wall_ms()) {
             match client.expiry_of(keyspace, &key) {
                 Ok(None) => self.tell_event(keyspace, &key, Event::Expired),
-                // It was given another time, of which nobody was told.
+                // The expiry was changed without a notification.
                 Ok(Some(expiry)) => self.expiries.set(keyspace, &key, expiry),
                 Err(error) => self.note(&error),
             }
@@ -256,7 +260,7 @@ mod tests {
         for due_ms in (1..=WATCHED_MAX as u64 + 1).rev() {
             expiries.set(Keyspace(0), &due_ms.to_be_bytes(), Expiry::at_ms(due_ms));
         }
-        assert!(!expiries.begin_survey(), "there are enough");
+        assert!(!expiries.begin_survey(), "the table is still full");
         for due_ms in 1..=WATCHED_MAX as u64 {
             assert_eq!(expiries.take_due(u64::MAX), Some((Keyspace(0), due_ms.to_be_bytes().to_vec())));
         }

@@ -1,9 +1,13 @@
 //! Active expiry of hash fields: each hash is visited when its earliest field expires.
 //!
-//! Guards: a hash has at most one entry, and the table has a bounded size; hashes that do not fit are found by a scan when their
-//! time has come. Fields are removed in bounded steps, between which the shard serves others.
-//! Does not: hide expired fields (`step/fields.rs` does); this frees their space and publishes the events.
-//! The table is lost with the process. A note in the database says that there are such hashes, and the next start scans for them.
+//! Guards: a hash has at most one entry, and the table has a bounded size. Hashes that do not fit
+//! are found by a scan when they are due. Fields are removed in bounded operations, between which
+//! the shard serves other requests.
+//! Does not: hide expired fields (`fields.rs` does). This module frees their space and publishes
+//! the events.
+//!
+//! The table is lost with the process. A marker key in the database records that such hashes exist,
+//! and the next start scans for them.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -21,26 +25,28 @@ use super::found::{Found, HASH};
 use super::hub::Hub;
 use super::steps::{News, Told};
 
-/// What the server notes for itself. No client reaches this keyspace.
+/// The keyspace of the server's own metadata. Clients cannot access it.
 const NOTES: Keyspace = Keyspace(0xfe00);
 const ARE_THERE: &[u8] = b"fields expire";
-/// Steps that wait for the disk together.
+/// Number of operations that wait for the disk concurrently.
 const STEPS_IN_FLIGHT: usize = 64;
 /// A smaller table is not worth pruning.
 const PRUNED_BYTES_MIN: usize = 256 << 10;
 const PRUNED_PER_TURN: usize = 128;
-/// An entry is made before its write commits, which in a script can be seconds later. Pruning waits for that.
+/// An entry is added before its write commits, which in a script can be seconds later. Pruning
+/// waits for that.
 const PRUNING_DELAY: Duration = Duration::from_secs(5);
 
 struct Table {
     deadlines: Deadlines,
-    /// Deleting a hash leaves its entry, so the table is pruned each time it has doubled: at this size.
+    /// Deleting a hash leaves its entry, so the table is pruned each time it has doubled. This is
+    /// the next threshold.
     prune_at_bytes: usize,
 }
 
 pub struct FieldTimes {
     table: Mutex<Table>,
-    /// The database says that there are some.
+    /// The marker key has been written: some hashes have expiring fields.
     is_noted: AtomicBool,
     is_searched: AtomicBool,
     search: Task,
@@ -74,17 +80,17 @@ impl FieldTimes {
         FieldTimes { table: Mutex::new(table), is_noted, is_searched, search, expiry, pruning }
     }
 
-    /// Some fields of this hash expire then.
+    /// Records that some fields of this hash expire at `at_ms`.
     pub fn note(&self, (keyspace, key): (Keyspace, &[u8]), at_ms: u64) {
         self.table.lock().deadlines.set_at_most((keyspace, key.into()), at_ms);
     }
 
-    /// Look at all keys once more: they lie elsewhere.
+    /// Requests a new scan of all keys, because keys have moved to other databases.
     pub fn search_again(&self) {
         self.is_searched.store(false, Ordering::Relaxed);
     }
 
-    /// Many hashes may have been deleted.
+    /// Requests pruning, because many hashes may have been deleted.
     pub fn request_pruning(&self) {
         self.table.lock().prune_at_bytes = 1;
     }
@@ -95,7 +101,7 @@ impl FieldTimes {
 }
 
 impl Hub {
-    /// A hash that was copied, moved or restored may have fields that expire.
+    /// Schedules the field expiry of hashes that were copied, moved or restored.
     pub fn see_field_times(&self, tx: &Tx<'_>, told: &[Told]) {
         for (keyspace, key) in told.iter().filter_map(Told::as_grown) {
             if let Some(at_ms) = Found::of(tx, keyspace, key).and_then(|found| found.first_field_time()).ok().flatten()
@@ -105,7 +111,7 @@ impl Hub {
         }
     }
 
-    /// Starts the background work that is due. Called now and then by one thread.
+    /// Starts the background work that is due. Called periodically by one thread.
     pub fn remove_expired_fields(self: &Arc<Self>, client: &Client, executor: &Rc<dyn Executor>) {
         let (times, now_ms) = (&self.field_times, client.clock().wall_ms());
         let worker = || Worker { hub: Arc::clone(self), client: client.clone(), executor: Rc::clone(executor) };
@@ -136,7 +142,7 @@ impl Hub {
     }
 }
 
-/// What a background task works with.
+/// The handles that a background task needs.
 struct Worker {
     hub: Arc<Hub>,
     client: Client,
@@ -151,7 +157,7 @@ impl Worker {
         }
     }
 
-    /// Removes expired fields until none is left or a step fails.
+    /// Removes expired fields until none is left or an operation fails.
     async fn expire(self) {
         let (times, mut has_failed) = (&self.hub.field_times, false);
         while !has_failed && !self.hub.is_stopping() {
@@ -180,7 +186,8 @@ impl Worker {
         }
     }
 
-    /// One step on one hash. It puts the hash back into the table if more fields expire, or have expired.
+    /// Runs one bounded operation on one hash. It reschedules the hash if more fields expire, or
+    /// have expired.
     fn expire_some(&self, (keyspace, key): Key) -> Pending<Option<News>> {
         let (hub, tells, own) = (Arc::clone(&self.hub), self.hub.tells(), Arc::clone(&key));
         self.client.run(&key, WriteOptions::default(), move |tx| {
@@ -244,7 +251,7 @@ impl Worker {
             times.is_noted.store(true, Ordering::Relaxed);
         }
         look_at_all(&self.hub, &self.client, &self.executor, |keyspace, key, value| {
-            // One damaged hash does not keep the others from expiring.
+            // One damaged hash must not stop the others from expiring.
             if value.kind == HASH.kind
                 && let Ok(Some(next_ms)) = self.first_field_time(keyspace, key)
             {

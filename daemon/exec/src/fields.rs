@@ -1,12 +1,14 @@
-//! When fields of a hash expire.
+//! Storage of hash field expiry times.
 //!
-//! Guards: a field that has expired is neither read nor counted, whoever looks. The server removes it a moment after its
-//! time (`step/field_times.rs`), in bounded steps; so a command may find any number of expired fields still stored.
+//! Guards: no reader returns or counts an expired field. The server removes it shortly after its
+//! expiry (`field_expiry.rs`), in bounded operations. So a command may find any number of expired
+//! fields still stored.
 //!
-//! A hash that never had such a field has one tree. Others have a second one, with two entries for each field that will expire:
+//! A hash that never had an expiring field has one tree. Other hashes have a second tree, with two
+//! entries for each expiring field:
 //!
 //! ```text
-//!  | 0 | milliseconds since 1970: 8, highest byte first | field |    in the order in which they go
+//!  | 0 | milliseconds since 1970: 8, highest byte first | field |    in order of expiry
 //!  | 1 | field |                                                     the same milliseconds: 8
 //! ```
 
@@ -30,24 +32,24 @@ fn number(bytes: &[u8]) -> u64 {
     bytes.try_into().map_or(0, u64::from_be_bytes)
 }
 
-/// The times of a hash, if it ever had any.
+/// The hash's expiry tree, if it ever had an expiring field.
 fn times<'a>(hash: &Collection<'a>) -> Result<Option<Tree<'a>>, Error> {
     if hash.trees() > TIMES { hash.tree(TIMES).map(Some) } else { Ok(None) }
 }
 
-/// When a field expires; never, or it is not there: none.
+/// A field's expiry time. `None` if the field never expires or does not exist.
 pub fn time_of(hash: &Collection<'_>, field: &[u8]) -> Result<Option<u64>, Error> {
     let Some(times) = times(hash)? else { return Ok(None) };
     Ok(times.get(&by_field(field))?.map(number))
 }
 
-/// When the first of its fields expires, or did.
+/// The earliest expiry time of the hash's fields. It may be in the past.
 pub fn first_time(hash: &Collection<'_>) -> Result<Option<u64>, Error> {
     let first = times(hash)?.map(|times| times.at(0)).transpose()?.flatten();
     Ok(first.and_then(|(key, _)| key.get(1..9).filter(|_| key[0] == BY_TIME)).map(number))
 }
 
-/// Have a field expire then, or never.
+/// Sets a field's expiry time, or clears it with `None`.
 pub fn set_time(hash: &mut Edit<'_>, field: &[u8], at_ms: Option<u64>) -> Result<(), Error> {
     if hash.trees() <= TIMES {
         if at_ms.is_none() {
@@ -65,7 +67,7 @@ pub fn set_time(hash: &mut Edit<'_>, field: &[u8], at_ms: Option<u64>) -> Result
     at_ms.map_or(Ok(()), |at_ms| hash.put(TIMES, &by_time(at_ms, field), &[]).map(drop))
 }
 
-/// Remove a field and its time; whether it was there.
+/// Removes a field and its expiry. Returns whether the field existed.
 pub fn remove(hash: &mut Edit<'_>, field: &[u8]) -> Result<bool, Error> {
     set_time(hash, field, None)?;
     Ok(hash.remove(FIELDS, field)?.is_some())
@@ -82,18 +84,18 @@ pub fn is_expired(hash: &Collection<'_>, field: &[u8], now_ms: u64) -> Result<bo
     Ok(time_of(hash, field)?.is_some_and(|at_ms| at_ms <= now_ms))
 }
 
-/// How much one call of [`remove_expired`] removes. It stops when either is reached.
+/// Limits for one call of [`remove_expired`]. It stops when either is reached.
 #[derive(Clone, Copy)]
 pub struct Budget {
     fields: usize,
-    /// Of names and values.
+    /// Bytes of field names and values.
     bytes: usize,
 }
 
 impl Budget {
-    /// Less than a millisecond, for which the shard serves nobody else.
+    /// Takes less than a millisecond, during which the shard serves no other request.
     pub const BACKGROUND: Budget = Budget { fields: 256, bytes: 256 << 10 };
-    /// Smaller, because one step runs hundreds of pipelined commands.
+    /// Smaller, because one batch runs hundreds of pipelined commands.
     pub const COMMAND: Budget = Budget { fields: 16, bytes: 16 << 10 };
     pub const UNLIMITED: Budget = Budget { fields: usize::MAX, bytes: usize::MAX };
 }

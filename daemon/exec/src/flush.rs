@@ -1,11 +1,11 @@
 //! FLUSHDB and FLUSHALL.
 //!
-//! Guards: all keys are gone or none, whatever ends the server in the middle; keys that were set
-//! after the command began stay.
-//! Crash leaves: a record that says which databases were being emptied and up to which commit. The
-//! next start deletes the rest before it serves anybody.
-//! Does not: hide the keys at once. Until the answer, a reader may find some of them gone and some
-//! not.
+//! Guards: either all keys are deleted or none, even if the server crashes midway. Keys written
+//! after the command started are kept.
+//! Crash leaves: an intent record with the databases being flushed and the last commit affected.
+//! The next start deletes the remaining keys before it serves any client.
+//! Does not: hide the keys atomically. Until the reply, a reader may find only some of them
+//! deleted.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -18,16 +18,18 @@ use super::cell::Answer;
 use super::steps::{Step, Told};
 use crate::config::DATABASES;
 
-/// Keys and bytes deleted by one batch. As many are deleted in one step, without a record.
+/// Maximum keys and bytes that one batch deletes. A flush that fits into one batch is atomic and
+/// needs no intent record.
 const BATCH_LEN: usize = 1024;
 const BATCH_BYTES: usize = 1 << 20;
-/// Entries looked at between two turns of other tasks.
+/// Number of entries to scan between yields.
 const ENTRIES_PER_TURN: usize = 256;
-/// What the server notes for itself. No client reaches this keyspace.
+/// The keyspace of the server's own metadata. Clients cannot access it.
 const NOTES: Keyspace = Keyspace(0xfe00);
 const UNDER_WAY: &[u8] = b"flush";
 
-/// Delete all keys of one database, or of all; others have their turns between by `rest`.
+/// Deletes all keys of one database, or of all. Calls `yield_now` periodically to let other tasks
+/// run.
 pub async fn run<F: Future<Output = ()>>(
     asker: &Asker,
     keyspace: Option<Keyspace>,
@@ -47,7 +49,7 @@ fn databases(keyspace: Option<Keyspace>) -> Range<u16> {
     keyspace.map_or(0..DATABASES, |Keyspace(database)| database..database + 1)
 }
 
-/// Delete the keys as a part of a step.
+/// Returns an operation that deletes the keys atomically.
 pub fn in_step(keyspace: Option<Keyspace>) -> Step {
     Box::new(move |tx| {
         let mut keys = Vec::new();
@@ -62,7 +64,7 @@ pub fn in_step(keyspace: Option<Keyspace>) -> Step {
     })
 }
 
-/// Finish what an earlier run of the server did not come to the end of.
+/// Completes the flushes that an earlier server run left unfinished.
 pub fn finish(client: &Client) -> Result<(), Error> {
     future::block_on(async {
         let snapshot = client.snapshot_async().await?;
@@ -76,7 +78,7 @@ pub fn finish(client: &Client) -> Result<(), Error> {
             tracing::info!(
                 from = databases.start,
                 to = databases.end - 1,
-                "emptying databases: the server ended while it was at that"
+                "emptying databases: resuming a FLUSHDB or FLUSHALL that a shutdown or crash interrupted"
             );
             let sweep = Sweep { client, databases, options: WriteOptions::default(), rest: || future::ready(()) };
             sweep.delete_all(&snapshot, upto).await?;
@@ -86,7 +88,7 @@ pub fn finish(client: &Client) -> Result<(), Error> {
     })
 }
 
-/// `flush`, the databases from and to, and the last commit that is concerned.
+/// The key of an intent record: `flush`, the range of databases, and the last commit affected.
 fn note(databases: &Range<u16>, upto: CommitTs) -> Vec<u8> {
     [UNDER_WAY, &databases.start.to_be_bytes(), &databases.end.to_be_bytes(), &upto.0.to_be_bytes()].concat()
 }
@@ -99,18 +101,19 @@ fn parse_note(note: &[u8]) -> Option<(Range<u16>, CommitTs)> {
     (!databases.is_empty() && databases.end <= DATABASES).then_some((databases, upto))
 }
 
-/// The keys of some databases on their way out.
+/// The deletion of all keys in a range of databases.
 struct Sweep<'a, R> {
     client: &'a Client,
     databases: Range<u16>,
     options: WriteOptions,
-    /// Gives other tasks their turn.
+    /// Lets other tasks run.
     rest: R,
 }
 
 impl<R: Fn() -> F, F: Future<Output = ()>> Sweep<'_, R> {
     async fn run(&self) -> Result<(), Error> {
-        // Every commit up to its version is visible, and none behind that: after a crash, the version alone tells which keys were meant.
+        // The snapshot sees every commit up to its version and no later one. So after a crash, the
+        // version alone identifies the keys to delete.
         let snapshot = self.client.snapshot_async().await?;
         if let Some(few) = self.few(&snapshot).await? {
             return self.client.write_batch(few, self.options).await.map(drop);
@@ -118,12 +121,13 @@ impl<R: Fn() -> F, F: Future<Output = ()>> Sweep<'_, R> {
         let note = note(&self.databases, snapshot.version());
         self.client.put(NOTES, &note, b"", self.options).await?;
         let deleted = self.delete_all(&snapshot, snapshot.version()).await;
-        // Also after an error: what is left then is not to vanish later, unasked.
+        // Delete the intent record after an error too, so that the remaining keys do not vanish
+        // unexpectedly later.
         let forgotten = self.client.delete(NOTES, &note, self.options).await;
         deleted.and(forgotten.map(drop))
     }
 
-    /// All keys, if they are no more than one step deletes.
+    /// A batch that deletes all keys, if they fit into one.
     async fn few(&self, snapshot: &Snapshot) -> Result<Option<WriteBatch>, Error> {
         let (mut batch, mut bytes) = (WriteBatch::new(), 0);
         for keyspace in self.databases.clone().map(Keyspace) {
@@ -139,7 +143,7 @@ impl<R: Fn() -> F, F: Future<Output = ()>> Sweep<'_, R> {
         Ok(Some(batch))
     }
 
-    /// Delete what was written up to a commit, in batches, some of them at a time.
+    /// Deletes the keys written up to commit `upto`, with several batches in flight.
     async fn delete_all(&self, snapshot: &Snapshot, upto: CommitTs) -> Result<(), Error> {
         let shards = usize::from(self.client.shard_count());
         let mut batches: Vec<(WriteBatch, usize)> = (0..shards).map(|_| (WriteBatch::new(), 0)).collect();

@@ -1,16 +1,16 @@
-//! A key as a step finds it: its value, of whatever type, and its collection.
+//! A read-only view of a key: its value, of any type, and its collection.
 
 use corering_engine::{Bytes, Collection, Edit, Keyspace, Kind, PagesOf, ValueRef, View};
 
 use super::errors::CommandError;
 use super::fields::{self, Budget};
 
-/// One of the types.
+/// A Redis collection type.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Type {
     pub kind: Kind,
     pub name: &'static str,
-    /// The letter of its events.
+    /// The type's letter in `notify-keyspace-events`.
     pub class: char,
     pub trees: usize,
 }
@@ -19,7 +19,7 @@ const fn nth(n: u8, name: &'static str, class: char, trees: usize) -> Type {
     Type { kind: Kind(Kind::FIRST_COLLECTION.0 + n), name, class, trees }
 }
 
-/// Fields and their values. The numbers are on disk.
+/// Fields and their values. The type numbers are stored on disk.
 pub const HASH: Type = nth(0, "hash", 'h', 1);
 
 /// Elements, without keys.
@@ -31,14 +31,14 @@ pub const SET: Type = nth(2, "set", 's', 1);
 /// Members with their scores, and scores with their members.
 pub const SORTED_SET: Type = nth(3, "zset", 'z', 2);
 
-/// Entries, and what is known of the stream.
+/// Entries, and the stream's metadata.
 pub const STREAM: Type = nth(4, "stream", 't', 2);
 
 pub const ALL: [Type; 5] = [HASH, LIST, SET, SORTED_SET, STREAM];
 
-/// A key as it is, with what its collection has.
+/// A read-only view of a key and its collection.
 pub struct Found<'a> {
-    /// As it is stored. A string is read by [`Found::string`].
+    /// The value in its stored form. Use [`KeyView::string`] to read a string.
     pub value: Option<ValueRef<'a>>,
     view: &'a dyn View,
     keyspace: Keyspace,
@@ -50,7 +50,7 @@ impl<'a> Found<'a> {
         Ok(Found { value: view.value(keyspace, key)?, view, keyspace, key })
     }
 
-    /// The string, an empty one if there is no key.
+    /// The string. Empty if the key does not exist.
     pub fn string(&self) -> Result<Bytes<'a>, CommandError> {
         match self.value {
             None => Ok(Bytes::default()),
@@ -61,7 +61,7 @@ impl<'a> Found<'a> {
         }
     }
 
-    /// Gives `f` the value with all bytes of its string.
+    /// Calls `f` with the value, including the complete bytes of a string.
     pub fn with_whole<T>(&self, f: impl FnOnce(Option<ValueRef<'_>>) -> T) -> Result<T, CommandError> {
         Ok(match self.value {
             Some(value) if value.kind == Kind::PIECES => {
@@ -71,19 +71,20 @@ impl<'a> Found<'a> {
         })
     }
 
-    /// None: it is a string, or not there.
+    /// `None` if the key holds a string or does not exist.
     pub fn collection_type(&self) -> Option<Type> {
         let kind = self.value?.kind;
         ALL.into_iter().find(|of| of.kind == kind)
     }
 
-    /// Whether the key has something else.
+    /// Whether the key holds a value of another type.
     pub fn is_another(&self, of: Type) -> bool {
         self.value.is_some_and(|value| value.kind != of.kind)
     }
 
-    /// Gives `f` the collection, an empty one if there is no key. For a hash this takes time for each expired field that is still
-    /// stored: commands on single fields use [`Found::with_fields`].
+    /// Calls `f` with the collection, which is empty if the key does not exist. For a hash, this
+    /// takes time for each expired field that is still stored. Commands on single fields use
+    /// [`KeyView::with_fields`] instead.
     pub fn with<T>(
         &self,
         of: Type,
@@ -99,7 +100,8 @@ impl<'a> Found<'a> {
         })
     }
 
-    /// Gives `f` the hash without those of the named fields that have expired. It must look at no other field.
+    /// Calls `f` with the hash, after hiding those named fields that have expired. `f` must read no
+    /// other field.
     pub fn with_fields<'f, T>(
         &self,
         names: impl IntoIterator<Item = &'f [u8]>,
@@ -115,7 +117,7 @@ impl<'a> Found<'a> {
         })
     }
 
-    /// Gives `f` the collection as it is stored: a hash may have fields that have expired.
+    /// Calls `f` with the collection as stored. A hash may contain expired fields.
     #[inline]
     pub fn with_stored<T>(
         &self,
@@ -148,7 +150,7 @@ impl<'a> Found<'a> {
         Ok(fields::first_time(hash)?.is_some_and(|first_ms| first_ms <= self.now_ms()))
     }
 
-    /// When the first of a hash's fields expires, or did.
+    /// The earliest expiry time of a hash's fields. It may be in the past.
     pub fn first_field_time(&self) -> corering_engine::Result<Option<u64>> {
         let Some(value) = self.value.filter(|value| value.kind == HASH.kind) else { return Ok(None) };
         let pages = PagesOf::new(self.view, self.keyspace, self.key, value.bytes);
@@ -156,7 +158,7 @@ impl<'a> Found<'a> {
     }
 }
 
-/// What TYPE calls a kind of value.
+/// The name that TYPE reports for a kind of value.
 pub fn type_name(kind: Kind) -> &'static str {
     match kind {
         Kind::BYTES | Kind::PIECES => "string",

@@ -1,4 +1,5 @@
-//! What the steps of all threads share: settings, who waits for elements, what is told of keys, and in which order.
+//! Keyspace services that all threads share: settings, blocked clients, ordered notifications,
+//! expiry tracking and cursors.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -18,32 +19,34 @@ use super::landmarks::AllLandmarks;
 use super::poppers::Poppers;
 use crate::config::Settings;
 
-/// Who hears a message: those who listen to a channel by SUBSCRIBE or PSUBSCRIBE, or those who do by SSUBSCRIBE.
+/// The receivers of a message: SUBSCRIBE and PSUBSCRIBE clients, or SSUBSCRIBE clients.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Audience {
     All,
     Shard,
 }
 
-/// What steps need of the server around them.
+/// The server functions that operations need.
 pub trait Host: Send + Sync {
-    /// Whether nobody listens to any channel.
+    /// Whether no client is subscribed to any channel.
     fn is_silent(&self) -> bool;
 
-    /// How many listen to a channel.
+    /// Number of subscribers that a message on `channel` would reach.
     fn receivers(&self, of: Audience, channel: &[u8]) -> usize;
 
-    /// Give a message to all who listen to a channel. Whoever has more than `bytes_max` waiting, if that is not 0, is given up.
+    /// Sends a message to a channel's subscribers. Disconnects a subscriber with more than
+    /// `bytes_max` queued, unless `bytes_max` is 0.
     fn publish(&self, to: Audience, channel: &[u8], message: &[u8], bytes_max: u64) -> usize;
 
-    /// Look at what the engine could not do: one that cannot go on takes the server with it.
+    /// Reports an engine error. A fatal one stops the server.
     fn note(&self, error: &Error);
 }
 
+/// The state that the key commands of all connections share.
 pub struct Hub {
     host: Box<dyn Host>,
     settings: ArcSwap<Settings>,
-    /// How often they were replaced: cheaper to look at than they are.
+    /// Incremented when the settings are replaced. Cheaper to read than the settings.
     settings_changes: AtomicU64,
     pub poppers: Arc<Poppers>,
     pub in_order: InOrder,
@@ -51,9 +54,9 @@ pub struct Hub {
     pub cursors: Cursors,
     pub landmarks: AllLandmarks,
     pub key_counts: KeyCounts,
-    /// When keys were written.
+    /// When keys were last written.
     pub ages: Ages,
-    /// When fields of hashes expire.
+    /// When hash fields expire.
     pub field_times: FieldTimes,
     started: Instant,
     stopping: AtomicBool,
@@ -89,7 +92,7 @@ impl Hub {
         self.settings_changes.fetch_add(1, Ordering::Release);
     }
 
-    /// Settings that are loaded after this are at least as new.
+    /// Settings loaded after this call are at least as new as the returned version.
     pub fn settings_changes(&self) -> u64 {
         self.settings_changes.load(Ordering::Acquire)
     }
@@ -120,7 +123,7 @@ impl Hub {
         self.host.receivers(of, channel)
     }
 
-    /// Give a message to all who listen to a channel.
+    /// Sends a message to a channel's subscribers.
     pub fn publish(&self, to: Audience, channel: &[u8], message: &[u8]) -> usize {
         self.host.publish(to, channel, message, self.settings().listener_output_limit.hard_bytes)
     }

@@ -1,7 +1,8 @@
-//! Events of keys, in the order of the changes they tell of.
+//! Orders keyspace notifications like the changes that they report.
 //!
-//! Guards: an event is told once its change is durable and all events of earlier changes were told. Changes are answered by whoever has time,
-//! and so in another order now and then.
+//! Guards: an event is published once its change is durable and the events of all earlier changes
+//! are published. Changes complete on whichever thread is free, so they sometimes complete out of
+//! order.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,20 +15,21 @@ use super::steps::Told;
 
 #[derive(Default)]
 pub struct InOrder {
-    /// Places given so far.
+    /// Number of slots issued so far.
     given: AtomicU64,
-    /// What is ready behind something that is not.
+    /// Notifications that are ready but wait for an earlier slot.
     ready: Mutex<Ready>,
 }
 
 #[derive(Default)]
 struct Ready {
-    /// The place whose turn it is.
+    /// The next slot to publish.
     next: u64,
     told: BTreeMap<u64, Vec<Told>>,
 }
 
-/// One change's place among all. Dropped, it has nothing to tell.
+/// One change's position in the notification order. Dropping it unpublished releases the position
+/// without any event.
 pub struct Place {
     hub: Arc<Hub>,
     number: u64,
@@ -35,7 +37,8 @@ pub struct Place {
 }
 
 impl Hub {
-    /// To be taken in the step that makes the change, which has its shards for itself.
+    /// Reserves the next slot. Call it inside the operation that makes the change, while that holds
+    /// its shards.
     pub fn place(self: &Arc<Hub>) -> Place {
         let number = self.in_order.given.fetch_add(1, Ordering::Relaxed);
         Place { hub: Arc::clone(self), number, told: Vec::new() }
@@ -43,7 +46,7 @@ impl Hub {
 }
 
 impl Place {
-    /// The change is durable.
+    /// Publishes the notifications in order. The change must be durable.
     pub fn tell(mut self, told: Vec<Told>) {
         self.told = told;
     }
@@ -53,7 +56,7 @@ impl Drop for Place {
     fn drop(&mut self) {
         let mut ready = self.hub.in_order.ready.lock();
         ready.told.insert(self.number, std::mem::take(&mut self.told));
-        // Told here, so that nobody comes before it.
+        // Publish under the lock, so that no later change overtakes this one.
         while let Some(told) = {
             let next = ready.next;
             ready.told.remove(&next)

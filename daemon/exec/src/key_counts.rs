@@ -1,4 +1,4 @@
-//! How many keys there were a while ago, for when the engine does not know how many there are now.
+//! Cached key counts, for when the engine has no exact count.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 pub use corering_engine::KeyCount;
 use parking_lot::Mutex;
 
-/// Counts of keys, for INFO: counting takes as long as there are keys, so that the counts are kept for a hundred times
-/// as long as that took.
+/// Key counts for INFO. Counting takes time proportional to the number of keys, so the result is
+/// cached for 100 times that duration.
 #[derive(Default)]
 pub struct KeyCounts(Mutex<Option<(Arc<Vec<KeyCount>>, Instant)>>);
 

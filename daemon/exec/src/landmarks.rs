@@ -1,4 +1,4 @@
-//! Keys with about as many others between each two, so that one can be chosen without a walk over all (RANDOMKEY).
+//! Landmarks: evenly spaced sample keys, with which RANDOMKEY picks a key without a full scan.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -8,19 +8,19 @@ use parking_lot::Mutex;
 
 use crate::config::DATABASES;
 
-/// Landmarks of a database, at most.
+/// Maximum number of landmarks per database.
 const LANDMARKS_MAX: usize = 2048;
 
-/// Bytes of a key that a landmark keeps.
+/// Maximum length of the key prefix that a landmark keeps.
 const LANDMARK_LEN_MAX: usize = 256;
 
-/// See the module.
+/// The landmarks of one database.
 pub struct Landmarks {
-    /// Ascending; the first stretch begins before all, the last ends behind all.
+    /// In ascending order. The first range has no lower bound, and the last has no upper bound.
     pub keys: Vec<Vec<u8>>,
-    /// Keys from one to the next.
+    /// Number of keys from one landmark to the next.
     pub apart: usize,
-    /// While they are good.
+    /// The landmarks are valid until this time.
     pub until_ms: u64,
 }
 
@@ -31,7 +31,7 @@ impl Default for Landmarks {
 }
 
 impl Landmarks {
-    /// The key at place `at` of the walk.
+    /// Takes the key at position `at` of a scan, and keeps it if it is a landmark.
     pub fn pass(&mut self, at: usize, key: &[u8]) {
         if !at.is_multiple_of(self.apart) {
             return;
@@ -49,7 +49,7 @@ impl Landmarks {
         }
     }
 
-    /// The stretch from a landmark to the next.
+    /// The key range from landmark `at` to the next.
     pub fn stretch(&self, keyspace: Keyspace, at: usize) -> ScanRange {
         let bound = |at: usize| self.keys.get(at).cloned();
         let lower = if at == 0 { None } else { bound(at) };

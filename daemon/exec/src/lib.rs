@@ -1,6 +1,8 @@
-//! What commands do with keys: programs that run as atomic steps of the engine, alone or together, and what is told of them afterwards.
+//! Command execution: runs key commands as atomic operations of the engine, alone or batched, and
+//! publishes their notifications.
 //!
-//! A command says what it wants (`work`); the client's `desk` runs it. Knows the engine and replies, but no client and no socket.
+//! A command handler describes its work (`work`), and the connection's `executor` runs it. This
+//! crate knows the engine and RESP replies, but no connections or sockets.
 
 #![deny(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! How many reads of one thread found their key.
+//! Keyspace hit and miss counters of one thread.
 
 use crate::counter::Counter;
 

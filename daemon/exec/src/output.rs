@@ -1,7 +1,7 @@
-//! Replies of one connection, in the order of its requests.
+//! The output queue: one connection's replies, in request order.
 //!
-//! Guards: a reply that waits for its write to be durable holds back all later ones, and no more than that: writes that
-//! were asked for together are submitted together and share a group commit.
+//! Guards: a reply that waits for its write to become durable delays all later replies, but not
+//! their execution. Pipelined writes are submitted together and share a group commit.
 
 use std::collections::VecDeque;
 
@@ -15,28 +15,28 @@ use super::together::{Before, Joined};
 
 /// Above this, replies are sent before more requests are run.
 pub const FULL_BYTES: usize = 256 << 10;
-/// Replies that may wait at once; more are awaited before more requests are run.
+/// Maximum number of pending replies. At the limit they are awaited before more requests run.
 const WAITING_MAX: usize = 1024;
-/// Bytes of values on their way to shards.
+/// Maximum bytes of values in flight to shards.
 const SUBMITTED_BYTES_MAX: usize = 4 << 20;
-/// Values read behind writes count as long as this, for their length is not known yet.
+/// Size charged for a read that is queued behind writes, whose real size is not known yet.
 pub const UNKNOWN_BYTES: usize = 256 << 10;
-/// Buffers of an idle connection keep no more than this.
+/// Maximum buffer capacity that an idle connection keeps.
 const IDLE_CAPACITY_MAX: usize = 16 << 10;
 
-/// A write on its way; how it is answered depends on how it ends.
+/// An in-flight write, whose result determines the reply.
 pub enum Waiting {
     /// `OK`.
     Stored(Pending<CommitTs>),
-    /// 1 if the key was there.
+    /// 1 if the key existed.
     Deleted(Pending<bool>),
     Answer(Pending<Answer>),
-    /// With others.
+    /// Part of a batch.
     Joined(Joined),
 }
 
 impl Waiting {
-    /// Whether it was done at once, and everybody sees it.
+    /// Whether the write has already completed and is visible to all clients.
     #[inline(always)]
     fn is_done(&self) -> bool {
         match self {
@@ -52,7 +52,7 @@ impl Waiting {
             Waiting::Stored(pending) => pending.has_place(),
             Waiting::Deleted(pending) => pending.has_place(),
             Waiting::Answer(pending) => pending.has_place(),
-            // Whoever comes behind it looks at all that joined; see `Together::could_be_overtaken`.
+            // Later commands check all batches for this; see `Batcher::could_be_overtaken`.
             Waiting::Joined(_) => true,
         }
     }
@@ -70,33 +70,33 @@ impl Waiting {
 struct Entry {
     waiting: Waiting,
     form: Form,
-    /// The client asked for no answer.
+    /// The client wants no reply.
     muted: bool,
-    /// Bytes of `staged` that come before it.
+    /// Bytes of `staged` that precede this reply.
     staged: usize,
     command: u32,
 }
 
 pub struct Output {
-    /// To be sent.
+    /// Replies that are ready to send.
     ready: Vec<u8>,
-    /// Replies behind the first that waits.
+    /// Replies queued behind the first pending one.
     staged: Vec<u8>,
-    /// How much of `staged` was moved to `ready` already.
+    /// Bytes of `staged` that were already moved to `ready`.
     moved: usize,
     waiting: VecDeque<Entry>,
-    /// Shards that have a write of ours under way, which others may not see yet.
+    /// Shards with an in-flight write of this connection, which other clients may not see yet.
     shards: ShardSet,
     submitted_bytes: usize,
-    /// Something has waited since all was settled last.
+    /// A reply has been pending since the queue was last settled.
     has_waited: bool,
-    /// Some of the waiting joined others.
+    /// Some pending replies belong to batches.
     joined: bool,
-    /// Some that did not were not done at once.
+    /// Some unbatched commands did not complete immediately.
     apart: bool,
-    /// One of the waiting could be overtaken: nothing more is asked for until it is done.
+    /// A pending operation could be overtaken, so nothing more is submitted until it completes.
     comes_again: bool,
-    /// The command that is being run, by its index in the table.
+    /// The current command's index in the command table.
     pub command: u32,
 }
 
@@ -123,7 +123,7 @@ impl Output {
         }
     }
 
-    /// Where the next reply is written.
+    /// The buffer for the next reply.
     pub fn buffer(&mut self) -> &mut Vec<u8> {
         if self.waiting.is_empty() { &mut self.ready } else { &mut self.staged }
     }
@@ -149,17 +149,18 @@ impl Output {
         self.waiting.push_back(Entry { waiting, form, muted, staged: self.staged.len(), command: self.command });
     }
 
-    /// Whether a write of ours on `shard` has not been answered.
+    /// Whether this connection has an unacknowledged write on `shard`.
     pub fn waits_on(&self, shard: impl FnOnce() -> ShardId) -> bool {
         !self.waiting.is_empty() && self.shards.contains(shard())
     }
 
-    /// Where writes of ours are under way: what is written elsewhere comes behind these, too.
+    /// The shards with in-flight writes of this connection. Its writes to other shards must be
+    /// ordered behind these too.
     pub fn under_way(&self) -> Option<&ShardSet> {
         (!self.waiting.is_empty()).then_some(&self.shards)
     }
 
-    /// What the next has to come behind.
+    /// The in-flight work that the next command must be ordered behind.
     pub fn before(&self) -> Before<'_> {
         let joined = match self.waiting.back() {
             Some(Entry { waiting: Waiting::Joined(joined), .. }) => Some(joined),
@@ -168,17 +169,17 @@ impl Output {
         Before { shards: self.under_way(), joined }
     }
 
-    /// Whether something that did not join others may still wait.
+    /// Whether an unbatched command may still be pending.
     pub fn has_apart(&self) -> bool {
         self.apart
     }
 
-    /// Whether something that joined others may still wait.
+    /// Whether a batched command may still be pending.
     pub fn has_joined(&self) -> bool {
         self.joined
     }
 
-    /// Replies that wait.
+    /// Number of pending replies.
     pub fn waiting(&self) -> usize {
         self.waiting.len()
     }
@@ -187,12 +188,12 @@ impl Output {
         self.waiting.is_empty()
     }
 
-    /// Whether nothing waits, and nothing is left of what did.
+    /// Whether no reply is pending and the state of earlier pending replies has been reset.
     pub fn is_at_rest(&self) -> bool {
         !self.has_waited
     }
 
-    /// Whether the waiting must be awaited before more is asked for.
+    /// Whether the pending replies must be awaited before more commands are submitted.
     pub fn must_settle(&self) -> bool {
         self.comes_again
             || self.waiting.len() >= WAITING_MAX
@@ -217,7 +218,7 @@ impl Output {
         self.ready.capacity() + self.staged.capacity() + self.waiting.capacity() * size_of::<Entry>()
     }
 
-    /// Await the first reply that waits and write it. `None` when nothing waits any more.
+    /// Awaits the first pending reply and writes it. Returns `None` if no reply is pending.
     pub async fn settle_one(&mut self) -> Option<Result<(), Failed>> {
         let Some(entry) = self.waiting.pop_front() else {
             self.settled();
@@ -226,11 +227,12 @@ impl Output {
         let Entry { waiting, form, muted, staged, command } = entry;
         self.move_staged(staged);
         let answer = waiting.answer().await.unwrap_or_else(|error| Answer::Failed(error.into()));
-        // An error is written here, and handed on to be counted.
+        // An error is written here, and returned so that it is counted.
         Some(self.write(answer, form, muted).map_err(|error| Failed { error, command }))
     }
 
-    /// Write the first replies that wait, as far as their answers are there and no errors, until there is much. Gives how many.
+    /// Writes the leading batched replies that have completed without error, until the buffer is
+    /// full. Returns their number.
     pub fn settle_ready(&mut self) -> usize {
         let mut count = 0;
         while !self.is_full()
@@ -243,7 +245,7 @@ impl Output {
                 let Some(answer) = joined.is_stored().then_some(Answer::Ok).or_else(|| joined.now()) else { break };
                 self.move_staged(staged);
                 let written = self.write(answer, form, muted);
-                debug_assert!(written.is_ok(), "errors are waited for");
+                debug_assert!(written.is_ok(), "errors are left to settle_one");
             }
             self.waiting.pop_front();
             count += 1;
@@ -274,7 +276,7 @@ impl Output {
         self.comes_again = false;
     }
 
-    /// The bytes to be sent; give the buffer back with [`Output::restore`].
+    /// Takes the bytes to send. Return the buffer with [`OutputQueue::restore`].
     pub fn take_ready(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.ready)
     }
@@ -286,7 +288,7 @@ impl Output {
         }
     }
 
-    /// Give back memory that an idle connection does not need.
+    /// Frees memory that an idle connection does not need.
     pub fn rest(&mut self) {
         if self.staged.capacity() > IDLE_CAPACITY_MAX {
             self.staged = Vec::new();

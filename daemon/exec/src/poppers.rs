@@ -1,9 +1,13 @@
-//! Connections that wait for an element of a list or a sorted set (BLPOP and its kin), or for an entry of a stream.
+//! Blocked clients: connections that wait for an element of a list or sorted set (BLPOP and
+//! similar), or for a stream entry.
 //!
-//! Guards: what a step adds is given to those who wait for it in that same step, the first of the line first. So nobody sees it in between, and a
-//! crash leaves both or neither. A waiter is answered once the step is durable; if the step fails, the waiter is in line again.
-//! A consumer of a stream's group is also told when the stream or the group is gone, whatever removed it.
-//! Does not: hold shards. A waiter that needs one which the step does not hold is woken, and looks in a step of its own.
+//! Guards: the operation that adds elements also hands them to the blocked clients, in FIFO order.
+//! So no client sees the elements in between, and a crash keeps both effects or neither. A waiter
+//! gets its reply once the operation is durable. If the operation fails, the waiter returns to its
+//! wait queue. A consumer in a stream's group is also unblocked when the stream or the group is
+//! removed, by any cause.
+//! Does not: acquire shards. A waiter that needs a shard which the operation does not hold is
+//! woken, and retries in its own operation.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::fmt;
@@ -24,28 +28,28 @@ use super::wait::{Consumer, Popped};
 
 type Key = (Keyspace, Box<[u8]>);
 
-/// Keys are told apart by so many counts. Two that share one cost each other a look, no more.
+/// Number of hash buckets that count waiters per key. A collision only costs an extra lookup.
 const COUNTS: usize = 1024;
 
-/// Takes something of a key for a waiter, in the step that put it there.
+/// Pops from a key on behalf of a waiter, inside the operation that added the element.
 pub type Take = Box<dyn FnMut(&mut Tx<'_>, &[u8]) -> Result<Popped, CommandError> + Send>;
 
-/// Who waits.
+/// A client that can block.
 pub trait Waiter: Send + Sync {
     fn id(&self) -> u64;
-    /// It will not take an answer any more.
+    /// Whether the client no longer accepts a reply.
     fn is_killed(&self) -> bool;
 }
 
-/// What somebody waits for.
+/// What a client blocks on.
 pub struct Wish {
     pub of: Type,
     pub keyspace: Keyspace,
-    /// Any of these.
+    /// The client waits for any of these keys.
     pub keys: Vec<Box<[u8]>>,
-    /// Keys that `take` uses, too.
+    /// Further keys that `take` uses.
     pub others: Vec<Box<[u8]>>,
-    /// A consumer is also served when a key is gone, or holds something else.
+    /// A consumer is also served when a key is deleted or changes its type.
     pub consumer: Option<Consumer>,
     pub take: Take,
 }
@@ -54,27 +58,28 @@ pub struct Wish {
 #[derive(Debug)]
 pub enum Waited {
     Answer(Answer),
-    /// Somebody else ended it as if its time were over.
+    /// Another client ended the wait as if it had timed out.
     TimedOut,
 }
 
 enum Stage {
-    /// Not in line, or in line.
+    /// Not served yet, whether or not it is queued.
     Waiting,
-    /// By a step that is not durable yet.
+    /// Served by an operation that is not durable yet.
     Served(Answer),
     Over(Waited),
-    /// Nobody wants the answer any more.
+    /// The client no longer wants the reply.
     Left,
 }
 
 struct State {
     stage: Stage,
-    /// It is to look in a step of its own.
+    /// The waiter must retry in its own operation.
     is_woken: bool,
-    /// When a consumer has to look again: one of its keys expires, or has an entry to claim.
+    /// When a consumer must retry, because one of its keys expires or has an entry to claim.
     ends_ms: Option<u64>,
-    /// The consumers behind it rely on its timer. When it leaves, the next one looks, and sets its own.
+    /// The consumers behind this one rely on its timer. When it leaves, the next one retries and
+    /// sets its own.
     keeps_timer: bool,
     sleeps: Option<Completer<()>>,
 }
@@ -85,10 +90,11 @@ struct Popper {
     keys: Vec<Box<[u8]>>,
     others: Vec<Box<[u8]>>,
     consumer: Option<Consumer>,
-    /// Its number in the order of arrival.
+    /// Sequence number in the order of arrival.
     ticket: u64,
     client: Arc<dyn Waiter>,
-    /// Held by whoever serves it or takes it out of the line, so that it gets one thing. Taken before all other locks here.
+    /// Held while serving or dequeuing the waiter, so that it gets only one result. Acquired before
+    /// all other locks of this module.
     take: Mutex<Take>,
     state: Mutex<State>,
 }
@@ -98,12 +104,12 @@ impl Popper {
         matches!(self.state.lock().stage, Stage::Waiting) && !self.client.is_killed()
     }
 
-    /// Have it look for itself.
+    /// Makes the waiter retry in its own operation.
     fn wake(&self) {
         self.change(|state| state.is_woken = true);
     }
 
-    /// Change its state, and have its connection look at that.
+    /// Updates the state and wakes the waiter's connection.
     fn change(&self, f: impl FnOnce(&mut State)) {
         let mut state = self.state.lock();
         f(&mut state);
@@ -114,7 +120,7 @@ impl Popper {
         }
     }
 
-    /// Have a consumer look again when `key` expires, or has an entry to claim.
+    /// Makes a consumer retry when `key` expires or has an entry to claim.
     fn set_timer(&self, tx: &Tx<'_>, key: &[u8]) {
         let (Some(consumer), Ok(found)) = (&self.consumer, Found::of(tx, self.keyspace, key)) else { return };
         let expiry_ms = found.value.and_then(|value| value.expiry.unix_ms());
@@ -130,19 +136,19 @@ impl Popper {
 }
 
 type Line = VecDeque<Arc<Popper>>;
-/// What the consumers of one line have in common: their group and their `claim_ms`.
+/// Identifies a consumer wait queue: the group and `claim_ms`.
 type GroupLine = (Box<[u8]>, Option<u64>);
 
 #[derive(Default)]
 struct Lines {
-    /// All waiters but consumers.
+    /// All waiters except consumers.
     of_keys: HashMap<Key, Line>,
     of_groups: HashMap<Key, BTreeMap<GroupLine, Line>>,
     of_clients: HashMap<u64, Arc<Popper>>,
 }
 
 impl Lines {
-    /// The line in which `popper` waits for a key.
+    /// The queue in which `waiter` waits for a key.
     fn line_of(&self, popper: &Popper, place: &Key) -> Option<&Line> {
         match popper.group_line() {
             None => self.of_keys.get(place),
@@ -177,7 +183,7 @@ impl Lines {
 
 pub struct Poppers {
     lines: Mutex<Lines>,
-    /// Places in all lines.
+    /// Total number of entries in all wait queues.
     awaited: AtomicUsize,
     tickets: AtomicU64,
     counts: Box<[AtomicU32]>,
@@ -196,24 +202,25 @@ impl Default for Poppers {
     }
 }
 
-/// What became of one waiter that a step looked at.
+/// The result of trying to serve one waiter.
 enum Served {
     Yes,
-    /// There is nothing for it.
+    /// Nothing is available for it.
     No,
-    /// It has been served by another step, or goes.
+    /// It was served by another operation, or is leaving.
     Gone,
-    /// It looks for itself, and others after it.
+    /// It will retry in its own operation, and the waiters behind it after that.
     Later,
 }
 
 impl Poppers {
-    /// Whether anybody waits for anything. Asked in a step: who comes later looks for itself after that step.
+    /// Whether any client is blocked. Inside an operation this is race-free: a client that blocks
+    /// later checks its keys after that operation.
     pub fn are_waiting(&self) -> bool {
         self.awaited.load(Ordering::SeqCst) > 0
     }
 
-    /// Whether somebody may wait for this key.
+    /// Whether a client may be blocked on this key.
     pub fn is_awaited(&self, keyspace: Keyspace, key: &[u8]) -> bool {
         self.are_waiting() && self.count_of(keyspace, key).load(Ordering::SeqCst) > 0
     }
@@ -222,7 +229,8 @@ impl Poppers {
         &self.counts[self.hasher.hash_one((keyspace.0, key)) as usize % COUNTS]
     }
 
-    /// Keys that those who wait for these use beside them: a step that holds their shards, too, can serve everybody.
+    /// The further keys that clients blocked on `keys` use. An operation that also holds their
+    /// shards can serve all these clients.
     pub fn others(&self, keyspace: Keyspace, keys: &[&[u8]]) -> Vec<Box<[u8]>> {
         self.others_of(keys.iter().map(|key| (keyspace, *key)))
     }
@@ -233,7 +241,7 @@ impl Poppers {
             .filter(|(keyspace, key)| self.is_awaited(*keyspace, key))
             .map(|(keyspace, key)| (keyspace, Box::from(key)))
             .collect();
-        // What is moved on may be awaited there, again by somebody who moves it.
+        // A moved element may unblock a client at its destination, which may move it again.
         while let Some(place) = next.pop() {
             let lines = self.lines.lock();
             for other in lines.of_keys.get(&place).into_iter().flatten().flat_map(|popper| &popper.others) {
@@ -246,8 +254,9 @@ impl Poppers {
         others
     }
 
-    /// Serve those who wait for what a step has written since `seen`, or for the keys that it names as grown, in their order.
-    /// Gives what is to be told of that, among it the answers.
+    /// Serves the clients blocked on the keys that `notifications` marks as ready, in that order,
+    /// and on the keys written since `seen`. Returns the resulting notifications, including the
+    /// replies.
     pub fn serve(self: &Arc<Self>, tx: &mut Tx<'_>, seen: &mut Vec<usize>, told: &[Told]) -> Vec<Told> {
         if !self.are_waiting() {
             return Vec::new();
@@ -297,7 +306,7 @@ impl Poppers {
             }
         }
         let place = (keyspace, Box::from(key));
-        // An entry is there for every reader.
+        // A stream entry is available to every reader.
         if kind == Some(STREAM.kind) {
             let is_reader = |popper: &&Arc<Popper>| popper.of == STREAM.kind && popper.consumer.is_none();
             let readers: Vec<Arc<Popper>> = match own {
@@ -313,7 +322,8 @@ impl Poppers {
         self.serve_consumers(tx, &place, own, told);
     }
 
-    /// Serves a key's consumers in the order of their arrival. A line is done once its first consumer finds nothing.
+    /// Serves a key's consumers in the order of their arrival. A queue is done once its first
+    /// consumer finds nothing.
     fn serve_consumers(
         self: &Arc<Self>,
         tx: &mut Tx<'_>,
@@ -334,7 +344,7 @@ impl Poppers {
         }
     }
 
-    /// The first in line that is like this.
+    /// The first waiter in the key's queue that matches `predicate`.
     fn first(&self, keyspace: Keyspace, key: &[u8], is: impl Fn(&Popper) -> bool) -> Option<Arc<Popper>> {
         let lines = self.lines.lock();
         let line = lines.of_keys.get(&(keyspace, Box::from(key)))?;
@@ -353,7 +363,7 @@ impl Poppers {
         if !popper.is_waiting() {
             return Served::Gone;
         }
-        // One that moves something writes twice, and may fail in between.
+        // A move writes twice and may fail in between, so save the draft for a rollback.
         let before = (!popper.others.is_empty()).then(|| {
             let draft = tx.take_draft();
             tx.resume(draft.clone());
@@ -370,7 +380,8 @@ impl Poppers {
                     drop(tx.take_draft());
                     tx.resume(before);
                 }
-                // Whoever wrote the element is not to blame: the waiter meets the error in its own step, which may hold more shards.
+                // The writer must not fail for this. The waiter retries in its own operation, which
+                // may hold more shards, and gets any error there.
                 if error.cause().is_some() && !own.is_some_and(|own| Arc::ptr_eq(own, popper)) {
                     popper.wake();
                     return Served::Later;
@@ -384,7 +395,8 @@ impl Poppers {
         Served::Yes
     }
 
-    /// Have those who wait for a key as a group's consumers look for themselves: something changed it, and not in a step that serves them.
+    /// Wakes the consumers blocked on a key, after a change by an operation that does not serve
+    /// them.
     pub fn look_at(&self, keyspace: Keyspace, key: &[u8]) {
         if self.is_awaited(keyspace, key) {
             let lines = self.lines.lock();
@@ -393,7 +405,7 @@ impl Poppers {
         }
     }
 
-    /// As [`Poppers::look_at`], for all keys.
+    /// Like [`BlockedClients::wake_consumers`], for all keys.
     pub fn look_at_all(&self) {
         if self.are_waiting() {
             self.lines
@@ -405,11 +417,11 @@ impl Poppers {
         }
     }
 
-    /// End a client's wait. False: it does not wait, or has been served.
+    /// Ends a client's wait. Returns false if the client is not blocked or was already served.
     pub fn unblock(&self, client: u64, how: Waited) -> bool {
         let Some(popper) = self.lines.lock().of_clients.get(&client).cloned() else { return false };
         let take = popper.take.lock();
-        // Also one that takes no answer any more, because its permission was revoked.
+        // This includes a client that accepts no reply any more because its permission was revoked.
         let waits = matches!(popper.state.lock().stage, Stage::Waiting);
         if waits {
             self.remove(&popper);
@@ -419,7 +431,7 @@ impl Poppers {
         waits
     }
 
-    /// To wait for something. It is in no line yet.
+    /// Creates a waiter. It is not in any wait queue yet.
     pub fn wish(self: &Arc<Self>, client: Arc<dyn Waiter>, wish: Wish) -> InLine {
         let Wish { of, keyspace, mut keys, others, consumer, take } = wish;
         keys.sort_unstable();
@@ -480,14 +492,15 @@ impl Poppers {
     }
 }
 
-/// An answer for a waiter, until the step that made it is durable. Dropped before, the waiter waits on.
+/// A waiter's reply, held until the operation that produced it is durable. If it is dropped
+/// earlier, the waiter is queued again.
 pub struct Handover {
     poppers: Arc<Poppers>,
     popper: Arc<Popper>,
 }
 
 impl Handover {
-    /// The step is durable.
+    /// Delivers the reply. The operation must be durable.
     pub fn give(&self) {
         self.popper.change(|state| {
             if let Stage::Served(_) = state.stage
@@ -514,11 +527,11 @@ impl Drop for Handover {
 
 impl fmt::Debug for Handover {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Handover").field("client", &self.popper.client.id()).finish_non_exhaustive()
+        f.debug_struct("ServedReply").field("client", &self.popper.client.id()).finish_non_exhaustive()
     }
 }
 
-/// A waiter, as its steps know it.
+/// A handle to a waiter, for use inside its operations.
 #[derive(Clone)]
 pub struct Place {
     poppers: Arc<Poppers>,
@@ -526,26 +539,27 @@ pub struct Place {
 }
 
 impl Place {
-    /// Come into line, in the step that found nothing.
+    /// Enters the wait queues. Call it inside the operation that found nothing.
     pub fn join(&self, tx: &Tx<'_>) {
         self.poppers.add(&self.popper, false);
         self.popper.keys.iter().for_each(|key| self.popper.set_timer(tx, key));
     }
 
-    /// Look at all its keys, in a step that holds their shards. Those behind it in line are served, too, if there is more.
+    /// Retries all of the waiter's keys, in an operation that holds their shards. Also serves the
+    /// waiters behind it if elements remain.
     pub fn look(&self, tx: &mut Tx<'_>) -> Vec<Told> {
         let all: Vec<Told> = self.popper.keys.iter().map(|key| Told::grown(self.popper.keyspace, key)).collect();
         self.poppers.serve_all(tx, &mut Vec::new(), &all, Some(&self.popper))
     }
 }
 
-/// Somebody who waits, until this is dropped.
+/// Owns a wait. Dropping it cancels the wait.
 pub struct InLine {
     pub place: Place,
 }
 
 impl InLine {
-    /// How it ended, if it has.
+    /// The outcome of the wait, if it has ended.
     pub fn take_end(&self) -> Option<Waited> {
         let mut state = self.place.popper.state.lock();
         match std::mem::replace(&mut state.stage, Stage::Left) {
@@ -557,7 +571,7 @@ impl InLine {
         }
     }
 
-    /// Whether it is to look for itself; asked before it does.
+    /// Whether the waiter must retry. Clears the condition, so call it before the retry.
     pub fn take_wake(&self, now_ms: u64) -> bool {
         let mut state = self.place.popper.state.lock();
         let is_over = state.ends_ms.is_some_and(|at_ms| at_ms <= now_ms);
@@ -567,7 +581,8 @@ impl InLine {
         std::mem::take(&mut state.is_woken) | is_over
     }
 
-    /// Answered when its state changes from here on; with the time, by the wall clock, when it has to look for itself at the latest.
+    /// Returns a future that completes at the next state change, and the wall-clock time by which
+    /// the waiter must retry.
     pub fn sleep(&self) -> (Pending<()>, Option<u64>) {
         let mut state = self.place.popper.state.lock();
         if state.is_woken || matches!(state.stage, Stage::Over(_)) {
@@ -578,7 +593,8 @@ impl InLine {
         (woken, state.ends_ms)
     }
 
-    /// Its time is over. False: a step has served it, and will answer soon.
+    /// Cancels the wait after a timeout. Returns false if an operation has already served it and
+    /// will reply soon.
     pub fn give_up(&self) -> bool {
         let popper = &self.place.popper;
         let _take = popper.take.lock();
@@ -596,7 +612,7 @@ impl InLine {
         true
     }
 
-    /// Others may wait for what it did not look for.
+    /// Passes an unused wake-up on to the next waiter of each key.
     fn pass_on(&self) {
         let popper = &self.place.popper;
         for key in &popper.keys {

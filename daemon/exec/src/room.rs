@@ -1,7 +1,8 @@
-//! How many writes the connections of one thread may have under way together.
+//! Backpressure: limits the in-flight writes of all connections of one thread.
 //!
-//! Guards: the shards' inboxes never fill up by us, so that no client is told to try again while there is anything
-//! better to do: who finds no room waits for it, in turn, and takes no further input meanwhile.
+//! Guards: these writes never fill a shard's inbox, so clients do not get an avoidable TRYAGAIN. A
+//! connection that finds the budget exhausted waits in FIFO order and reads no further input
+//! meanwhile.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -10,7 +11,7 @@ use std::task::{Poll, Waker};
 
 pub struct Room {
     max: Cell<usize>,
-    /// A quarter of an inbox.
+    /// A quarter of an inbox's capacity.
     quarter: usize,
     threads: usize,
     taken: Cell<usize>,
@@ -18,8 +19,9 @@ pub struct Room {
 }
 
 impl Room {
-    /// Room for this thread's part of an inbox of `inbox_len`, which so many threads send to. Half of it stays free for
-    /// what is not counted here: the commands that await each of their writes.
+    /// The budget for this thread's share of an inbox of `inbox_len`, to which `threads` threads
+    /// send. Half of the inbox stays free for the commands that await each of their writes, which
+    /// are not counted here.
     pub fn new(inbox_len: u32, threads: u16) -> Room {
         let threads = usize::from(threads.max(1));
         let room = Room {
@@ -33,7 +35,8 @@ impl Room {
         room
     }
 
-    /// A quarter of the inbox is for all threads, a quarter for the `serving` ones; this is one of those or not.
+    /// Recomputes the limit. All threads share one quarter of the inbox, and the `serving` threads
+    /// share another. `serves` says whether this thread is one of those.
     pub fn share(&self, serving: usize, serves: bool) {
         let more = if serves { self.quarter / serving.max(1) } else { 0 };
         self.max.set((self.quarter / self.threads + more).max(1));
@@ -43,7 +46,8 @@ impl Room {
         self.taken.get() >= self.max.get()
     }
 
-    /// Until there is room. It is not taken yet: no other task runs before the caller does so.
+    /// Waits until budget is available, without acquiring it. No other task runs before the caller
+    /// acquires it.
     pub async fn available(&self) {
         let mut waited = false;
         poll_fn(|context| {
@@ -51,7 +55,7 @@ impl Room {
                 return Poll::Ready(());
             }
             let mut waiting = self.waiting.borrow_mut();
-            // Who was woken and found it full again keeps its place at the front.
+            // A task that was woken and found the budget exhausted again stays at the front.
             if waited {
                 waiting.push_front(context.waker().clone())
             } else {
@@ -72,7 +76,8 @@ impl Room {
         self.pass_on();
     }
 
-    /// Wake as many as there is room for. Whoever waited calls it too, for it may not have needed the room.
+    /// Wakes as many waiters as the budget allows. A task that waited calls this too, because it
+    /// may not have used its share.
     pub fn pass_on(&self) {
         let mut free = self.max.get().saturating_sub(self.taken.get());
         while free > 0 {

@@ -1,4 +1,4 @@
-//! A set of shards, as bits.
+//! A bitset of shards.
 
 use corering_engine::ShardId;
 
@@ -30,13 +30,13 @@ impl ShardSet {
         self.0.get(shard.index() / 64).is_some_and(|word| word >> (shard.index() % 64) & 1 == 1)
     }
 
-    /// Whether it has any but this one.
+    /// Whether the set contains any shard other than `than`.
     pub fn has_others(&self, than: ShardId) -> bool {
         let (at, bit) = (than.index() / 64, 1 << (than.index() % 64));
         self.0.iter().enumerate().any(|(i, word)| if i == at { word & !bit != 0 } else { *word != 0 })
     }
 
-    /// Ascending.
+    /// The shards in ascending order.
     pub fn to_vec(&self) -> Vec<ShardId> {
         let all = 0..u16::try_from(self.0.len() * 64).unwrap_or(u16::MAX);
         all.map(ShardId).filter(|shard| self.contains(*shard)).collect()

@@ -1,6 +1,8 @@
-//! What commands do to keys, as programs: one runs alone, or with others of an EXEC in one step.
+//! Atomic operations on keys, and the notifications that they produce. An operation runs alone, or
+//! with the others of an EXEC.
 //!
-//! Guards: a command's program is written once, whichever way it runs; its events are told after the commit.
+//! Guards: a command's operation is written once, however it is run. Its events are published after
+//! the commit.
 
 use std::sync::Arc;
 
@@ -13,7 +15,7 @@ use super::hub::{Audience, Hub};
 use super::in_order::Place;
 use super::poppers::Handover;
 
-/// What is told of a step that was done, to those who listen.
+/// An effect of an operation that is published after its commit.
 #[derive(Debug)]
 pub enum Told {
     Changed(Keyspace, Box<[u8]>, KeyEvents),
@@ -23,13 +25,14 @@ pub enum Told {
         to: Box<[u8]>,
         expiry: Expiry,
     },
-    /// All keys of a database are gone, or of all.
+    /// All keys of one database, or of all, were deleted.
     Flushed(Option<Keyspace>),
-    /// There may be elements for somebody who waits for one: of several keys, the one that is named first is served first.
+    /// The key may have elements for a blocked client. Ready keys are served in the order of their
+    /// notifications.
     Grown(Keyspace, Box<[u8]>),
-    /// Somebody who waited has got something in this step.
+    /// The operation served a blocked client.
     Served(Handover),
-    /// A message of a script.
+    /// A message that a script published.
     Published {
         to: Audience,
         channel: Box<[u8]>,
@@ -38,7 +41,7 @@ pub enum Told {
 }
 
 impl Told {
-    /// One event that takes a key's expiry away.
+    /// A single event after which the key has no expiry.
     pub fn one(keyspace: Keyspace, key: &[u8], event: KeyEvent) -> Told {
         Told::Changed(keyspace, key.into(), KeyEvents { events: vec![event], expiry: Expiry::NEVER })
     }
@@ -61,7 +64,7 @@ impl Told {
         Told::Changed(keyspace, key.into(), KeyEvents { events, expiry })
     }
 
-    /// What has to be told though nobody listens.
+    /// Delivers a blocked client's reply. This is needed even when keyspace notifications are off.
     fn give(&self) {
         if let Told::Served(handover) = self {
             handover.give();
@@ -82,16 +85,16 @@ impl Told {
     }
 }
 
-/// What a step leaves to tell, once it is durable.
-#[must_use = "those who were served in the step wait for it"]
+/// The notifications of an operation, held until it is durable.
+#[must_use = "clients that the operation served are waiting for their replies"]
 pub struct News {
     told: Vec<Told>,
-    /// Where somebody listens to what happens to keys.
+    /// The position in the notification order, if keyspace notifications are on.
     place: Option<Place>,
 }
 
 impl News {
-    /// What was done before the step.
+    /// Inserts earlier notifications before those of the operation.
     pub fn begin_with(&mut self, told: &mut Vec<Told>) {
         told.append(&mut self.told);
         std::mem::swap(told, &mut self.told);
@@ -106,7 +109,8 @@ impl News {
 }
 
 impl Hub {
-    /// At the end of a step: serve those who wait for what it has written since `seen`. `told` is what there is to tell of the step itself.
+    /// Ends an operation: serves the clients blocked on the keys written since `seen`.
+    /// `notifications` are the operation's own.
     pub fn serve(self: &Arc<Hub>, tx: &mut Tx<'_>, seen: &mut Vec<usize>, mut told: Vec<Told>, tells: bool) -> News {
         self.see_field_times(tx, &told);
         let more = self.poppers.serve(tx, seen, &told);
@@ -114,7 +118,7 @@ impl Hub {
         News { told, place: tells.then(|| self.place()) }
     }
 
-    /// As [`Shared::serve`], after the next program of the same step.
+    /// Like [`KeyspaceServices::serve`], after the next operation of the same batch.
     pub fn serve_next(self: &Arc<Hub>, tx: &mut Tx<'_>, seen: &mut Vec<usize>, told: Vec<Told>, news: &mut News) {
         self.see_field_times(tx, &told);
         let more = self.poppers.serve(tx, seen, &told);
@@ -122,17 +126,21 @@ impl Hub {
     }
 }
 
+/// An operation's response and notifications.
 pub type Done = (Answer, Vec<Told>);
+/// An atomic operation on keys. It runs while their shards are held.
 pub type Step = Box<dyn FnMut(&mut Tx<'_>) -> Result<Done, Error> + Send>;
 
-/// An error of the engine, not of a command, undoes all of them; but for values that are too large for it, which are the command's fault.
+/// The engine error in `response`, if it must roll back the whole transaction. A command error does
+/// not, nor does an oversized key or value, which is the command's fault.
 pub fn undoes(answer: &Answer) -> Option<Error> {
     let Answer::Failed(error) = answer else { return None };
     let ours = |cause: &&Error| !matches!(cause, Error::KeyTooLarge { .. } | Error::ValueTooLarge { .. });
     error.cause().filter(ours).cloned()
 }
 
-/// An error of the engine undoes the step; any other was found before anything was changed.
+/// Propagates an engine error, which rolls back the operation. Any other error was detected before
+/// a change and becomes the response.
 pub fn whole(done: Result<Done, CommandError>) -> Result<Done, Error> {
     done.or_else(|error| match error.cause() {
         Some(cause) => Err(cause.clone()),

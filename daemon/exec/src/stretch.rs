@@ -1,4 +1,4 @@
-//! Entries of a collection, one after the other, and how they are replied.
+//! Ranges of collection entries, and the shape of their replies.
 
 use std::ops::Range;
 
@@ -7,7 +7,7 @@ use corering_resp::{Reply, Request};
 
 use super::errors::{CommandError, Outcome};
 
-/// Entries of a collection, one after the other.
+/// A range of consecutive entries of a collection, by rank.
 #[derive(Clone, Debug)]
 pub struct Stretch {
     pub tree: usize,
@@ -28,7 +28,7 @@ impl Stretch {
         usize::try_from(self.places.end.saturating_sub(self.places.start)).unwrap_or(usize::MAX)
     }
 
-    /// The first of them, and the rest.
+    /// Splits the range into its first `at` entries, in iteration order, and the rest.
     pub fn split(&self, at: u64) -> (Stretch, Stretch) {
         let Range { start, end } = self.places;
         let (first, rest) = match self.direction {
@@ -45,7 +45,7 @@ impl Stretch {
     }
 }
 
-/// How entries are replied.
+/// How a range of entries is written as a reply.
 #[derive(Clone, Copy)]
 pub struct Shape {
     pub head: fn(&mut Reply<'_>, usize),
@@ -74,5 +74,5 @@ impl Shape {
     }
 }
 
-/// Which entries a request asks for.
+/// Finds the range of entries that a request selects.
 pub type Find = fn(&Collection<'_>, Request<'_>) -> Result<Stretch, CommandError>;

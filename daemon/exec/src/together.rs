@@ -1,16 +1,20 @@
-//! What a thread's connections ask for together, as few steps of the engine: MSETs, and in pipelines commands on one key.
+//! The batcher: merges the commands of a thread's connections into few engine operations. It
+//! batches MSETs, and pipelined single-key commands.
 //!
-//! Guards: what a connection asks for behind its own comes behind it in the engine, too, on whatever shards: nobody sees it earlier, and no crash
-//! keeps it without that (docs/internals/life-of-a-request.md). Whatever does not join them has them run first.
-//! No string is changed by two of them in one step, so that who watches it hears of each change; of a collection it is only said that it changed.
-//! Each is still all or nothing.
+//! Guards: a connection's commands keep their order in the engine, across all shards. No client
+//! sees a later one first, and no crash keeps it without the earlier ones
+//! (docs/internals/life-of-a-request.md). An unbatched command submits the pending batches first.
+//! A batch changes each string at most once, so that a watcher sees every change. For a collection,
+//! watchers only learn that it changed. Each command remains atomic.
 //!
-//! A step over several shards holds all of them, so that few long ones cost less than many short ones: nobody else waits for the shards in
-//! between, and what they have in memory stays with one processor. What lies in one shard goes there with its like: one record, one place in
-//! the line of those who wait for the disk.
+//! A multi-shard operation holds all its shards, so a few long ones cost less than many short ones:
+//! no other thread waits for the shards in between, and their data stays in one CPU's cache.
+//! Commands on the same single shard are batched together, and take one log record and one position
+//! in the queue for the disk.
 //!
-//! Where answers wait for the disk, what a connection asks of several shards is one step over all of them. Where they do not, it is a row of steps,
-//! each on one shard and seen before the next begins: so it costs no write of the disk.
+//! If replies wait for the disk, a connection's commands on several shards become one operation
+//! over all those shards. Otherwise they become a sequence of single-shard batches, each visible
+//! before the next starts, which needs no disk write.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -33,40 +37,43 @@ use super::room::Room;
 use super::shard_set::ShardSet;
 use super::steps::{Done, Step, Told};
 
-/// Of keys and values in one step: what a record of the journal takes with what others have for it.
+/// Maximum bytes of keys and values in one batch. It fits into a journal record together with other
+/// shards' writes.
 pub const BYTES_MAX: usize = 64 << 10;
 
-/// Tables of keys that are kept for the next steps.
+/// Maximum number of key tables kept for reuse.
 const SPARE_MAX: usize = 32;
 
-/// Of an MSET with more keys the engine finds those that it names twice.
+/// An MSET with more keys than this leaves the detection of duplicate keys to the engine.
 const COMPARED_MAX: usize = 16;
 
-/// What one MSET sets.
+/// The keys and values of one MSET.
 pub trait Pairs<'a>: Iterator<Item = (&'a [u8], &'a [u8])> + Clone {}
 
 impl<'a, P: Iterator<Item = (&'a [u8], &'a [u8])> + Clone> Pairs<'a> for P {}
 
-/// What the connections of one thread have in common: among it, what they asked for and has not been run yet.
+/// State shared by the connections of one thread, including their batches that have not been
+/// submitted yet.
 pub struct Together {
     hub: Arc<Hub>,
     client: Client,
     executor: Rc<dyn Executor>,
-    /// For writes of all connections of this thread.
+    /// Limits the in-flight writes of all connections of this thread.
     pub room: Room,
     pub lookups: Arc<Lookups>,
-    /// How many connections there are.
+    /// Number of connections on this thread.
     connections: Cell<usize>,
-    /// In the order in which they are run.
+    /// Pending batches, in submission order.
     gathered: RefCell<Vec<Gathered>>,
-    /// Those run last, if they found no room and could be overtaken.
+    /// The last submitted batch, if it could be overtaken, for example because a shard had no
+    /// capacity for it.
     overtakable: RefCell<Option<Rc<Fate>>>,
     hasher: DefaultHashBuilder,
-    /// Room for the keys of the next ones.
+    /// Reusable key tables for later batches.
     spare_keys: RefCell<Vec<HashTable<Known>>>,
-    /// Room for the keys of the one that joins next.
+    /// Reusable buffer for the keys of the next command.
     own_keys: Cell<Vec<Known>>,
-    /// How many strings the last ones set, and their bytes: the next will be like them.
+    /// Number of strings and bytes that the last batch set. Used to size the next one.
     last_set: Cell<(usize, usize)>,
 }
 
@@ -103,28 +110,28 @@ impl Together {
     }
 }
 
-/// A key that takes part.
+/// A key in a batch.
 #[derive(Clone, Copy)]
 struct Known {
     hash: u64,
-    /// Others of its like may follow in the same step.
+    /// Other commands with this flag may use the same key in the same batch.
     repeats: bool,
 }
 
 struct Gathered {
     place: Place,
-    /// Those that it comes behind on, its own among them, if they are several.
+    /// For a multi-shard batch: its own shards and those that it must be ordered behind.
     shards: ShardSet,
-    /// Strings that are set, whatever their keys held.
+    /// Unconditional string writes.
     batch: WriteBatch,
-    /// One MSET among them may name a key twice.
+    /// One of the MSETs may name a key twice.
     has_twins: bool,
-    /// Whatever else is done, on keys that are not among those.
+    /// All other operations. Their keys are not in `puts`.
     steps: Vec<Step>,
-    /// One of the steps' keys.
+    /// The key of one of the operations.
     key: Option<Box<[u8]>>,
     bytes: usize,
-    /// Of its keys. Two with one hash are taken for the same.
+    /// The batch's key hashes. Two keys with the same hash are treated as equal.
     keys: HashTable<Known>,
     options: WriteOptions,
     told: Vec<Told>,
@@ -132,7 +139,8 @@ struct Gathered {
 }
 
 impl Gathered {
-    /// Run it; where somebody listens, its events have their place among all.
+    /// Submits the batch. If keyspace notifications are on, its events get a position in the
+    /// notification order.
     fn run(self, client: &Client, hub: Arc<Hub>, is_listened: bool) -> Pending<Vec<Answer>> {
         let Gathered { place, shards, mut batch, has_twins, mut steps, key, options, told, .. } = self;
         let is_over_one = place != Place::Several;
@@ -142,7 +150,7 @@ impl Gathered {
             }
             let poppers = Arc::clone(&hub.poppers);
             return client.write_batch(batch, options).then(move |_| {
-                // Somebody may wait since we asked.
+                // A client may have blocked since the check.
                 poppers.look_at_all();
                 Ok(Vec::new())
             });
@@ -155,7 +163,8 @@ impl Gathered {
             for step in &mut steps {
                 let (answer, told) = answer_of(step, tx);
                 answers.push(answer);
-                // Whoever waits gets what this one leaves, before the next one sees it.
+                // Blocked clients are served from this operation's result before the next operation
+                // sees it.
                 hub.serve_next(tx, &mut seen, told, &mut news);
             }
             Ok((answers, news))
@@ -173,7 +182,7 @@ impl Gathered {
         })
     }
 
-    /// Whether one more can be run with it.
+    /// Whether the batch can take one more command.
     #[inline(always)]
     fn takes(&self, own: &Own<'_>, options: WriteOptions) -> bool {
         let is_in_the_way = |key: &Known| {
@@ -182,7 +191,7 @@ impl Gathered {
         self.bytes + own.bytes <= BYTES_MAX && self.options == options && !own.keys.iter().any(is_in_the_way)
     }
 
-    /// Have it be over its own place, another and more shards.
+    /// Makes this a multi-shard batch that also spans `placement` and `shards`.
     fn spread(&mut self, place: Place, shards: &ShardSet) {
         self.place.add_to(&mut self.shards);
         place.add_to(&mut self.shards);
@@ -191,30 +200,30 @@ impl Gathered {
     }
 }
 
-/// One that joins others.
+/// A command that is being added to a batch.
 struct Own<'k> {
     place: Place,
-    /// Where its keys lie, if that is on several.
+    /// The shards of its keys, if there are several.
     shards: ShardSet,
     keys: &'k [Known],
     bytes: usize,
 }
 
-/// Whether what is written so is seen and answered only when the disk has it.
+/// Whether a write with these options is visible and acknowledged only once it is on disk.
 fn waits_for_disk(options: WriteOptions) -> bool {
     matches!(options.durability, None | Some(Durability::Sync))
 }
 
-/// What a connection asked for before, and has no answer to.
+/// A connection's earlier commands that are still unacknowledged.
 #[derive(Clone, Copy)]
 pub struct Before<'a> {
-    /// Where it may not be seen yet.
+    /// The shards on which they may not be visible yet.
     pub shards: Option<&'a ShardSet>,
-    /// The last of it, if that joined others.
+    /// The last of them, if it was batched.
     pub joined: Option<&'a Joined>,
 }
 
-/// Where the keys of a step may lie.
+/// The shards that the keys of a batch may be on.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Place {
     One(ShardId),
@@ -228,7 +237,8 @@ impl Place {
         }
     }
 
-    /// Whether what is under way on `shards` could be seen after it, if it stood in line at this place alone.
+    /// Whether a command that is queued only at this placement could become visible before the
+    /// in-flight writes on `shards`.
     fn is_behind_others(self, shards: &ShardSet) -> bool {
         match self {
             Place::One(shard) => shards.has_others(shard),
@@ -236,7 +246,7 @@ impl Place {
         }
     }
 
-    /// Where one of these keys lies.
+    /// The shard of `key`, which must belong to this placement.
     pub fn shard_of(self, key: &[u8], client: &Client) -> ShardId {
         match self {
             Place::One(shard) => shard,
@@ -245,32 +255,33 @@ impl Place {
     }
 }
 
-/// What becomes of those that run as one step.
+/// The outcome of a batch, shared by its commands.
 #[derive(Default)]
 pub struct Fate {
-    /// The answers of the steps among them.
+    /// The responses of the batch's operations, once it has finished.
     ended: RefCell<Option<Result<Vec<Answer>, Error>>>,
     waiting: RefCell<Vec<Waker>>,
 }
 
-/// One of those, and which step it is; `None`: it sets strings.
+/// A command's claim on the outcome of its batch. `op_index` is `None` for a command that only sets
+/// strings.
 pub struct Joined {
     fate: Rc<Fate>,
     step: Option<usize>,
-    /// Where its own keys lie.
+    /// The placement of the command's own keys.
     pub place: Place,
-    /// What was there had to run before it.
+    /// The command did not fit into a pending batch, which must run before it.
     pub cuts: bool,
 }
 
 impl Joined {
-    /// Whether it has set its strings.
+    /// Whether the command only sets strings and has succeeded.
     #[inline]
     pub fn is_stored(&self) -> bool {
         self.step.is_none() && matches!(*self.fate.ended.borrow(), Some(Ok(_)))
     }
 
-    /// The answer of its step, if that has run and this is no error.
+    /// The operation's response, if it has finished without an error.
     pub fn now(&self) -> Option<Answer> {
         let mut ended = self.fate.ended.borrow_mut();
         let answer = ended.as_mut()?.as_mut().ok()?.get_mut(self.step?)?;
@@ -288,7 +299,7 @@ impl Joined {
     }
 }
 
-/// Each answer is asked for once.
+/// Each response is taken only once.
 fn take(answer: &mut Answer) -> Answer {
     std::mem::replace(answer, Answer::Null)
 }
@@ -315,22 +326,22 @@ impl Fate {
     }
 }
 
-/// Whether it pays for a connection to have its commands run together.
+/// Decides whether batching pays off for a connection.
 #[derive(Default)]
 pub struct Company {
-    /// Those that joined since something had to run before the next.
+    /// Number of commands batched since the last batch boundary.
     in_a_row: u32,
-    /// So many more run alone.
+    /// Number of further commands to run unbatched.
     alone: Cell<u32>,
 }
 
 impl Company {
-    /// Fewer than these cost less one by one.
+    /// Fewer commands than this are cheaper to run one by one.
     const FEW: u32 = 4;
-    /// Until it is tried again.
+    /// Number of unbatched commands before batching is tried again.
     const ALONE: u32 = 256;
 
-    /// Asked once for each command that may.
+    /// Whether to batch a command. Call it once for each eligible command.
     pub fn pays(&self) -> bool {
         let alone = self.alone.get();
         self.alone.set(alone.saturating_sub(1));
@@ -344,7 +355,7 @@ impl Company {
         self.in_a_row += 1;
     }
 
-    /// What joined has to run now.
+    /// Records a batch boundary: the batched commands must run now.
     pub fn parted(&mut self) {
         if (1..Company::FEW).contains(&std::mem::take(&mut self.in_a_row)) {
             self.alone.set(Company::ALONE);
@@ -352,12 +363,14 @@ impl Company {
     }
 }
 
-/// What a step says. One that fails has changed nothing, and is nothing to the others.
+/// Runs one operation of a batch. A failed operation has changed nothing and does not affect the
+/// others.
 fn answer_of(step: &mut Step, tx: &mut Tx<'_>) -> Done {
     step(tx).unwrap_or_else(|error| (Answer::Failed(error.into()), Vec::new()))
 }
 
-/// The bytes of an MSET that can run with others: it is short, and nothing of it is refused.
+/// The size in bytes of an MSET, if it can be batched: it is small, and no key or value is too
+/// large.
 pub fn may_join<'a>(pairs: impl Pairs<'a>) -> Option<usize> {
     let mut bytes = 0;
     for (key, value) in pairs {
@@ -370,7 +383,7 @@ pub fn may_join<'a>(pairs: impl Pairs<'a>) -> Option<usize> {
 }
 
 impl Together {
-    /// Set strings with others that come until somebody runs them. Gives the bytes of keys and values, too.
+    /// Adds string writes to a pending batch. Also returns the bytes of their keys and values.
     pub fn join_set<'a>(
         self: &Rc<Self>,
         keyspace: Keyspace,
@@ -411,7 +424,8 @@ impl Together {
         (joined, bytes)
     }
 
-    /// Run a step on one key, to which it writes no more than `bytes`, with others; also with such that `repeats` is said of, on the same key.
+    /// Adds a single-key operation that writes at most `bytes` to a pending batch. With
+    /// `shares_key`, the batch may hold other such operations on the same key.
     pub fn join_step(
         self: &Rc<Self>,
         (keyspace, key): (Keyspace, &[u8]),
@@ -473,7 +487,7 @@ impl Together {
             gathered.spread(own.place, shards);
         }
         for &key in own.keys {
-            // One that repeats is there once.
+            // A shared key is inserted only once.
             if !key.repeats || gathered.keys.find(key.hash, |known| known.hash == key.hash).is_none() {
                 gathered.keys.insert_unique(key.hash, key, |known| known.hash);
             }
@@ -482,8 +496,10 @@ impl Together {
         Joined { step: add(gathered), fate: Rc::clone(&gathered.fate), place: own.place, cuts }
     }
 
-    /// Where answers wait for the disk: which of those that are there takes it, so that it does not come before what its connection has under
-    /// way; and whether all that were there had to run first. Steps of one shard are there beside each other, or one over several alone.
+    /// Finds a batch when replies wait for the disk. Returns the pending batch that can take the
+    /// command without overtaking its connection's in-flight writes, and whether all pending
+    /// batches had to be submitted first. The pending batches are either all single-shard, or one
+    /// multi-shard batch.
     fn room_in_one_step(
         self: &Rc<Self>,
         own: &Own<'_>,
@@ -496,7 +512,7 @@ impl Together {
         let place = if is_over_several { Place::Several } else { own.place };
         let found = match place {
             Place::One(_) => all.iter().position(|gathered| gathered.place == place),
-            // The only one there becomes one over several.
+            // The only pending batch becomes a multi-shard batch.
             Place::Several => (all.len() == 1).then_some(0),
         };
         let has_room = found.is_some_and(|at| all[at].takes(own, options));
@@ -511,8 +527,9 @@ impl Together {
         (found.filter(|_| has_room), cuts)
     }
 
-    /// Where answers do not wait: the first in the row that takes it, from that on which has the last of its connection. Says whether there would have
-    /// been one, but for what is in it.
+    /// Finds a batch when replies do not wait for the disk: the first in the sequence that accepts
+    /// the command, starting at the batch with its connection's last command. Also returns whether
+    /// a batch with the right placement existed but could not accept it.
     #[inline(always)]
     fn room_in_row(&self, own: &Own<'_>, before: Before<'_>, options: WriteOptions) -> (Option<usize>, bool) {
         let all = self.gathered.borrow();
@@ -528,17 +545,17 @@ impl Together {
         (None, has_alike)
     }
 
-    /// Whether some are there that nobody has run.
+    /// Whether any batch has not been submitted yet.
     pub fn has_gathered(&self) -> bool {
         !self.gathered.borrow().is_empty()
     }
 
-    /// Whether what is asked for now might come before some that were run.
+    /// Whether a command submitted now could overtake a submitted batch.
     pub fn could_be_overtaken(&self) -> bool {
         self.overtakable.borrow().as_ref().is_some_and(|last| !last.has_ended())
     }
 
-    /// Run those that are there.
+    /// Submits all pending batches.
     pub fn run_together(self: &Rc<Self>) {
         self.gathered.take().into_iter().for_each(|gathered| self.run_gathered(gathered));
     }
@@ -563,7 +580,8 @@ impl Together {
                 && !waits
                 && !answer.is_ready()
             {
-                // Somebody else had the shard. Those behind it would wait for a wake-up.
+                // Another thread held the shard. Run its inbox here, or the later batches would
+                // wait for a wake-up.
                 client.run_waiting(shard);
             }
             answer
@@ -575,7 +593,7 @@ impl Together {
             },
             Some(before) => Err((before, ask)),
         };
-        // In a row, each is seen before the next begins.
+        // In a sequence, each batch is visible before the next starts.
         if !waits || !asked.as_ref().is_ok_and(Pending::has_place) {
             self.overtakable.replace(Some(Rc::clone(&fate)));
         }
@@ -584,7 +602,7 @@ impl Together {
             let answer = match asked {
                 Ok(answer) => answer,
                 Err((before, ask)) => {
-                    // However it ended, it is over.
+                    // Only the completion matters here, not the result.
                     let _ = before.ended().await;
                     ask(&server.client)
                 }

@@ -1,4 +1,4 @@
-//! What takes something of keys, and waits for it where there is nothing.
+//! Blocking commands: work that pops from keys, and waits if nothing is available.
 
 use corering_engine::Tx;
 
@@ -7,10 +7,11 @@ use super::errors::CommandError;
 use super::found::{Found, Type};
 use super::steps::{Done, Step, Told, whole};
 
-/// What a look found, if anything, and its events. A look that finds nothing may still create a consumer.
+/// The response of a pop attempt, if it found anything, and its notifications. An attempt that
+/// finds nothing may still create a consumer.
 pub type Popped = (Option<Answer>, Vec<Told>);
 
-/// For a look that changes nothing unless it finds something.
+/// Converts the result of a pop that has no effect unless it finds something.
 pub fn popped(done: Option<Done>) -> Popped {
     done.map_or((None, Vec::new()), |(answer, told)| (Some(answer), told))
 }
@@ -18,16 +19,17 @@ pub fn popped(done: Option<Done>) -> Popped {
 /// A waiter in a stream's consumer group. If one finds nothing, so do all with the same `group` and `claim_ms`.
 pub struct Consumer {
     pub group: Box<[u8]>,
-    /// It also takes pending entries that have been idle for so long.
+    /// The consumer also claims pending entries that have been idle for this long.
     pub claim_ms: Option<u64>,
-    /// When the stream will have such an entry, by the wall clock.
+    /// Returns the wall-clock time at which the stream will have such an entry.
     pub claimable_ms: fn(&Found<'_>, &Consumer) -> Option<u64>,
 }
 
-/// What a look is about: all keys of the command, or the one that has something for who waits.
+/// The keys to pop from: `None` for all keys of the command, or the one key that became ready.
 pub type Of<'k> = Option<&'k [u8]>;
 
-/// Takes something, if it is there. The copies that look later know what the first one has learned.
+/// Pops something if it is available. Clones, which retry later, share what the first attempt has
+/// learned.
 pub trait Pop: Send {
     fn pop(&mut self, tx: &mut Tx<'_>, of: Of<'_>) -> Result<Popped, CommandError>;
     fn copy(&self) -> Box<dyn Pop>;
@@ -43,10 +45,10 @@ impl<F: FnMut(&mut Tx<'_>, Of<'_>) -> Result<Popped, CommandError> + Clone + Sen
     }
 }
 
-/// Until when somebody waits.
+/// The deadline of a wait.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Until {
-    /// Not at all.
+    /// Do not wait.
     Now,
     /// In milliseconds since the server's start.
     At(u64),
@@ -55,18 +57,19 @@ pub enum Until {
 
 pub struct Wait {
     pub of: Type,
-    /// Of the keys that are named, the last so many are not waited for, but may be changed, too.
+    /// Number of trailing keys that are not waited for, but may be modified.
     pub others: usize,
-    /// A consumer's wait also ends when one of its keys is gone.
+    /// A consumer's wait also ends when one of its keys is deleted.
     pub consumer: Option<Consumer>,
     pub until: Until,
-    /// The answer in a step, where nobody waits, as it is written.
+    /// The encoded reply if nothing is available and the command cannot block, as in EXEC or a
+    /// script.
     pub nothing: Vec<u8>,
     pub pop: Box<dyn Pop>,
 }
 
 impl Wait {
-    /// As a part of a step, in which nobody waits.
+    /// Converts the wait into an operation that never blocks.
     pub fn into_step(mut self) -> Step {
         Box::new(move |tx| {
             let found = self.pop.pop(tx, None);

@@ -1,6 +1,6 @@
-//! Looks at many keys, all of one moment: those that a command names, or all that there are.
+//! Reads of many keys from one snapshot: the keys that a command names, or a scan of all keys.
 //!
-//! Guards: whoever runs it decides how much others wait meanwhile; what is answered does not depend on that.
+//! Guards: the caller decides how often to yield. The reply does not depend on that.
 
 use corering_engine::{Keyspace, ScanRange, ValueRef};
 use corering_resp::Reply;
@@ -11,38 +11,38 @@ use super::errors::{CommandError, Outcome};
 use super::found::Found;
 use super::steps::Step;
 
-/// Entries looked at between two turns of other tasks.
+/// Number of entries to scan between yields.
 pub const ENTRIES_PER_TURN: usize = 256;
 
-/// A look at one key after the other.
+/// A visitor of the keys that a command names, in order.
 pub trait Visit: Send {
     fn begin(&mut self, keys: usize, reply: &mut Reply<'_>);
     fn visit(&mut self, found: &Found<'_>, reply: &mut Reply<'_>);
     fn end(&mut self, _: &mut Reply<'_>) {}
-    /// A key cannot be read.
+    /// Handles a key that cannot be read.
     fn fail(&mut self, error: CommandError, reply: &mut Reply<'_>) -> Outcome;
 }
 
-/// What the engine may know without a look at all keys.
+/// A query that the engine may be able to answer without a scan.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Known {
-    /// How many keys a database has.
+    /// The number of keys in a database.
     Count(Keyspace),
-    /// One of its keys, each as likely as any other.
+    /// A uniformly random key of a database.
     Some(Keyspace),
 }
 
-/// A look at all keys of a range, and perhaps of more after that.
+/// A scan over one or more key ranges.
 pub trait Walk: Send {
-    /// Where it begins; what it has seen before is forgotten.
+    /// Resets the scan's state and returns its first range.
     fn begin(&mut self) -> ScanRange;
-    /// The next key. False: it is done with this range.
+    /// Visits the next key. Returns false to end the current range.
     fn pass(&mut self, key: &[u8], value: ValueRef<'_>) -> bool;
-    /// Where it goes on after a range.
+    /// The next range, if any.
     fn next(&mut self) -> Option<ScanRange> {
         None
     }
-    /// What answers it as well, if that is known.
+    /// A query whose result can replace the scan.
     fn asks(&self) -> Option<Known> {
         None
     }

@@ -1,4 +1,5 @@
-//! Keys whose change undoes what depends on them (WATCH, and what a script has looked at).
+//! Optimistic concurrency control: keys whose change aborts a transaction (WATCH, and a script's
+//! read set).
 
 use corering_engine::{CommitTs, Error, Expiry, Keys, Keyspace, Tx};
 
@@ -6,7 +7,8 @@ use super::asker::Asker;
 use super::errors::CommandError;
 use super::found::Found;
 
-/// Gives what must stay the same of a value to which some writes do not count as changes; `None` for any other value.
+/// For a value to which some writes do not count as changes, returns the part that must stay the
+/// same. Returns `None` for any other value.
 pub type Summarize = fn(&Found<'_>) -> Option<Vec<u8>>;
 
 /// A key that must not have changed.
@@ -14,7 +16,7 @@ pub type Summarize = fn(&Found<'_>) -> Option<Vec<u8>>;
 pub struct Watched {
     keyspace: Keyspace,
     key: Vec<u8>,
-    /// Its value's version; it had none if it was not there, or had expired.
+    /// The value's version. `None` if the key did not exist or had expired.
     version: Option<CommitTs>,
     last_change: CommitTs,
     summary: Option<(Summarize, Vec<u8>)>,
@@ -35,7 +37,8 @@ impl Watched {
         Ok(Watched { keyspace, key, version, last_change, summary: None })
     }
 
-    /// A key that was not there, was set and is gone again has changed too, unless all trace of that is gone from the tables.
+    /// A key that was absent, then set and deleted again, also counts as changed, unless no trace
+    /// of that remains in the tables.
     pub fn has_changed(&self, tx: &Tx<'_>) -> Result<bool, Error> {
         let version = tx.stored(self.keyspace, &self.key)?.map(|value| value.version);
         let is_written = version != self.version || tx.last_change(self.keyspace, &self.key)? > self.last_change;
@@ -49,7 +52,7 @@ impl Watched {
 }
 
 impl Asker {
-    /// The state of keys as they are now.
+    /// Captures the current state of `keys`.
     pub async fn look_at(&self, keys: &[&[u8]], summarize: Summarize) -> Result<Vec<Watched>, CommandError> {
         let (keyspace, own) = (self.keyspace, keys.iter().map(|key| key.to_vec()).collect::<Vec<_>>());
         let look = move |tx: &mut Tx<'_>| {
