@@ -1,7 +1,7 @@
-//! What a command wants of keys, said before anything of it runs.
+//! Work: a command's description of what it will do with which keys, built before anything runs.
 //!
-//! Guards: a command is written once, whichever way it runs: at once, joined with others of a pipeline, behind a guard, in an EXEC or in a
-//! script. Who runs it knows its keys beforehand.
+//! Guards: a command is written once, however it is run: directly, batched with others of a
+//! pipeline, behind a GUARD, in an EXEC or in a script. The caller knows its keys in advance.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -20,18 +20,18 @@ use super::stretch::{Find, Shape};
 use super::wait::Wait;
 use super::walk::{Visit, Walk, visit_in_step, walk_in_step};
 
-/// What a handler of a command on keys returns.
+/// The return type of a key command's handler.
 pub type Wanted<'a> = Result<Work<'a>, CommandError>;
 
 /// Writes the reply, given a key's value.
 pub type Read = fn(Option<ValueRef<'_>>, &mut Reply<'_>) -> Outcome;
 /// Writes the reply, given a key and its collection.
 pub type Look = Box<dyn FnMut(&Found<'_>, &mut Reply<'_>) -> Outcome + Send>;
-/// As [`Look`], by the arguments of the request.
+/// Like [`InspectFn`], with the request's arguments.
 pub type LookBy = fn(&Found<'_>, Request<'_>, &mut Reply<'_>) -> Outcome;
-/// Changes a key.
+/// Modifies a key.
 pub type Change = Box<dyn FnMut(&mut Cell<'_, '_>) -> Result<Answer, CommandError> + Send>;
-/// As [`Change`], by the arguments of the request.
+/// Like [`UpdateFn`], with the request's arguments.
 pub type ChangeBy = fn(&mut Cell<'_, '_>, Request<'_>) -> Result<Answer, CommandError>;
 
 /// The keys that a command names.
@@ -39,11 +39,11 @@ pub type ChangeBy = fn(&mut Cell<'_, '_>, Request<'_>) -> Result<Answer, Command
 pub enum Named<'a> {
     One(&'a [u8]),
     Several(Vec<&'a [u8]>),
-    /// Each second argument.
+    /// Every second argument.
     Pairs(Request<'a>),
-    /// All that there are, of one database or of all.
+    /// All keys of one database, or of all databases.
     All,
-    /// None: it is said already what it answers.
+    /// No key: the response is already known.
     None,
 }
 
@@ -57,7 +57,7 @@ impl<'a> Named<'a> {
         }
     }
 
-    /// The key of a command that names just one.
+    /// The key, if the command names exactly one.
     pub fn only(&self) -> Option<&'a [u8]> {
         match self {
             Named::One(key) => Some(key),
@@ -66,7 +66,7 @@ impl<'a> Named<'a> {
         }
     }
 
-    /// The key of a command that names one; empty if there is none.
+    /// The command's first key. Empty if it has none.
     pub fn first(&self) -> &'a [u8] {
         match self {
             Named::One(key) => key,
@@ -77,56 +77,57 @@ impl<'a> Named<'a> {
     }
 }
 
-/// Entries of a collection, and how they are replied.
+/// A range of collection entries to reply with, and the reply's shape.
 #[derive(Clone, Copy)]
 pub struct Entries {
     pub of: Type,
     pub find: Find,
     pub shape: Shape,
-    /// They were looked at, and are too many for one turn.
+    /// The range is already known to be too large to reply without yielding.
     pub are_many: bool,
 }
 
-/// Short, because it is handed on for each command.
+/// What a command does. Kept small, because it is passed around for every command.
 pub enum Kind<'a> {
     Said(Answer),
     Read(Read),
     Look(Look),
     LookBy(Request<'a>, LookBy),
-    /// Reply entries of a collection, however many.
+    /// Replies with a range of collection entries, of any size.
     Stretch(Request<'a>, Box<Entries>),
-    /// Set a string, whatever the key held.
+    /// Sets a string unconditionally.
     Put(&'a [u8], Expiry),
-    /// Set the strings of several keys: each second argument is a key, and its value follows.
+    /// Sets several strings. The arguments are alternating keys and values.
     PutAll(Request<'a>),
     Delete,
     Change(Change),
     ChangeBy(Request<'a>, ChangeBy),
-    /// A program over all keys that are named, which carries about so many bytes.
+    /// An operation over all named keys, and the approximate number of bytes that it carries.
     Step(Step, usize),
-    /// A program that uses keys which nobody names; memory is in order for it, so that it may scan.
+    /// An operation that uses keys which the command does not name. Memtables are kept in key order
+    /// for it, so it may scan.
     Over(Step),
-    /// Look at one key after the other, all of one moment.
+    /// Visits the named keys in order, in one snapshot.
     Visit(Box<dyn Visit>),
-    /// Look at all keys, or a part of them.
+    /// Scans all keys, or some of them.
     Walk(Box<dyn Walk>),
-    /// Take something, and wait for it where there is nothing.
+    /// Pops something, and blocks if nothing is available.
     Wait(Box<Wait>),
-    /// Delete all keys of a database, or of all.
+    /// Deletes all keys of one database, or of all.
     Flush(Option<Keyspace>),
-    /// What other commands of an EXEC depend on; it does nothing alone.
+    /// Lock guards for the other commands of an EXEC. Does nothing on its own.
     Guards,
 }
 
-/// See the module.
+/// A command's keys and what it will do with them.
 pub struct Work<'a> {
     pub keys: Named<'a>,
     pub kind: Kind<'a>,
-    /// It changes a collection: several of its like on the same key may run in one step.
+    /// The work modifies a collection. Several such commands on the same key may share a batch.
     pub repeats: bool,
-    /// It may add elements that somebody waits for.
+    /// The work may add elements that a blocked client waits for.
     pub adds: bool,
-    /// It takes effect only while these locks are held.
+    /// The work takes effect only while these locks are held.
     pub guards: Vec<Guard>,
 }
 
@@ -135,27 +136,27 @@ impl<'a> Work<'a> {
         Work { keys, kind, repeats: false, adds: false, guards: Vec::new() }
     }
 
-    /// Answer without a look at any key.
+    /// Replies without accessing any key.
     pub fn said(answer: Answer) -> Wanted<'a> {
         Ok(Work::new(Named::None, Kind::Said(answer)))
     }
 
-    /// Answer by what `f` makes of a key's value.
+    /// Lets `f` write the reply from a key's value.
     pub fn read(key: &'a [u8], f: Read) -> Wanted<'a> {
         Ok(Work::new(Named::One(key), Kind::Read(f)))
     }
 
-    /// Answer by what `f` makes of a key and its collection.
+    /// Lets `f` write the reply from a key and its collection.
     pub fn look(key: &'a [u8], f: impl FnMut(&Found<'_>, &mut Reply<'_>) -> Outcome + Send + 'static) -> Wanted<'a> {
         Ok(Work::new(Named::One(key), Kind::Look(Box::new(f))))
     }
 
-    /// As [`Work::look`], by the arguments of the request, the first of which is the key.
+    /// Like [`Work::inspect`], with the request's arguments. The first argument is the key.
     pub fn look_for(request: Request<'a>, f: LookBy) -> Wanted<'a> {
         Ok(Work::new(Named::One(request.arg(1)), Kind::LookBy(request, f)))
     }
 
-    /// Reply entries of a collection.
+    /// Replies with a range of collection entries.
     pub fn stretch(request: Request<'a>, of: Type, find: Find, shape: Shape) -> Wanted<'a> {
         Ok(Work::new(
             Named::One(request.arg(1)),
@@ -163,7 +164,7 @@ impl<'a> Work<'a> {
         ))
     }
 
-    /// Set a string, whatever the key held.
+    /// Sets a string unconditionally.
     pub fn put(key: &'a [u8], value: &'a [u8], expiry: Expiry) -> Wanted<'a> {
         Ok(Work::new(Named::One(key), Kind::Put(value, expiry)))
     }
@@ -172,12 +173,12 @@ impl<'a> Work<'a> {
         Ok(Work::new(Named::Pairs(request), Kind::PutAll(request)))
     }
 
-    /// Delete a key; answers whether it was there.
+    /// Deletes a key and replies whether it existed.
     pub fn delete(key: &'a [u8]) -> Wanted<'a> {
         Ok(Work::new(Named::One(key), Kind::Delete))
     }
 
-    /// Change a key.
+    /// Modifies a key.
     pub fn update(
         key: &'a [u8],
         f: impl FnMut(&mut Cell<'_, '_>) -> Result<Answer, CommandError> + Send + 'static,
@@ -185,7 +186,7 @@ impl<'a> Work<'a> {
         Ok(Work::new(Named::One(key), Kind::Change(Box::new(f))))
     }
 
-    /// Change a key's collection.
+    /// Modifies a key's collection.
     pub fn update_collection(
         key: &'a [u8],
         f: impl FnMut(&mut Cell<'_, '_>) -> Result<Answer, CommandError> + Send + 'static,
@@ -193,12 +194,12 @@ impl<'a> Work<'a> {
         Ok(Work { repeats: true, ..Work::update(key, f)? })
     }
 
-    /// Change a key's collection by the arguments of the request, the first of which is the key.
+    /// Modifies a key's collection, with the request's arguments. The first argument is the key.
     pub fn change(request: Request<'a>, f: ChangeBy) -> Wanted<'a> {
         Ok(Work { repeats: true, ..Work::new(Named::One(request.arg(1)), Kind::ChangeBy(request, f)) })
     }
 
-    /// As [`Work::change`], for what may add elements that somebody waits for.
+    /// Like [`Work::update_with_args`], for a command that may add elements for blocked clients.
     pub fn add_elements(
         request: Request<'a>,
         mut f: impl FnMut(&mut Cell<'_, '_>, Request<'_>) -> Result<Answer, CommandError> + Send + 'static,
@@ -207,7 +208,7 @@ impl<'a> Work<'a> {
         Ok(Work { adds: true, ..Work::update_collection(request.arg(1), move |cell| f(cell, kept.request()))? })
     }
 
-    /// Run a program over several keys, which carries about so many bytes.
+    /// Runs an atomic operation over several keys. It carries about `bytes`.
     pub fn step(
         keys: Vec<&'a [u8]>,
         bytes: usize,
@@ -216,7 +217,7 @@ impl<'a> Work<'a> {
         Ok(Work::new(Named::Several(keys), Kind::Step(Box::new(f), bytes)))
     }
 
-    /// As [`Work::step`], for a program that may add elements which somebody waits for.
+    /// Like [`Work::atomic`], for an operation that may add elements for blocked clients.
     pub fn step_adding(
         keys: Vec<&'a [u8]>,
         f: impl FnMut(&mut Tx<'_>) -> Result<Done, Error> + Send + 'static,
@@ -224,7 +225,8 @@ impl<'a> Work<'a> {
         Ok(Work { adds: true, ..Work::step(keys, 0, f)? })
     }
 
-    /// As [`Work::step_adding`], for a program that uses keys which nobody names.
+    /// Like [`Work::atomic_unblocking`], for an operation that uses keys which the command does not
+    /// name.
     pub fn over_all(f: impl FnMut(&mut Tx<'_>) -> Result<Done, Error> + Send + 'static) -> Wanted<'a> {
         Ok(Work { adds: true, ..Work::new(Named::All, Kind::Over(Box::new(f))) })
     }
@@ -245,12 +247,13 @@ impl<'a> Work<'a> {
         Ok(Work::new(Named::All, Kind::Flush(keyspace)))
     }
 
-    /// Have other commands of an EXEC depend on locks.
+    /// Makes the other commands of an EXEC conditional on locks.
     pub fn guards(guards: Vec<Guard>) -> Wanted<'a> {
         Ok(Work { guards, ..Work::new(Named::None, Kind::Guards) })
     }
 
-    /// Whether it changes nothing, so that its place among writes on other shards does not matter.
+    /// Whether the work is read-only, so that its order relative to writes on other shards does not
+    /// matter.
     pub fn only_reads(&self) -> bool {
         matches!(
             self.kind,
@@ -265,7 +268,8 @@ impl<'a> Work<'a> {
         )
     }
 
-    /// Whether it owns nothing, as most work does. To ask this costs a fraction of its drop.
+    /// Whether the work owns no memory, which is the usual case. This check costs a fraction of a
+    /// drop.
     #[inline(always)]
     pub fn only_borrows(&self) -> bool {
         matches!(self.kind, Kind::Read(_) | Kind::Put(..) | Kind::PutAll(_) | Kind::Guards)
@@ -273,7 +277,7 @@ impl<'a> Work<'a> {
             && self.guards.capacity() == 0
     }
 
-    /// As a program of a step, to run with others, or later.
+    /// Converts the work into an owned operation, which can run later or with others.
     pub fn into_program(self, asker: &Asker) -> Program {
         let keys: Vec<Vec<u8>> = self.keys.all().iter().map(|key| key.to_vec()).collect();
         let all_keys = matches!(self.keys, Named::All);
@@ -287,19 +291,19 @@ impl<'a> Work<'a> {
     }
 }
 
-/// A command as a part of a step.
+/// A command prepared to run as part of a larger atomic operation.
 pub struct Program {
     pub keys: Vec<Vec<u8>>,
-    /// It looks at keys that it does not name.
+    /// The command reads keys that it does not name.
     pub all_keys: bool,
     pub guards: Vec<Guard>,
     pub step: Option<Step>,
-    /// What it answers without a step.
+    /// The response if there is no operation.
     pub said: Answer,
 }
 
 impl Program {
-    /// One that has nothing left to do.
+    /// A command whose response is already known.
     pub fn said(answer: Answer) -> Program {
         Program { keys: Vec::new(), all_keys: false, guards: Vec::new(), step: None, said: answer }
     }
@@ -343,7 +347,7 @@ pub fn pairs(request: Request<'_>) -> impl Iterator<Item = (&[u8], &[u8])> + Clo
     request.skip(1).pairs()
 }
 
-/// The bytes that an MSET writes, if no step may write so many.
+/// The bytes that an MSET writes, if they exceed the limit of one operation.
 #[cold]
 fn excessive_bytes(request: Request<'_>) -> Option<u64> {
     let last_values: HashMap<&[u8], &[u8]> = pairs(request).collect();
@@ -352,7 +356,7 @@ fn excessive_bytes(request: Request<'_>) -> Option<u64> {
 }
 
 fn put_all(request: Request<'_>, asker: &Asker) -> Step {
-    // Refused before the request is copied, and the step copies it again.
+    // Refuse it before the request is copied here, and copied again by the operation.
     if request.extent() > BATCH_BYTES_MAX
         && let Some(bytes) = excessive_bytes(request)
     {
@@ -362,7 +366,7 @@ fn put_all(request: Request<'_>, asker: &Asker) -> Step {
     Box::new(move |tx| Ok((Answer::Ok, set_all(tx, keyspace, pairs(kept.request()), tells)?)))
 }
 
-/// Set strings, whatever their keys held. Gives what there is to tell of that, if anybody listens.
+/// Sets strings unconditionally. Returns the notifications, if they are enabled.
 pub fn set_all<'p>(
     tx: &mut Tx<'_>,
     keyspace: Keyspace,
@@ -380,7 +384,7 @@ pub fn set_all<'p>(
     Ok(told)
 }
 
-/// The program of one kind of work on these keys.
+/// Builds the operation for one kind of work on `keys`.
 pub fn step_of<K: AsRef<[u8]>>(kind: Kind<'_>, keys: &[K], adds: bool, asker: &Asker) -> Step {
     let key = || keys.first().map(|key| key.as_ref().to_vec()).unwrap_or_default();
     match kind {
@@ -418,7 +422,7 @@ pub fn step_of<K: AsRef<[u8]>>(kind: Kind<'_>, keys: &[K], adds: bool, asker: &A
             Ok(Answer::Integer(i64::from(existed)))
         }),
         Kind::Change(f) => change_in_step(key(), adds, asker, f),
-        // The request is kept whole, and its key with it.
+        // The kept request includes the key, so that needs no separate copy.
         Kind::ChangeBy(request, f) => {
             let (kept, keyspace, tells) = (KeptRequest::new(request), asker.keyspace(), asker.tells());
             Box::new(move |tx| {
@@ -433,7 +437,7 @@ pub fn step_of<K: AsRef<[u8]>>(kind: Kind<'_>, keys: &[K], adds: bool, asker: &A
         Kind::Walk(walk) => walk_in_step(walk),
         Kind::Wait(wait) => wait.into_step(),
         Kind::Flush(keyspace) => flush::in_step(keyspace),
-        // Those have no step.
+        // These need no operation.
         Kind::Said(_) | Kind::Guards => Box::new(|_| Ok((Answer::Null, Vec::new()))),
     }
 }

@@ -1,4 +1,5 @@
-//! What a connection says of its own cache: whether it is told of changes, and of which reads (CLIENT TRACKING, CLIENT CACHING).
+//! Client-side caching state of one connection: whether it gets invalidations, and for which reads
+//! (CLIENT TRACKING, CLIENT CACHING).
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -8,17 +9,17 @@ use corering_exec::errors::Outcome;
 use super::session::Session;
 use super::tracking::{Mode, Tracker};
 
-/// How long CLIENT CACHING holds.
+/// The scope of the last CLIENT CACHING command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Said {
     Nothing,
-    /// For the next command that is not about connections.
+    /// The next command that is not a connection command.
     Next,
-    /// For this one, and, behind MULTI, for all up to EXEC.
+    /// The current command. After MULTI, all commands up to EXEC.
     Now,
 }
 
-/// Of a client that tracks.
+/// The caching state of a client that has tracking enabled.
 #[derive(Clone, Debug)]
 pub struct Caching {
     pub tracker: Arc<Tracker>,
@@ -26,8 +27,8 @@ pub struct Caching {
 }
 
 impl Caching {
-    /// CLIENT CACHING YES or NO, whichever its mode takes.
-    /// Inside EXEC it holds for the rest of the transaction.
+    /// Applies CLIENT CACHING YES or NO, whichever the tracking mode accepts. Inside EXEC it holds
+    /// for the rest of the transaction.
     pub fn say(&self, is_in_exec: bool) {
         self.said.set(if is_in_exec { Said::Now } else { Said::Next });
     }
@@ -36,12 +37,12 @@ impl Caching {
         self.said.get() != Said::Nothing
     }
 
-    /// Whether it holds for what comes next.
+    /// Whether CLIENT CACHING applies to the next command.
     pub fn will_hold(&self, is_queueing: bool) -> bool {
         self.said.get() == Said::Next || is_queueing && self.is_said()
     }
 
-    /// A command comes that is not about connections.
+    /// Advances the scope. Called for each command that is not a connection command.
     pub fn go_on(&self, is_in_exec: bool) {
         self.said.set(match self.said.get() {
             Said::Next => Said::Now,
@@ -50,7 +51,7 @@ impl Caching {
         });
     }
 
-    /// Whether it is to be told of what it reads now.
+    /// Whether the keys that the client reads now are tracked.
     pub fn notes(&self) -> bool {
         let Mode { broadcasts, opt_in, opt_out, .. } = self.tracker.mode;
         !broadcasts && if opt_in { self.is_said() } else { !(opt_out && self.is_said()) }
@@ -58,7 +59,7 @@ impl Caching {
 }
 
 impl Session {
-    /// Whether it is told of changes of what it has read.
+    /// Whether tracking is enabled.
     pub fn tracks(&self) -> bool {
         self.caching.is_some()
     }
@@ -67,7 +68,7 @@ impl Session {
         self.caching.as_ref()
     }
 
-    /// Have it told from now on.
+    /// Enables tracking.
     pub async fn begin_tracking(&mut self, mode: Mode) -> Outcome {
         let shared = Arc::clone(&self.server.shared);
         let (tracker, begun) = shared.tracking.begin(&self.connection.info, mode, &self.server.client);
@@ -80,7 +81,8 @@ impl Session {
         Ok(())
     }
 
-    /// It waited for what it is about to be answered, and heard of the change before that: behind the answer it is told again.
+    /// Invalidates `keys` again after the reply to a blocking read, because their first
+    /// invalidation was sent before that reply.
     pub fn outdate(&self, keys: &[&[u8]]) {
         if let Some(caching) = self.caching.as_ref().filter(|caching| !caching.tracker.mode.broadcasts) {
             keys.iter().for_each(|key| self.server.shared.tracking.tell(&caching.tracker, None, &[key]));
@@ -94,7 +96,7 @@ impl Session {
         }
     }
 
-    /// As a connection does that comes from another thread.
+    /// Installs the caching state. Also used when a connection migrates from another thread.
     pub(super) fn go_on_caching(&mut self, caching: Option<Caching>) {
         let knows_own = caching.as_ref().is_some_and(|caching| caching.tracker.mode.no_loop);
         let client = &self.server.client;

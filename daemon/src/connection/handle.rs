@@ -1,4 +1,4 @@
-//! One connection, as its own task and the keeper of its thread see it.
+//! The connection handle, shared by the connection's task and its thread's housekeeping task.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -12,12 +12,12 @@ use super::wire::Wire;
 /// What a connection's task is doing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Phase {
-    /// Nothing: it waits for a request.
+    /// Idle: waiting for a request.
     Receiving,
     Working,
-    /// It waits for a lock.
+    /// Blocked, for example on a lock.
     Blocked,
-    /// It waits for the peer to take replies, `bytes` in all.
+    /// Waiting for the peer to read `bytes` of replies.
     Sending {
         bytes: u64,
     },
@@ -29,9 +29,9 @@ pub struct Connection {
     pub transactions: Transactions,
     pub phase: Cell<Phase>,
     pub since_ms: Cell<u64>,
-    /// Since when more messages wait for it than the soft limit; zero if they do not.
+    /// Since when the queued messages have exceeded the soft limit. Zero if they do not.
     pub overfull_ms: Cell<u64>,
-    /// The look at threads before which it had a request.
+    /// The thread-balancing round in which the connection last had a request.
     pub active: Cell<u32>,
 }
 
@@ -48,7 +48,7 @@ impl Connection {
         }
     }
 
-    /// Whether more messages wait for it than `limit` allows, for longer than it allows.
+    /// Whether the queued messages have exceeded the soft limit for longer than `limit` allows.
     pub fn is_overfull(&self, limit: OutputLimit, now_ms: u64) -> bool {
         if limit.soft_bytes == 0 || (self.info.mailbox.bytes() as u64) < limit.soft_bytes {
             self.overfull_ms.set(0);

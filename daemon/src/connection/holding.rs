@@ -1,4 +1,4 @@
-//! The sessions that hold locks for a connection.
+//! The lock sessions that a connection uses or is bound to.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ impl Session {
         self.desk.asker.lock_session
     }
 
-    /// The LOCK commands are about this session from now on.
+    /// Makes this the session that the LOCK commands use.
     pub fn use_lock_session(&mut self, key: SessionKey) {
         self.stop_using();
         self.desk.asker.lock_session = Some(key);
@@ -24,14 +24,15 @@ impl Session {
         }
     }
 
-    /// The session is kept alive while this connection lives, and ends `grace` after it.
+    /// Binds the session to this connection. It is kept alive while the connection is open, and
+    /// ends `grace` after it closes.
     pub fn bind_lock_session(&mut self, key: SessionKey, grace: Duration) {
         self.bound.retain(|(id, _)| *id != key.id);
         self.bound.push((key.id, grace));
         self.server.bind(key, self.connection.info.id);
     }
 
-    /// Whatever it is to this connection, it is no more.
+    /// Stops using the session, if it is this connection's current one.
     pub fn forget_lock_session(&mut self, id: SessionId) {
         if self.desk.asker.lock_session.is_some_and(|key| key.id == id) {
             self.stop_using();

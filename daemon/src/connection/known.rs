@@ -1,6 +1,7 @@
-//! What the engine knows of all keys without a look at each.
+//! Key counts and random keys that the engine provides without a scan.
 //!
-//! Guards: it is as true as what that look would find. The first question has all keys counted once; from then on the engine counts what is written.
+//! Guards: the result is as accurate as a scan's. The first query counts all keys once. After that
+//! the engine updates the counts on each write.
 
 use corering_engine::KeyCount;
 use corering_exec::cell::Answer;
@@ -11,12 +12,13 @@ use corering_exec::walk::{ENTRIES_PER_TURN, Known};
 use super::session::Session;
 
 impl Session {
-    /// How many keys each database has, if that is known now.
+    /// The key count of each database, if the engine currently knows it.
     pub async fn known_counts(&self) -> Result<Option<Vec<KeyCount>>, CommandError> {
         Ok(self.client().key_counts().await?)
     }
 
-    /// The same after a count of all keys. `None`: others are at that, or it can't be known for long, because too little is in memory.
+    /// Counts all keys and returns the counts. `None` if another count is running, or if too little
+    /// is in memory to keep the counts accurate for long.
     pub async fn count_all(&self) -> Result<Option<Vec<KeyCount>>, CommandError> {
         let Some(mut counting) = self.client().count_keys(DATABASES)? else { return Ok(None) };
         while counting.pass(ENTRIES_PER_TURN)? {
@@ -25,7 +27,7 @@ impl Session {
         self.known_counts().await
     }
 
-    /// The answer to a walk that asks for no more than this.
+    /// Answers a query without a scan, if possible.
     pub async fn known(&self, asked: Known) -> Result<Option<Answer>, CommandError> {
         match asked {
             Known::Count(database) => {

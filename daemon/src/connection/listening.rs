@@ -1,4 +1,4 @@
-//! What one connection listens to: channels, patterns of them, and changes of keys.
+//! One connection's subscriptions: channels, channel patterns and key watches.
 
 use std::collections::BTreeSet;
 
@@ -36,12 +36,12 @@ impl Subscriptions {
 }
 
 impl Session {
-    /// Have it shown all commands from now on.
+    /// Starts sending all commands to this client (MONITOR).
     pub fn begin_monitor(&self) {
         self.server.shared.monitors.add(&self.connection.info);
     }
 
-    /// Whether somebody wants to know of each command that it runs.
+    /// Whether tracking or a monitor needs to see each command of this client.
     pub fn is_noted(&self) -> bool {
         self.tracks() || self.server.shared.monitors.are_there()
     }
@@ -52,13 +52,13 @@ impl Session {
         shared.monitors.show(line, |client, waiting| {
             if bytes_max > 0 && waiting as u64 > bytes_max {
                 shared.stats.count_ended("unread_messages");
-                tracing::warn!(client.address = %client.addr, client_id = client.id, "a client is cut off: it does not take what MONITOR shows");
+                tracing::warn!(client.address = %client.addr, client_id = client.id, "disconnecting a client: it does not read its MONITOR output");
                 shared.registry.kill(client);
             }
         });
     }
 
-    /// Listen to a channel, or to all that match a pattern.
+    /// Subscribes to a channel or a pattern.
     pub fn subscribe(&mut self, kind: Kind, name: &[u8]) {
         if self.subscriptions.of_mut(kind).insert(name.to_vec()) {
             self.pubsub().add(kind, name, &self.connection.info);
@@ -66,7 +66,7 @@ impl Session {
         }
     }
 
-    /// What was published before has reached the client before whatever is written next.
+    /// Unsubscribes. Messages published earlier reach the client before the next reply.
     pub fn unsubscribe(&mut self, kind: Kind, name: &[u8]) {
         if self.subscriptions.of_mut(kind).remove(name) {
             self.pubsub().remove(kind, name, &self.connection.info);
@@ -84,14 +84,15 @@ impl Session {
         self.info().set_subscriptions([count(Kind::Channel), count(Kind::Pattern), count(Kind::Shard)]);
     }
 
-    /// Have changes of keys sent to the client; gives the watch's number, and after which commit it begins.
+    /// Starts sending key changes to the client. Returns the watch's id and the commit after which
+    /// it starts.
     pub fn watch_keys(&mut self, keys: WatchKeys, options: WatchOptions) -> Result<(u64, CommitTs), CommandError> {
         let watch = self.client().watch(self.desk.asker.keyspace, keys.clone(), options)?;
         let from = options.from.unwrap_or_else(|| watch.progress());
         Ok((self.watches.add(watch, keys, &self.server.executor, &self.connection.info), from))
     }
 
-    /// What it brought before reaches the client before whatever is written next.
+    /// Ends a watch. Its earlier messages reach the client before the next reply.
     pub fn end_watch(&mut self, id: u64) -> bool {
         let ended = self.watches.remove(id, &self.connection.info);
         self.connection.info.mailbox.take(self.desk.output.buffer(), usize::MAX);
@@ -102,7 +103,7 @@ impl Session {
         self.watches.ids()
     }
 
-    /// Everything up to here reaches the client before whatever is written next.
+    /// The watch's progress. All changes up to that commit reach the client before the next reply.
     pub fn watch_progress(&mut self, id: u64) -> Option<CommitTs> {
         let progress = self.watches.progress(id)?;
         self.connection.info.mailbox.take(self.desk.output.buffer(), usize::MAX);

@@ -1,8 +1,9 @@
-//! Which connections have to do with which lock sessions.
+//! Maps lock sessions to the connections that use or own them.
 //!
-//! Guards: a session that is bound to a connection is ended when its grace is over, unless somebody kept it alive meanwhile;
-//! who uses a session by RESP3 is told of the locks it loses.
-//! Does not: keep bound sessions alive; the keeper of the connection's shard does.
+//! Guards: a bound session ends when the grace period after its connection's close is over, unless
+//! a client has kept it alive meanwhile. A RESP3 client that uses a session is notified of the
+//! locks that it loses.
+//! Does not: keep bound sessions alive. The housekeeping task of the connection's thread does.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,15 +18,15 @@ use super::registry::ClientInfo;
 #[derive(Default)]
 pub struct Lockers {
     users: Mutex<HashMap<SessionId, Vec<Arc<ClientInfo>>>>,
-    /// The connection that each bound session lives by: the last one that bound it.
+    /// The owner of each bound session: the last connection that bound it.
     owners: Mutex<HashMap<SessionId, u64>>,
-    /// Sessions whose connection has gone, each with the number of that event.
+    /// Sessions whose connection has closed, each with a unique number for that event.
     orphans: Mutex<HashMap<SessionId, u64>>,
     last_number: AtomicU64,
 }
 
 impl Lockers {
-    /// A number that was not given before.
+    /// Returns a new unique number.
     pub fn next_number(&self) -> u64 {
         self.last_number.fetch_add(1, Ordering::Relaxed) + 1
     }
@@ -53,7 +54,7 @@ impl Lockers {
         self.owners.lock().insert(session, client);
     }
 
-    /// The connection ends; whether the session lived by it.
+    /// Called when a connection closes. Returns whether it owned the session.
     pub fn disown(&self, session: SessionId, client: u64) -> bool {
         let mut owners = self.owners.lock();
         let is_owner = owners.get(&session) == Some(&client);
@@ -63,19 +64,19 @@ impl Lockers {
         is_owner
     }
 
-    /// Its connection has gone.
+    /// Marks a session whose connection has closed. Returns the number of this event.
     pub fn orphan(&self, session: SessionId) -> u64 {
         let number = self.next_number();
         self.orphans.lock().insert(session, number);
         number
     }
 
-    /// Somebody keeps it alive again.
+    /// Clears the orphan mark, because a client keeps the session alive again.
     pub fn adopt(&self, session: SessionId) {
         self.orphans.lock().remove(&session);
     }
 
-    /// Whether nobody has adopted it since; it is an orphan no more.
+    /// Removes the orphan mark with this `number`. Returns false if the session was adopted since.
     pub fn give_up(&self, session: SessionId, number: u64) -> bool {
         let mut orphans = self.orphans.lock();
         let is_same = orphans.get(&session) == Some(&number);
@@ -128,7 +129,7 @@ mod tests {
         lockers.adopt(id);
         assert!(!lockers.give_up(id, first));
         let second = lockers.orphan(id);
-        assert!(!lockers.give_up(id, first), "that was another time");
+        assert!(!lockers.give_up(id, first), "the number of an earlier orphaning");
         assert!(lockers.give_up(id, second));
         assert!(!lockers.give_up(id, second));
     }

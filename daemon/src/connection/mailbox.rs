@@ -1,7 +1,7 @@
-//! Messages for one connection that answer no request of it.
+//! The mailbox: out-of-band (push) messages for one connection.
 //!
-//! Guards: any thread may put one in; the connection's own task takes them, in order, between two replies. How much may
-//! wait is for who puts them in to judge by.
+//! Guards: any thread may add a message. The connection's task takes them in order, between two
+//! replies. The sender enforces the size limit.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -13,7 +13,8 @@ use super::tracking::Form;
 
 enum Letter {
     Written(Arc<[u8]>),
-    /// Keys with a prefix that have changed; more may join them while it lies there.
+    /// Invalidated keys with a common prefix. More keys may be merged in while the message is
+    /// queued.
     Keys(Form, Box<[u8]>, BTreeSet<Box<[u8]>>),
 }
 
@@ -30,7 +31,7 @@ pub struct Mailbox {
 }
 
 impl Mailbox {
-    /// Put in a message that is written for the connection's protocol; returns the bytes that wait now.
+    /// Queues a message encoded in the connection's protocol. Returns the bytes now queued.
     pub fn put(&self, letter: Arc<[u8]>) -> usize {
         let bytes = {
             let mut letters = self.letters.lock();
@@ -42,7 +43,8 @@ impl Mailbox {
         bytes
     }
 
-    /// Tell of keys with this prefix that have changed, in one message with those of which the last ones tell; returns the bytes that wait now.
+    /// Queues an invalidation of `keys`, merged into a trailing message for the same prefix if
+    /// there is one. Returns the bytes now queued.
     pub fn put_keys(&self, form: Form, prefix: &[u8], keys: &[&[u8]]) -> usize {
         let bytes = {
             let mut letters = self.letters.lock();
@@ -66,7 +68,7 @@ impl Mailbox {
         bytes
     }
 
-    /// Move what waits to the end of `out`, but no more than about `max` bytes. True if nothing is left.
+    /// Appends queued messages to `out`, up to about `max` bytes. Returns true if none is left.
     pub fn take(&self, out: &mut Vec<u8>, max: usize) -> bool {
         let mut letters = self.letters.lock();
         let mut taken = 0;
@@ -95,12 +97,12 @@ impl Mailbox {
         self.letters.lock().bytes
     }
 
-    /// Have the connection's task look up, be it for a message or for another reason.
+    /// Wakes the connection's task, for a message or any other reason.
     pub fn ring(&self) {
         self.bell.ring();
     }
 
-    /// Whether something may wait that the connection's task has not looked at.
+    /// Whether there is a wake-up that the connection's task has not handled.
     pub fn is_rung(&self) -> bool {
         self.bell.is_rung()
     }

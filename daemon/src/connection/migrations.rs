@@ -1,7 +1,7 @@
 //! The keys that MIGRATE is moving.
 //!
-//! Guards: one MIGRATE at a time moves a key. A second one would take the first one's deletion for a client's, and delete the only
-//! remaining copy at the target.
+//! Guards: only one MIGRATE at a time moves a key. A second one would mistake the first one's
+//! deletion for a client's, and delete the only remaining copy at the target.
 
 use std::collections::HashSet;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Clients as the server knows them: a connection's state, what it listens to and holds, and the registry of all.
+//! Client connections: their state, subscriptions and lock sessions, and the registry of all
+//! connections.
 
 pub mod caching;
 pub mod handle;

@@ -1,6 +1,6 @@
-//! Clients that are shown every command (MONITOR).
+//! Clients that receive every command (MONITOR).
 //!
-//! Costs: one look at a count for each command while there is none.
+//! Costs: one atomic load per command while there is no monitor.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -38,7 +38,7 @@ impl Monitors {
         }
     }
 
-    /// Show a line to each; `overfull` is told of each mailbox with what it holds.
+    /// Sends a line to each monitor. Calls `check_limit` with the bytes queued in each mailbox.
     pub fn show(&self, line: &[u8], overfull: impl Fn(&ClientInfo, usize)) {
         let line: Arc<[u8]> = line.into();
         for client in self.all.read().iter().filter(|client| !client.is_killed()) {

@@ -1,8 +1,8 @@
-//! How commands are called, for those who know only their places in the table.
+//! Command names, for code that knows only a command's index in the command table.
 
 #[derive(Clone, Copy)]
 pub struct CommandNames {
     pub count: usize,
-    /// The full name at a place.
+    /// Returns the full name of the command at an index.
     pub at: fn(u32) -> &'static str,
 }

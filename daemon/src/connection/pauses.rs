@@ -1,17 +1,17 @@
-//! A pause that somebody ordered for all clients (CLIENT PAUSE).
+//! Pausing of all clients (CLIENT PAUSE).
 //!
-//! Guards: a command that is held back begins when the pause is over, in the order of its connection. Costs: one look at a flag for each
-//! command.
+//! Guards: a paused command starts when the pause ends, in its connection's order.
+//! Costs: one atomic load per command.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_channel::oneshot;
 use parking_lot::Mutex;
 
-/// What is held back.
+/// The commands that a pause delays.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub enum Held {
-    /// What may change keys, or is heard by others.
+    /// Commands that may change keys or publish messages.
     #[default]
     Writes,
     All,
@@ -20,7 +20,7 @@ pub enum Held {
 #[derive(Default)]
 struct State {
     held: Held,
-    /// None: there is no pause.
+    /// `None` if there is no pause.
     until_ms: Option<u64>,
     waiting: Vec<oneshot::Sender<()>>,
 }
@@ -32,12 +32,12 @@ pub struct Pauses {
 }
 
 impl Pauses {
-    /// Whether there may be one.
+    /// Whether a pause may be in effect.
     pub fn is_on(&self) -> bool {
         self.is_on.load(Ordering::Relaxed)
     }
 
-    /// Of two at once the longer and the stricter holds.
+    /// Starts a pause. If one is in effect, the later end and the stricter mode apply.
     pub fn begin(&self, held: Held, until_ms: u64) {
         let mut state = self.state.lock();
         let before = state.until_ms;
@@ -53,11 +53,12 @@ impl Pauses {
     fn end_in(&self, state: &mut State) {
         state.until_ms = None;
         self.is_on.store(false, Ordering::Relaxed);
-        // Who waits hears that the senders are gone.
+        // Dropping the senders wakes the waiters.
         state.waiting.clear();
     }
 
-    /// What a command that writes, or one that does not, has to wait for: the end of the pause, and in how many milliseconds that comes by itself.
+    /// If the command must wait, returns a receiver that completes when the pause is ended, and the
+    /// milliseconds until it expires.
     pub fn wait(&self, writes: bool, now_ms: u64) -> Option<(oneshot::Receiver<()>, u64)> {
         let mut state = self.state.lock();
         let until_ms = state.until_ms?;

@@ -1,7 +1,8 @@
-//! Who listens to which channels.
+//! Pub/sub: the subscribers of each channel and pattern.
 //!
-//! Guards: a message is in the mailbox of each who listened when it was published, in the order of publishing; a listener
-//! whose mailbox holds more than it may is given up, so that nobody who publishes waits for it.
+//! Guards: a message reaches the mailbox of every client that was subscribed when it was published,
+//! in publication order. A subscriber whose mailbox exceeds its limit is disconnected, so a
+//! publisher never waits for it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -37,23 +38,23 @@ impl Names {
     }
 }
 
-/// What one listens to.
+/// The kind of a subscription.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     Channel,
     Pattern,
-    /// A channel of SSUBSCRIBE: its messages come by SPUBLISH alone.
+    /// A shard channel (SSUBSCRIBE). It receives only SPUBLISH messages.
     Shard,
 }
 
 #[derive(Default)]
 pub struct PubSub {
     names: RwLock<Names>,
-    /// Channels and patterns that somebody listens to.
+    /// Number of channels and patterns with a subscriber.
     count: AtomicUsize,
 }
 
-/// A message as each protocol has it, written when the first listener wants it.
+/// A message and its encoding in each protocol, built when the first subscriber needs it.
 struct Message<'a> {
     words: Vec<&'a [u8]>,
     written: [Option<Arc<[u8]>>; 2],
@@ -98,13 +99,13 @@ impl PubSub {
         self.count.store(names.len(), Ordering::Release);
     }
 
-    /// Whether nobody listens to anything.
+    /// Whether there are no subscriptions.
     pub fn is_silent(&self) -> bool {
         self.count.load(Ordering::Acquire) == 0
     }
 
-    /// Put a message into the mailboxes of all who listen; returns how many they are. `overfull` is told of each mailbox with
-    /// what it holds.
+    /// Puts a message into the mailboxes of all subscribers and returns their number. Calls
+    /// `check_limit` with the bytes queued in each mailbox.
     pub fn publish(
         &self,
         to: Audience,
@@ -141,7 +142,7 @@ impl PubSub {
         count
     }
 
-    /// How many a message on this channel would reach.
+    /// Number of subscribers that a message on this channel would reach.
     pub fn receivers(&self, of: Audience, channel: &[u8]) -> usize {
         let names = self.names.read();
         if of == Audience::Shard {
@@ -151,7 +152,7 @@ impl PubSub {
         names.channels.get(channel).into_iter().chain(by_pattern.map(|(_, all)| all)).map(HashMap::len).sum()
     }
 
-    /// The channels that somebody listens to by name.
+    /// The channels that have a direct subscriber.
     pub fn channels(&self, of: Audience, pattern: Option<&[u8]>) -> Vec<Vec<u8>> {
         let names = self.names.read();
         let channels = if of == Audience::Shard { &names.shard_channels } else { &names.channels };
@@ -159,14 +160,14 @@ impl PubSub {
         channels.keys().filter(matching).cloned().collect()
     }
 
-    /// How many listen to a channel by its name.
+    /// Number of a channel's direct subscribers, excluding patterns.
     pub fn listeners(&self, of: Audience, channel: &[u8]) -> usize {
         let names = self.names.read();
         let channels = if of == Audience::Shard { &names.shard_channels } else { &names.channels };
         channels.get(channel).map_or(0, HashMap::len)
     }
 
-    /// Channels, patterns and channels of shards that somebody listens to.
+    /// Numbers of channels, patterns and shard channels that have a subscriber.
     pub fn counts(&self) -> [usize; 3] {
         let names = self.names.read();
         [names.channels.len(), names.patterns.len(), names.shard_channels.len()]

@@ -1,4 +1,4 @@
-//! What a client keeps for EXEC: commands since MULTI, and keys that must not change.
+//! A client's MULTI state: the commands queued for EXEC, and the watched keys.
 
 use corering_exec::errors::{CommandError, Outcome};
 use corering_exec::watched::{Summarize, Watched};
@@ -9,10 +9,10 @@ use super::session::Session;
 /// Commands between MULTI and EXEC.
 #[derive(Default)]
 pub struct Queue {
-    /// By their places in the table.
+    /// Each request with its command's index in the command table.
     pub requests: Vec<(u32, KeptRequest)>,
     bytes: usize,
-    /// One was refused: EXEC will be too.
+    /// A command was refused, so EXEC will be refused too.
     pub refused: bool,
 }
 
@@ -21,7 +21,7 @@ impl Session {
         self.queue.as_mut()
     }
 
-    /// What waits for EXEC: commands by their index in the table, with their requests.
+    /// The queued requests, each with its command's index in the command table.
     pub fn queued(&self) -> &[(u32, KeptRequest)] {
         self.queue.as_ref().map_or(&[], |queue| &queue.requests)
     }
@@ -35,7 +35,7 @@ impl Session {
         self.info().set_queued(Some((0, 0)));
     }
 
-    /// Keep a command for EXEC.
+    /// Queues a command for EXEC.
     pub fn enqueue(&mut self, command: u32, request: Request<'_>) -> Outcome {
         let max = self.limits().kept_request_len;
         let kept = KeptRequest::new(request);
@@ -53,7 +53,8 @@ impl Session {
         Ok(())
     }
 
-    /// The transaction's commands; it is over, and nothing is watched any more.
+    /// Ends the transaction and returns its commands and watched keys. No key is watched
+    /// afterwards.
     pub fn end_queue(&mut self) -> Option<(Queue, Vec<Watched>)> {
         let queue = self.queue.take()?;
         self.info().set_queued(None);
@@ -66,7 +67,8 @@ impl Session {
         self.info().set_watched_keys(0);
     }
 
-    /// Remember the state of keys. One that is watched already keeps the state it had then. `summary` gives the part of a value whose changes count.
+    /// Captures the state of the keys (WATCH). A key that is already watched keeps its earlier
+    /// state. `summary` gives the part of a value whose changes count.
     pub async fn watch(&mut self, request: Request<'_>, summary: Summarize) -> Outcome {
         let keyspace = self.keyspace();
         let is_new = |key: &&[u8]| !self.watched.iter().any(|watched| watched.is_of(keyspace, key));

@@ -1,7 +1,7 @@
-//! Who is connected: what CLIENT LIST shows and CLIENT KILL ends, over all shards' threads.
+//! The registry of connections on all threads, for CLIENT LIST and CLIENT KILL.
 //!
-//! Guards: a connection is here from its acceptance to its end; one that was killed runs no further command and is no
-//! longer listed, even if its thread has not closed it yet.
+//! Guards: a connection is registered from accept to close. A killed connection runs no further
+//! command and is no longer listed, even if its thread has not closed it yet.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use super::mailbox::Mailbox;
 use super::names::CommandNames;
 
-/// What CLIENT LIST shows as letters, and the like.
+/// Client flags. CLIENT LIST shows most of them as letters.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct ClientFlags(u32);
 
@@ -27,29 +27,30 @@ impl ClientFlags {
     pub const NO_TOUCH: ClientFlags = ClientFlags(2);
     pub const UNIX_SOCKET: ClientFlags = ClientFlags(4);
     pub const CLOSING: ClientFlags = ClientFlags(8);
-    /// It waits for a lock or an element.
+    /// The client waits for a lock or an element.
     pub const BLOCKED: ClientFlags = ClientFlags(16);
-    /// It is told of changes of what it has read.
+    /// The client has tracking enabled.
     pub const TRACKING: ClientFlags = ClientFlags(32);
     pub const BROKEN_REDIRECT: ClientFlags = ClientFlags(64);
     pub const BROADCASTS: ClientFlags = ClientFlags(128);
-    /// It is shown all commands.
+    /// The client receives all commands.
     pub const MONITOR: ClientFlags = ClientFlags(256);
-    /// Its SCRIPT DEBUG was refused, and so will its next script be.
+    /// The client's SCRIPT DEBUG was refused, so its next script will be refused too.
     pub const WANTS_DEBUGGER: ClientFlags = ClientFlags(1 << 16);
 }
 
-/// Names that clients give themselves.
+/// The names that a client has set.
 #[derive(Default)]
 struct Names {
     name: Vec<u8>,
     lib_name: Vec<u8>,
     lib_version: Vec<u8>,
-    /// `None`: `default`.
+    /// `None` means `default`.
     user: Option<Vec<u8>>,
 }
 
-/// One connection, as others see it. Its own thread writes the numbers, without order: they are for people.
+/// A connection's state as other threads see it. Its own thread writes the numbers with relaxed
+/// ordering, because they are only informational.
 pub struct ClientInfo {
     pub id: u64,
     /// The thread that serves it.
@@ -59,7 +60,7 @@ pub struct ClientInfo {
     connected_ms: u64,
     active_ms: AtomicU64,
     names: Mutex<Names>,
-    /// What commands are called.
+    /// Returns the name of the command at an index.
     names_of: fn(u32) -> &'static str,
     flags: AtomicU32,
     killed: AtomicBool,
@@ -75,12 +76,13 @@ pub struct ClientInfo {
     shard_channels: AtomicUsize,
     watches: AtomicUsize,
     watched_keys: AtomicUsize,
-    /// The connection that is told for it, or zero; below that: none is.
+    /// The id of the connection that receives its invalidations. Zero: itself. Negative: tracking
+    /// is off.
     redirect: AtomicI64,
-    /// Commands that wait for EXEC, and their bytes; below zero: there was no MULTI.
+    /// Number and bytes of the commands queued for EXEC. The number is negative outside MULTI.
     queued: AtomicI64,
     queued_bytes: AtomicUsize,
-    /// What it is told without having asked.
+    /// Out-of-band messages for the client.
     pub mailbox: Mailbox,
     pub rights: LiveRights,
 }
@@ -128,7 +130,7 @@ impl ClientInfo {
         now_ms.saturating_sub(self.connected_ms)
     }
 
-    /// The number of keys that it has named to WATCH.
+    /// Sets the number of keys that the client watches with WATCH.
     pub fn set_watched_keys(&self, count: usize) {
         self.watched_keys.store(count, Ordering::Relaxed);
     }
@@ -137,7 +139,7 @@ impl ClientInfo {
         self.has(ClientFlags::MONITOR)
     }
 
-    /// From now on this thread serves it.
+    /// Records the thread that now serves the connection.
     pub fn set_thread(&self, thread: ShardId) {
         self.thread.store(thread.0, Ordering::Relaxed);
     }
@@ -161,7 +163,7 @@ impl ClientInfo {
         }
     }
 
-    /// To channels, to patterns and to channels of shards.
+    /// Sets the numbers of channel, pattern and shard channel subscriptions.
     pub fn set_subscriptions(&self, [channels, patterns, shard_channels]: [usize; 3]) {
         self.channels.store(channels, Ordering::Relaxed);
         self.patterns.store(patterns, Ordering::Relaxed);
@@ -172,7 +174,7 @@ impl ClientInfo {
         self.watches.store(count, Ordering::Relaxed);
     }
 
-    /// Who is told of changes for it, if anybody is.
+    /// Sets the receiver of invalidations. `None` if tracking is off.
     pub fn set_redirect(&self, redirect: Option<u64>) {
         self.redirect.store(redirect.map_or(-1, |id| id as i64), Ordering::Relaxed);
     }
@@ -183,7 +185,7 @@ impl ClientInfo {
         self.queued_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Whether it is sent messages that it did not ask for one by one.
+    /// Whether the client has a subscription or a key watch.
     pub fn listens(&self) -> bool {
         self.subscriptions() + self.shard_subscriptions() > 0 || self.watches.load(Ordering::Relaxed) > 0
     }
@@ -196,12 +198,13 @@ impl ClientInfo {
         self.channels.load(Ordering::Relaxed) + self.patterns.load(Ordering::Relaxed)
     }
 
-    /// The command it ran last, by its place in the table.
+    /// Records the latest command, by its index in the command table.
     pub fn set_command(&self, index: u32) {
         self.command.store(index, Ordering::Relaxed);
     }
 
-    /// Whether it runs this command now, and not as one of an EXEC.
+    /// Whether `name` is the client's current top-level command. Commands inside an EXEC do not
+    /// count.
     pub fn runs(&self, name: &str) -> bool {
         match self.command.load(Ordering::Relaxed) {
             NO_COMMAND => false,
@@ -217,7 +220,8 @@ impl ClientInfo {
         self.active_ms.load(Ordering::Relaxed)
     }
 
-    /// Bytes in its buffers: input waiting, room for more, output waiting, and all memory held.
+    /// Records buffer sizes in bytes: pending input, free input space, pending output, and total
+    /// memory.
     pub fn set_buffers(&self, input: usize, input_free: usize, output: usize, memory: usize) {
         self.input.store(input as u64, Ordering::Relaxed);
         self.input_free.store(input_free as u64, Ordering::Relaxed);
@@ -229,7 +233,7 @@ impl ClientInfo {
         self.input.load(Ordering::Relaxed)
     }
 
-    /// All that its buffers take.
+    /// Total memory of the connection's buffers.
     pub fn memory_bytes(&self) -> u64 {
         self.memory.load(Ordering::Relaxed)
     }
@@ -238,7 +242,7 @@ impl ClientInfo {
         self.output.load(Ordering::Relaxed)
     }
 
-    /// Its line in CLIENT LIST.
+    /// The connection's line in CLIENT LIST.
     pub fn line(&self, now_ms: u64) -> String {
         let names = self.names.lock();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -321,9 +325,9 @@ type Clients = HashMap<u64, Arc<ClientInfo>>;
 
 pub struct Registry {
     names: CommandNames,
-    /// By their numbers, so that threads that accept at the same time seldom meet.
+    /// Connections, striped by id, so that threads that accept at the same time rarely contend.
     places: Vec<Mutex<Clients>>,
-    /// Each tells a shard's keeper that there is something to do.
+    /// One per shard. Wakes the housekeeping task of the shard's thread.
     bells: Vec<Bell>,
     last_id: AtomicU64,
     count: AtomicUsize,
@@ -344,12 +348,13 @@ impl Registry {
         &self.places[id as usize % self.places.len()]
     }
 
-    /// Connections there are.
+    /// Number of connections.
     pub fn count(&self) -> usize {
         self.count.load(Ordering::Relaxed)
     }
 
-    /// A new connection on a shard's `thread`, unless there are `max` already.
+    /// Registers a new connection on `thread`. Returns `None` if there are already `max`
+    /// connections.
     pub fn enter(
         &self,
         thread: ShardId,
@@ -401,7 +406,7 @@ impl Registry {
         }
     }
 
-    /// All connections that were not killed, in no order.
+    /// All connections that were not killed, in no particular order.
     pub fn all(&self) -> Vec<Arc<ClientInfo>> {
         let alive = |client: &&Arc<ClientInfo>| !client.is_killed();
         self.places.iter().flat_map(|place| place.lock().values().filter(alive).cloned().collect::<Vec<_>>()).collect()
@@ -412,7 +417,7 @@ impl Registry {
         found.filter(|client| !client.is_killed())
     }
 
-    /// End a connection: at once for everyone who looks, and soon for its socket.
+    /// Kills a connection. It is unlisted at once, and its socket is closed soon.
     pub fn kill(&self, info: &ClientInfo) {
         info.killed.store(true, Ordering::Release);
         info.mailbox.ring();
@@ -450,7 +455,7 @@ mod tests {
         assert_eq!(registry.count(), 2);
         registry.leave(&first);
         registry.leave(&first);
-        assert_eq!(registry.count(), 1, "leaving twice counts once");
+        assert_eq!(registry.count(), 1, "unregistering twice counts once");
         assert!(enter(&registry, 0, 2).is_some());
     }
 
@@ -461,7 +466,7 @@ mod tests {
         assert!(registry.find(client.id).is_some());
         registry.kill(&client);
         assert!(client.is_killed() && registry.find(client.id).is_none() && registry.all().is_empty());
-        assert_eq!(registry.count(), 1, "its place is taken until its thread lets it go");
+        assert_eq!(registry.count(), 1, "it counts until its thread closes it");
     }
 
     #[test]

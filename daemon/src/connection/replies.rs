@@ -1,6 +1,7 @@
-//! Replies on their way to the client, and waits that may take long.
+//! Sending replies to the client, and long waits.
 //!
-//! Guards: a peer that does not read holds no more than a bounded number of bytes, and nobody else up.
+//! Guards: a peer that does not read holds only a bounded number of bytes, and delays no other
+//! client.
 
 use std::io;
 use std::pin::{Pin, pin};
@@ -20,29 +21,31 @@ use super::session::Session;
 use super::thread::Thread;
 use crate::connection::handle::{Connection, Phase};
 
-/// Bytes given to the kernel at once: a peer that takes less in the time it has is not reading.
+/// Maximum bytes per send. A peer that accepts less within its timeout counts as not reading.
 const SEND_BYTES_MAX: usize = 256 << 10;
 
-/// Replies of so many bytes are not waited for: a socket has room for them, unless its peer does not read; then the next ones are.
+/// Sends up to this size are not awaited. They fit into the socket buffer unless the peer does not
+/// read, and then the next send waits.
 const UNWATCHED_BYTES_MAX: usize = 4 << 10;
 
-/// Bytes that are taken from a client while it waits for a lock, so that its end is noticed; behind so many it is not.
+/// Maximum bytes read ahead from a blocked client, in order to detect a disconnect. Beyond this, a
+/// disconnect goes unnoticed.
 const EARLY_BYTES_MAX: usize = 64 << 10;
 const EARLY_RECEIVE: usize = 4 << 10;
 
-/// A client that does not take its replies for so long may be writing still.
+/// A client that has not read its replies for this long may still be writing.
 const BEFORE_TAKING_IN: Duration = Duration::from_millis(5);
 const TAKEN_IN: usize = 64 << 10;
 
-/// What ends a look during a long wait.
+/// The event that ends one iteration of a long wait.
 enum Seen<T> {
     Answer(T),
-    /// `None`: the end of the stream.
+    /// `None` at the end of the stream.
     Bytes(Option<Vec<u8>>),
     Mail,
 }
 
-/// The peer is gone: nobody is told anything.
+/// The peer has disconnected. This error is never sent.
 pub const GONE: CommandError = CommandError::fixed("GONE");
 
 impl Session {
@@ -50,17 +53,17 @@ impl Session {
         self.desk.reply()
     }
 
-    /// Where a client is told something whatever replies it wants.
+    /// A writer for output that is sent regardless of the reply mode.
     pub fn news(&mut self) -> Reply<'_> {
         Reply::new(self.desk.output.buffer(), self.desk.asker.protocol)
     }
 
-    /// What it was told without having asked reaches the client before whatever is written next.
+    /// Moves all mailbox messages to the output, ahead of the next reply.
     pub fn hear(&mut self) {
         self.take_messages(usize::MAX);
     }
 
-    /// Bytes that one reply may have.
+    /// Maximum size of one reply, in bytes.
     pub fn reply_bytes_max(&self) -> u64 {
         self.desk.asker.reply_bytes_max()
     }
@@ -69,7 +72,7 @@ impl Session {
         self.desk.output.is_full()
     }
 
-    /// Send what is ready if it is much, and let others run.
+    /// Sends the ready output if the buffer is full, then yields.
     pub async fn relieve(&mut self) -> Outcome {
         self.relieve_if_full().await?;
         self.yield_now().await;
@@ -83,11 +86,11 @@ impl Session {
         if self.gone { Err(GONE) } else { Ok(()) }
     }
 
-    /// Await all replies that wait, sending when there is much.
+    /// Awaits all pending replies. Sends whenever the buffer is full.
     pub async fn settle(&mut self) {
         self.interrupt_timing();
         if self.desk.output.has_joined() && self.server.together.has_gathered() {
-            // Others that are about to ask for the same join it.
+            // Yield first, so that other connections can add to the batch.
             self.yield_now().await;
             self.server.together.run_together();
         }
@@ -107,7 +110,7 @@ impl Session {
         }
     }
 
-    /// As [`Session::come_behind_joined`], if nothing has to be waited for. False: it has.
+    /// The non-waiting part of [`Session::order_after_batches`]. Returns false if a wait is needed.
     pub fn comes_behind_at_once(&mut self, joins: Option<usize>) -> bool {
         if self.desk.must_settle_apart(joins) {
             return false;
@@ -123,8 +126,8 @@ impl Session {
         !self.server.together.could_be_overtaken()
     }
 
-    /// Before a command: it comes behind what the connection asked for together with others. If it joins them itself, with so many bytes, they
-    /// can wait for it.
+    /// Orders the next command behind the connection's batched commands. If it is batched itself
+    /// (`batch_bytes` is set), the batches stay pending for it.
     pub async fn come_behind_joined(&mut self, joins: Option<usize>) {
         if self.desk.must_settle_apart(joins) {
             self.settle().await;
@@ -142,7 +145,7 @@ impl Session {
         }
     }
 
-    /// Send what is ready. A peer that is gone takes nothing, and nothing is kept for it.
+    /// Sends the ready output. If the peer has disconnected, the output is dropped.
     pub async fn send(&mut self) {
         let ready = self.desk.output.take_ready();
         if ready.is_empty() || self.gone {
@@ -171,7 +174,7 @@ impl Session {
         };
         let sent = match future::or(async { Some(sending.as_mut().await) }, patience).await {
             Some(sent) => sent,
-            // On the heap, so that an idle connection does not keep room for it.
+            // Boxed, so that an idle connection's future does not include its space.
             None => Box::pin(self.take_in_while(sending)).await,
         };
         self.connection.enter(Phase::Working, 0);
@@ -181,8 +184,8 @@ impl Session {
         }
     }
 
-    /// Many clients write a whole pipeline before they read an answer. While one does not take its replies, its requests are taken in, so that it
-    /// comes to its end: else both sides would wait for each other.
+    /// Many clients write a whole pipeline before they read a reply. So while a send is stalled,
+    /// this keeps reading requests and lets the client finish. Otherwise both sides would deadlock.
     async fn take_in_while<T>(&mut self, mut sending: Pin<&mut impl Future<Output = T>>) -> T {
         let connection = Rc::clone(&self.connection);
         while self.early.len() < self.limits.kept_request_len {
@@ -191,24 +194,24 @@ impl Session {
                 Ok(sent) => return sent,
                 Err((Ok(1..), bytes)) => {
                     self.early.extend_from_slice(&bytes);
-                    // It is at work.
+                    // The client is making progress, so restart its timeout.
                     connection.enter(connection.phase.get(), self.server.now_ms());
                 }
-                // It sends no more, and may take what it asked for.
+                // The client sends no more, but may still read its replies.
                 Err(_) => break,
             }
         }
         sending.await
     }
 
-    /// Wait until the peer has taken all that was sent.
+    /// Waits until all earlier sends have completed.
     pub async fn flush(&mut self) {
         self.connection.enter(Phase::Sending { bytes: UNWATCHED_BYTES_MAX as u64 }, self.server.now_ms());
         self.gone |= self.connection.stream.sent().await.is_err();
         self.connection.enter(Phase::Working, 0);
     }
 
-    /// Send what the connection is told without having asked.
+    /// Sends the mailbox messages.
     pub async fn deliver(&mut self) {
         loop {
             let all = self.take_messages(SEND_BYTES_MAX);
@@ -223,7 +226,7 @@ impl Session {
         self.server.executor.sleep(time).await;
     }
 
-    /// Over after this time, or never.
+    /// A future that completes after `time`, or never for `None`.
     pub fn sleeper(&self, time: Option<Duration>) -> LocalFuture<'static, ()> {
         time.map_or_else(
             || Box::pin(future::pending()) as LocalFuture<'static, ()>,
@@ -231,8 +234,9 @@ impl Session {
         )
     }
 
-    /// Wait for an answer that may take long, with an eye on the peer. `None`: the peer has gone, or the connection is to end;
-    /// nobody will be told. Or the user has lost the permission for the request: the caller writes no reply then either.
+    /// Awaits a slow `result` while watching the peer. Returns `None` if the peer has disconnected,
+    /// the connection must close, or the user has lost the permission for the request. The caller
+    /// then writes no reply.
     pub async fn wait_watching<F: Future + Unpin>(&mut self, answer: &mut F) -> Option<F::Output> {
         self.send().await;
         let connection = Rc::clone(&self.connection);
@@ -251,7 +255,7 @@ impl Session {
                 break None;
             }
             let has_room = self.early.len() < EARLY_BYTES_MAX;
-            // A revocation goes before an answer that came after it.
+            // A revocation takes precedence over a result that arrived after it.
             let answered = future::poll_fn(|context| {
                 if !was_revoked && connection.info.rights.is_wait_revoked() {
                     return Poll::Ready(Seen::Mail);
@@ -288,7 +292,7 @@ async fn send_in_chunks(connection: &Connection, server: &Thread, ready: &[u8]) 
     let mut buffer = Vec::with_capacity(SEND_BYTES_MAX);
     let mut left = ready.len();
     for chunk in ready.chunks(SEND_BYTES_MAX) {
-        // Each chunk has its own time.
+        // Each chunk gets its own timeout.
         connection.enter(Phase::Sending { bytes: left as u64 }, server.now_ms());
         buffer.clear();
         buffer.extend_from_slice(chunk);

@@ -1,6 +1,7 @@
-//! Work on keys that takes several turns: looks at many keys, and waits.
+//! Key commands that must yield: reads of many keys or entries, and blocking commands.
 //!
-//! Guards: others of the thread have their turns, whatever a command looks at. What a look at many keys answers is of one moment.
+//! Guards: the thread's other tasks keep running, however much a command reads. A read of many keys
+//! sees one snapshot.
 
 use std::time::Duration;
 
@@ -22,13 +23,14 @@ use futures_lite::future;
 use super::session::Session;
 use super::tracking;
 
-/// Bytes of a long answer that are given out at once.
+/// Chunk size for writing a long response.
 const CHUNK: usize = 1 << 20;
-/// Entries that one turn reads without replying them.
+/// Number of entries to read between yields when they are not written to the reply.
 const ENTRIES_READ_PER_TURN: u64 = 4 * ENTRIES_PER_TURN;
 
 impl Session {
-    /// Go on with what the desk gave back. Everything that was asked before has been answered.
+    /// Continues work that the executor returned unfinished. All earlier commands have been
+    /// answered.
     pub async fn go_on(&mut self, mut work: Work<'_>) -> Outcome {
         let keys = work.keys.all().into_owned();
         match work.kind {
@@ -58,7 +60,7 @@ impl Session {
                 self.reply().ok();
                 Ok(())
             }
-            // Nothing else takes several turns.
+            // No other kind of work yields.
             kind => {
                 work.kind = kind;
                 self.desk.run(&mut work, None).map(drop)
@@ -66,7 +68,7 @@ impl Session {
         }
     }
 
-    /// Write an answer, however long.
+    /// Writes a response of any length.
     async fn answer(&mut self, answer: Answer) -> Outcome {
         match answer {
             Answer::Failed(error) => Err(error),
@@ -94,7 +96,8 @@ impl Session {
             });
             looked??
         };
-        // Once the head is out, a lost page can no longer be answered by an error. So all pages are read first.
+        // Once the header is sent, a lost page can no longer be reported as an error. So all pages
+        // are read first.
         let mut unread = Stretch { places: left.places.clone(), ..left };
         while !unread.is_empty() {
             let (now, rest) = unread.split(ENTRIES_READ_PER_TURN);
@@ -114,9 +117,9 @@ impl Session {
             let written = client.look_at(&snapshot, key, |look| {
                 Found::of(look, keyspace, key)?.with(of, |collection| shape.write(collection, &now, &mut reply))
             });
-            // The head is out already: whoever reads the reply would take an error for an element.
+            // The header is already sent, so the client would mistake an error for an element.
             if let Err(error) = written.map_err(CommandError::from).and_then(|written| written) {
-                tracing::error!(error.message = %String::from_utf8_lossy(error.as_bytes()), "a reply cannot be completed");
+                tracing::error!(error.message = %String::from_utf8_lossy(error.as_bytes()), "cannot complete a partly sent reply; closing the connection");
                 self.abandon();
                 return Ok(());
             }
@@ -158,7 +161,7 @@ impl Session {
         self.answer(walk.answer()).await
     }
 
-    /// Show a walk all keys that it wants to see.
+    /// Feeds `key_scan` all keys of its ranges, from one snapshot.
     pub async fn look_through(&self, walk: &mut dyn Walk) -> Outcome {
         let client = self.client().clone();
         let snapshot = client.view()?;
@@ -180,11 +183,11 @@ impl Session {
         Ok(())
     }
 
-    /// Run `pop` until it takes something, or until the time is over.
+    /// Runs `pop` until it finds something or the wait times out.
     async fn wait(&mut self, all: &[&[u8]], wait: Wait) -> Outcome {
         let Wait { of, others, consumer, until, mut pop, .. } = wait;
         let (keys, others) = all.split_at(all.len() - others);
-        // One that was killed waits for nothing.
+        // A killed client does not block.
         let client = self.registry().find(self.info().id).filter(|_| until != Until::Now);
         let line = client.map(|client| {
             let mut pop = pop.copy();
@@ -213,7 +216,7 @@ impl Session {
             && let Some(line) = line
         {
             match self.wait_in_line(&line, all, until).await? {
-                // Nobody is there to be told.
+                // The client has disconnected.
                 None => return Ok(()),
                 Some(Waited::TimedOut) => {}
                 Some(Waited::Answer(given)) => answer = Some(given),
@@ -232,7 +235,7 @@ impl Session {
         }
     }
 
-    /// Until somebody has served it, or its time is over. `None`: the client has gone.
+    /// Waits until the client is served or times out. Returns `None` if it has disconnected.
     async fn wait_in_line(
         &mut self,
         line: &InLine,

@@ -1,4 +1,5 @@
-//! Checkpoints, images and compactions that clients ask for: one at a time, away from the shards' threads.
+//! Checkpoints, backups and compactions that clients request. They run one at a time, off the shard
+//! threads.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -8,12 +9,12 @@ use corering_engine::Engine;
 use futures_channel::oneshot;
 use parking_lot::Mutex;
 
-/// What is written.
+/// The kind of save.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Save {
-    /// What is not in tables yet; or an image of the whole, where a place for that is set.
+    /// Flushes the memtables. Makes a full backup instead if a destination is configured.
     Checkpoint,
-    /// Everything.
+    /// Compacts all data.
     Compaction,
 }
 
@@ -22,22 +23,22 @@ pub struct Saves(Mutex<SaveStatus>);
 #[derive(Clone, Copy, Debug)]
 pub struct SaveStatus {
     pub running: Option<Save>,
-    /// Of each kind, whether the last one did.
+    /// Whether the last save of each kind failed.
     pub checkpoint_failed: bool,
     pub compaction_failed: bool,
-    /// When the last one succeeded, of either kind.
+    /// The time of the last successful save, of either kind.
     pub last_unix_s: u64,
-    /// Writes that there had been when it began.
+    /// The number of writes when that save started.
     pub writes: u64,
 }
 
 pub enum SaveStart {
-    /// One is under way, of either kind.
+    /// A save of either kind is already running.
     Running,
     Started(SaveDone),
 }
 
-/// Resolves to what became of it.
+/// Resolves to the save's result.
 pub struct SaveDone(oneshot::Receiver<Result<(), String>>);
 
 impl Future for SaveDone {
@@ -46,12 +47,12 @@ impl Future for SaveDone {
     fn poll(mut self: std::pin::Pin<&mut Self>, context: &mut std::task::Context<'_>) -> std::task::Poll<Self::Output> {
         std::pin::Pin::new(&mut self.0)
             .poll(context)
-            .map(|done| done.unwrap_or_else(|_| Err("ERR the save was given up".to_owned())))
+            .map(|done| done.unwrap_or_else(|_| Err("ERR the save was aborted".to_owned())))
     }
 }
 
 impl Saves {
-    /// The state on disk at the start counts as the last checkpoint.
+    /// The state on disk at startup counts as the last checkpoint.
     pub fn new() -> Arc<Saves> {
         let (checkpoint_failed, compaction_failed) = (false, false);
         let status =
@@ -63,7 +64,7 @@ impl Saves {
         *self.0.lock()
     }
 
-    /// `image`: where an image is made in place of a checkpoint.
+    /// Starts a save. With `backup_dir`, a checkpoint makes a backup there instead.
     pub fn start(self: &Arc<Saves>, engine: &Engine, what: Save, image: Option<PathBuf>) -> SaveStart {
         {
             let mut status = self.0.lock();
@@ -85,17 +86,17 @@ impl Saves {
             if let Err(error) = &result {
                 tracing::error!(error.message = %error, ?what, "a save failed");
             }
-            // The client may be gone; it counts all the same.
+            // The client may have disconnected. The save counts regardless.
             let _ = done.send(result.map_err(|error| format!("ERR {error}")));
         });
         if let Err(error) = thread {
             self.finish(what, None);
-            tracing::error!(error.message = %error, "no thread for a save");
+            tracing::error!(error.message = %error, "cannot start a thread for the save");
         }
         SaveStart::Started(SaveDone(receiver))
     }
 
-    /// `writes`: those that a save has, if it succeeded.
+    /// `writes` is the number of writes that the save covers, or `None` if it failed.
     fn finish(&self, what: Save, writes: Option<u64>) {
         let mut status = self.0.lock();
         let ok = writes.is_some();

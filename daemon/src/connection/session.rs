@@ -1,8 +1,10 @@
-//! One client's state, and what handlers ask of the server through it.
+//! The session: one connection's state, and the interface through which command handlers use the
+//! server.
 //!
-//! Guards: a read that follows a write of the same connection on the same shard sees it, though the write is not yet
-//! answered: it is sent after it to that shard. What a connection writes is seen by others in the order of its commands, on whatever shards, and
-//! no crash keeps a later one without an earlier one (docs/internals/life-of-a-request.md).
+//! Guards: a read sees the same connection's earlier writes on that shard, even unacknowledged
+//! ones, because it is queued behind them. Other clients see a connection's writes in command
+//! order, across all shards, and no crash keeps a later write without an earlier one
+//! (docs/internals/life-of-a-request.md).
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -51,13 +53,13 @@ use crate::connection::stats::command_times::notable_ns;
 pub enum ReplyMode {
     On,
     Off,
-    /// None for the next command.
+    /// No reply to the next command.
     SkipNext,
-    /// None for this command.
+    /// No reply to the current command.
     Skip,
 }
 
-/// A session on its way to another thread.
+/// A session's state while its connection migrates to another thread.
 #[derive(Debug)]
 pub struct Carried {
     keyspace: Keyspace,
@@ -65,35 +67,35 @@ pub struct Carried {
     login: Login,
     reply_mode: ReplyMode,
     lock_session: Option<SessionKey>,
-    /// Lock sessions that end with the connection, with what keeps them alive, and their grace.
+    /// The lock sessions bound to the connection, each with its keep-alive key and grace period.
     bound: Vec<(SessionId, Option<SessionKey>, Duration)>,
     caching: Option<Caching>,
 }
 
 pub struct Session {
-    /// Where its commands on keys are run.
+    /// Runs the connection's key commands.
     pub desk: Desk,
     pub(super) server: Rc<Thread>,
     pub(super) connection: Rc<Connection>,
     pub(super) limits: Limits,
-    /// How often the settings had changed when it loaded them.
+    /// The settings version that the session last loaded.
     settings_changes: u64,
-    /// A command that takes less is neither slow nor holds anybody up.
+    /// A command faster than this counts neither as slow nor as a stall.
     notable_ns: u64,
     pub(super) login: Login,
     pub(super) reply_mode: ReplyMode,
     pub(super) closing: bool,
     pub(super) gone: bool,
-    /// Sessions that end with this connection, and their grace.
+    /// The lock sessions bound to this connection, and their grace periods.
     pub(super) bound: Vec<(SessionId, Duration)>,
-    /// Between MULTI and EXEC.
+    /// Set between MULTI and EXEC.
     pub queue: Option<Queue>,
     pub watched: Vec<Watched>,
-    /// Received while the connection waited for a lock.
+    /// Input read ahead while the connection was blocked or a send was stalled.
     pub(super) early: Vec<u8>,
     pub(super) subscriptions: Subscriptions,
     pub(super) watches: Watches,
-    /// While it is told of changes of what it has read.
+    /// Set while tracking is enabled.
     pub(super) caching: Option<Caching>,
 }
 
@@ -135,7 +137,7 @@ impl Session {
         }
     }
 
-    /// Go on with a connection that another thread had.
+    /// Resumes a connection that migrated from another thread.
     pub fn carry_on(&mut self, carried: Carried) {
         let Carried { keyspace, protocol, login, reply_mode, lock_session, bound, caching } = carried;
         self.go_on_caching(caching);
@@ -150,7 +152,8 @@ impl Session {
         }
     }
 
-    /// Whether another thread can go on with the connection, once its stream is at rest: nothing of it is under way, or bound to this one.
+    /// Whether the connection can migrate once its stream is idle: it has nothing in flight and
+    /// nothing tied to this thread.
     pub fn can_leave(&self) -> bool {
         self.queue.is_none()
             && self.watched.is_empty()
@@ -163,7 +166,8 @@ impl Session {
             && !self.is_closing()
     }
 
-    /// What another thread needs to go on with the connection, which [can leave](Session::can_leave).
+    /// Detaches the state that another thread needs. The connection must be [able to
+    /// migrate](Session::can_migrate).
     pub fn leave(mut self) -> Carried {
         let client = self.connection.info.id;
         let bound = std::mem::take(&mut self.bound);
@@ -178,7 +182,7 @@ impl Session {
         }
     }
 
-    // -- what handlers ask for
+    // -- accessors for handlers
 
     pub fn asker(&self) -> &Asker {
         &self.desk.asker
@@ -256,7 +260,8 @@ impl Session {
         self.client().clock().wall_ms()
     }
 
-    /// The time by which keys expire, as finely as it is known. In a cluster that need not be this machine's.
+    /// The clock that expires keys, at the best known resolution. In a cluster it may differ from
+    /// this node's clock.
     pub fn wall_us(&self) -> u64 {
         let own_us = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_micros() as u64);
         let wall_ms = self.wall_ms();
@@ -271,7 +276,7 @@ impl Session {
         fastrand::u64(..)
     }
 
-    /// Do what blocks, such as work on files, beside the shard's thread.
+    /// Runs blocking work, such as file I/O, off the shard's thread.
     pub async fn off_core<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         off_core(&*self.server.executor, work).await
     }
@@ -301,19 +306,19 @@ impl Session {
         self.server.shared.control.send(Event::Stop { save, why: "the command SHUTDOWN" });
     }
 
-    /// Of which this server is a node.
+    /// The cluster of which this server is a node, if any.
     pub fn cluster(&self) -> Option<&Arc<dyn Cluster>> {
         self.server.shared.cluster.as_ref()
     }
 
-    /// Ask for this database to become the first copy of a cluster.
+    /// Requests that this database become the first replica of a new cluster.
     pub fn found_cluster(&self) -> oneshot::Receiver<Result<String, String>> {
         let (tell, told) = oneshot::channel();
         self.server.shared.control.send(Event::Found(tell, self.info().laddr.clone()));
         told
     }
 
-    // -- what handlers change
+    // -- mutators for handlers
 
     pub fn select(&mut self, keyspace: Keyspace) {
         self.desk.asker.keyspace = keyspace;
@@ -325,7 +330,8 @@ impl Session {
         self.info().set_protocol(protocol);
     }
 
-    /// Have replies written by another protocol, for a while and without telling anybody; gives the one before.
+    /// Switches the reply protocol temporarily, without updating the client info. Returns the
+    /// previous protocol.
     pub fn speak(&mut self, protocol: Protocol) -> Protocol {
         std::mem::replace(&mut self.desk.asker.protocol, protocol)
     }
@@ -334,7 +340,7 @@ impl Session {
         &self.server.shared.scripts
     }
 
-    /// Off stays off until it is set on.
+    /// Sets the reply mode. SKIP has no effect while replies are off.
     pub fn set_reply_mode(&mut self, mode: ReplyMode) {
         if !(mode == ReplyMode::SkipNext && self.reply_mode == ReplyMode::Off) {
             self.reply_mode = mode;
@@ -342,7 +348,7 @@ impl Session {
         self.desk.muted = self.reply_mode != ReplyMode::On;
     }
 
-    /// As a new connection.
+    /// Resets the session to the state of a new connection.
     pub fn reset(&mut self) {
         self.select(Keyspace::DEFAULT);
         self.set_protocol(Protocol::Resp2);
@@ -381,8 +387,8 @@ impl Session {
         self.info().set(ClientFlags::CLOSING, true);
     }
 
-    /// Put new settings in force for everyone.
-    /// With the files of TLS read anew, if they are given.
+    /// Applies new settings to all clients. If `tls` is given, also installs the reloaded TLS
+    /// configuration.
     pub fn change_settings(&mut self, settings: Settings, tls: Option<Option<Tls>>) {
         let shared = &self.server.shared;
         if let Some(tls) = tls {
@@ -406,7 +412,7 @@ impl Session {
         self.notable_ns
     }
 
-    /// See settings that were changed since.
+    /// Reloads the settings if they have changed.
     #[inline]
     pub fn refresh(&mut self) {
         let hub = &self.server.shared.hub;
@@ -423,12 +429,12 @@ impl Session {
         self.closing || self.gone
     }
 
-    /// Close without another byte.
+    /// Closes the connection without sending anything more.
     pub fn abandon(&mut self) {
         self.gone = true;
     }
 
-    /// The replies mode moves on with each command.
+    /// Advances the reply mode. Called for each command.
     pub fn begin_command(&mut self) {
         self.reply_mode = match self.reply_mode {
             ReplyMode::SkipNext => ReplyMode::Skip,
@@ -438,7 +444,7 @@ impl Session {
         self.desk.muted = self.reply_mode != ReplyMode::On;
     }
 
-    /// Write an error in answer to a command.
+    /// Writes a command's error reply.
     pub fn fail(&mut self, error: &CommandError) {
         if *error == GONE {
             return;
@@ -455,7 +461,8 @@ impl Session {
         if let Some(cause) = error.cause() {
             self.server.shared.hub.note(cause);
             if matches!(cause, Error::Poisoned(_)) && self.server.shared.cluster.is_some() {
-                // Another node leads. It answers whoever connects again; what became of this request nobody here knows.
+                // Another node is the leader and serves the client after it reconnects. This node
+                // cannot know the outcome of the request.
                 self.connection.stream.shutdown();
             }
         }
@@ -465,7 +472,7 @@ impl Session {
         self.stats().shard(self.server.shard)
     }
 
-    /// The time from here to the next command is not that command's.
+    /// Excludes the time from now until the next command from that command's duration.
     pub fn interrupt_timing(&self) {
         if let Some(stats) = self.shard_stats() {
             stats.commands_by_name.interrupt();
@@ -480,12 +487,12 @@ impl Session {
         !self.early.is_empty()
     }
 
-    /// What was received during such a wait: it comes behind what was received before.
+    /// Takes the input that was read ahead. It follows the input received earlier.
     pub fn take_early(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.early)
     }
 
-    /// Before a wait for the next request.
+    /// Frees spare buffers before waiting for the next request.
     pub fn rest(&mut self) {
         self.desk.output.rest();
         if self.desk.void.capacity() > 0 {

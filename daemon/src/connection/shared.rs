@@ -1,4 +1,4 @@
-//! What all shards' threads and the main thread share.
+//! Server state shared by the shard threads and the main thread.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -29,7 +29,7 @@ use super::tracking::Tracking;
 use super::transactions::OpenTransactions;
 use crate::logging::LevelHandle;
 
-/// What a run of the server is called, and where it is found.
+/// The identity of one server run: its id, port and configuration file.
 #[derive(Clone, Debug, Default)]
 pub struct Identity {
     /// 40 hexadecimal digits, different in each run.
@@ -38,7 +38,7 @@ pub struct Identity {
     pub config_file: String,
 }
 
-/// What steps need of the clients around them.
+/// Gives operations access to the server's clients.
 struct Clients {
     registry: Arc<Registry>,
     pubsub: Arc<PubSub>,
@@ -59,7 +59,7 @@ impl Host for Clients {
         self.pubsub.publish(to, channel, message, |client, waiting| {
             if bytes_max > 0 && waiting as u64 > bytes_max {
                 self.stats.count_ended("unread_messages");
-                tracing::warn!(client.address = %client.addr, client_id = client.id, "a client is cut off: it does not take its messages");
+                tracing::warn!(client.address = %client.addr, client_id = client.id, "disconnecting a client: it does not read its messages");
                 self.registry.kill(client);
             }
         })
@@ -72,7 +72,7 @@ impl Host for Clients {
     }
 }
 
-/// What a server begins with, beside its engine.
+/// What a server needs to start, besides its engine.
 pub struct Given {
     pub settings: Settings,
     pub accounts: Accounts,
@@ -81,7 +81,7 @@ pub struct Given {
     pub levels: LevelHandle,
     pub identity: Identity,
     pub names: CommandNames,
-    /// Of which this server is a node.
+    /// The cluster of which this server is a node, if any.
     pub cluster: Option<Arc<dyn Cluster>>,
 }
 
@@ -90,7 +90,7 @@ pub struct Shared {
     pub accounts: Accounts,
     pub engine: Engine,
     pub shard_count: u16,
-    /// For connections that come from now on.
+    /// The TLS configuration for new connections.
     pub tls: ArcSwapOption<Tls>,
     pub registry: Arc<Registry>,
     pub lockers: Arc<Lockers>,
@@ -100,7 +100,7 @@ pub struct Shared {
     pub monitors: Monitors,
     pub migrations: Migrations,
     pub transactions: OpenTransactions,
-    /// Connections that wait, for a lock or an element.
+    /// Number of connections blocked on a lock or an element.
     pub blocked: AtomicUsize,
     pub stats: Arc<Stats>,
     pub saves: Arc<Saves>,
@@ -109,9 +109,9 @@ pub struct Shared {
     pub levels: LevelHandle,
     pub identity: ArcSwap<Identity>,
     pub cluster: Option<Arc<dyn Cluster>>,
-    /// When each shard's keeper ticked last.
+    /// The time of the last tick of each shard's housekeeping task.
     beats_ms: Vec<AtomicU64>,
-    /// Shards whose connections have all ended.
+    /// Number of shards whose connections have all closed.
     drained: Mutex<u16>,
     drained_changed: Condvar,
 }
@@ -161,7 +161,7 @@ impl Shared {
         (0..self.shard_count).map(ShardId)
     }
 
-    /// From here on no connection is accepted, and those there are end once they have their answers.
+    /// Stops accepting connections. The open ones close once their replies are sent.
     pub fn stop(&self) {
         self.hub.begin_stop();
         for shard in self.shards() {
@@ -169,26 +169,26 @@ impl Shared {
         }
     }
 
-    /// A shard's thread runs its tasks.
+    /// Records that a shard's thread is running its tasks.
     pub fn beat(&self, shard: ShardId, now_ms: u64) {
         if let Some(beat) = self.beats_ms.get(shard.index()) {
             beat.store(now_ms, Ordering::Relaxed);
         }
     }
 
-    /// Whether every shard's thread has run its tasks within the time.
+    /// Whether every shard's thread has recorded a heartbeat within `within`.
     pub fn is_alive(&self, within: Duration) -> bool {
         let oldest = self.beats_ms.iter().map(|beat| beat.load(Ordering::Relaxed)).min().unwrap_or(0);
         self.hub.monotonic_ms().saturating_sub(oldest) <= within.as_millis() as u64
     }
 
-    /// The last connection of a shard has ended.
+    /// Records that the last connection of a shard has closed.
     pub fn drained(&self, _: ShardId) {
         *self.drained.lock() += 1;
         self.drained_changed.notify_all();
     }
 
-    /// Wait until no shard has a connection left, but not for longer than `time`.
+    /// Waits at most `time` until no shard has a connection left.
     pub fn wait_until_drained(&self, time: Duration) -> bool {
         let until = Instant::now() + time;
         let mut drained = self.drained.lock();

@@ -1,4 +1,4 @@
-//! What the connections of one thread have in common.
+//! State shared by the connections of one thread.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -19,9 +19,9 @@ pub struct Thread {
     pub shard: ShardId,
     /// Milliseconds since the start, as of the last tick.
     now_ms: Cell<u64>,
-    /// What will run as one step.
+    /// Batches the commands of this thread's connections.
     pub together: Rc<Together>,
-    /// Sessions that live as long as connections of this thread.
+    /// The lock sessions bound to this thread's connections.
     bound: RefCell<HashMap<(SessionId, u64), SessionKey>>,
 }
 
@@ -44,28 +44,30 @@ impl Thread {
         self.now_ms.set(now_ms);
     }
 
-    /// The time, no older than a tick.
+    /// The time as of the last tick.
     pub fn now_ms(&self) -> u64 {
         self.now_ms.get()
     }
 
-    /// From now on the session lives as long as one of our connections.
+    /// Binds a lock session to a connection of this thread, which keeps it alive from now on.
     pub fn bind(&self, key: SessionKey, client: u64) {
         self.shared.lockers.own(key.id, client);
         self.keep_alive(key, client);
     }
 
-    /// A session that one of our connections was bound to already.
+    /// Keeps alive a session that is already bound to one of this thread's connections.
     pub fn keep_alive(&self, key: SessionKey, client: u64) {
         self.bound.borrow_mut().insert((key.id, client), key);
     }
 
-    /// Another thread is to keep it alive. `None`: it has ended.
+    /// Stops keeping a session alive, because another thread takes over. Returns `None` if the
+    /// session has ended.
     pub fn let_go_of(&self, id: SessionId, client: u64) -> Option<SessionKey> {
         self.bound.borrow_mut().remove(&(id, client))
     }
 
-    /// Its connection has gone: it ends in `grace`, if nobody takes it over.
+    /// Called when a session's connection closes. The session ends after `grace`, unless another
+    /// client adopts it.
     pub fn unbind(self: &Rc<Self>, id: SessionId, client: u64, grace: Duration) {
         self.bound.borrow_mut().remove(&(id, client));
         if !self.shared.lockers.disown(id, client) || self.shared.hub.is_stopping() {
@@ -78,7 +80,7 @@ impl Thread {
                 thread.executor.sleep(grace).await;
             }
             if thread.shared.lockers.give_up(id, number) && !thread.shared.hub.is_stopping() {
-                // It may have ended by itself.
+                // The session may have ended already.
                 let _ = thread.client.kill_session(id).await;
             }
         };
@@ -86,7 +88,7 @@ impl Thread {
     }
 
     pub fn keep_bound_alive(&self) {
-        // One that was ended is looked after no more.
+        // Sessions that have ended are dropped.
         self.bound.borrow_mut().retain(|_, key| self.client.keep_alive(*key).is_ok());
     }
 }

@@ -1,9 +1,13 @@
-//! What clients keep in caches of their own, and how they are told that it is no longer so (CLIENT TRACKING).
+//! Server-assisted client-side caching (CLIENT TRACKING): tracks the keys that clients cache, and
+//! sends invalidations.
 //!
-//! Guards: a client that was answered a value hears of the next change of its key behind that answer. Its reading is noted before the
-//! value is looked up; a change is looked up here once all readers see it, and before its writer is answered; and a client's mail
-//! is sent behind the answers to what it had asked for. So no client can keep a value that is older than a message which it got.
-//! Costs: nothing while no client tracks. The engine tells of changes only then (`corering_engine::Follower`).
+//! Guards: a client that received a value gets the key's next invalidation after that reply. A read
+//! is recorded before the value is looked up. A change is processed here once it is visible to all
+//! readers, and before its writer is acknowledged. A client's messages are sent after the replies
+//! to its earlier requests. So no client can keep a value that is older than an invalidation it
+//! received.
+//! Costs: nothing while no client has tracking enabled. The engine reports changes only when one
+//! does (`corering_engine::Follower`).
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -24,34 +28,34 @@ use parking_lot::{Mutex, RwLock};
 
 use super::registry::{ClientFlags, ClientInfo, Registry};
 
-/// The channel on which clients of RESP2 are told.
+/// The channel on which RESP2 clients receive invalidations.
 const CHANNEL: &[u8] = b"__redis__:invalidate";
-/// The mark of FLUSHALL and FLUSHDB, of which clients are told once, and not for each key.
+/// The write mark of FLUSHALL and FLUSHDB. Clients get one invalidation for them, not one per key.
 pub const FLUSH: u64 = u64::MAX;
-/// Parts of the table, so that threads seldom wait for each other.
+/// Number of stripes of the tracking table, to reduce lock contention.
 const PARTS: usize = 64;
 
-/// How a client wants to be told.
+/// A client's tracking options.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Mode {
-    /// Of all keys with one of the prefixes, whoever read them.
+    /// BCAST: invalidate all keys with one of the prefixes, whether or not the client read them.
     pub broadcasts: bool,
     pub prefixes: Vec<Vec<u8>>,
-    /// Only of what it reads behind CLIENT CACHING YES.
+    /// OPTIN: track only the reads after CLIENT CACHING YES.
     pub opt_in: bool,
-    /// Of all but what it reads behind CLIENT CACHING NO.
+    /// OPTOUT: track all reads except those after CLIENT CACHING NO.
     pub opt_out: bool,
-    /// Not of what it changes itself.
+    /// NOLOOP: send no invalidations for the client's own writes.
     pub no_loop: bool,
-    /// The connection that is told instead; zero: its own.
+    /// The id of the connection that receives the invalidations. Zero for the client itself.
     pub redirect: u64,
 }
 
-/// A client that tracks.
+/// A client that has tracking enabled.
 pub struct Tracker {
     client: Arc<ClientInfo>,
     pub mode: Mode,
-    /// The connection that was to be told has gone.
+    /// The redirect target has disconnected.
     is_broken: AtomicBool,
 }
 
@@ -69,11 +73,11 @@ impl Tracker {
 
 #[derive(Default)]
 struct Part {
-    /// Who read each key since it changed last.
+    /// The ids of the clients that read each key since its last change.
     readers: HashMap<Box<[u8]>, Vec<u64>>,
 }
 
-/// What there is, for INFO.
+/// Sizes of the tracking table, for INFO.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Counts {
     pub clients: usize,
@@ -86,15 +90,15 @@ pub struct Tracking {
     registry: Arc<Registry>,
     hub: Arc<Hub>,
     trackers: RwLock<HashMap<u64, Arc<Tracker>>>,
-    /// By prefix.
+    /// The BCAST clients of each prefix.
     broadcasts: RwLock<BTreeMap<Vec<u8>, Vec<Arc<Tracker>>>>,
     parts: Vec<Mutex<Part>>,
     hasher: DefaultHashBuilder,
     keys: AtomicUsize,
     items: AtomicUsize,
-    /// When keys end that somebody has read or is told of.
+    /// The expiry times of tracked keys.
     expiries: Arc<Expiries>,
-    /// The engine tells of changes.
+    /// The engine is reporting changes.
     follows: Mutex<bool>,
 }
 
@@ -114,7 +118,7 @@ impl Tracking {
         }
     }
 
-    /// Have a client told from now on; it counts once the answer is there.
+    /// Enables tracking for a client. It takes effect once the returned future completes.
     pub fn begin(self: &Arc<Self>, info: &Arc<ClientInfo>, mode: Mode, client: &Client) -> (Arc<Tracker>, Pending<()>) {
         let tracker = Arc::new(Tracker { client: Arc::clone(info), mode, is_broken: AtomicBool::new(false) });
         let mut follows = self.follows.lock();
@@ -148,7 +152,7 @@ impl Tracking {
         broadcasts.retain(|_, all| !all.is_empty());
     }
 
-    /// In CLIENT LIST.
+    /// Updates the tracking fields of CLIENT LIST.
     fn show(&self, info: &ClientInfo, mode: Option<&Mode>) {
         info.set(ClientFlags::TRACKING, mode.is_some());
         info.set(ClientFlags::BROADCASTS, mode.is_some_and(|mode| mode.broadcasts));
@@ -156,7 +160,7 @@ impl Tracking {
         info.set_redirect(mode.map(|mode| mode.redirect));
     }
 
-    /// Whether any client tracks.
+    /// Whether any client has tracking enabled.
     pub fn is_on(&self) -> bool {
         !self.trackers.read().is_empty()
     }
@@ -174,7 +178,7 @@ impl Tracking {
         &self.parts[self.hasher.hash_one(key) as usize % PARTS]
     }
 
-    /// A client is about to read a key.
+    /// Records that a client is about to read a key.
     pub fn remember(&self, id: u64, client: &Client, keyspace: Keyspace, key: &[u8]) {
         let mut part = self.part(key).lock();
         if !part.readers.contains_key(key) {
@@ -187,7 +191,7 @@ impl Tracking {
         readers.push(id);
         self.items.fetch_add(1, Ordering::Relaxed);
         drop(part);
-        // Should it change in between, that is told anyway.
+        // If the key changes in between, it is invalidated anyway.
         if let Ok(Some(expiry)) = client.expiry_of(keyspace, key)
             && !expiry.is_never()
         {
@@ -196,7 +200,8 @@ impl Tracking {
         self.keep_below_max();
     }
 
-    /// Forget keys above the number that may be kept; their readers are told, as if they had changed.
+    /// Evicts keys above the table's limit. Their readers get invalidations, as if the keys had
+    /// changed.
     fn keep_below_max(&self) {
         let max = self.hub.settings().tracking_table_max_keys;
         while max > 0 && self.keys.load(Ordering::Relaxed) as u64 > max {
@@ -217,14 +222,15 @@ impl Tracking {
         let trackers = self.trackers.read();
         for tracker in readers.iter().filter_map(|id| trackers.get(id)) {
             let is_own = tracker.mode.no_loop && tracker.client.id == writer;
-            // One that broadcasts now may have read it before.
+            // A client that is now in BCAST mode may have read the key before.
             if !is_own && !tracker.mode.broadcasts {
                 self.tell(tracker, None, &[key]);
             }
         }
     }
 
-    /// Tell all whose prefixes these keys have; each hears once of those of one commit that have one prefix.
+    /// Invalidates keys for the BCAST clients whose prefixes match. Each client gets one message
+    /// per commit and prefix.
     fn broadcast<'t>(&self, touched: impl Iterator<Item = &'t Touched> + Clone) {
         for (prefix, trackers) in &*self.broadcasts.read() {
             let mine: Vec<&Touched> = touched.clone().filter(|one| one.key.starts_with(prefix)).collect();
@@ -238,8 +244,8 @@ impl Tracking {
         }
     }
 
-    /// Put a message into the mailbox of the client, or of the one that it named. No keys: all that there are.
-    /// Keys that its user has no permission for are left out.
+    /// Queues an invalidation for the client or its redirect target. Empty `keys` invalidates all
+    /// keys. Keys that the client's user may not access are omitted.
     pub fn tell(&self, tracker: &Tracker, prefix: Option<&[u8]>, keys: &[&[u8]]) {
         let Some(user) = tracker.client.rights.user() else { return };
         let permitted: Vec<&[u8]>;
@@ -264,7 +270,7 @@ impl Tracking {
         let form = match to.protocol() {
             Protocol::Resp3 => Form::Push,
             Protocol::Resp2 if redirect != 0 && to.subscriptions() > 0 => Form::Message,
-            // Such a client could not tell it from a reply.
+            // Such a client could not distinguish the message from a reply.
             Protocol::Resp2 => return,
         };
         let waiting = match prefix {
@@ -274,7 +280,7 @@ impl Tracking {
         let settings = self.hub.settings();
         let limit = if to.listens() { settings.listener_output_limit } else { settings.client_output_buffer_limit };
         if limit.hard_bytes > 0 && waiting as u64 > limit.hard_bytes {
-            tracing::warn!(client.address = %to.addr, client_id = to.id, "a client is cut off: it does not take its messages");
+            tracing::warn!(client.address = %to.addr, client_id = to.id, "disconnecting a client: it does not read its messages");
             self.registry.kill(to);
         }
     }
@@ -292,7 +298,7 @@ impl Tracking {
         }
     }
 
-    /// A database was emptied, or all: whoever tracks forgets everything.
+    /// Called after FLUSHDB or FLUSHALL. Invalidates all keys for all tracking clients.
     pub fn flushed(&self) {
         if !self.is_on() {
             return;
@@ -305,7 +311,7 @@ impl Tracking {
         self.trackers.read().values().for_each(|tracker| self.tell(tracker, None, &[]));
     }
 
-    /// Called now and then by one thread.
+    /// Periodic maintenance, called by one thread.
     pub fn tick(self: &Arc<Self>, client: &Client, executor: &Rc<dyn Executor>) {
         let mut follows = self.follows.lock();
         if !*follows {
@@ -350,16 +356,16 @@ impl Follower for Tracking {
     }
 }
 
-/// How a client is told.
+/// The encoding of an invalidation message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Form {
     Push,
-    /// As a message on a channel, for RESP2.
+    /// A pub/sub message, for RESP2.
     Message,
 }
 
 impl Form {
-    /// The message that says that these keys have changed, or, without any, that all have.
+    /// Encodes an invalidation of `keys`, or of all keys if there are none.
     pub fn write(self, keys: &[&[u8]]) -> Vec<u8> {
         let mut bytes = Vec::new();
         let protocol = if self == Form::Push { Protocol::Resp3 } else { Protocol::Resp2 };

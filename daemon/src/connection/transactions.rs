@@ -1,7 +1,8 @@
-//! Interactive transactions of connections, and which of them are open on this server.
+//! Interactive transactions of connections, and the set of those open on this server.
 //!
-//! Guards: one ends with its connection, or when its time is over, whatever its client does; whoever was told what became of one was
-//! told for ever, because one that is still open is rolled back before its fate is told to another connection.
+//! Guards: a transaction ends with its connection or at its timeout, whatever its client does. A
+//! reported commit outcome is final, because an open transaction is doomed to roll back before its
+//! outcome is reported to another connection.
 
 use std::cell::RefCell;
 use std::collections::{HashMap, VecDeque};
@@ -18,39 +19,40 @@ use parking_lot::Mutex;
 
 use super::shared::Shared;
 
-/// Open transactions of one connection.
+/// Maximum number of open transactions per connection.
 const OPEN_MAX: usize = 100;
-/// Ended ones of which a connection knows how they ended, and how old they were.
+/// Number of ended transactions whose outcome and age a connection remembers.
 const ENDED_MAX: usize = 32;
 
 const UNKNOWN: CommandError =
-    CommandError::fixed("NOTX this connection has no such transaction: TX.BEGIN another, or ask TX.FATE");
+    CommandError::fixed("NOTX this connection has no such transaction: start one with TX.BEGIN, or check its outcome with TX.FATE");
 const ASKED_ABOUT: CommandError =
-    CommandError::fixed("NOTX the transaction has ended: another connection asked for its fate; begin another");
+    CommandError::fixed("NOTX the transaction has ended: another connection ran TX.FATE on it; begin another");
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
     Open,
-    /// Its commit is under way.
+    /// The commit is in progress.
     Ending,
-    /// Somebody was told that it did not happen.
+    /// A client was told that the transaction did not commit.
     Refused,
 }
 
-/// What the server knows of a transaction whose fate is asked for.
+/// The server's status of a transaction whose commit outcome is requested.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Standing {
-    /// It is not open, or no more: the database knows.
+    /// The transaction is not open, or can no longer commit. The database knows its outcome.
     Over,
     Ending,
 }
 
-/// All that are open, over all connections.
+/// The open transactions of all connections.
 #[derive(Default)]
 pub struct OpenTransactions(Mutex<HashMap<TransactionId, State>>);
 
 impl OpenTransactions {
-    /// See to it that what is told of a transaction stays true.
+    /// Makes a transaction's outcome final before it is reported. An open transaction can no longer
+    /// commit afterwards.
     pub fn settle(&self, id: TransactionId) -> Standing {
         let mut states = self.0.lock();
         match states.get_mut(&id) {
@@ -67,7 +69,8 @@ impl OpenTransactions {
         self.0.lock().get(&id) == Some(&State::Refused)
     }
 
-    /// Whether it may commit; from here on it cannot be refused.
+    /// Returns whether the transaction may commit. If so, it can no longer be aborted by an outcome
+    /// query.
     fn begin_end(&self, id: TransactionId) -> bool {
         let mut states = self.0.lock();
         match states.get_mut(&id) {
@@ -80,7 +83,7 @@ impl OpenTransactions {
     }
 }
 
-/// Keeps it among the open ones.
+/// Keeps a transaction in the set of open ones until it is dropped.
 struct Listed {
     shared: Arc<Shared>,
     id: TransactionId,
@@ -98,7 +101,7 @@ pub struct Interactive {
     pub isolation: &'static str,
     pub read_only: bool,
     listed: Option<Listed>,
-    /// What is told once it has committed, to those who listen.
+    /// The notifications to publish after the commit.
     told: Vec<Told>,
     savepoints: Vec<(Savepoint, usize)>,
 }
@@ -112,12 +115,12 @@ impl Interactive {
         self.transaction.usage()
     }
 
-    /// It goes on, unless it has ended or must.
+    /// The engine's transaction. Fails if it has ended or must be rolled back.
     pub fn open(&mut self) -> Result<&mut Transaction, CommandError> {
         if let Some(listed) = &self.listed
             && listed.shared.transactions.is_refused(listed.id)
         {
-            // It may have ended by itself.
+            // It may have ended already.
             let _ = self.transaction.rollback();
             return Err(ASKED_ABOUT);
         }
@@ -148,7 +151,7 @@ impl Interactive {
         Ok(())
     }
 
-    /// Whether the key was there.
+    /// Deletes a key and returns whether it existed.
     pub fn delete(&mut self, keyspace: Keyspace, key: &[u8], tells: bool) -> Result<bool, CommandError> {
         let transaction = self.open()?;
         if transaction.get(keyspace, key)?.is_none() {
@@ -178,7 +181,7 @@ impl Interactive {
         Ok(())
     }
 
-    /// Its end. Others hear of it once it has happened.
+    /// Commits the transaction, and then publishes its notifications.
     pub fn commit(&mut self) -> Result<Pending<CommitTs>, CommandError> {
         self.open()?;
         if let Some(listed) = &self.listed
@@ -201,11 +204,11 @@ impl Interactive {
 #[derive(Default)]
 struct Held {
     open: Vec<Interactive>,
-    /// The oldest first.
+    /// Oldest first.
     ended: VecDeque<Interactive>,
 }
 
-/// Those of one connection.
+/// The transactions of one connection.
 #[derive(Default)]
 pub struct Transactions(RefCell<Held>);
 
@@ -220,7 +223,7 @@ impl Transactions {
         let mut held = self.0.borrow_mut();
         if held.open.len() >= OPEN_MAX {
             return Err(CommandError::text(format!(
-                "TXTOOMANY a connection has at most {OPEN_MAX} transactions open; end one"
+                "TXTOOMANY a connection may have at most {OPEN_MAX} open transactions; commit or roll back one"
             )));
         }
         let read_only = options.read_only;
@@ -233,14 +236,14 @@ impl Transactions {
         Ok(id)
     }
 
-    /// The age of one of this connection that has ended, or is open.
+    /// The age of one of this connection's transactions, open or ended.
     pub fn age_of(&self, id: TransactionId) -> Result<TxNumber, CommandError> {
         let held = self.0.borrow();
         let found = held.open.iter().chain(&held.ended).find(|own| own.id() == id);
         found.map(|own| own.transaction.number()).ok_or(UNKNOWN)
     }
 
-    /// Look at one or go on with it.
+    /// Calls `f` with a transaction.
     pub fn with<T>(
         &self,
         id: TransactionId,
@@ -252,7 +255,7 @@ impl Transactions {
         done
     }
 
-    /// One that the caller goes on with over several turns; to be given back.
+    /// Takes a transaction out for use across awaits. Return it with [`Transactions::put_back`].
     pub fn take(&self, id: TransactionId) -> Result<Interactive, CommandError> {
         let mut held = self.0.borrow_mut();
         if let Some(at) = held.open.iter().position(|own| own.id() == id) {
@@ -275,37 +278,37 @@ impl Transactions {
         held.ended.push_back(interactive);
     }
 
-    /// One that nobody was told of.
+    /// Drops a transaction whose id was never sent to the client.
     pub fn forget(&self, id: TransactionId) {
         drop(self.take(id));
     }
 
-    /// Whether it has none, nor knows of any that has ended.
+    /// Whether the connection has no open transaction and remembers no ended one.
     pub fn is_empty(&self) -> bool {
         let held = self.0.borrow();
         held.open.is_empty() && held.ended.is_empty()
     }
 
-    /// How many are open.
+    /// Number of open transactions.
     pub fn open(&self) -> usize {
         self.0.borrow().open.len()
     }
 
-    /// Whether it is open here.
+    /// Whether the transaction is open on this connection.
     pub fn has_open(&self, id: TransactionId) -> bool {
         self.0.borrow().open.iter().any(|own| own.id() == id)
     }
 
-    /// End those whose time is over, or that were refused.
+    /// Ends the transactions that have timed out or were aborted by an outcome query.
     pub fn expire(&self) {
         let ids: Vec<TransactionId> = self.0.borrow().open.iter().map(Interactive::id).collect();
         for id in ids {
-            // What it answers is what its client is told at its next command.
+            // The client gets this error at its next command.
             let _ = self.with(id, |own| own.open().map(drop));
         }
     }
 
-    /// The connection ends, or begins anew.
+    /// Drops all transactions, when the connection closes or is reset.
     pub fn clear(&self) {
         let held = std::mem::take(&mut *self.0.borrow_mut());
         drop(held);

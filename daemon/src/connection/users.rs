@@ -1,6 +1,7 @@
-//! Who the client is, and what becomes of it when users change.
+//! The client's ACL user, and the effect of user changes on its connection.
 //!
-//! Guards: once a change is answered, no connection runs a command, or is told anything, by rights that it took away.
+//! Guards: once a change is acknowledged, no connection runs a command or receives a message under
+//! a permission that the change revoked.
 
 use std::sync::Arc;
 
@@ -25,7 +26,7 @@ impl Session {
         self.login.is_authenticated()
     }
 
-    /// Become a user, if the password lets it in.
+    /// Logs in as a user. Returns whether the password was accepted.
     pub fn authenticate(&mut self, name: &[u8], password: &[u8]) -> bool {
         let Some(user) = self.accounts().admit(name, password) else { return false };
         let before = Arc::clone(self.login.user());
@@ -35,7 +36,8 @@ impl Session {
         true
     }
 
-    /// Become the user that the client's certificate names, if that is how the settings want it. Otherwise it stays who it is.
+    /// Logs in as the user that the client's certificate names, if the settings enable that.
+    /// Otherwise keeps the current user.
     pub fn be_certified(&mut self) {
         if !self.settings().users_by_certificate {
             return;
@@ -48,13 +50,13 @@ impl Session {
             }
             None => tracing::info!(
                 client.address = %self.info().addr,
-                "a client's certificate is for {:?}, which is no user",
+                "the client's certificate names {:?}, which is not an enabled user",
                 String::from_utf8_lossy(&name)
             ),
         }
     }
 
-    /// The client is `default` again.
+    /// Reverts the client to the `default` user.
     pub(super) fn log_out(&mut self) {
         self.login = Login::new(self.accounts());
         self.see_login();
@@ -66,7 +68,8 @@ impl Session {
         self.info().rights.set_user(self.accounts(), self.login.user());
     }
 
-    /// Change users for everyone. Connections with fewer rights than before are told to look, and those that may not go on end.
+    /// Changes the users for all connections. Wakes each connection to recheck its permissions.
+    /// Those that may not continue are closed.
     pub fn change_users<T>(
         &self,
         change: impl FnOnce(&mut Users) -> Result<T, CommandError>,
@@ -79,7 +82,8 @@ impl Session {
         Ok(changed)
     }
 
-    /// Take the rights in force, before each command and each message. False: the connection has to end.
+    /// Applies the current permissions, before each command and each message. Returns false if the
+    /// connection must close.
     pub fn follow_users(&mut self) -> bool {
         !self.login.is_outdated(&self.server.shared.accounts) || self.follow_changed_users()
     }
@@ -97,12 +101,13 @@ impl Session {
     }
 
     fn cut_off(&mut self, why: &str) {
-        tracing::info!(client.address = %self.info().addr, client_id = self.info().id, "a client is cut off: {why}");
+        tracing::info!(client.address = %self.info().addr, client_id = self.info().id, "disconnecting a client: {why}");
         self.server.shared.stats.count_ended("user_changed");
         self.close_after_reply();
     }
 
-    /// Ends what the connection began as `before` and may not do any more. False: the connection has to end.
+    /// Ends what the connection started as user `before` and may no longer do. Returns false if the
+    /// connection must close.
     fn drop_lost_rights(&mut self, before: &User) -> bool {
         if self.login.is_unbounded() {
             return true;
@@ -125,7 +130,7 @@ impl Session {
         true
     }
 
-    /// Whether its user could begin everything that sends it messages.
+    /// Whether the user is still permitted everything that sends this connection messages.
     fn may_still_listen(&self) -> bool {
         let (user, catalog) = (self.login.user(), self.login.catalog());
         let may = |command: &str, first_word, key, channel| {
@@ -151,13 +156,15 @@ impl Session {
             && (!self.info().is_monitor() || may("monitor", None, None, None))
     }
 
-    /// Cancels a wait whose permission was revoked. True: the caller must stop waiting, and the request fails with NOPERM.
+    /// Cancels a wait whose permission was revoked. Returns true if the caller must stop waiting.
+    /// The request then fails with NOPERM.
     pub(super) fn interrupt_revoked_wait(&mut self) -> bool {
         let Some(kind) = self.info().rights.revoked_wait() else { return false };
         if !self.follow_users() || self.is_closing() {
             return false;
         }
-        // An element that was taken for it before the change must still reach it, so the queue of waiters decides.
+        // An element that was popped for the client before the change must still reach it, so the
+        // wait queue decides.
         let refusal = Waited::Answer(Answer::Failed(CommandError::fixed("NOPERM")));
         if kind == WaitKind::Other || self.server.shared.hub.poppers.unblock(self.info().id, refusal) {
             self.info().rights.interrupt_wait();
@@ -165,7 +172,8 @@ impl Session {
         kind == WaitKind::Other
     }
 
-    /// Moves waiting messages to the output, up to about `bytes_max`. True if none is left to send.
+    /// Moves mailbox messages to the output, up to about `bytes_max`. Returns true if none is left
+    /// to send.
     pub(super) fn take_messages(&mut self, bytes_max: usize) -> bool {
         let start = self.desk.output.buffer().len();
         let took_all = self.connection.info.mailbox.take(self.desk.output.buffer(), bytes_max);

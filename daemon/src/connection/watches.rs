@@ -1,7 +1,8 @@
-//! The watches of one connection: what they bring becomes messages to it.
+//! The key watches of one connection. Their events become push messages.
 //!
-//! Guards: changes come in order; a connection that does not take its messages stops its watches, which the engine then cuts off with
-//! the version from which to go on, of which the connection is told behind what it was sent.
+//! Guards: changes arrive in order. If a connection does not read its messages, its watches stall
+//! and the engine cancels them. The connection then receives the version from which to resume,
+//! after the earlier messages.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -14,9 +15,9 @@ use corering_resp::{Protocol, Reply};
 
 use super::registry::ClientInfo;
 
-/// Bytes of messages that may wait in a mailbox before a watch waits.
+/// A watch pauses while the mailbox holds more than this number of bytes.
 const MAIL_MAX: usize = 1 << 20;
-/// How often a watch looks whether its connection has taken some.
+/// How often a paused watch checks the mailbox.
 const LOOK: Duration = Duration::from_millis(5);
 
 #[derive(Default)]
@@ -26,7 +27,7 @@ pub struct Watches {
 }
 
 impl Watches {
-    /// Have what it brings sent to the client; returns its number among the connection's watches.
+    /// Starts forwarding a watch's events to the client. Returns its id within the connection.
     pub fn add(&mut self, watch: Watch, keys: WatchKeys, executor: &Rc<dyn Executor>, client: &Arc<ClientInfo>) -> u64 {
         self.last += 1;
         let watch = Arc::new(watch);
@@ -46,7 +47,7 @@ impl Watches {
         removed.is_some()
     }
 
-    /// What they are about: a key, or a prefix of keys.
+    /// Each watched key or prefix, and whether it is a prefix.
     pub fn keys(&self) -> impl Iterator<Item = (&[u8], bool)> {
         self.all.values().map(|(_, keys)| (keys.bytes(), matches!(keys, WatchKeys::Prefix(_))))
     }
@@ -55,7 +56,7 @@ impl Watches {
         self.all.keys().copied().collect()
     }
 
-    /// Everything up to here is in the mailbox, or was sent.
+    /// The commit up to which all changes are in the mailbox or were sent.
     pub fn progress(&self, id: u64) -> Option<CommitTs> {
         self.all.get(&id).map(|(watch, _)| watch.progress())
     }
@@ -66,7 +67,7 @@ async fn carry(watch: Arc<Watch>, id: u64, executor: Rc<dyn Executor>, client: A
         let event = watch.next().await;
         let (letter, is_last) = match event {
             Ok(event) => (message(id, &event, client.protocol()), false),
-            // It was stopped, or the server stops.
+            // The watch was stopped, or the server is stopping.
             Err(Error::Closed) => return,
             Err(error) => (end(id, &error, watch.progress(), client.protocol()), true),
         };
@@ -103,7 +104,7 @@ fn message(id: u64, event: &WatchEvent, protocol: Protocol) -> Arc<[u8]> {
                     reply.array(4);
                     reply.bulk(b"put");
                     reply.bulk(&change.key);
-                    // Of a hash, a list or a set it is said that it changed.
+                    // For a collection, only the fact of the change is reported.
                     if *kind == Kind::BYTES {
                         reply.bulk(value)
                     } else {

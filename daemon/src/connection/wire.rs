@@ -1,9 +1,9 @@
-//! What a connection sends and receives: the bytes themselves, or encrypted.
+//! A connection's transport: plain TCP or TLS.
 //!
-//! A client's first byte says whether it speaks TLS: 22 begins a handshake and no request.
+//! The client's first byte selects the mode: 22 starts a TLS handshake, and never a request.
 //!
-//! Guards: what is encrypted is sent in the order in which it was; bytes that were decrypted for a receive whose future was dropped
-//! are given to the next one.
+//! Guards: records are sent in the order in which they were encrypted. Bytes decrypted for a
+//! receive whose future was dropped go to the next receive.
 
 use std::cell::RefCell;
 use std::io;
@@ -14,14 +14,15 @@ use corering_tls::Tls;
 use corering_tls::der::{Certificate, common_name};
 use rustls::ServerConnection;
 
-/// The type of a TLS record that belongs to a handshake.
+/// The content type of a TLS handshake record.
 const HANDSHAKE: u8 = 22;
-/// Room for what is received at once; as much as a long record if more comes than that.
+/// Receive buffer sizes. The larger one holds a full TLS record, and is used after a receive has
+/// filled the smaller one.
 const ROOM: usize = 4 << 10;
 const MORE_ROOM: usize = 17 << 10;
 
 enum Talk {
-    /// The client has not said anything yet.
+    /// The client has not sent anything yet.
     Unknown(Arc<Tls>),
     Plain,
     Secret(Box<Secret>),
@@ -29,11 +30,11 @@ enum Talk {
 
 pub struct Wire {
     stream: Stream,
-    /// `None`: as they are, for ever.
+    /// `None` if TLS is disabled.
     talk: Option<Box<RefCell<Talk>>>,
 }
 
-/// A connection between two threads.
+/// A transport that is migrating between threads.
 pub struct PartedWire {
     stream: Parted,
     talk: Option<Box<RefCell<Talk>>>,
@@ -45,29 +46,29 @@ impl PartedWire {
     }
 }
 
-/// An encrypted connection.
+/// The state of a TLS connection.
 struct Secret {
     connection: ServerConnection,
-    /// Decrypted, and not taken yet.
+    /// Decrypted bytes that have not been read yet.
     opened: Vec<u8>,
     room: usize,
-    /// The client has said that it sends no more.
+    /// The client has sent `close_notify`.
     ended: bool,
-    /// It is no TLS, or a client that is not let in.
+    /// The input was not valid TLS, or the client was rejected.
     failed: Option<rustls::Error>,
-    /// Somebody has asked for the name in the client's certificate.
+    /// The name in the client's certificate was already requested.
     told_name: bool,
 }
 
 impl Secret {
     fn new(tls: &Tls) -> Result<Secret, rustls::Error> {
         let mut connection = ServerConnection::new(tls.config())?;
-        // Replies are held back by the connection's loop.
+        // The connection's loop limits the buffered replies.
         connection.set_buffer_limit(None);
         Ok(Secret { connection, opened: Vec::new(), room: ROOM, ended: false, failed: None, told_name: false })
     }
 
-    /// Take in what has come. Gives what the client must be sent for the handshake to go on.
+    /// Processes received bytes. Returns the bytes to send for the handshake to continue.
     fn take_in(&mut self, mut received: &[u8]) -> io::Result<Vec<u8>> {
         self.room = if received.len() < ROOM { ROOM } else { MORE_ROOM };
         let was_shaking = self.connection.is_handshaking();
@@ -83,11 +84,12 @@ impl Secret {
                 Err(error) => self.failed = Some(error),
             }
         }
-        // Later on, what there is to say beside replies goes with the next of them.
+        // After the handshake, protocol messages are sent with the next reply.
         if was_shaking || self.failed.is_some() { self.pending() } else { Ok(Vec::new()) }
     }
 
-    /// Append what was decrypted, as far as there is room. `None`: more has to come.
+    /// Appends decrypted bytes, up to the capacity of `buf`. Returns `None` if more input is
+    /// needed.
     fn give(&mut self, buf: &mut Vec<u8>) -> Option<io::Result<usize>> {
         if !self.opened.is_empty() {
             if buf.len() == buf.capacity() {
@@ -130,7 +132,7 @@ impl Secret {
 }
 
 impl Wire {
-    /// Whoever connects here may speak TLS, or has to, as `tls` says.
+    /// Wraps a stream. `tls` decides whether the client may or must use TLS.
     pub fn new(stream: Stream, tls: Option<Arc<Tls>>) -> Wire {
         Wire { stream, talk: tls.map(|tls| Box::new(RefCell::new(Talk::Unknown(tls)))) }
     }
@@ -142,12 +144,13 @@ impl Wire {
         }
     }
 
-    /// The common name in the certificate that a client has shown; only once, after its first bytes were received.
+    /// The common name in the client's certificate. Returned only once, after the client's first
+    /// bytes were received.
     pub fn peer_name(&self) -> Option<Vec<u8>> {
         self.secret(Secret::peer_name).flatten()
     }
 
-    /// As [`Stream::recv`].
+    /// Like [`Stream::recv`].
     pub async fn recv(&self, buf: Vec<u8>) -> (io::Result<usize>, Vec<u8>) {
         let Some(talk) = &self.talk else { return self.stream.recv(buf).await };
         let tls = match &*talk.borrow() {
@@ -168,9 +171,9 @@ impl Wire {
         if buf[start] != HANDSHAKE {
             if tls.is_required() {
                 let text = b"-ERR this server wants TLS: use rediss:// or --tls\r\n";
-                // Whether it reads this or not, it is turned away.
+                // The client is rejected whether or not it reads this.
                 let _ = self.stream.send_all(text.to_vec()).await;
-                let why = io::Error::new(io::ErrorKind::InvalidData, "it does not speak TLS, which this server wants");
+                let why = io::Error::new(io::ErrorKind::InvalidData, "the client does not use TLS, which this server requires");
                 return (Err(why), buf);
             }
             *talk.borrow_mut() = Talk::Plain;
@@ -214,7 +217,7 @@ impl Wire {
         Ok(())
     }
 
-    /// As [`Stream::send`].
+    /// Like [`Stream::send`].
     pub async fn send(&self, mut buf: Vec<u8>) -> io::Result<Vec<u8>> {
         match self.secret(|secret| secret.seal(&buf)) {
             None => self.stream.send(buf).await,
@@ -226,26 +229,27 @@ impl Wire {
         }
     }
 
-    /// As [`Stream::sent`].
+    /// Like [`Stream::sent`].
     pub async fn sent(&self) -> io::Result<Vec<u8>> {
         self.stream.sent().await
     }
 
-    /// As [`Stream::send_all`].
+    /// Like [`Stream::send_all`].
     pub async fn send_all(&self, buf: Vec<u8>) -> io::Result<Vec<u8>> {
         let buf = self.send(buf).await?;
         let earlier = self.stream.sent().await?;
         Ok(if self.talk.is_some() { buf } else { earlier })
     }
 
-    /// Tell a client that speaks TLS that this is the end, without which it takes it for an attack.
+    /// Sends `close_notify` to a TLS client. Without it, the client would suspect a truncation
+    /// attack.
     pub async fn say_goodbye(&self) {
         let sealed = self.secret(|secret| {
             secret.connection.send_close_notify();
             secret.pending()
         });
         if let Some(Ok(sealed)) = sealed {
-            // It may have gone already.
+            // The client may have disconnected already.
             let _ = self.stream.send_all(sealed).await;
         }
     }
@@ -254,13 +258,13 @@ impl Wire {
         self.stream.pause().await;
     }
 
-    /// As [`Stream::is_at_rest`].
+    /// Whether nothing is in flight or buffered, in the stream or in the TLS state.
     pub fn is_at_rest(&self) -> bool {
         let is_unknown = self.talk.as_ref().is_some_and(|talk| matches!(*talk.borrow(), Talk::Unknown(_)));
         !is_unknown && self.stream.is_at_rest() && self.secret(|secret| secret.is_at_rest()).unwrap_or(true)
     }
 
-    /// As [`Stream::part`].
+    /// Detaches the transport from its thread. Returns `None` unless it is idle.
     pub fn part(self) -> Option<PartedWire> {
         if !self.is_at_rest() {
             return None;

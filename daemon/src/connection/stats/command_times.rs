@@ -1,7 +1,8 @@
-//! How often each command ran, how long it took and how it ended: for INFO, SLOWLOG and Prometheus.
+//! Per-command call counts, latency histograms and failures, for INFO, SLOWLOG and Prometheus.
 //!
-//! Guards: only the time in which a command keeps its thread busy is counted, no wait for an element, a lock or the disk. Commands of EXEC and
-//! of scripts count by themselves, and once more within those.
+//! Guards: only the time in which a command keeps its thread busy is counted, not waits for an
+//! element, a lock or the disk. Commands inside EXEC and scripts are counted individually, and
+//! again as part of the enclosing command.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
@@ -15,10 +16,10 @@ use corering_exec::counter::Counter;
 use futures_lite::future::poll_fn;
 use parking_lot::Mutex;
 
-/// Whoever keeps a thread for so long without a pause has made all its other clients wait.
+/// A command that runs this long without yielding has stalled the thread's other clients.
 pub const HELD_UP_NS: u64 = 100_000_000;
 
-/// The shortest time of a command that SLOWLOG, LATENCY or the log may want to hear of.
+/// The shortest command duration that SLOWLOG, LATENCY or the log may report.
 pub fn notable_ns(settings: &Settings) -> u64 {
     let slow_ns = u64::try_from(settings.slowlog_log_slower_than_us).map_or(u64::MAX, |us| us.saturating_mul(1000));
     let late_ns = match settings.latency_monitor_threshold_ms {
@@ -28,13 +29,13 @@ pub fn notable_ns(settings: &Settings) -> u64 {
     HELD_UP_NS.min(slow_ns).min(late_ns)
 }
 
-/// Each power of two is parted into so many equal spans, so that a time is known to an eighth.
+/// Each power of two is divided into 2^3 equal buckets, so a duration is accurate to an eighth.
 const PARTS_BITS: u32 = 3;
 const PARTS: usize = 1 << PARTS_BITS;
 /// Up to 2^40 ns, which is 18 minutes.
 const SPANS: usize = 38 * PARTS;
 
-/// The span of a time.
+/// The histogram bucket of a duration.
 fn span_of(ns: u64) -> usize {
     if ns < PARTS as u64 {
         return ns as usize;
@@ -44,7 +45,7 @@ fn span_of(ns: u64) -> usize {
     ((power - PARTS_BITS + 1) as usize * PARTS + part).min(SPANS - 1)
 }
 
-/// The last time of a span.
+/// The largest duration in a bucket.
 fn end_of(span: usize) -> u64 {
     if span < PARTS {
         return span as u64;
@@ -53,7 +54,7 @@ fn end_of(span: usize) -> u64 {
     ((((PARTS + span % PARTS) as u64) + 1) << power) - 1
 }
 
-/// Of one command, on one thread, which alone writes it.
+/// The statistics of one command on one thread. Only that thread writes them.
 struct Times {
     calls: Counter,
     ns: Counter,
@@ -74,16 +75,17 @@ impl Default for Times {
     }
 }
 
-/// One thread's commands.
+/// One thread's command statistics.
 ///
-/// Reading the clock takes as long as a part of a short command. Those of a pipeline follow each other at once, so that the end of one is the
-/// beginning of the next, as long as nothing else had its turn between them.
+/// Reading the clock costs a noticeable part of a short command. Pipelined commands run back to
+/// back, so the end time of one is reused as the start time of the next, unless another task ran in
+/// between.
 pub struct CommandTimes {
-    /// By their index in the table.
+    /// Indexed like the command table.
     each: Vec<OnceLock<Box<Times>>>,
-    /// Turns that connections of this thread have had.
+    /// Number of polls of this thread's connections.
     turns: Counter,
-    /// The turn in which a command ended last, and when that was.
+    /// The poll in which the last command ended, and its end time.
     last_turn: AtomicU64,
     last_ns: AtomicU64,
 }
@@ -100,7 +102,7 @@ impl CommandTimes {
 }
 
 impl CommandTimes {
-    /// Run what a connection does. Each time it is looked at is a turn.
+    /// Runs a connection's future and counts its polls.
     pub async fn in_turns<F: Future>(&self, future: F) -> F::Output {
         let mut future = pin!(future);
         poll_fn(|context| {
@@ -110,7 +112,7 @@ impl CommandTimes {
         .await
     }
 
-    /// When the command that is about to run begins.
+    /// The start time of the command that is about to run.
     pub fn begin(&self) -> u64 {
         if self.last_turn.load(Ordering::Relaxed) == self.turns.get() {
             self.last_ns.load(Ordering::Relaxed)
@@ -127,7 +129,7 @@ impl CommandTimes {
         Busy { all_ns, longest_ns: all_ns }
     }
 
-    /// Something else than a command takes time now.
+    /// Prevents reuse of the last end time, because something other than a command runs now.
     pub fn interrupt(&self) {
         self.last_turn.store(u64::MAX, Ordering::Relaxed);
     }
@@ -148,14 +150,15 @@ impl CommandTimes {
         span.store(span.load(Ordering::Relaxed).wrapping_add(1), Ordering::Relaxed);
     }
 
-    /// It was not run at all: for its arguments, or for want of a password.
+    /// Counts a command that was refused before it ran, because of its arguments or missing
+    /// authentication.
     pub fn rejected(&self, index: u32) {
         if let Some(times) = self.of(index) {
             times.rejected.add(1);
         }
     }
 
-    /// One that was counted turned out to fail.
+    /// Counts the failure of a command whose call was already counted.
     pub fn failed(&self, index: u32) {
         if let Some(times) = self.of(index) {
             times.failed.add(1);
@@ -178,7 +181,7 @@ impl CommandTimes {
     }
 }
 
-/// What all threads know of one command.
+/// One command's statistics, summed over all threads.
 #[derive(Clone, Default, Debug)]
 pub struct CommandSum {
     pub calls: u64,
@@ -200,7 +203,8 @@ impl CommandSum {
         self
     }
 
-    /// How many calls took up to 1, 2, 4 … microseconds, where that is more than took up to the one before.
+    /// Cumulative counts of calls that took up to 1, 2, 4 … microseconds. Omits bounds at which the
+    /// count does not grow.
     pub fn up_to_powers_of_two_us(&self) -> Vec<(u64, u64)> {
         let mut steps: Vec<(u64, u64)> = Vec::new();
         let mut seen = 0;
@@ -215,7 +219,7 @@ impl CommandSum {
         steps
     }
 
-    /// Of a hundred calls so many took no longer than this.
+    /// The duration that `percent` percent of the calls did not exceed.
     pub fn percentile_ns(&self, percent: f64) -> u64 {
         let wanted = (self.spans.iter().sum::<u64>() as f64 * percent / 100.0).ceil() as u64;
         let mut seen = 0;
@@ -231,17 +235,17 @@ impl CommandSum {
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Busy {
     pub all_ns: u64,
-    /// Without a pause.
+    /// The longest run without yielding.
     pub longest_ns: u64,
 }
 
 impl Busy {
-    /// With what came after a pause.
+    /// Adds the busy time after a yield.
     pub fn and(self, more: Busy) -> Busy {
         Busy { all_ns: self.all_ns + more.all_ns, longest_ns: self.longest_ns.max(more.longest_ns) }
     }
 
-    /// Of a command that waits now and then.
+    /// Measures the busy time of a command that may yield.
     pub async fn of<F: Future>(future: F) -> (F::Output, Busy) {
         let mut busy = Busy::default();
         let mut future = pin!(future);
@@ -258,7 +262,7 @@ impl Busy {
     }
 }
 
-/// A command that took long.
+/// A slow log entry.
 #[derive(Clone, Debug)]
 pub struct Slow {
     pub id: u64,
@@ -269,7 +273,7 @@ pub struct Slow {
     pub name: Vec<u8>,
 }
 
-/// Arguments that are kept of one command, and bytes of each.
+/// Maximum number of arguments kept per command, and maximum bytes of each.
 pub const SLOW_ARGS_MAX: usize = 32;
 pub const SLOW_ARG_BYTES_MAX: usize = 128;
 
@@ -277,7 +281,7 @@ pub const SLOW_ARG_BYTES_MAX: usize = 128;
 pub struct SlowLog(Mutex<(u64, VecDeque<Slow>)>);
 
 impl SlowLog {
-    /// Those that came last first.
+    /// The latest `count` entries, newest first.
     pub fn last(&self, count: usize) -> Vec<Slow> {
         self.0.lock().1.iter().take(count).cloned().collect()
     }

@@ -1,13 +1,13 @@
-//! Events that took longer than `latency-monitor-threshold`: for LATENCY.
+//! The latency monitor (LATENCY): events that took longer than `latency-monitor-threshold`.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use parking_lot::Mutex;
 
-/// Seconds that are kept of each event.
+/// Maximum number of samples per event. A sample covers one second.
 const KEPT: usize = 160;
 
-/// The longest time of an event within a second.
+/// The longest duration of an event within one second.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Sample {
     pub unix_s: u64,
@@ -16,12 +16,12 @@ pub struct Sample {
 
 #[derive(Clone, Default, Debug)]
 pub struct History {
-    /// The oldest first.
+    /// Oldest first.
     pub samples: VecDeque<Sample>,
     pub max_ms: u64,
 }
 
-/// By the event's name.
+/// The history of each event, by name.
 #[derive(Default)]
 pub struct Latency(Mutex<BTreeMap<&'static str, History>>);
 
@@ -43,7 +43,7 @@ impl Latency {
         self.0.lock().clone()
     }
 
-    /// Forget the events for which `wanted` is true; says how many these were.
+    /// Removes the events that `matches` selects and returns their number.
     pub fn forget(&self, wanted: impl Fn(&str) -> bool) -> usize {
         let mut events = self.0.lock();
         let before = events.len();

@@ -1,4 +1,4 @@
-//! Counters for INFO. Each shard's thread writes its own; whoever asks sums them.
+//! Counters for INFO. Each shard's thread writes its own, and a reader sums them.
 
 pub mod command_times;
 pub mod latency;
@@ -19,7 +19,7 @@ use super::names::CommandNames;
 use crate::connection::stats::command_times::{CommandSum, CommandTimes, SlowLog};
 use crate::connection::stats::latency::Latency;
 
-/// Error codes counted apart; a client can make up no more.
+/// Maximum number of distinct error codes counted, so that a client cannot invent unlimited ones.
 const CODES_MAX: usize = 128;
 
 macro_rules! counters {
@@ -62,7 +62,7 @@ macro_rules! counters {
 counters! { commands, connections, rejected, moved, input_bytes, output_bytes, receives, sends, errors,
 exec_committed, exec_watched, }
 
-/// Events in the last second or so.
+/// Rates per second, over about the last second.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Rates {
     pub commands: u64,
@@ -79,22 +79,22 @@ struct Sample {
 pub struct Stats {
     names: CommandNames,
     shards: Vec<CachePadded<ShardStats>>,
-    /// What CONFIG RESETSTAT took for zero.
+    /// The totals at the last CONFIG RESETSTAT.
     base: Mutex<Sum>,
     base_locks: Mutex<LockCounts>,
     base_commands: Mutex<BTreeMap<u32, CommandSum>>,
     base_codes: Mutex<BTreeMap<String, u64>>,
     codes: Mutex<BTreeMap<String, u64>>,
-    /// Writes that were refused for want of room on the disk.
+    /// Number of writes refused because the disk was full.
     no_space: AtomicU64,
     pub refused_writes: RefusedWrites,
     pub slow_log: SlowLog,
     pub latency: Latency,
-    /// Commands that the slow log was told of.
+    /// Number of commands reported to the slow log.
     pub slow_commands: AtomicU64,
-    /// Commands that kept their thread for longer than others should wait.
+    /// Number of commands that stalled their thread.
     pub held_up: AtomicU64,
-    /// Connections that the server ended or did not take, by the reason.
+    /// Connections that the server closed or refused, by reason.
     ended: Mutex<BTreeMap<&'static str, u64>>,
     sample: Mutex<Sample>,
 }
@@ -120,12 +120,12 @@ impl Stats {
         }
     }
 
-    /// For the thread of `shard` alone.
+    /// A shard's counters. Only that shard's thread may write them.
     pub fn shard(&self, shard: ShardId) -> Option<&ShardStats> {
         self.shards.get(shard.index()).map(|stats| &**stats)
     }
 
-    /// Since the start, whatever was reset.
+    /// Totals since the start, ignoring resets.
     pub fn total(&self) -> Sum {
         let mut sum = Sum::default();
         for shard in &self.shards {
@@ -138,7 +138,7 @@ impl Stats {
         self.total().since(*self.base.lock())
     }
 
-    /// What the engine has counted of locks since the last reset.
+    /// The engine's lock counts since the last reset.
     pub fn lock_counts(&self, all: &LockCounts) -> LockCounts {
         all.since(&self.base_locks.lock())
     }
@@ -150,19 +150,19 @@ impl Stats {
         *self.base_codes.lock() = self.codes.lock().clone();
     }
 
-    /// By their index in the table, since the start.
+    /// Command statistics since the start, by index in the command table.
     fn all_commands(&self) -> BTreeMap<u32, CommandSum> {
         let mut sums = BTreeMap::new();
         self.shards.iter().for_each(|shard| shard.commands_by_name.add_to(&mut sums));
         sums
     }
 
-    /// Commands that were asked for since the start, by name.
+    /// Command statistics since the start, by name.
     pub fn total_commands(&self) -> Vec<(&'static str, CommandSum)> {
         self.all_commands().into_iter().map(|(index, sum)| ((self.names.at)(index), sum)).collect()
     }
 
-    /// The same since the last reset.
+    /// Command statistics since the last reset, by name.
     pub fn commands(&self) -> Vec<(&'static str, CommandSum)> {
         let base = self.base_commands.lock();
         let since = |(index, sum): (u32, CommandSum)| match base.get(&index) {
@@ -173,7 +173,7 @@ impl Stats {
         self.all_commands().into_iter().map(since).filter(were_asked_for).collect()
     }
 
-    /// A connection was ended, or not taken, by the server.
+    /// Counts a connection that the server closed or refused.
     pub fn count_ended(&self, reason: &'static str) {
         *self.ended.lock().entry(reason).or_default() += 1;
     }
@@ -182,19 +182,19 @@ impl Stats {
         self.ended.lock().clone()
     }
 
-    /// Writes that were refused for want of room on the disk, since the start.
+    /// Number of writes refused because the disk was full, since the start.
     pub fn no_space(&self) -> u64 {
         self.no_space.load(Ordering::Relaxed)
     }
 
-    /// Whether the last that is known of writes is that they were refused.
+    /// Whether writes are being refused, as far as is known.
     pub fn refuses_writes(&self) -> bool {
         self.refused_writes.go_on(self.no_space())
     }
 
-    /// Count an error reply by the first word of its text.
+    /// Counts an error reply by its code, the first word of its text.
     pub fn count_error(&self, code: &[u8]) {
-        // It says nothing else here.
+        // This server uses MISCONF only for a full disk.
         if code == b"MISCONF" {
             self.no_space.fetch_add(1, Ordering::Relaxed);
         }
@@ -205,7 +205,7 @@ impl Stats {
         }
     }
 
-    /// Since the last reset.
+    /// Error counts by code since the last reset.
     pub fn errors(&self) -> Vec<(String, u64)> {
         let base = self.base_codes.lock();
         let since = |(code, count): (String, u64)| {
@@ -215,7 +215,7 @@ impl Stats {
         self.total_errors().into_iter().filter_map(since).collect()
     }
 
-    /// Since the start.
+    /// Error counts by code since the start.
     pub fn total_errors(&self) -> Vec<(String, u64)> {
         self.codes.lock().iter().map(|(code, count)| (code.clone(), *count)).collect()
     }
@@ -240,31 +240,33 @@ impl Stats {
     }
 }
 
-/// Follows when writes are refused for want of room, and when they go through again.
+/// Detects when writes start to be refused for lack of disk space, and when they succeed again.
 #[derive(Default)]
 pub struct RefusedWrites(Mutex<Refused>);
 
 #[derive(Default)]
 struct Refused {
-    /// As of the last look: writes refused, and writes done.
+    /// The numbers of refused and completed writes at the last check.
     refused: u64,
     done: u64,
-    /// When it began, how many had been refused before, and when the last one was seen.
+    /// The current episode: its start, the number of refusals before it, and the time of its latest
+    /// refusal.
     under_way: Option<(Instant, u64, Instant)>,
 }
 
-/// What a look found that is worth a line in the log.
+/// A change of state that should be logged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RefusedNews {
     Began,
     Ended { after: Duration, refused: u64 },
 }
 
-/// Deletes go through where other writes do not: it is over only when none was refused for so long.
+/// An episode ends only after no write was refused for this long, because deletes succeed while
+/// other writes fail.
 const REFUSED_GRACE: Duration = Duration::from_secs(5);
 
 impl RefusedWrites {
-    /// Called about once a second with all that were refused, and done, until now.
+    /// Called about once a second with the total numbers of refused and completed writes.
     pub fn look(&self, refused: u64, done: u64, now: Instant) -> Option<RefusedNews> {
         let mut last = self.0.lock();
         let (more_refused, more_done) = (refused > last.refused, done > last.done);
@@ -324,12 +326,12 @@ mod tests {
             |done, second| stats.refused_writes.look(stats.no_space(), done, start + Duration::from_secs(second));
         assert_eq!(look(5, 0), None);
         stats.count_error(b"MISCONF");
-        assert!(stats.refuses_writes(), "before anybody looked");
+        assert!(stats.refuses_writes(), "before the first check");
         assert_eq!(look(5, 1), Some(RefusedNews::Began));
         stats.count_error(b"MISCONF");
         assert_eq!(look(6, 2), None);
-        assert_eq!(look(7, 4), None, "a delete may have gone through");
-        assert_eq!(look(7, 60), None, "nobody has written since");
+        assert_eq!(look(7, 4), None, "the completed write may have been a delete");
+        assert_eq!(look(7, 60), None, "no write has completed since");
         assert!(stats.refuses_writes());
         assert_eq!(look(8, 61), Some(RefusedNews::Ended { after: Duration::from_secs(1), refused: 2 }));
         assert!(!stats.refuses_writes());
