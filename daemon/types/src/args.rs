@@ -1,4 +1,4 @@
-//! What arguments of commands mean: numbers, databases, options that several commands have.
+//! Argument parsing shared by several commands: integers, database indexes and common options.
 
 use corering_acl::glob;
 use corering_engine::{Keyspace, Kind, ValueRef};
@@ -11,12 +11,12 @@ pub fn integer(text: &[u8]) -> Result<i64, CommandError> {
     parse_i64(text).ok_or(CommandError::NOT_AN_INTEGER)
 }
 
-/// The bytes of a string; other kinds of values are an error.
+/// Returns the value if it is a string, and `WRONGTYPE` otherwise.
 pub fn string(value: ValueRef<'_>) -> Result<ValueRef<'_>, CommandError> {
     if value.kind == Kind::BYTES { Ok(value) } else { Err(CommandError::WRONG_TYPE) }
 }
 
-/// The keyspace of a database's number.
+/// Parses a database index and returns its keyspace.
 pub fn database(text: &[u8]) -> Result<Keyspace, CommandError> {
     let number = integer(text)?;
     if i32::try_from(number).is_err() {
@@ -28,7 +28,7 @@ pub fn database(text: &[u8]) -> Result<Keyspace, CommandError> {
     }
 }
 
-/// What CLIENT LIST shows must not break its lines.
+/// Rejects a name that would break the line format of CLIENT LIST.
 pub fn valid_name(what: &str, name: &[u8]) -> Outcome {
     if name.iter().all(u8::is_ascii_graphic) {
         return Ok(());
@@ -36,7 +36,7 @@ pub fn valid_name(what: &str, name: &[u8]) -> Outcome {
     Err(CommandError::text(format!("ERR {what} cannot contain spaces, newlines or special characters.")))
 }
 
-/// `LIMIT n`, where 0 is none. Of several the last one counts.
+/// Parses `LIMIT n`, where 0 means no limit. If the option is repeated, the last one wins.
 pub fn limit(rest: Request<'_>) -> Result<u64, CommandError> {
     let (mut limit, mut words) = (0, rest.iter());
     while let Some(word) = words.next() {
@@ -47,7 +47,7 @@ pub fn limit(rest: Request<'_>) -> Result<u64, CommandError> {
     Ok(if limit == 0 { u64::MAX } else { limit })
 }
 
-/// The keys behind their number, and the rest.
+/// Parses `numkeys key...`. Returns the keys and the remaining arguments.
 pub fn counted_keys(request: Request<'_>) -> Result<(Vec<&[u8]>, Request<'_>), CommandError> {
     let count = integer(request.arg(0)).ok().and_then(|count| usize::try_from(count).ok()).filter(|count| *count > 0);
     let count = count.ok_or(CommandError::fixed("ERR numkeys should be greater than 0"))?;
@@ -57,7 +57,7 @@ pub fn counted_keys(request: Request<'_>) -> Result<(Vec<&[u8]>, Request<'_>), C
     Ok((request.iter().skip(1).take(count).collect(), request.skip(1 + count)))
 }
 
-/// Keys that one SCAN looks at, whatever COUNT says.
+/// Maximum number of keys that one SCAN call examines, regardless of COUNT.
 const COUNT_MAX: i64 = 1 << 20;
 
 pub struct ScanOptions {
@@ -75,7 +75,8 @@ impl ScanOptions {
         matched && self.type_name.as_ref().is_none_or(|wanted| wanted.eq_ignore_ascii_case(name))
     }
 
-    /// The options for scanning a collection of a type, or, without one, the keys.
+    /// Parses the options for a scan of a collection of the given type, or of the keyspace if
+    /// `None`.
     pub fn parse(words: Request<'_>, of: Option<Type>) -> Result<ScanOptions, CommandError> {
         let mut options = ScanOptions { pattern: None, count: 10, type_name: None, names_only: false };
         let mut words = words.iter();
@@ -98,7 +99,7 @@ impl ScanOptions {
     }
 }
 
-/// A cursor as C's `strtoul` reads it, which is how Redis does.
+/// Parses a cursor like C's `strtoul`, as Redis does.
 pub fn cursor(text: &[u8]) -> Option<u64> {
     let (negative, digits) = match text {
         [b'-', rest @ ..] => (true, rest),

@@ -1,7 +1,10 @@
-//! Commands that take an element, and wait for one where there is none.
+//! Blocking commands: pop or read an element, and block if there is none.
 //!
-//! Guards: the first look is one step over all keys of the command, which also puts it in line if it finds nothing (`step/poppers.rs`). Who waits
-//! longest is served first; one that comes while elements are there takes at once. Between MULTI and EXEC, and in scripts, nobody waits.
+//! Guards: the first attempt is one atomic operation over all keys of the command. If it finds
+//! nothing, the same operation adds the client to the wait queues (`blocked_clients.rs` in
+//! `corering_exec`). The client that has waited longest is served first. A client that arrives
+//! while elements are available pops immediately. Commands never block inside MULTI/EXEC or in
+//! scripts.
 
 use std::sync::Arc;
 
@@ -16,7 +19,7 @@ use corering_resp::{Form, Reply, Request, parse_float};
 
 use super::args::{counted_keys, integer};
 
-/// When to stop waiting; never, if the text says 0.
+/// Parses a timeout in seconds into a deadline. 0 means wait forever.
 pub fn deadline(asker: &Asker, seconds: &[u8]) -> Result<Until, CommandError> {
     let not_a_float = || CommandError::fixed("ERR timeout is not a float or out of range");
     let seconds: f64 = parse_float(seconds).ok_or_else(not_a_float)?;
@@ -30,19 +33,20 @@ pub fn deadline(asker: &Asker, seconds: &[u8]) -> Result<Until, CommandError> {
     Ok(if ms > 0.0 { after(asker, ms as u64) } else { Until::Ever })
 }
 
-/// No less than `ms` from now. The clock is rounded down, so the current millisecond does not count.
+/// Returns a deadline at least `ms` from now. The clock rounds down, so the current millisecond
+/// does not count.
 fn after(asker: &Asker, ms: u64) -> Until {
     Until::At((asker.monotonic_ms() + 1).saturating_add(ms))
 }
 
-/// The answer to who asked for an array, and gets none.
+/// Encodes the null array reply.
 pub fn no_array(form: Form) -> Vec<u8> {
     let mut bytes = Vec::new();
     Reply::new(&mut bytes, form).null_array();
     bytes
 }
 
-/// `COUNT n`, or nothing.
+/// Parses an optional `COUNT n`.
 fn count_option(rest: Request<'_>) -> Result<u64, CommandError> {
     match rest.len() {
         0 => Ok(1),
@@ -56,21 +60,21 @@ fn count_option(rest: Request<'_>) -> Result<u64, CommandError> {
     }
 }
 
-/// An end of collections that entries are taken from.
+/// An end of a list or sorted set from which entries are popped.
 pub trait End: Copy + Send + 'static {
     const OF: Type;
     type Taken;
 
     fn parse(word: &[u8]) -> Result<Self, CommandError>;
-    /// Takes so many, as far as there are.
+    /// Pops up to `count` entries.
     fn take(self, cell: &mut Cell<'_, '_>, count: u64) -> Result<Self::Taken, CommandError>;
-    /// The answer of BLPOP and BZPOPMIN.
+    /// Writes the reply of BLPOP and BZPOPMIN.
     fn reply_one(reply: &mut Reply<'_>, key: &[u8], taken: &Self::Taken);
-    /// The answer of LMPOP and ZMPOP.
+    /// Writes the reply of LMPOP and ZMPOP.
     fn reply_many(reply: &mut Reply<'_>, key: &[u8], taken: &Self::Taken);
 }
 
-/// Takes of the first key that has anything.
+/// Returns an operation that pops from the first non-empty key.
 fn take_first<E: End>(
     asker: &Asker,
     keys: &[&[u8]],
@@ -94,7 +98,7 @@ fn take_first<E: End>(
     }
 }
 
-/// BLPOP and its kin: keys, and how long to wait.
+/// Handles BLPOP, BRPOP, BZPOPMIN and BZPOPMAX, whose arguments are keys and a timeout.
 pub fn take_one<'a, E: End>(asker: &Asker, request: Request<'a>, end: E) -> Wanted<'a> {
     let until = deadline(asker, request.arg(request.len() - 1))?;
     let keys: Vec<&[u8]> = request.iter().take(request.len() - 1).skip(1).collect();
@@ -102,13 +106,14 @@ pub fn take_one<'a, E: End>(asker: &Asker, request: Request<'a>, end: E) -> Want
     Work::wait(keys, wait(asker, E::OF, until, take))
 }
 
-/// Waits for one of its keys alone, for an array.
+/// Builds a blocking pop that uses only the keys it waits on and replies with a null array on
+/// timeout.
 fn wait(asker: &Asker, of: Type, until: Until, pop: impl Pop + 'static) -> Wait {
     let nothing = no_array(asker.form());
     Wait { of, others: 0, consumer: None, until, nothing, pop: Box::new(pop) }
 }
 
-/// Keys, end and count of LMPOP and its kin, whose arguments begin with the number of keys.
+/// Parses the keys, end and count of the LMPOP family. The arguments start at `numkeys`.
 fn parse_many<E: End>(request: Request<'_>) -> Result<(Vec<&[u8]>, E, u64), CommandError> {
     let (keys, rest) = counted_keys(request)?;
     let end = E::parse(rest.arg(0))?;
@@ -131,7 +136,7 @@ pub fn take_many_later<'a, E: End>(asker: &Asker, request: Request<'a>) -> Wante
     Work::wait(keys, wait(asker, E::OF, until, take))
 }
 
-/// As XREAD and XREADGROUP wait, `block_ms` as they have it.
+/// Builds the blocking read of XREAD and XREADGROUP. `block_ms` is their BLOCK option.
 pub fn read<'a>(
     asker: &Asker,
     keys: Vec<&'a [u8]>,

@@ -1,4 +1,5 @@
-//! What commands on hashes, lists, sets and sorted sets share: each of these is a collection of the engine.
+//! Helpers shared by the commands on hashes, lists, sets and sorted sets. The engine stores each of
+//! these as a collection.
 
 use std::ops::Range;
 
@@ -13,7 +14,8 @@ use corering_resp::{Form, Reply, Request, parse_i64};
 
 use super::args::{ScanOptions, cursor, integer};
 
-/// HSCAN, SSCAN and ZSCAN: entries of the first tree from a cursor on. A collection that Redis keeps compact comes as a whole.
+/// HSCAN, SSCAN and ZSCAN: returns entries of the first tree, starting at a cursor. A collection
+/// that Redis would store in a compact encoding is returned in one call.
 pub fn scan<'a>(
     asker: &Asker,
     request: Request<'a>,
@@ -21,7 +23,7 @@ pub fn scan<'a>(
     entry: fn(&mut Reply<'_>, &[u8], &[u8]) -> usize,
 ) -> Wanted<'a> {
     let cursor = cursor(request.arg(2)).ok_or(CommandError::INVALID_CURSOR)?;
-    // Redis reads them once it has found the key.
+    // Redis reports invalid options only if the key exists.
     let options = ScanOptions::parse(request.skip(3), Some(of));
     let place = asker.cursors().place(cursor);
     let (hub, random) = (std::sync::Arc::clone(asker.hub()), asker.random());
@@ -42,7 +44,7 @@ pub fn scan<'a>(
     })
 }
 
-/// Replies an entry of a scan without its value.
+/// Writes a scanned entry without its value.
 pub fn name_only(reply: &mut Reply<'_>, name: &[u8], _: &[u8]) -> usize {
     reply.bulk(name);
     1
@@ -81,16 +83,18 @@ fn scan_from(
     Ok((next, elements, bytes))
 }
 
-/// Numbers that follow from the first.
+/// Returns a generator of random numbers derived from `seed`.
 fn next_random(seed: u64) -> impl Fn() -> u64 {
     let random = std::cell::RefCell::new(fastrand::Rng::with_seed(seed));
     move || random.borrow_mut().u64(..)
 }
 
-/// Entries that are chosen again and again, in one reply: with their places in memory some hundred megabytes.
+/// Maximum number of entries in a reply that allows repeats. With their indexes, they take a few
+/// hundred megabytes of memory.
 const REPEATED_MAX: i64 = 1 << 23;
 
-/// What HRANDFIELD, SRANDMEMBER and ZRANDMEMBER choose among `len` entries: below zero, any that many times; else different ones.
+/// Picks random indexes below `len` for HRANDFIELD, SRANDMEMBER and ZRANDMEMBER. A negative `count`
+/// allows repeats; otherwise the indexes are distinct.
 pub fn choose(len: u64, count: i64) -> Vec<u64> {
     if len == 0 {
         return Vec::new();
@@ -102,7 +106,7 @@ pub fn choose(len: u64, count: i64) -> Vec<u64> {
     if count >= len {
         return (0..len).collect();
     }
-    // Floyd's: each set of so many is as likely as any other.
+    // Floyd's sampling algorithm: all subsets of size `count` are equally likely.
     let mut chosen = hashbrown::HashSet::with_capacity(count as usize);
     let mut order = Vec::with_capacity(count as usize);
     for last in len - count..len {
@@ -125,7 +129,7 @@ const LIST_LISTPACK_BYTES_MAX: u64 = 8192;
 /// The header and the end mark of a listpack.
 pub const LISTPACK_EMPTY_BYTES: u64 = 7;
 
-/// The bytes that an integer takes in a listpack.
+/// Returns the size of an integer in a listpack, in bytes.
 pub fn listpack_integer_bytes(number: i64) -> u64 {
     match number {
         0..0x80 => 2,
@@ -137,7 +141,8 @@ pub fn listpack_integer_bytes(number: i64) -> u64 {
     }
 }
 
-/// The bytes that a string takes in a listpack: a header, the string, and the length of both at seven bits a byte.
+/// Returns the size of a string in a listpack: a header, the string, and the length of both at
+/// seven bits per byte.
 pub fn listpack_bytes(text: &[u8]) -> u64 {
     if let Some(number) = parse_i64(text) {
         return listpack_integer_bytes(number);
@@ -151,7 +156,8 @@ pub fn listpack_bytes(text: &[u8]) -> u64 {
     len + u64::from(len.ilog2() / 7 + 1)
 }
 
-/// The compact encoding that Redis would use for the collection by its default settings, if any.
+/// Returns the compact encoding that Redis would use for the collection with default settings, if
+/// any.
 fn compact_encoding(of: Type, collection: &Collection<'_>) -> Result<Option<&'static str>, CommandError> {
     let tree = collection.tree(0)?;
     let all = |max: u64, suits: &mut dyn FnMut(&[u8], &[u8]) -> bool| {
@@ -174,7 +180,7 @@ fn compact_encoding(of: Type, collection: &Collection<'_>) -> Result<Option<&'st
         LIST if all(LIST_LISTPACK_BYTES_MAX, &mut fits)? => "listpack",
         SET if all(INTSET_ENTRIES_MAX, &mut |member, _| parse_i64(member).is_some())? => "intset",
         SET | SORTED_SET if all(LISTPACK_ENTRIES_MAX, &mut is_short)? => "listpack",
-        // A hash has a second tree once a field of it had an expiry.
+        // A hash has a second tree once any of its fields has had a TTL.
         HASH if all(HASH_LISTPACK_ENTRIES_MAX, &mut is_short)? => {
             if collection.trees() > HASH.trees {
                 "listpackex"
@@ -186,7 +192,7 @@ fn compact_encoding(of: Type, collection: &Collection<'_>) -> Result<Option<&'st
     }))
 }
 
-/// What Redis would call the way in which the collection is kept, by its default settings.
+/// Returns the name of the encoding that Redis would use for the collection with default settings.
 pub fn encoding(of: Type, collection: &Collection<'_>) -> Result<&'static str, CommandError> {
     Ok(compact_encoding(of, collection)?.unwrap_or(match of {
         LIST => "quicklist",
@@ -196,7 +202,7 @@ pub fn encoding(of: Type, collection: &Collection<'_>) -> Result<&'static str, C
     }))
 }
 
-/// Bytes of all its entries, by so many of them; by all if that is 0.
+/// Estimates the total size of the entries from the first `samples` of them. 0 means all entries.
 pub fn byte_len(of: Type, collection: &Collection<'_>, samples: u64) -> Result<u64, CommandError> {
     let mut all = 0;
     for tree in 0..of.trees {
@@ -213,22 +219,22 @@ pub fn byte_len(of: Type, collection: &Collection<'_>, samples: u64) -> Result<u
     Ok(all)
 }
 
-/// A number of entries to take.
+/// Parses a non-negative count of entries to pop.
 pub fn positive(text: &[u8]) -> Result<u64, CommandError> {
     let out_of_range = CommandError::fixed("ERR value is out of range, must be positive");
     integer(text).ok().and_then(|count| u64::try_from(count).ok()).ok_or(out_of_range)
 }
 
-/// How many a client wants at random.
+/// Parses the count of HRANDFIELD, SRANDMEMBER or ZRANDMEMBER.
 pub fn random_count(text: &[u8]) -> Result<i64, CommandError> {
     let count = integer(text)?;
     if count < -REPEATED_MAX {
-        return Err(CommandError::text(format!("ERR value is out of range: give {} or more", -REPEATED_MAX)));
+        return Err(CommandError::text(format!("ERR value is out of range: the count must be {} or more", -REPEATED_MAX)));
     }
     Ok(count)
 }
 
-/// Entries at random, as HRANDFIELD and its kin reply them.
+/// Writes the reply of HRANDFIELD, SRANDMEMBER or ZRANDMEMBER.
 pub fn reply_random(
     tree: &Tree<'_>,
     count: Option<i64>,
@@ -259,7 +265,7 @@ pub fn reply_random(
     Ok(())
 }
 
-/// Places between two that a client counts from either end, both included.
+/// Converts inclusive `start` and `end` indexes into a range. Negative indexes count from the end.
 pub fn places(start: i64, end: i64, len: u64) -> Range<u64> {
     let len = i64::try_from(len).unwrap_or(i64::MAX);
     let from_start = |at: i64| if at < 0 { at.saturating_add(len).max(0) } else { at };

@@ -1,5 +1,5 @@
-//! The commands on Redis's data types: strings, hashes, lists, sets, sorted sets and streams, and
-//! those on keys of any type.
+//! Commands on Redis's data types: strings, hashes, lists, sets, sorted sets and streams, and
+//! generic commands on keys of any type.
 //!
 //! A handler parses its request and returns `Work`: the keys, and the operation to run on them.
 //! Does not: see the client's connection, or run anything itself.

@@ -1,4 +1,4 @@
-//! What a command is, as data: dispatch, arity errors and all of COMMAND come from these rows.
+//! Command specifications. Dispatch, arity errors and all COMMAND replies are derived from them.
 
 use std::ops::Range;
 
@@ -15,13 +15,15 @@ pub enum NoConnection {}
 ///
 /// `C` is the type of the client's connection.
 pub enum Handler<C = NoConnection> {
-    /// It is about keys, and says what it wants of them.
+    /// Operates on keys. Returns the keys and the operation to run on them.
     Keys(for<'a> fn(&Asker, Request<'a>) -> Wanted<'a>),
-    /// As `Keys`, of one key, to which it writes no more than stands in the request, and a number: it joins those of its pipeline.
+    /// Like `Keys`, for one key and a write no larger than the request plus one number. It can be
+    /// batched with other commands of its pipeline.
     Short(for<'a> fn(&Asker, Request<'a>) -> Wanted<'a>),
-    /// It is about the connection or the server, and runs at once.
+    /// Operates on the connection or the server, and completes immediately.
     Now(for<'a> fn(&'a mut C, Request<'a>) -> Outcome),
-    /// As `Now`, over several turns of the executor. Everything the connection asked before has been answered.
+    /// Like `Immediate`, but may yield to the executor. All earlier requests of the connection have
+    /// been replied to.
     Later(for<'a> fn(&'a mut C, Request<'a>) -> LocalFuture<'a, Outcome>),
     /// The `HELP` subcommand, which lists its siblings.
     Help,
@@ -64,12 +66,12 @@ macro_rules! bits {
                 self.0 & other.0 != 0
             }
 
-            /// Each, by the name that it has in lists.
+            /// Returns every flag with its name.
             pub fn all() -> impl Iterator<Item = (&'static str, $type)> {
                 [$(($text, $type::$name)),*].into_iter()
             }
 
-            /// Names of those set, in the order in which Redis lists them.
+            /// Returns the names of the flags that are set, in Redis's order.
             pub fn names(self) -> Vec<&'static str> {
                 let mut names = Vec::new();
                 $(if self.has($type::$name) { names.push($text); })*
@@ -80,7 +82,7 @@ macro_rules! bits {
 }
 
 bits! {
-    /// A command's nature.
+    /// Command flags.
     Flags {
         WRITE = 0 => "write",
         READONLY = 1 => "readonly",
@@ -105,7 +107,7 @@ bits! {
 }
 
 bits! {
-    /// The groups of commands that access lists name.
+    /// ACL categories.
     Categories {
         KEYSPACE = 0 => "@keyspace",
         READ = 1 => "@read",
@@ -133,7 +135,7 @@ bits! {
 }
 
 bits! {
-    /// What a command does with a key.
+    /// Key specification flags: how a command accesses a key.
     Access {
         RO = 0 => "RO",
         RW = 1 => "RW",
@@ -144,44 +146,48 @@ bits! {
         INSERT = 6 => "insert",
         DELETE = 7 => "delete",
         VARIABLE = 8 => "variable_flags",
-        /// The name of a channel, by which clients find its server.
+        /// The argument is a channel name, which clients use for routing.
         NOT_KEY = 9 => "not_key",
-        /// There may be more that no rule finds.
+        /// The command may have further keys that no specification finds.
         INCOMPLETE = 10 => "incomplete",
     }
 }
 
-/// A row of keys among a command's arguments.
+/// A key specification: the positions of a run of keys among a command's arguments.
 #[derive(Clone, Copy, Debug)]
 pub struct Keys {
     pub access: Access,
     pub first: usize,
-    /// The last key's distance from the first, or, below zero, from the end of the arguments.
+    /// Offset of the last key from the first. If negative, its offset from the end of the
+    /// arguments.
     pub last: i64,
     pub step: usize,
     pub notes: Option<&'static str>,
-    /// The first argument says how many keys follow it.
+    /// The argument at `first` is the number of keys that follow it.
     pub counted: bool,
-    /// They stand behind this word, which comes at the first argument or later: one, or, if the last is counted from the end, as many as have
-    /// others behind them.
+    /// The keys follow this keyword, which appears at `first` or later. There is one key, unless
+    /// `last` is negative: then the keys run to the end of the arguments (see `halved`).
     pub behind: Option<&'static str>,
-    /// Of those behind a word only the first half are keys.
+    /// Only the first half of the arguments after the keyword are keys.
     pub halved: bool,
-    /// Clients are told to search for the word backwards, from this distance to the end; zero: forwards.
+    /// Clients are to search backwards for the keyword, starting at this offset from the end. 0
+    /// means forwards.
     pub from_end: usize,
-    /// Clients are told that they cannot find them by rules.
+    /// The specification is reported to clients as `unknown`: no rule finds the keys.
     pub unknown: bool,
-    /// Finds the one key that the command takes, where options may come in any order and more than once, or none is named there. With a word, it
-    /// counts if it stands behind that.
+    /// Locates the single key of a command whose options may be reordered, repeated or absent. If
+    /// `keyword` is set, the key counts only if it follows that keyword.
     pub find: Option<fn(Request<'_>) -> Option<usize>>,
-    /// The command's own parser, for a run of keys behind options. A search for the word could stop at an option's value.
+    /// The command's own parser, for a run of keys after options. A search for the keyword could
+    /// stop at an option's value.
     pub parser: Option<KeyParser>,
 }
 
 /// Returns the positions of a run of keys, or `None` if the command rejects the request.
 pub type KeyParser = fn(Request<'_>) -> Option<Range<usize>>;
 
-/// Returns what a request needs permission for beside its keys: lock names and key prefixes.
+/// Returns what a request needs permission for in addition to its keys: lock names and key
+/// prefixes.
 pub type ExtraKeys = for<'a> fn(Request<'a>) -> Vec<corering_acl::Wanted<'a>>;
 
 impl Keys {
@@ -202,33 +208,33 @@ impl Keys {
         }
     }
 
-    /// All arguments from the first on, or each `step`th.
+    /// Every `step`th argument, starting with the first.
     pub const fn all(step: usize, access: Access) -> Keys {
         Keys { last: -1, step, ..Keys::one(1, access) }
     }
 
-    /// As many as the argument `count` says, behind it.
+    /// The argument at position `count` is the number of keys that follow it.
     pub const fn counted(count: usize, access: Access) -> Keys {
         Keys { counted: true, ..Keys::one(count, access) }
     }
 
-    /// The first half of what stands behind a word: the streams of XREAD and XREADGROUP.
+    /// The first half of the arguments after a keyword: the streams of XREAD and XREADGROUP.
     pub const fn behind(word: &'static str, from: usize, access: Access) -> Keys {
         Keys { behind: Some(word), last: -1, halved: true, ..Keys::one(from, access) }
             .parsed_by(super::stream::streams::stream_keys)
     }
 
-    /// All that stand behind a word, as the command's parser finds them.
+    /// All arguments after a keyword, as located by the command's parser.
     pub const fn last_behind(word: &'static str, from_end: usize, access: Access, parser: KeyParser) -> Keys {
         Keys { behind: Some(word), last: -1, from_end, ..Keys::one(1, access) }.parsed_by(parser)
     }
 
-    /// The one behind a word, if that comes at `from` or later.
+    /// The single argument after a keyword that appears at `from` or later.
     pub const fn one_behind(word: &'static str, from: usize, access: Access) -> Keys {
         Keys { behind: Some(word), ..Keys::one(from, access) }
     }
 
-    /// Keys that the command finds in its own way; none that the request names.
+    /// Keys that the command derives itself and that the request does not name.
     pub const fn unknown(access: Access) -> Keys {
         Keys { unknown: true, ..Keys::one(0, access) }
     }
@@ -248,7 +254,7 @@ impl Keys {
         self
     }
 
-    /// The places of the keys among a command's arguments.
+    /// Returns the positions of the keys among a command's arguments.
     pub fn positions(&self, whole: Request<'_>) -> impl Iterator<Item = usize> + use<> {
         let argc = whole.len();
         let (first, end) = if let Some(parsed) = self.parser.and_then(|parser| parser(whole)) {
@@ -274,13 +280,13 @@ impl Keys {
         (first..end).step_by(self.step)
     }
 
-    /// The number of arguments that the counted keys take, with their values.
+    /// Returns the number of arguments occupied by the counted keys and their values.
     fn counted_args(&self, whole: Request<'_>) -> Option<usize> {
         let count: usize = std::str::from_utf8(whole.arg(self.first)).ok()?.parse().ok()?;
         Some(count.saturating_mul(self.step))
     }
 
-    /// Whether the request counts more keys than it has, or by what is no number.
+    /// Returns whether the key count is not a number, or exceeds the keys in the request.
     pub fn lack_some(&self, whole: Request<'_>) -> bool {
         self.counted && self.counted_args(whole).is_none_or(|count| count >= whole.len().saturating_sub(self.first))
     }
@@ -335,10 +341,10 @@ pub const ALL_NODES: &[&str] = &["request_policy:all_nodes", "response_policy:al
 /// One command or subcommand.
 pub struct Command<C: 'static = NoConnection> {
     pub name: &'static str,
-    /// Arguments with the name itself; below zero, at least so many.
+    /// Number of arguments, including the command name. A negative value is a minimum.
     pub arity: i32,
     pub flags: Flags,
-    /// Beyond those that the flags imply.
+    /// Categories in addition to those that the flags imply.
     pub categories: Categories,
     pub keys: &'static [Keys],
     /// Must use the parser that the handler uses.
@@ -346,12 +352,12 @@ pub struct Command<C: 'static = NoConnection> {
     pub group: Group,
     pub since: &'static str,
     pub summary: &'static str,
-    /// What differs from Redis: sentences for docs/commands.md, in Markdown.
+    /// Differences from Redis, in Markdown, for docs/commands.md.
     pub differs: &'static str,
-    /// What the reference says of a command of our own beyond its summary, in Markdown.
+    /// Further reference text for a Corering-specific command, in Markdown.
     pub details: &'static str,
     pub complexity: &'static str,
-    /// What HELP and COMMAND DOCS show behind the name.
+    /// The argument syntax that HELP and COMMAND DOCS show after the name.
     pub usage: &'static str,
     pub tips: &'static [&'static str],
     pub subcommands: &'static [Command<C>],
@@ -478,7 +484,7 @@ impl<C> Command<C> {
         if self.arity < 0 { argc >= least } else { argc == least }
     }
 
-    /// Categories with those that flags imply.
+    /// Returns the explicit categories and those that the flags imply.
     pub fn all_categories(&self) -> Categories {
         let mut all = self.categories;
         if self.flags.has(Flags::WRITE) {
@@ -493,7 +499,7 @@ impl<C> Command<C> {
         all.or(if self.flags.has(Flags::FAST) { Categories::FAST } else { Categories::SLOW })
     }
 
-    /// First key, last key and step, as clients of old read them.
+    /// Returns the legacy (first key, last key, step) triple that older clients read.
     pub fn key_range(&self) -> (i64, i64, i64) {
         let Some(first) = self.keys.first().filter(|keys| !keys.counted && keys.behind.is_none()) else {
             return (0, 0, 0);

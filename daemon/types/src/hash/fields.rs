@@ -1,4 +1,4 @@
-//! Commands on fields that expire: HEXPIRE and its kin, HGETEX, HSETEX, HGETDEL.
+//! Hash field expiration: the HEXPIRE and HTTL families, HPERSIST, HGETEX, HSETEX and HGETDEL.
 
 use std::sync::Arc;
 
@@ -32,41 +32,41 @@ const fn expire(name: &'static str, handler: Handler) -> Command {
 pub const COMMANDS: &[Command] = &[
     expire("hexpire", Handler::Keys(hexpire))
         .usage("<key> <seconds> [NX | XX | GT | LT] FIELDS <numfields> <field> [<field> ...]")
-        .summary("Sets the time to live of fields in seconds."),
+        .summary("Sets the TTL of hash fields, in seconds."),
     expire("hpexpire", Handler::Keys(hpexpire))
         .usage("<key> <milliseconds> [NX | XX | GT | LT] FIELDS <numfields> <field> [<field> ...]")
-        .summary("Sets the time to live of fields in milliseconds."),
+        .summary("Sets the TTL of hash fields, in milliseconds."),
     expire("hexpireat", Handler::Keys(hexpireat))
         .usage("<key> <unix-time-seconds> [NX | XX | GT | LT] FIELDS <numfields> <field> [<field> ...]")
-        .summary("Sets the second since 1970 at which fields expire."),
+        .summary("Makes hash fields expire at a Unix time given in seconds."),
     expire("hpexpireat", Handler::Keys(hpexpireat))
         .usage("<key> <unix-time-milliseconds> [NX | XX | GT | LT] FIELDS <numfields> <field> [<field> ...]")
-        .summary("Sets the millisecond since 1970 at which fields expire."),
-    look("httl", Handler::Keys(httl)).summary("Returns the time to live of fields in seconds."),
-    look("hpttl", Handler::Keys(hpttl)).summary("Returns the time to live of fields in milliseconds."),
-    look("hexpiretime", Handler::Keys(hexpiretime)).summary("Returns the second since 1970 at which fields expire."),
+        .summary("Makes hash fields expire at a Unix time given in milliseconds."),
+    look("httl", Handler::Keys(httl)).summary("Returns the remaining TTL of hash fields, in seconds."),
+    look("hpttl", Handler::Keys(hpttl)).summary("Returns the remaining TTL of hash fields, in milliseconds."),
+    look("hexpiretime", Handler::Keys(hexpiretime)).summary("Returns the Unix time, in seconds, at which hash fields expire."),
     look("hpexpiretime", Handler::Keys(hpexpiretime))
-        .summary("Returns the millisecond since 1970 at which fields expire."),
+        .summary("Returns the Unix time, in milliseconds, at which hash fields expire."),
     row("hpersist", -5, "7.4.0", WRITE, Handler::Keys(hpersist))
         .keys(CHANGE)
         .usage(FIELDS_USAGE)
         .complexity(PER_FIELD)
-        .summary("Takes away the expiry of fields."),
+        .summary("Removes the TTL of hash fields."),
     row("hgetdel", -5, "8.0.0", WRITE, Handler::Keys(hgetdel))
         .keys(&[Keys::one(1, Access::RW.or(Access::ACCESS).or(Access::DELETE))])
         .usage(FIELDS_USAGE)
         .complexity(PER_FIELD)
-        .summary("Returns the values of fields and deletes these."),
+        .summary("Deletes hash fields and returns their values."),
     row("hgetex", -5, "8.0.0", WRITE, Handler::Keys(hgetex))
         .keys(&[Keys::one(1, Access::RW.or(Access::ACCESS).or(Access::UPDATE))])
         .usage("<key> [EX <seconds> | PX <milliseconds> | EXAT <unix-time-seconds> | PXAT <unix-time-milliseconds> | PERSIST] FIELDS <numfields> <field> [<field> ...]")
         .complexity(PER_FIELD)
-        .summary("Returns the values of fields and sets when these expire."),
+        .summary("Returns the values of hash fields and optionally changes their TTL."),
     row("hsetex", -6, "8.0.0", WRITE.or(Flags::DENYOOM), Handler::Keys(hsetex))
         .keys(CHANGE)
         .usage("<key> [FNX | FXX] [EX <seconds> | PX <milliseconds> | EXAT <unix-time-seconds> | PXAT <unix-time-milliseconds> | KEEPTTL] FIELDS <numfields> <field> <value> [<field> <value> ...]")
         .complexity(PER_FIELD)
-        .summary("Sets the values of fields, and when these expire."),
+        .summary("Sets hash fields, optionally with a TTL."),
 ];
 
 const NO_FIELD: i64 = -2;
@@ -91,9 +91,10 @@ fn values(values: &[Option<Vec<u8>>], form: Form) -> Answer {
     Answer::Raw(bytes)
 }
 
-// -- HEXPIRE and its kin
+// -- The HEXPIRE family
 
-/// Set the times of fields; those whose time has come go. Tells of what was done as Redis does.
+/// Sets the expiry of fields, or deletes them if it is in the past. Emits the same keyspace events
+/// as Redis.
 fn set_times(
     cell: &mut Cell<'_, '_>,
     hub: &Hub,
@@ -166,12 +167,12 @@ fn hpexpireat<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     expire_at(asker, request, Unit::Milliseconds, 0, "hpexpireat")
 }
 
-// -- HTTL and its kin
+// -- The HTTL family
 
 fn about_times<'a>(request: Request<'a>, answer: impl Fn(u64) -> u64 + Send + 'static) -> Wanted<'a> {
     let kept = KeptRequest::new(request);
     Work::look(request.arg(1), move |found, reply| {
-        // The fields stand behind `FIELDS <numfields>`, which is checked after the type.
+        // The fields follow `FIELDS <numfields>`, which is validated after the type.
         found.with_fields(kept.request().skip(4).iter(), |hash| {
             let (fields, values) = (fields(kept.request())?, hash.tree(0)?);
             reply.array(fields.len());
@@ -205,7 +206,7 @@ fn hpexpiretime<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     about_times(request, |at_ms| at_ms)
 }
 
-/// Take the times of these fields away; answers for each what came of it.
+/// Removes the TTL of these fields. Returns a result code for each.
 fn persist(cell: &mut Cell<'_, '_>, fields: Request<'_>) -> Result<Vec<i64>, CommandError> {
     if cell.get()?.is_none() {
         return Ok(vec![NO_FIELD; fields.len()]);
@@ -233,7 +234,7 @@ fn hpersist<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     })
 }
 
-// -- Values with times
+// -- Commands that combine values and TTLs
 
 fn values_of(cell: &Cell<'_, '_>, fields: Request<'_>) -> Result<Vec<Option<Vec<u8>>>, CommandError> {
     cell.found()?.with_fields(fields.iter(), |hash| {
@@ -242,7 +243,7 @@ fn values_of(cell: &Cell<'_, '_>, fields: Request<'_>) -> Result<Vec<Option<Vec<
     })
 }
 
-/// Removes fields and returns their values; none for a field that is named a second time.
+/// Removes fields and returns their values. A repeated field yields `None`.
 fn take(cell: &mut Cell<'_, '_>, fields: Request<'_>) -> Result<Vec<Option<Vec<u8>>>, CommandError> {
     if cell.get()?.is_none() {
         return Ok(vec![None; fields.len()]);

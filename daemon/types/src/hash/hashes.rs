@@ -35,7 +35,7 @@ const ADD: &[Keys] = &[Keys::one(1, Access::RW.or(Access::INSERT))];
 const CHANGE: &[Keys] = &[Keys::one(1, Access::RW.or(Access::ACCESS).or(Access::UPDATE))];
 const REMOVE: &[Keys] = &[Keys::one(1, Access::RW.or(Access::DELETE))];
 
-pub(super) const PER_FIELD: &str = "O(N log(M)) where N is the number of fields given and M that of the hash";
+pub(super) const PER_FIELD: &str = "O(N log(M)) where N is the number of fields given and M is the size of the hash";
 const ALL_FIELDS: &str = "O(N) where N is the number of fields";
 const ONE: &str = "O(log(N)) where N is the number of fields";
 const ANY_ORDER: &[&str] = &["nondeterministic_output_order"];
@@ -49,11 +49,11 @@ pub const COMMANDS: &[Command] = &[
     row("hmset", -4, "2.0.0", WRITE_FAST, Handler::Short(hmset))
         .keys(PUT)
         .complexity(PER_FIELD)
-        .summary("Sets the values of fields; the older name of HSET."),
+        .summary("Sets the values of fields; a legacy form of HSET."),
     row("hsetnx", 4, "2.0.0", WRITE_FAST, Handler::Short(hsetnx))
         .keys(ADD)
         .complexity(ONE)
-        .summary("Sets the value of a field that does not exist."),
+        .summary("Sets a field only if it does not exist."),
     row("hget", 3, "2.0.0", READ_FAST, Handler::Short(hget))
         .keys(GET)
         .complexity(ONE)
@@ -65,11 +65,11 @@ pub const COMMANDS: &[Command] = &[
     row("hdel", -3, "2.0.0", Flags::WRITE.or(Flags::FAST), Handler::Short(hdel))
         .keys(REMOVE)
         .complexity(PER_FIELD)
-        .summary("Deletes fields, and the hash with its last one."),
+        .summary("Deletes fields. A hash that becomes empty is deleted."),
     row("hexists", 3, "2.0.0", READ_FAST, Handler::Short(hexists))
         .keys(LOOK)
         .complexity(ONE)
-        .summary("Says whether a field exists."),
+        .summary("Tests whether a field exists."),
     row("hlen", 2, "2.0.0", READ_FAST, Handler::Short(hlen)).keys(LOOK).summary("Returns the number of fields."),
     row("hstrlen", 3, "3.2.0", READ_FAST, Handler::Short(hstrlen))
         .keys(LOOK)
@@ -78,45 +78,45 @@ pub const COMMANDS: &[Command] = &[
     row("hincrby", 4, "2.0.0", WRITE_FAST, Handler::Short(hincrby))
         .keys(CHANGE)
         .complexity(ONE)
-        .summary("Adds to the integer of a field; none counts as 0."),
+        .summary("Adds an integer to a field's value. A missing field counts as 0."),
     row("hincrbyfloat", 4, "2.6.0", WRITE_FAST, Handler::Short(hincrbyfloat))
         .keys(CHANGE)
         .complexity(ONE)
-        .summary("Adds to the number of a field; none counts as 0."),
+        .summary("Adds a floating-point number to a field's value. A missing field counts as 0."),
     row("hgetall", 2, "2.0.0", READ, Handler::Keys(hgetall))
         .keys(GET)
         .tips(ANY_ORDER)
         .complexity(ALL_FIELDS)
         .summary("Returns all fields and their values.")
         .differs(
-            "Fields come in the order of their bytes; Redis keeps a small hash in the order in which it was filled.",
+            "Fields are returned in byte order; Redis returns those of a small hash in insertion order.",
         ),
     row("hkeys", 2, "2.0.0", READ, Handler::Keys(hkeys))
         .keys(GET)
         .tips(ANY_ORDER)
         .complexity(ALL_FIELDS)
         .summary("Returns all fields.")
-        .differs("In the order of `HGETALL`."),
+        .differs("Uses the same order as `HGETALL`."),
     row("hvals", 2, "2.0.0", READ, Handler::Keys(hvals))
         .keys(GET)
         .tips(ANY_ORDER)
         .complexity(ALL_FIELDS)
         .summary("Returns the values of all fields.")
-        .differs("In the order of `HGETALL`."),
+        .differs("Uses the same order as `HGETALL`."),
     row("hrandfield", -2, "6.2.0", READ, Handler::Keys(hrandfield))
         .keys(GET)
         .tips(ANY)
         .usage("<key> [<count> [WITHVALUES]]")
-        .complexity("O(N log(M)) where N is the number of fields returned and M that of the hash")
-        .summary("Returns fields at random."),
+        .complexity("O(N log(M)) where N is the number of fields returned and M is the size of the hash")
+        .summary("Returns randomly chosen fields."),
     row("hscan", -3, "2.8.0", READ, Handler::Keys(hscan))
         .keys(GET)
         .tips(ANY)
-        .complexity("O(1) for a call, O(N) for all of them")
-        .summary("Walks over the fields and their values, some at a time."),
+        .complexity("O(1) per call, O(N) for a full iteration")
+        .summary("Iterates over fields and their values with a cursor."),
 ];
 
-/// Fields and values behind the key.
+/// Returns the field-value pairs that follow the key.
 fn pairs(request: Request<'_>) -> impl Iterator<Item = (&[u8], &[u8])> {
     (2..request.len()).step_by(2).map(move |at| (request.arg(at), request.arg(at + 1)))
 }
@@ -209,7 +209,7 @@ fn hincrbyfloat<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     })
 }
 
-/// Reply what `f` makes of a field's value.
+/// Calls `f` with the value of the field that the request names.
 fn about_field(found: &Found<'_>, request: Request<'_>, f: impl FnOnce(Option<&[u8]>)) -> Outcome {
     found.with_fields([request.arg(2)], |hash| {
         f(hash.tree(0)?.get(request.arg(2))?);

@@ -1,6 +1,7 @@
-//! The arguments of commands on expiring fields.
+//! Argument parsing for the hash field expiration commands.
 //!
-//! Options may stand before `FIELDS` or behind the fields, as in Redis 8.8. Errors are those of Redis 7.4 for the commands that it has.
+//! Options may precede `FIELDS` or follow the fields, as in Redis 8.8. Errors match Redis 7.4 for
+//! the commands that it has.
 
 use std::ops::Range;
 
@@ -10,12 +11,12 @@ use corering_resp::Request;
 use crate::args::integer;
 use crate::key::expiry::Unit;
 
-/// Later dates are refused, as Redis does, which keeps 46 bits of them.
+/// The latest allowed expiry. Redis stores 46 bits and also rejects later times.
 const TIME_MAX_MS: i64 = (1 << 46) - 1;
 const COUNT_DIFFERS: CommandError =
     CommandError::fixed("ERR The `numfields` parameter must match the number of arguments");
 
-/// A date, from a number that counts from `base_ms` on.
+/// Parses a time relative to `base_ms` into a Unix time in milliseconds.
 pub fn date(text: &[u8], unit: Unit, base_ms: u64, command: &str) -> Result<u64, CommandError> {
     let number = integer(text)?;
     if number < 0 {
@@ -39,13 +40,13 @@ fn split_fields<'a>(words: Request<'a>, bad_count: &'static str) -> Result<(Requ
     if words.len() < count { Err(COUNT_DIFFERS) } else { Ok((words.take(count), words.skip(count))) }
 }
 
-/// The fields of a command without options.
+/// Parses the fields of a command that has no options.
 pub fn fields(request: Request<'_>) -> Result<Request<'_>, CommandError> {
     let (fields, rest) = split_fields(request.skip(2), "ERR Number of fields must be a positive integer")?;
     if rest.is_empty() { Ok(fields) } else { Err(COUNT_DIFFERS) }
 }
 
-/// On which present expiry a new one is set.
+/// The condition on the current expiry under which a new one is set.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Condition {
     Nx,
@@ -60,7 +61,7 @@ impl Condition {
         all.into_iter().find_map(|(name, condition)| word.eq_ignore_ascii_case(name).then_some(condition))
     }
 
-    /// A field that never expires counts as the latest of all.
+    /// A field without a TTL counts as expiring last.
     pub fn allows(self, before: Option<u64>, wanted: u64) -> bool {
         match self {
             Condition::Nx => before.is_none(),
@@ -71,7 +72,7 @@ impl Condition {
     }
 }
 
-/// What follows the time in HEXPIRE, HPEXPIRE, HEXPIREAT and HPEXPIREAT.
+/// Parses the arguments after the time in HEXPIRE, HPEXPIRE, HEXPIREAT and HPEXPIREAT.
 pub fn condition_and_fields(request: Request<'_>) -> Result<(Option<Condition>, Request<'_>), CommandError> {
     let mut condition = Condition::parse(request.arg(3));
     let words = request.skip(3 + usize::from(condition.is_some()));
@@ -156,7 +157,7 @@ impl ExOptions {
         Ok(ExOptions { expiry, must_exist, fields: fields.ok_or_else(|| CommandError::arity(name))? })
     }
 
-    /// The fields of the request that was parsed; for HSETEX each with its value.
+    /// Returns the fields of the parsed request. For HSETEX, each is followed by its value.
     pub fn fields<'a>(&self, request: Request<'a>) -> Request<'a> {
         request.take(self.fields.end).skip(self.fields.start)
     }

@@ -1,6 +1,7 @@
-//! MOVE and SWAPDB: keys on their way to another database.
+//! MOVE and SWAPDB: moving keys between databases.
 //!
-//! Guards: a key is in one database or in the other, also after a crash, and whoever waits for it there is served.
+//! Guards: a key is in exactly one of the two databases, even after a crash. Clients blocked on it
+//! in the destination are served.
 
 use corering_engine::{Error, Keyspace, ScanRange, Tx};
 use corering_exec::asker::Asker;
@@ -25,7 +26,7 @@ pub const COMMANDS: &[Command] = &[
         .keys(&[Keys::one(1, Access::RW.or(Access::ACCESS).or(Access::UPDATE))])
         .usage("<key> <db>")
         .complexity("O(N) where N is the size of the value")
-        .summary("Moves a key to another database, unless it has that key.")
+        .summary("Moves a key to another database, unless the key already exists there.")
         .differs("Copies the value, as `RENAME` does."),
     Command::new("swapdb", 3, Group::Server, "4.0.0", Handler::Keys(swapdb))
         .flags(FAST)
@@ -33,10 +34,10 @@ pub const COMMANDS: &[Command] = &[
         .usage("<index1> <index2>")
         .complexity("O(N) where N is the size of all values in both databases")
         .summary("Exchanges the keys of two databases.")
-        .differs("Copies all keys of both databases, and is refused if they have more than 128 MiB."),
+        .differs("Copies all keys of both databases, and fails if they hold more than 128 MiB."),
 ];
 
-/// Where a value waits while two change places. Nothing stays there.
+/// Temporary keyspace that holds a value during a swap. It is empty afterwards.
 const BETWEEN: Keyspace = Keyspace(0xfe01);
 
 fn number(text: &[u8]) -> Option<i32> {
@@ -86,7 +87,7 @@ fn swapdb<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     Work::over_all(move |tx| {
         swap(tx, first, second)?;
         hub.field_times.search_again();
-        // When keys expire is looked up anew.
+        // The expiry times of keys must be scanned again.
         Ok((Answer::Ok, vec![Told::Flushed(None)]))
     })
 }

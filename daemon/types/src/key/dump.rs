@@ -1,4 +1,4 @@
-//! DUMP and RESTORE: values on their way to another server, or from one.
+//! DUMP and RESTORE: serializing values for transfer between servers.
 
 use corering_engine::Expiry;
 use corering_exec::asker::Asker;
@@ -28,21 +28,21 @@ pub const COMMANDS: &[Command] = &[
         .tips(&["nondeterministic_output"])
         .usage("<key>")
         .complexity(PER_PART)
-        .differs("Valkey reads a hash with expiring fields only from `MIGRATE`. Servers other than Redis 8.8 or later read a stream with a string of exactly 16,378, 2,097,146 or 268,435,450 bytes only from `MIGRATE`.")
-        .summary("Returns a key's value as RESTORE takes it, here or in Redis."),
+        .differs("Valkey accepts a hash with expiring fields only through `MIGRATE`. Servers other than Redis 8.8 or later accept a stream that contains a string of exactly 16,378, 2,097,146 or 268,435,450 bytes only through `MIGRATE`.")
+        .summary("Serializes a key's value for RESTORE, on this server or on Redis."),
     row("restore", -4, "2.6.0", Flags::WRITE.or(Flags::DENYOOM), Handler::Keys(restore))
         .categories(Categories::KEYSPACE.or(Categories::DANGEROUS))
         .keys(PUT)
         .usage("<key> <ttl> <serialized-value> [REPLACE] [ABSTTL] [IDLETIME <seconds>] [FREQ <frequency>]")
         .complexity(PER_PART)
-        .differs("Takes payloads of Redis and Valkey, up to 512 MiB as stored. Arrays and values of modules are refused. A stream's idempotent producers are not kept; entries released by `XNACK` go to a consumer with an empty name.")
-        .summary("Has a key hold the value that DUMP returned, here or in Redis."),
+        .differs("Accepts payloads from Redis and Valkey, up to 512 MiB as stored. Arrays and module values are rejected. A stream's idempotent producers are not kept; entries released by `XNACK` are assigned to a consumer with an empty name.")
+        .summary("Creates a key from a payload that DUMP produced, on this server or on Redis."),
     row("restore-asking", -4, "3.0.0", Flags::WRITE.or(Flags::DENYOOM).or(Flags::ASKING), Handler::Keys(restore))
         .categories(Categories::KEYSPACE.or(Categories::DANGEROUS))
         .keys(PUT)
         .usage("<key> <ttl> <serialized-value> [REPLACE] [ABSTTL] [IDLETIME <seconds>] [FREQ <frequency>]")
         .complexity(PER_PART)
-        .summary("As RESTORE: the nodes of a cluster use it among themselves."),
+        .summary("Same as RESTORE; used between the nodes of a cluster."),
 ];
 
 fn dump<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
@@ -62,7 +62,7 @@ struct Options {
 }
 
 impl Options {
-    /// How often and how lately a key was used is read, and not kept.
+    /// IDLETIME and FREQ are validated and then ignored.
     fn parse(words: Request<'_>) -> Result<Options, CommandError> {
         let (mut options, mut idle, mut used) = (Options::default(), false, false);
         let mut words = words.iter();
@@ -97,7 +97,7 @@ fn refused(error: RestoreError) -> CommandError {
             CommandError::text(format!("ERR Bad data format: RDB type {kind} ({name}) is not supported"))
         }
         RestoreError::TooLarge => CommandError::text(format!(
-            "ERR the value takes more than {DECODED_MAX} bytes, the limit of RESTORE; copy it in parts"
+            "ERR the value exceeds the RESTORE limit of {DECODED_MAX} bytes; copy it in parts"
         )),
     }
 }
@@ -116,7 +116,7 @@ fn restore<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
         };
         Ok((value, expiry))
     };
-    // That the key is there is told before what is wrong with the value.
+    // BUSYKEY takes precedence over an invalid payload.
     let read = read();
     let (keyspace, tells, kept) = (asker.keyspace(), asker.tells(), KeptRequest::of(&[request.arg(1).to_vec()]));
     Work::step_adding(vec![request.arg(1)], move |tx| {

@@ -1,4 +1,5 @@
-//! Times to live: from a client's number to a date, with every overflow that Redis detects.
+//! TTL parsing: converts a client's number to an expiry time, with the same overflow checks as
+//! Redis.
 
 use corering_engine::Expiry;
 use corering_exec::errors::CommandError;
@@ -11,12 +12,12 @@ pub enum Unit {
     Milliseconds,
 }
 
-/// The date `text` units from now, which must lie in the future (SET, SETEX, GETEX).
+/// Parses a relative TTL, which must be positive (SET, SETEX, GETEX).
 pub fn from_now(text: &[u8], unit: Unit, now_ms: u64, command: &str) -> Result<Expiry, CommandError> {
     positive(text, unit, now_ms, command)
 }
 
-/// The date `text` units after 1970, which may have passed (SET EXAT).
+/// Parses an absolute Unix time, which may be in the past (SET EXAT).
 pub fn at(text: &[u8], unit: Unit, command: &str) -> Result<Expiry, CommandError> {
     positive(text, unit, 0, command)
 }
@@ -33,7 +34,7 @@ fn positive(text: &[u8], unit: Unit, base_ms: u64, command: &str) -> Result<Expi
         .ok_or_else(|| CommandError::invalid_expire(command))
 }
 
-/// The date of EXPIRE and its kin: numbers at or below zero are dates in the past.
+/// Parses the time of the EXPIRE family. Zero and negative numbers give a time in the past.
 pub fn any(text: &[u8], unit: Unit, base_ms: u64, command: &str) -> Result<i64, CommandError> {
     let number = integer(text)?;
     let ms = match unit {
@@ -43,12 +44,12 @@ pub fn any(text: &[u8], unit: Unit, base_ms: u64, command: &str) -> Result<i64, 
     ms.and_then(|ms| ms.checked_add_unsigned(base_ms)).ok_or_else(|| CommandError::invalid_expire(command))
 }
 
-/// The date as the engine keeps it.
+/// Converts a Unix time to the engine's representation.
 pub fn date(unix_ms: i64) -> Expiry {
     Expiry::at_ms(u64::try_from(unix_ms).unwrap_or(0))
 }
 
-/// Milliseconds to seconds, to the nearest.
+/// Converts milliseconds to the nearest second.
 pub fn seconds(ms: u64) -> i64 {
     i64::try_from(ms.saturating_add(500) / 1000).unwrap_or(i64::MAX)
 }

@@ -1,4 +1,4 @@
-//! Commands on keys, whatever their values: expiry, type, names.
+//! Generic commands on keys of any type: deletion, TTL, type and renaming.
 
 use corering_engine::Expiry;
 use corering_exec::asker::Asker;
@@ -44,62 +44,62 @@ pub const COMMANDS: &[Command] = &[
         .keys(REMOVE_ALL)
         .tips(SUMMED)
         .complexity(PER_KEY)
-        .summary("Deletes keys, as DEL does."),
+        .summary("Same as DEL."),
     row("exists", -2, "1.0.0", READ_FAST, Handler::Keys(multi_key::exists))
         .keys(LOOK_ALL)
         .tips(SUMMED)
         .complexity(PER_KEY)
-        .summary("Counts the keys given that exist."),
+        .summary("Counts how many of the given keys exist."),
     row("touch", -2, "3.2.1", READ_FAST, Handler::Keys(multi_key::exists))
         .keys(LOOK_ALL)
         .tips(SUMMED)
         .complexity(PER_KEY)
-        .summary("Counts the keys given that exist; no time of access is kept."),
+        .summary("Counts how many of the given keys exist. Access times are not tracked."),
     row("type", 2, "1.0.0", READ_FAST, Handler::Short(type_of))
         .keys(LOOK)
-        .summary("Returns what sort of value a key holds."),
+        .summary("Returns the data type of a key."),
     row("expire", -3, "1.0.0", WRITE_FAST, Handler::Keys(expire))
         .keys(CHANGE)
-        .summary("Sets a key's time to live in seconds."),
+        .summary("Sets a key's TTL, in seconds."),
     row("pexpire", -3, "2.6.0", WRITE_FAST, Handler::Keys(pexpire))
         .keys(CHANGE)
-        .summary("Sets a key's time to live in milliseconds."),
+        .summary("Sets a key's TTL, in milliseconds."),
     row("expireat", -3, "1.2.0", WRITE_FAST, Handler::Keys(expireat))
         .keys(CHANGE)
-        .summary("Sets the second since 1970 at which a key expires."),
+        .summary("Makes a key expire at a Unix time given in seconds."),
     row("pexpireat", -3, "2.6.0", WRITE_FAST, Handler::Keys(pexpireat))
         .keys(CHANGE)
-        .summary("Sets the millisecond since 1970 at which a key expires."),
+        .summary("Makes a key expire at a Unix time given in milliseconds."),
     row("ttl", 2, "1.0.0", READ_FAST, Handler::Short(ttl))
         .keys(ACCESS)
         .tips(&["nondeterministic_output"])
-        .summary("Returns a key's time to live in seconds."),
+        .summary("Returns a key's remaining TTL, in seconds."),
     row("pttl", 2, "2.6.0", READ_FAST, Handler::Short(pttl))
         .keys(ACCESS)
         .tips(&["nondeterministic_output"])
-        .summary("Returns a key's time to live in milliseconds."),
-    row("persist", 2, "2.2.0", WRITE_FAST, Handler::Keys(persist)).keys(CHANGE).summary("Takes away a key's expiry."),
+        .summary("Returns a key's remaining TTL, in milliseconds."),
+    row("persist", 2, "2.2.0", WRITE_FAST, Handler::Keys(persist)).keys(CHANGE).summary("Removes a key's TTL."),
     row("expiretime", 2, "7.0.0", READ_FAST, Handler::Short(expiretime))
         .keys(ACCESS)
-        .summary("Returns the second since 1970 at which a key expires."),
+        .summary("Returns the Unix time, in seconds, at which a key expires."),
     row("pexpiretime", 2, "7.0.0", READ_FAST, Handler::Short(pexpiretime))
         .keys(ACCESS)
-        .summary("Returns the millisecond since 1970 at which a key expires."),
+        .summary("Returns the Unix time, in milliseconds, at which a key expires."),
     row("rename", 3, "1.0.0", WRITE, Handler::Keys(multi_key::rename))
         .keys(&[Keys::one(1, MOVED), Keys::one(2, Access::OW.or(Access::UPDATE))])
-        .summary("Gives a key another name, over what had it.")
+        .summary("Renames a key, replacing any key that has the new name.")
         .differs(
-            "Copies the value, so a long one takes time. One above 128 MiB is refused; so is a collection above that.",
+            "Copies the value, so the time grows with its size. A string or collection above 128 MiB is rejected.",
         ),
     row("renamenx", 3, "1.0.0", WRITE_FAST, Handler::Keys(multi_key::renamenx))
         .keys(&[Keys::one(1, MOVED), Keys::one(2, Access::OW.or(Access::INSERT))])
-        .summary("Gives a key another name, unless something has it.")
-        .differs("As `RENAME`."),
+        .summary("Renames a key, unless the new name is in use.")
+        .differs("Same as for `RENAME`."),
     row("copy", -3, "6.2.0", WRITE.or(Flags::DENYOOM), Handler::Keys(multi_key::copy))
         .keys(&[Keys::one(1, Access::RO.or(Access::ACCESS)), Keys::one(2, Access::OW.or(Access::UPDATE))])
         .complexity("O(N) where N is the length of the string")
-        .summary("Gives a second key what a key holds, unless something has that name.")
-        .differs("A collection above 128 MiB is refused."),
+        .summary("Copies a key's value to another key. An existing key is overwritten only with REPLACE.")
+        .differs("A collection above 128 MiB is rejected."),
     row("keys", 2, "1.0.0", READ, Handler::Keys(scan::keys))
         .categories(Categories::KEYSPACE.or(Categories::DANGEROUS))
         .tips(&["request_policy:all_shards", "nondeterministic_output_order"])
@@ -107,32 +107,32 @@ pub const COMMANDS: &[Command] = &[
         .summary("Returns all keys that match a pattern."),
     row("scan", -2, "2.8.0", READ, Handler::Keys(scan::scan))
         .tips(&["nondeterministic_output", "request_policy:special", "response_policy:special"])
-        .complexity("O(1) for a call, O(N) for all of them")
+        .complexity("O(1) per call, O(N) for a full iteration")
         .differs("An empty cursor is zero, also for `HSCAN`, `SSCAN` and `ZSCAN`.")
-        .summary("Walks over the keys, some at a time."),
+        .summary("Iterates over the keys of the database with a cursor."),
     row("randomkey", 1, "1.0.0", READ, Handler::Keys(random_key::randomkey))
         .tips(&["request_policy:all_shards", "response_policy:special", "nondeterministic_output"])
         .complexity("O(log(N)) where N is the number of keys in the database")
-        .summary("Returns some key."),
+        .summary("Returns a randomly chosen key."),
     Command::new("dbsize", 1, Group::Server, "1.0.0", Handler::Keys(scan::dbsize))
         .flags(READ_FAST)
         .categories(Categories::KEYSPACE)
         .tips(&["request_policy:all_shards", "response_policy:agg_sum"])
         .complexity("O(1)")
-        .summary("Counts the keys of the database.")
-        .differs("Counts the keys one by one when first asked after a start, or has too little memory."),
+        .summary("Counts the keys in the current database.")
+        .differs("Counts the keys one by one on the first call after a start, or when memory is short."),
     Command::new("flushdb", -1, Group::Server, "1.0.0", Handler::Keys(scan::flushdb))
         .flags(WRITE)
         .categories(Categories::KEYSPACE.or(Categories::DANGEROUS))
         .tips(EVERY_SHARD)
         .complexity(ALL_KEYS)
-        .summary("Deletes all keys of the database."),
+        .summary("Deletes all keys in the current database."),
     Command::new("flushall", -1, Group::Server, "1.0.0", Handler::Keys(scan::flushall))
         .flags(WRITE)
         .categories(Categories::KEYSPACE.or(Categories::DANGEROUS))
         .tips(EVERY_SHARD)
         .complexity("O(N) where N is the number of keys in all databases")
-        .summary("Deletes all keys of all databases."),
+        .summary("Deletes all keys in all databases."),
 ];
 
 fn type_of<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
@@ -160,7 +160,7 @@ fn pexpireat<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     expire_at(asker, request, Unit::Milliseconds, 0, "pexpireat")
 }
 
-/// On which present expiry a new one is set.
+/// The condition on the current expiry under which a new one is set.
 #[derive(Clone, Copy, Default)]
 struct ExpireIf {
     absent: bool,
@@ -191,7 +191,7 @@ impl ExpireIf {
         Ok(condition)
     }
 
-    /// A key that never expires counts as the latest of all.
+    /// A key without a TTL counts as expiring last.
     fn allows(self, current: Expiry, wanted: Expiry) -> bool {
         match current.unix_ms() {
             None => !self.present && !self.greater,
@@ -230,7 +230,7 @@ fn persist<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     })
 }
 
-/// Answer a question about a key's expiry: -2 without a key, -1 without an expiry.
+/// Replies with a key's converted expiry: -2 if the key is missing, -1 if it has no TTL.
 fn about_expiry<'a>(
     _: &Asker,
     request: Request<'a>,

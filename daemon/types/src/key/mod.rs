@@ -1,4 +1,4 @@
-//! Commands on keys of any type, and on all keys.
+//! Generic commands on keys of any type, and on whole databases.
 
 pub mod databases;
 pub mod dump;

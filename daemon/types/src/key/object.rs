@@ -1,4 +1,4 @@
-//! OBJECT, and the size of a value: how a value is kept, told in Redis's terms.
+//! OBJECT and MEMORY USAGE: the encoding and size of a value, in Redis's terms.
 
 use std::sync::Arc;
 
@@ -27,29 +27,30 @@ const fn look(name: &'static str, since: &'static str, handler: Handler) -> Comm
 
 pub const COMMANDS: &[Command] = &[Command::new("object", -2, Group::Generic, "2.2.3", Handler::Container)
     .complexity("Depends on subcommand.")
-    .summary("Commands about how values are kept.")
+    .summary("Commands that inspect how values are stored.")
     .subcommands(OBJECT)];
 
 const OBJECT: &[Command] = &[
-    look("encoding", "2.2.3", Handler::Keys(encoding)).summary("Return what Redis would call the value's encoding."),
-    look("freq", "4.0.0", Handler::Keys(freq)).summary("Not kept: returns the error of a server without LFU."),
+    look("encoding", "2.2.3", Handler::Keys(encoding)).summary("Return the encoding that Redis would use for the value."),
+    look("freq", "4.0.0", Handler::Keys(freq)).summary("Return the error of a server without LFU: access frequency is not tracked."),
     Command::new("help", 2, Group::Generic, "6.2.0", Handler::Help)
         .flags(HELP)
         .categories(Categories::KEYSPACE)
         .summary("Print this help."),
     look("idletime", "2.2.3", Handler::Keys(idletime))
-        .summary("Return the seconds since the key was last written.")
-        .differs("Reads do not count, nor does the time before the server's start."),
+        .summary("Return the number of seconds since the key was last written.")
+        .differs("Reads do not reset it, and time before the server started is not counted."),
     look("refcount", "2.2.3", Handler::Keys(refcount))
         .summary("Return 1 for a key that exists.")
         .differs("No value is shared, not even a small integer."),
 ];
 
-/// What an entry takes beside its key's and value's own bytes: version, expiry, lengths and its place in the index.
+/// Bytes that an entry needs in addition to its key and value: version, expiry, lengths and index
+/// slot.
 const ENTRY_OVERHEAD: i64 = 64;
-/// Entries of a collection that are looked at, if nobody says how many.
+/// Default number of collection entries to sample.
 const SAMPLES: u64 = 5;
-/// The longest string that Redis keeps in one piece with its header.
+/// The longest string that Redis allocates together with its object header.
 const EMBSTR_LEN_MAX: usize = 44;
 
 fn encoding<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
@@ -62,7 +63,7 @@ fn encoding<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     })
 }
 
-/// What Redis would call the encoding of a value that is there.
+/// Returns the encoding that Redis would report for an existing value.
 pub fn encoding_of(found: &Found<'_>) -> Result<&'static str, CommandError> {
     if let Some(of) = found.collection_type() {
         return found.with(of, |collection| collection::encoding(of, collection));

@@ -1,4 +1,4 @@
-//! A key's value as Redis's files have it, and back.
+//! Converts between stored values and the values of Redis's RDB format.
 
 use corering_engine::{After, Direction, Edit, Error, Expiry, Keyspace, Kind, Tree, Tx};
 use corering_exec::errors::CommandError;
@@ -14,7 +14,7 @@ use crate::stream::streams::{ENTRIES, FACTS, State, encode};
 use crate::zset::sorted_sets;
 use crate::zset::sorted_sets::{IN_ORDER, in_order};
 
-/// None: there is no such key.
+/// Reads a key's value. Returns `None` if the key does not exist.
 pub fn read(found: &Found<'_>) -> Result<Option<Value>, CommandError> {
     if found.value.is_none() {
         return Ok(None);
@@ -66,7 +66,8 @@ fn read_stream(entries: &Tree<'_>, facts: &Tree<'_>) -> Result<Stream, CommandEr
     let mut all_groups = Vec::new();
     for (name, progress) in groups(facts)? {
         let (mut consumers, open) = (consumers(facts, &name)?, all_open(facts, &name)?);
-        // In this payload every pending entry needs a consumer. Those that XNACK released get one without a name.
+        // In this payload every pending entry needs a consumer. Entries released by XNACK get one
+        // with an empty name.
         for entry in &open {
             if !consumers.iter().any(|(name, _)| name[..] == entry.consumer[..]) {
                 consumers.push((entry.consumer.to_vec(), 0));
@@ -96,7 +97,7 @@ fn read_stream(entries: &Tree<'_>, facts: &Tree<'_>) -> Result<Stream, CommandEr
     })
 }
 
-/// Have a key hold this value, whatever it held.
+/// Stores a value under a key, replacing any existing value.
 pub fn write(
     tx: &mut Tx<'_>,
     keyspace: Keyspace,

@@ -1,10 +1,11 @@
 //! RANDOMKEY.
 //!
-//! Guards: keys come about as often as each other, however they are spread over the order of keys.
-//! The engine draws one ([`Known::Some`]). Where few keys are left among many that were deleted, or
-//! in a transaction, a walk over all keys notes landmarks: keys with about as many others between each two. A key is
-//! then chosen between two landmarks, all of which are as likely. They are noted anew now and then;
-//! in between, what was added and deleted makes some stretches longer than others.
+//! Guards: all keys are about equally likely, regardless of their distribution in key order.
+//!
+//! Normally the engine samples a key ([`KeyQuery::RandomKey`]). If few keys remain among many
+//! deleted ones, or in a transaction, a full scan records landmarks: keys that divide the keyspace
+//! into ranges of about equal size. A range is then picked uniformly, and a key from within it.
+//! Landmarks are rebuilt periodically. In between, inserts and deletes make the ranges uneven.
 
 use std::sync::Arc;
 
@@ -17,13 +18,13 @@ use corering_exec::walk::{Known, Walk};
 use corering_exec::work::{Wanted, Work};
 use corering_resp::Request;
 
-/// They are good for so many times as long as it took to note them, so that this costs a hundredth
-/// of a processor at most.
+/// Landmarks stay valid for this multiple of the time it took to build them, so rebuilding uses at
+/// most 1% of a CPU.
 const REST: u64 = 100;
-/// Stretches that are looked at: deletes may have left some empty.
+/// Maximum number of ranges to try, because deletes may have emptied some.
 const TRIES: usize = 16;
 
-/// One of those that come by, each with the same chance.
+/// Reservoir sampling of one key: every key seen is equally likely.
 #[derive(Default)]
 struct Choice {
     chosen: Option<Vec<u8>>,
@@ -39,11 +40,11 @@ impl Choice {
     }
 }
 
-/// What a look is for.
+/// The purpose of the current scan.
 enum Look {
-    /// One of the keys between two landmarks.
+    /// Pick a key between two landmarks.
     Stretch(Arc<Landmarks>, usize),
-    /// One of all keys, and landmarks for the next time.
+    /// Pick one of all keys, and record landmarks for later calls.
     All(Landmarks, usize),
 }
 
@@ -56,7 +57,7 @@ struct Random {
 }
 
 impl Random {
-    /// Look at all keys.
+    /// Starts a scan of all keys.
     fn note(&mut self) -> ScanRange {
         self.began_ms = self.hub.monotonic_ms();
         self.look = Look::All(Landmarks::default(), 0);
@@ -83,7 +84,7 @@ impl Walk for Random {
     fn pass(&mut self, key: &[u8], _: ValueRef<'_>) -> bool {
         self.choice.pass(key, |seen| fastrand::u64(..seen));
         match &mut self.look {
-            // One that has grown much longer is not walked to its end.
+            // Stop early in a range that has grown much larger.
             Look::Stretch(landmarks, _) => self.choice.seen < 4 * landmarks.apart as u64,
             Look::All(landmarks, at) => {
                 landmarks.pass(*at, key);
@@ -103,7 +104,7 @@ impl Walk for Random {
                 let landmarks = Arc::clone(landmarks);
                 Some(self.stretch(&landmarks))
             }
-            // Most of what was there is gone.
+            // Most keys have been deleted since the landmarks were built.
             Look::Stretch(..) => Some(self.note()),
             Look::All(..) => None,
         }

@@ -1,4 +1,4 @@
-//! Commands that walk over keys.
+//! Commands on the whole keyspace: KEYS, SCAN, DBSIZE, FLUSHDB and FLUSHALL.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use corering_resp::{Form, Reply, Request};
 
 use crate::args::{ScanOptions, cursor};
 
-/// All keys that begin with `prefix`, after or from `place` on.
+/// Returns the range of keys that start with `prefix`, resuming at `position`.
 fn range(keyspace: Keyspace, prefix: &[u8], place: Place) -> ScanRange {
     let mut range = ScanRange::prefix(keyspace, prefix);
     match place {
@@ -29,7 +29,8 @@ fn range(keyspace: Keyspace, prefix: &[u8], place: Place) -> ScanRange {
     range
 }
 
-/// Keys that match a pattern, as they are replied. The reply begins with their number, so they are gathered first.
+/// Collects the encoded keys that match a pattern. They are buffered because the reply starts with
+/// their count.
 struct Matching {
     range: ScanRange,
     pattern: Vec<u8>,
@@ -92,7 +93,7 @@ struct Next {
     hub: Arc<Hub>,
     form: Form,
     looked_at: usize,
-    /// The cursor to go on with.
+    /// The cursor for the next call.
     next: u64,
     found: Vec<u8>,
     count: usize,
@@ -184,7 +185,8 @@ pub fn dbsize<'a>(asker: &Asker, _: Request<'a>) -> Wanted<'a> {
     Work::walk(Counting::new(asker.keyspace(), asker.wall_ms()))
 }
 
-/// ASYNC and SYNC mean the same here: the keys are gone with the answer, and nobody is kept waiting for them.
+/// ASYNC and SYNC are equivalent here: the keys are gone when the reply is sent, and no client is
+/// blocked by their removal.
 fn check_mode(request: Request<'_>) -> Outcome {
     let known = |word: &[u8]| word.eq_ignore_ascii_case(b"async") || word.eq_ignore_ascii_case(b"sync");
     match request.len() {

@@ -1,4 +1,4 @@
-//! Commands that take elements from lists, to return them or to put them elsewhere; those that wait for some among them.
+//! Commands that pop or move list elements, including the blocking variants.
 
 use std::sync::Arc;
 
@@ -30,49 +30,49 @@ pub const COMMANDS: &[Command] = &[
     row("lpop", -2, "1.0.0", WRITE.or(Flags::FAST), Handler::Short(lpop))
         .keys(&[Keys::one(1, TAKE)])
         .complexity(NEAR_AN_END)
-        .summary("Takes the first element of a list, or the first so many."),
+        .summary("Pops one or more elements from the head of a list."),
     row("rpop", -2, "1.0.0", WRITE.or(Flags::FAST), Handler::Short(rpop))
         .keys(&[Keys::one(1, TAKE)])
         .complexity(NEAR_AN_END)
-        .summary("Takes the last element of a list, or the last so many."),
+        .summary("Pops one or more elements from the tail of a list."),
     row("lmove", 5, "6.2.0", WRITE_MORE, Handler::Keys(lmove))
         .keys(MOVE)
         .complexity(NEAR_AN_END)
-        .summary("Takes an element from one end of a list and puts it at one of another's."),
+        .summary("Moves an element from either end of one list to either end of another."),
     row("rpoplpush", 3, "1.2.0", WRITE_MORE, Handler::Keys(rpoplpush))
         .keys(MOVE)
         .complexity(NEAR_AN_END)
-        .summary("Takes the last element of a list and puts it before the first of another."),
+        .summary("Moves the tail element of one list to the head of another."),
     row("lmpop", -4, "7.0.0", WRITE.or(Flags::MOVABLEKEYS), Handler::Keys(blocking::take_many::<End>))
         .keys(&[Keys::counted(1, TAKE)])
         .usage("<numkeys> <key> [<key> ...] LEFT | RIGHT [COUNT <count>]")
-        .complexity("O(N+M) where N is the number of keys and M that of elements returned")
-        .summary("Takes elements of the first list that has any."),
+        .complexity("O(N+M) where N is the number of keys and M is the number of elements returned")
+        .summary("Pops elements from the first non-empty list."),
     blocking_row("blpop", -3, "2.0.0", WRITE, Handler::Keys(blpop))
         .keys(TAKE_ANY)
         .complexity("O(N) where N is the number of keys")
-        .summary("Takes the first element of the first list that has any; waits for one.")
-        .differs("A timeout that is too large is refused as such; Redis calls it negative."),
+        .summary("Pops the head of the first non-empty list; blocks if all are empty.")
+        .differs("A timeout that is too large is reported as out of range; Redis reports it as negative."),
     blocking_row("brpop", -3, "2.0.0", WRITE, Handler::Keys(brpop))
         .keys(TAKE_ANY)
         .complexity("O(N) where N is the number of keys")
-        .summary("Takes the last element of the first list that has any; waits for one."),
+        .summary("Pops the tail of the first non-empty list; blocks if all are empty."),
     blocking_row("blmove", 6, "6.2.0", WRITE_MORE, Handler::Keys(blmove))
         .keys(MOVE)
         .complexity(NEAR_AN_END)
-        .summary("Does what LMOVE does; waits for an element."),
+        .summary("Like LMOVE, but blocks while the source is empty."),
     blocking_row("brpoplpush", 4, "2.2.0", WRITE_MORE, Handler::Keys(brpoplpush))
         .keys(MOVE)
         .complexity(NEAR_AN_END)
-        .summary("Does what RPOPLPUSH does; waits for an element."),
+        .summary("Like RPOPLPUSH, but blocks while the source is empty."),
     blocking_row("blmpop", -5, "7.0.0", WRITE.or(Flags::MOVABLEKEYS), Handler::Keys(blocking::take_many_later::<End>))
         .keys(&[Keys::counted(2, TAKE)])
         .usage("<timeout> <numkeys> <key> [<key> ...] LEFT | RIGHT [COUNT <count>]")
-        .complexity("O(N+M) where N is the number of keys and M that of elements returned")
-        .summary("Does what LMPOP does; waits for an element."),
+        .complexity("O(N+M) where N is the number of keys and M is the number of elements returned")
+        .summary("Like LMPOP, but blocks while all lists are empty."),
 ];
 
-/// Takes so many elements, as far as there are.
+/// Pops up to `count` elements.
 fn take(cell: &mut Cell<'_, '_>, end: End, count: u64) -> Result<Vec<Vec<u8>>, CommandError> {
     cell.edit(LIST, end.popped(), |list| {
         let mut taken = Vec::new();
@@ -119,7 +119,7 @@ fn rpop<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     pop(asker, request, End::Right)
 }
 
-/// What takes an element from one list and puts it into another, or at another end.
+/// Moves an element from one end of a list to an end of another list, or of the same one.
 #[derive(Clone, Copy)]
 struct Move {
     from: End,
@@ -135,7 +135,7 @@ impl Move {
         tells: bool,
     ) -> Result<Option<Done>, CommandError> {
         let from = Found::of(tx, keyspace, source)?;
-        // Where there is nothing to take, nobody minds the other.
+        // If the source is missing, the type of the target is not checked.
         if from.value.is_none() {
             return Ok(None);
         }
@@ -150,12 +150,13 @@ impl Move {
         let taken = cell.into_told();
         let mut cell = Cell::new(tx, keyspace, target, tells);
         cell.edit(LIST, self.to.pushed(), |list| Ok(self.to.push(list, &element)?))?;
-        // As Redis tells it: first where the element is now.
+        // Same event order as in Redis: the push first, then the pop.
         let told = cell.into_told().into_iter().chain(taken).chain([Told::grown(keyspace, target)]);
         Ok(Some((Answer::Bulk(element), told.collect())))
     }
 
-    /// Within one list, which stays what it is, with its expiry, also if it has no other element.
+    /// Moves an element within one list. The key and its TTL are preserved, even if the list has
+    /// only that element.
     fn turn(self, tx: &mut Tx<'_>, keyspace: Keyspace, key: &[u8], tells: bool) -> Result<Option<Done>, CommandError> {
         let mut cell = Cell::new(tx, keyspace, key, tells);
         let element = cell.edit(LIST, self.to.pushed(), |list| {

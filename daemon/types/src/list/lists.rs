@@ -1,4 +1,4 @@
-//! Commands on lists: elements in the order in which they were put, at either end or within.
+//! Commands on lists: pushing at either end, and access by index or value.
 
 use corering_engine::{Direction, Edit, Error, Tree};
 use corering_exec::asker::Asker;
@@ -33,54 +33,54 @@ pub const COMMANDS: &[Command] = &[
     row("lpush", -3, "1.0.0", WRITE_MORE.or(Flags::FAST), Handler::Short(lpush))
         .keys(ADD)
         .complexity(NEAR_AN_END)
-        .summary("Puts elements before the first of a list, one after the other."),
+        .summary("Pushes elements onto the head of a list, one at a time."),
     row("rpush", -3, "1.0.0", WRITE_MORE.or(Flags::FAST), Handler::Short(rpush))
         .keys(ADD)
         .complexity(NEAR_AN_END)
-        .summary("Puts elements behind the last of a list."),
+        .summary("Pushes elements onto the tail of a list."),
     row("lpushx", -3, "2.2.0", WRITE_MORE.or(Flags::FAST), Handler::Short(lpushx))
         .keys(ADD)
         .complexity(NEAR_AN_END)
-        .summary("Puts elements before the first of a list that exists."),
+        .summary("Pushes elements onto the head of a list, only if the list exists."),
     row("rpushx", -3, "2.2.0", WRITE_MORE.or(Flags::FAST), Handler::Short(rpushx))
         .keys(ADD)
         .complexity(NEAR_AN_END)
-        .summary("Puts elements behind the last of a list that exists."),
+        .summary("Pushes elements onto the tail of a list, only if the list exists."),
     row("llen", 2, "1.0.0", READ.or(Flags::FAST), Handler::Short(llen))
         .keys(LOOK)
         .summary("Returns the number of elements."),
     row("lrange", 4, "1.0.0", READ, Handler::Keys(lrange))
         .keys(GET)
-        .complexity("O(log(N)+M) where N is the number of elements and M that of those returned")
-        .summary("Returns the elements between two places."),
+        .complexity("O(log(N)+M) where N is the length of the list and M is the number of elements returned")
+        .summary("Returns the elements in an index range."),
     row("lindex", 3, "1.0.0", READ, Handler::Short(lindex))
         .keys(GET)
         .complexity(NEAR_AN_END)
-        .summary("Returns the element at a place."),
+        .summary("Returns the element at an index."),
     row("lset", 4, "1.0.0", WRITE_MORE, Handler::Short(lset))
         .keys(PUT)
         .complexity(NEAR_AN_END)
-        .summary("Replaces the element at a place."),
+        .summary("Replaces the element at an index."),
     row("linsert", 5, "2.2.0", WRITE_MORE, Handler::Keys(linsert))
         .keys(ADD)
         .complexity(ALL)
-        .summary("Puts an element before or behind another."),
+        .summary("Inserts an element before or after a pivot element."),
     row("lrem", 4, "1.0.0", WRITE, Handler::Keys(lrem))
         .keys(REMOVE)
         .complexity(ALL)
-        .summary("Removes elements that equal the one given."),
+        .summary("Removes elements that equal the given value."),
     row("ltrim", 4, "1.0.0", WRITE, Handler::Keys(ltrim))
         .keys(REMOVE)
-        .complexity("O(log(N)+M) where N is the number of elements and M that of those removed")
-        .summary("Removes all elements but those between two places."),
+        .complexity("O(log(N)+M) where N is the length of the list and M is the number of elements removed")
+        .summary("Removes all elements outside an index range."),
     row("lpos", -3, "6.0.6", READ, Handler::Keys(lpos))
         .keys(GET)
         .usage("<key> <element> [RANK <rank>] [COUNT <count>] [MAXLEN <len>]")
         .complexity(ALL)
-        .summary("Returns the places of an element."),
+        .summary("Returns the indexes at which an element occurs."),
 ];
 
-/// One of a list's ends.
+/// The head or the tail of a list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum End {
     Left,
@@ -118,7 +118,7 @@ impl End {
     }
 }
 
-/// Puts the elements behind the key, and tells who waits for some.
+/// Pushes the arguments that follow the key, and wakes blocked clients.
 fn push<'a>(_: &Asker, request: Request<'a>, end: End, only_if_present: bool) -> Wanted<'a> {
     Work::add_elements(request, move |cell, request| {
         if only_if_present && cell.get()?.is_none() {
@@ -166,7 +166,7 @@ fn lrange<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     Work::stretch(request, LIST, find, Shape::VALUES)
 }
 
-/// The place that a client counts from either end.
+/// Resolves an index, which counts from the end if negative. Returns `None` if it is out of range.
 fn place(at: i64, len: u64) -> Option<u64> {
     let at = if at < 0 { at.checked_add(i64::try_from(len).ok()?)? } else { at };
     u64::try_from(at).ok().filter(|at| *at < len)
@@ -176,7 +176,7 @@ fn lindex<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     Work::look_for(request, |found, request, reply| {
         found.with(LIST, |list| {
             let list = list.tree(0)?;
-            // As Redis does, it minds the number only where there is a list.
+            // As in Redis, the index is validated only if the list exists.
             let at = if list.is_empty() { None } else { place(integer(request.arg(2))?, list.len()) };
             match at.map(|at| list.at(at)).transpose()?.flatten() {
                 Some((_, element)) => reply.bulk(element),
@@ -201,7 +201,8 @@ fn lset<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     })
 }
 
-/// The places of elements that equal this one, on the way from one end, as long as `f` wants more.
+/// Calls `f` with the index of each match, until it returns false. Examines at most `max_len`
+/// elements from one end.
 fn find_all(
     list: &Tree<'_>,
     element: &[u8],
@@ -245,7 +246,7 @@ fn linsert<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     })
 }
 
-/// An integer whose sign is a direction, so that its opposite must be one too.
+/// Parses an integer whose sign is a direction. Its negation must also fit an `i64`.
 fn directed(text: &[u8]) -> Result<i64, CommandError> {
     const OUT_OF_RANGE: &str =
         "ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807";
@@ -264,7 +265,7 @@ fn lrem<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
                 found.push(at);
                 (found.len() as u64) < most
             })?;
-            // From the last one on, so that the places of the others stay.
+            // Remove from the back, so that the remaining indexes stay valid.
             found.sort_unstable();
             for at in found.iter().rev() {
                 list.remove_at(0, *at)?;
@@ -283,7 +284,7 @@ fn ltrim<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
             let kept = places(integer(request.arg(2))?, integer(request.arg(3))?, len);
             list.remove_range(0, kept.end..len)?;
             list.remove_range(0, 0..kept.start)?;
-            // In Redis it counts as a change, for WATCH and for events, even if it removes nothing.
+            // Redis counts this as a change, for WATCH and for events, even if nothing is removed.
             if len > 0 && !list.is_changed() {
                 list.insert_at(0, len, &[])?;
                 list.remove_at(0, len)?;

@@ -1,4 +1,4 @@
-//! Commands on sets: members under one key, each once.
+//! Commands on sets: unique members under one key.
 
 use std::collections::BTreeSet;
 
@@ -35,8 +35,8 @@ const SOURCES: Keys = Keys { first: 2, ..Keys::all(1, Access::RO.or(Access::ACCE
 const STORE: &[Keys] = &[Keys::one(1, Access::OW.or(Access::UPDATE)), SOURCES];
 
 const ONE: &str = "O(log(N)) where N is the number of members";
-const PER_MEMBER: &str = "O(N log(M)) where N is the number of members given and M that of the set";
-const ALL: &str = "O(N) where N is the number of members of all sets";
+const PER_MEMBER: &str = "O(N log(M)) where N is the number of members given and M is the size of the set";
+const ALL: &str = "O(N) where N is the total size of all sets";
 const ANY_ORDER: &[&str] = &["nondeterministic_output_order"];
 const ANY: &[&str] = &["nondeterministic_output"];
 
@@ -48,15 +48,15 @@ pub const COMMANDS: &[Command] = &[
     row("srem", -3, "1.0.0", WRITE.or(Flags::FAST), Handler::Short(srem))
         .keys(REMOVE)
         .complexity(PER_MEMBER)
-        .summary("Removes members, and the set with its last one."),
+        .summary("Removes members. A set that becomes empty is deleted."),
     row("sismember", 3, "1.0.0", READ_FAST, Handler::Short(sismember))
         .keys(LOOK)
         .complexity(ONE)
-        .summary("Says whether something is a member."),
+        .summary("Tests whether a value is a member of a set."),
     row("smismember", -3, "6.2.0", READ_FAST, Handler::Short(smismember))
         .keys(GET)
         .complexity(PER_MEMBER)
-        .summary("Says of each of several things whether it is a member."),
+        .summary("Tests several values for membership in a set."),
     row("scard", 2, "1.0.0", READ_FAST, Handler::Short(scard))
         .keys(LOOK)
         .summary("Returns the number of members."),
@@ -65,63 +65,63 @@ pub const COMMANDS: &[Command] = &[
         .tips(ANY_ORDER)
         .complexity("O(N) where N is the number of members")
         .summary("Returns all members.")
-        .differs("Members come in the order of their bytes; Redis promises none."),
+        .differs("Members are returned in byte order; Redis guarantees no order."),
     row("spop", -2, "1.0.0", WRITE.or(Flags::FAST), Handler::Keys(spop))
         .keys(TAKE)
         .tips(ANY)
         .usage("<key> [<count>]")
-        .complexity("O(N log(M)) where N is the number of members taken and M that of the set")
-        .summary("Takes members at random."),
+        .complexity("O(N log(M)) where N is the number of members popped and M is the size of the set")
+        .summary("Pops randomly chosen members."),
     row("srandmember", -2, "1.0.0", READ, Handler::Keys(srandmember))
         .keys(GET)
         .tips(ANY)
         .usage("<key> [<count>]")
-        .complexity("O(N log(M)) where N is the number of members returned and M that of the set")
-        .summary("Returns members at random."),
+        .complexity("O(N log(M)) where N is the number of members returned and M is the size of the set")
+        .summary("Returns randomly chosen members."),
     row("smove", 4, "1.0.0", WRITE.or(Flags::FAST), Handler::Keys(smove))
         .keys(&[
             Keys::one(1, Access::RW.or(Access::ACCESS).or(Access::DELETE)),
             Keys::one(2, Access::RW.or(Access::INSERT)),
         ])
         .complexity(ONE)
-        .summary("Takes a member from one set and adds it to another."),
+        .summary("Removes a member from one set and adds it to another."),
     row("sinter", -2, "1.0.0", READ, Handler::Keys(sinter))
         .keys(GET_ALL)
         .tips(ANY_ORDER)
-        .complexity("O(N M log(L)) where N is the number of members of the smallest set, M that of sets and L that of members of the largest")
-        .summary("Returns what is a member of all sets."),
+        .complexity("O(N M log(L)) where N is the size of the smallest set, M is the number of sets and L is the size of the largest")
+        .summary("Returns the intersection of the given sets."),
     row("sunion", -2, "1.0.0", READ, Handler::Keys(sunion))
         .keys(GET_ALL)
         .tips(ANY_ORDER)
         .complexity(ALL)
-        .summary("Returns what is a member of any of the sets."),
+        .summary("Returns the union of the given sets."),
     row("sdiff", -2, "1.0.0", READ, Handler::Keys(sdiff))
         .keys(GET_ALL)
         .tips(ANY_ORDER)
         .complexity(ALL)
-        .summary("Returns what is a member of the first set and of no other."),
+        .summary("Returns the members of the first set that are in none of the others."),
     row("sintercard", -3, "7.0.0", READ.or(Flags::MOVABLEKEYS), Handler::Keys(sintercard))
         .keys(&[Keys::counted(1, Access::RO.or(Access::ACCESS))])
         .usage("<numkeys> <key> [<key> ...] [LIMIT <limit>]")
-        .complexity("As SINTER")
-        .summary("Counts what is a member of all sets."),
+        .complexity("Same as SINTER")
+        .summary("Returns the size of the intersection of the given sets."),
     row("sinterstore", -3, "1.0.0", WRITE_MORE, Handler::Keys(sinterstore))
         .keys(STORE)
-        .complexity("As SINTER")
-        .summary("Has a key hold what SINTER returns."),
+        .complexity("Same as SINTER")
+        .summary("Stores the result of SINTER in a key."),
     row("sunionstore", -3, "1.0.0", WRITE_MORE, Handler::Keys(sunionstore))
         .keys(STORE)
         .complexity(ALL)
-        .summary("Has a key hold what SUNION returns."),
+        .summary("Stores the result of SUNION in a key."),
     row("sdiffstore", -3, "1.0.0", WRITE_MORE, Handler::Keys(sdiffstore))
         .keys(STORE)
         .complexity(ALL)
-        .summary("Has a key hold what SDIFF returns."),
+        .summary("Stores the result of SDIFF in a key."),
     row("sscan", -3, "2.8.0", READ, Handler::Keys(sscan))
         .keys(GET)
         .tips(ANY)
-        .complexity("O(1) for a call, O(N) for all of them")
-        .summary("Walks over the members, some at a time."),
+        .complexity("O(1) per call, O(N) for a full iteration")
+        .summary("Iterates over the members with a cursor."),
 ];
 
 fn sadd<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
@@ -198,7 +198,7 @@ fn spop<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
         let taken = cell.edit(SET, "spop", |set| {
             let count = i64::try_from(count.unwrap_or(1)).unwrap_or(i64::MAX);
             let mut places = collection::choose(set.tree(0).len(), count);
-            // From the last one on, so that the places of the others stay.
+            // Remove from the back, so that the remaining indexes stay valid.
             places.sort_unstable_by_key(|place| std::cmp::Reverse(*place));
             let mut taken = Vec::with_capacity(places.len());
             for place in places {
@@ -268,7 +268,7 @@ fn smove<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     })
 }
 
-/// What is made of several sets.
+/// An operation that combines several sets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Of {
     Inter,
@@ -285,7 +285,7 @@ impl Of {
         }
     }
 
-    /// The members, as long as there are no more than `most`.
+    /// Computes the result. An intersection or difference stops after `max_count` members.
     fn members(
         self,
         tx: &Tx<'_>,
@@ -311,7 +311,7 @@ impl Of {
             return Ok(members);
         }
         if self == Of::Inter {
-            // The fewest members to look for in the others.
+            // Iterate over the smallest set, to minimize lookups in the others.
             let mut lens = Vec::with_capacity(sets.len());
             for set in &sets {
                 lens.push(set.with(SET, |set| Ok(set.tree(0)?.len()))?);

@@ -1,7 +1,8 @@
-//! How many entries a stream has had up to one of them, and how many a group has not had yet, as far as that can be known.
+//! The `entries-read` counter and the lag of a consumer group, where they can be determined.
 //!
-//! A stream counts its entries as they come. Those that `XDEL` removed in between are not counted again, so that behind the last of them the
-//! numbers hold, and before it only where a group has counted for itself.
+//! A stream counts entries as they are added, and does not recount after `XDEL`. The counts are
+//! therefore exact after the highest deleted ID. Before it, they are known only if the group has
+//! its own counter.
 
 use std::cmp::Ordering;
 
@@ -10,22 +11,23 @@ use corering_engine::{Error, Tree};
 use super::id::StreamId;
 use super::streams::{State, places};
 
-/// How far a group has come.
+/// A consumer group's position in the stream.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Progress {
-    /// The last name that was given to it.
+    /// The ID of the last entry delivered to the group.
     pub last: StreamId,
-    /// So many entries were there up to that one; `None`: nobody knows.
+    /// Number of entries added up to that ID; `None` if unknown.
     pub read: Option<u64>,
-    /// The group is as the first release wrote it, which counted when it was asked: [`Counts::settle`] does so.
+    /// The group was written by the first release, which computed the counter on demand.
+    /// [`EntryCounts::ensure_counted`] does the same.
     pub is_uncounted: bool,
 }
 
-/// Stands for a count that nobody knows.
+/// The stored value of an unknown counter.
 const UNKNOWN: u64 = u64::MAX;
 
 impl Progress {
-    /// The name, and the count. Groups of the first release have only the name.
+    /// Encodes the ID and the counter. Groups of the first release have only the ID.
     pub fn to_bytes(self) -> Vec<u8> {
         let read = (!self.is_uncounted).then(|| self.read.unwrap_or(UNKNOWN).to_le_bytes());
         self.last.to_bytes().into_iter().chain(read.into_iter().flatten()).collect()
@@ -53,7 +55,7 @@ impl Counts {
         Ok(Counts { len: entries.len(), first, state: State::of(facts)? })
     }
 
-    /// A group as it is, with its entries counted if they have not been.
+    /// Returns the group's progress, computing its counter if it has none.
     pub fn settle(&self, entries: &Tree<'_>, group: Progress) -> Result<Progress, Error> {
         if !group.is_uncounted {
             return Ok(group);
@@ -66,7 +68,7 @@ impl Counts {
         Ok(Progress { read: Some(read), is_uncounted: false, ..group })
     }
 
-    /// Entries that there were up to this name.
+    /// Returns the number of entries added up to this ID, if known.
     fn up_to(&self, id: StreamId) -> Option<u64> {
         let State { last, added, .. } = self.state;
         if added == 0 || self.len == 0 && id <= last {
@@ -82,17 +84,17 @@ impl Counts {
         }
     }
 
-    /// Whether entries behind the first one were removed.
+    /// Returns whether any entry after the first one was deleted.
     fn has_gap(&self) -> bool {
         self.len > 0 && self.state.deleted != StreamId::MIN && self.first <= self.state.deleted
     }
 
-    /// Whether some were from this name on.
+    /// Returns whether any entry at or after this ID was deleted.
     fn has_gap_from(&self, id: StreamId) -> bool {
         self.len > 0 && self.state.deleted != StreamId::MIN && id <= self.state.deleted
     }
 
-    /// A group that is given its next entry.
+    /// Returns the group's progress after the delivery of its next entry.
     pub fn advance(&self, group: Progress, id: StreamId) -> Progress {
         let read = match group.read {
             // A trim may have removed entries that the group has not counted.
@@ -103,7 +105,7 @@ impl Counts {
         Progress { last: id, read, is_uncounted: false }
     }
 
-    /// So many entries a group has not had yet.
+    /// Returns the number of entries not yet delivered to the group, if known.
     pub fn lag(&self, group: Progress) -> Option<i64> {
         let added = self.state.added;
         let read = match group.read {
@@ -112,7 +114,7 @@ impl Counts {
             Some(read) if !self.has_gap_from(group.last) => read,
             _ => self.up_to(group.last)?,
         };
-        // A client may have said that it had read more than there was.
+        // A client may have set ENTRIESREAD above the number of entries added.
         Some((added as i64).wrapping_sub(read as i64))
     }
 }

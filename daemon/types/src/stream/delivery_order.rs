@@ -1,7 +1,8 @@
-//! A group's pending entries in the order of their delivery, for `XREADGROUP ... CLAIM`.
+//! An index of a group's pending entries by delivery time, for `XREADGROUP ... CLAIM`.
 //!
-//! Guards: only a group that needs the index pays for it; it is built at its first use. An index that disagrees with the pending
-//! entries, because a node of an older release has changed them, is built again.
+//! Guards: the index is built on first use, so only groups that need it pay for it. It is rebuilt
+//! if it disagrees with the pending entries list, which happens after a node of an older release
+//! has changed that list.
 
 use corering_engine::{Direction, Edit, Error, Tree};
 
@@ -14,7 +15,7 @@ fn key(group: &[u8], since_ms: u64, id: StreamId) -> Vec<u8> {
     [&prefix(DELIVERY_ORDER, group)[..], &since_ms.to_be_bytes(), &id.to_bytes()].concat()
 }
 
-/// The delivery time and the ID at the end of a key.
+/// Returns the delivery time and the ID at the end of an index key.
 fn split(key: &[u8]) -> (u64, StreamId) {
     let (head, id) = key.split_at(key.len().saturating_sub(StreamId::LEN));
     (head.last_chunk().map_or(0, |time| u64::from_be_bytes(*time)), StreamId::from_bytes(id))
@@ -55,7 +56,8 @@ fn ensure(stream: &mut Edit<'_>, group: &[u8]) -> Result<(), Error> {
     if len(DELIVERY_ORDER)? == 1 + len(OPEN)? { Ok(()) } else { build(stream, group) }
 }
 
-/// Up to `count` keys that are no later than `latest_ms`, of entries that the stream still has.
+/// Returns up to `count` index keys no later than `latest_ms`, skipping entries deleted from the
+/// stream.
 fn oldest_keys(
     entries: &Tree<'_>,
     facts: &Tree<'_>,
@@ -76,7 +78,7 @@ fn oldest_keys(
     outcome.map(|()| found)
 }
 
-/// Up to `count` pending entries that were delivered at `latest_ms` or before, the oldest delivery first.
+/// Returns up to `count` pending entries delivered at or before `latest_ms`, oldest delivery first.
 pub fn oldest(stream: &mut Edit<'_>, group: &[u8], latest_ms: u64, count: u64) -> Result<Vec<Open>, Error> {
     let read = |stream: &Edit<'_>| {
         let facts = stream.tree(FACTS);
@@ -92,12 +94,13 @@ pub fn oldest(stream: &mut Edit<'_>, group: &[u8], latest_ms: u64, count: u64) -
     Ok(read(stream)?.unwrap_or_default())
 }
 
-/// The time of the oldest delivery that [`oldest`] can return.
+/// Returns the time of the oldest delivery that [`oldest`] can return.
 pub fn oldest_ms(entries: &Tree<'_>, facts: &Tree<'_>, group: &[u8]) -> Result<Option<u64>, Error> {
     Ok(oldest_keys(entries, facts, group, u64::MAX, 1)?.first().map(|(since_ms, _)| *since_ms))
 }
 
-/// The `since_ms` that puts an entry after the released ones, and before all that have a consumer.
+/// Returns the `since_ms` that orders an entry after all released entries and before all entries
+/// that have a consumer.
 pub fn next_release(stream: &mut Edit<'_>, group: &[u8]) -> Result<u64, Error> {
     ensure(stream, group)?;
     let facts = stream.tree(FACTS);

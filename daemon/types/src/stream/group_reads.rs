@@ -1,4 +1,5 @@
-//! Reading a stream as one of a group's consumers: what is given to one is open until it says that it was dealt with.
+//! Reading a stream through a consumer group. A delivered entry stays in the pending entries list
+//! (PEL) until it is acknowledged.
 
 use std::sync::Arc;
 
@@ -27,47 +28,47 @@ const CHANGE: &[Keys] = &[Keys::one(1, Access::RW.or(Access::UPDATE))];
 const TAKE: &[Keys] = &[Keys::one(1, Access::RW.or(Access::DELETE))];
 const GET: &[Keys] = &[Keys::one(1, Access::RO.or(Access::ACCESS))];
 const ANY: &[&str] = &["nondeterministic_output"];
-const PER_NAME: &str = "O(M log(N)) where M is the number of names given and N that of entries not acknowledged";
+const PER_NAME: &str = "O(M log(N)) where M is the number of IDs given and N is the number of pending entries";
 
 pub const COMMANDS: &[Command] = &[
     row("xreadgroup", -7, "5.0.0", Flags::WRITE.or(Flags::BLOCKING).or(Flags::MOVABLEKEYS), Handler::Keys(xreadgroup))
         .keys(&[Keys::behind("STREAMS", 4, Access::RO.or(Access::ACCESS))])
         .categories(Categories::STREAM.or(Categories::BLOCKING))
         .usage("GROUP <group> <consumer> [COUNT <count>] [BLOCK <milliseconds>] [CLAIM <min-idle-ms>] [NOACK] STREAMS <key> [<key> ...] <id> [<id> ...]")
-        .complexity("O(M log(N)) where M is the number of entries returned and N that of entries")
-        .summary("Gives a consumer entries that its group has not had, or those that it has not acknowledged; waits for some."),
+        .complexity("O(M log(N)) where M is the number of entries returned and N is the length of the stream")
+        .summary("Delivers new entries to a consumer of a group, or redelivers its pending entries. Can block for new entries."),
     row("xack", -4, "5.0.0", FAST, Handler::Short(xack))
         .keys(CHANGE)
         .complexity(PER_NAME)
-        .summary("Says that entries were dealt with; answers how many of them were open."),
+        .summary("Acknowledges entries and returns how many of them were pending."),
     row("xackdel", -6, "8.2.0", FAST, Handler::Keys(references::xackdel))
         .keys(&[Keys::one(1, Access::RW.or(Access::UPDATE).or(Access::DELETE))])
         .usage("<key> <group> [KEEPREF | DELREF | ACKED] IDS <numids> <id> [<id> ...]")
-        .complexity("O(M G log(N)) where M is the number of IDs, G that of groups and N that of entries")
+        .complexity("O(M G log(N)) where M is the number of IDs, G is the number of groups and N is the length of the stream")
         .summary("Acknowledges pending entries and deletes them as XDELEX does."),
     row("xnack", -7, "8.8.0", FAST, Handler::Keys(nack::xnack))
         .keys(CHANGE)
         .usage("<key> <group> SILENT | FAIL | FATAL IDS <numids> <id> [<id> ...] [RETRYCOUNT <count>] [FORCE]")
         .complexity(PER_NAME)
-        .summary("Takes pending entries from their consumers, so that others can claim them at once."),
+        .summary("Releases pending entries from their consumers, so that others can claim them immediately."),
     row("xpending", -3, "5.0.0", Flags::READONLY, Handler::Keys(xpending))
         .keys(GET)
         .tips(ANY)
         .usage("<key> <group> [[IDLE <ms>] <start> <end> <count> [<consumer>]]")
         .complexity(PENDING)
-        .summary("Tells of the entries that were not acknowledged."),
+        .summary("Summarizes or lists the pending entries of a consumer group."),
     row("xclaim", -6, "5.0.0", FAST, Handler::Keys(xclaim))
         .keys(CHANGE)
         .tips(ANY)
         .usage("<key> <group> <consumer> <min-idle-ms> <id> [<id> ...] [IDLE <ms>] [TIME <unix-ms>] [RETRYCOUNT <count>] [FORCE] [JUSTID] [LASTID <id>]")
         .complexity(PER_NAME)
-        .summary("Gives a consumer entries that another has not acknowledged."),
+        .summary("Transfers pending entries to another consumer."),
     row("xautoclaim", -6, "6.2.0", FAST, Handler::Keys(xautoclaim))
         .keys(TAKE)
         .tips(ANY)
         .usage("<key> <group> <consumer> <min-idle-ms> <start> [COUNT <count>] [JUSTID]")
-        .complexity("O(1) for a call, O(N) for all of them")
-        .summary("Gives a consumer the entries that others have not acknowledged for so long, some at a time."),
+        .complexity("O(1) per call, O(N) for a full iteration")
+        .summary("Scans the pending entries list with a cursor and transfers entries with a minimum idle time to a consumer."),
 ];
 
 fn xreadgroup<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
@@ -75,7 +76,8 @@ fn xreadgroup<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     let (group, consumer) = options.group.ok_or(CommandError::fixed("ERR Missing GROUP option for XREADGROUP"))?;
     let mut wanted = Vec::with_capacity(options.keys.len());
     for (key, id) in options.keys.iter().zip(&options.ids) {
-        // None: what nobody has had yet. What is wrong with a name is told where its stream's turn comes.
+        // `None` requests undelivered entries. An invalid ID is reported only when its stream is
+        // checked.
         let behind = match *id {
             b">" => Ok(None),
             [sign @ (b'$' | b'+')] => Err(CommandError::text(format!(
@@ -117,7 +119,7 @@ fn xreadgroup<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     blocking::read(asker, options.keys, Some(consumer), options.block_ms, read)
 }
 
-/// To whom entries are given.
+/// The consumer and the options of one XREADGROUP call.
 #[derive(Clone)]
 struct Given {
     group: Vec<u8>,
@@ -180,7 +182,7 @@ impl Given {
         Ok(idle.len() as u64)
     }
 
-    /// Delivers up to `count` entries that nobody in the group has had, and returns their number.
+    /// Delivers up to `count` entries that are new to the group, and returns their number.
     fn deliver_new(&self, stream: &mut Edit<'_>, count: u64, now_ms: u64, reply: &mut Reply<'_>) -> Result<u64, Error> {
         let (entries, facts) = (stream.tree(ENTRIES), stream.tree(FACTS));
         let group = progress(&facts, &self.group)?.unwrap_or_default();
@@ -214,7 +216,7 @@ impl Given {
         reply.integer(deliveries as i64);
     }
 
-    /// What the consumer has had and not acknowledged, which it has once more now. Of an entry that is gone there is only its name.
+    /// Redelivers the consumer's pending entries. For a deleted entry, only the ID is returned.
     fn own_entries(&self, cell: &mut Cell<'_, '_>, behind: StreamId) -> Result<Vec<u8>, CommandError> {
         let now_ms = cell.now_ms();
         let mut own = Vec::new();
@@ -270,13 +272,13 @@ fn record(cell: &mut Cell<'_, '_>, group: &[u8], consumer: &[u8], has_received: 
     Ok(())
 }
 
-/// When a waiting consumer can claim the group's oldest pending entry.
+/// Returns the time at which a blocked consumer can claim the group's oldest pending entry.
 fn claimable_ms(stream: &Found<'_>, consumer: &Consumer) -> Option<u64> {
     let idle_ms = consumer.claim_ms?;
     let oldest_ms = stream.with(STREAM, |stream| {
         Ok(delivery_order::oldest_ms(&stream.tree(ENTRIES)?, &stream.tree(FACTS)?, &consumer.group)?)
     });
-    // A stream that cannot be read has failed the consumer's read already.
+    // If the stream is unreadable, the consumer's read has already failed.
     oldest_ms.ok()??.checked_add(idle_ms)
 }
 
@@ -297,7 +299,7 @@ fn xack<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     })
 }
 
-/// Of which open entries XPENDING tells one by one.
+/// The filter of the extended form of XPENDING.
 #[derive(Clone)]
 struct OneByOne {
     idle_ms: u64,
@@ -312,7 +314,7 @@ impl OneByOne {
         if words.is_empty() {
             return Ok(None);
         }
-        // More than it needs is passed over, as by Redis.
+        // Extra arguments are ignored, as in Redis.
         if !(3..=6).contains(&words.len()) {
             return Err(CommandError::SYNTAX);
         }
@@ -393,18 +395,18 @@ fn summary(open: &[Open], reply: &mut Reply<'_>) {
     }
 }
 
-// -- Taking over
+// -- Claiming
 
-/// What XCLAIM says beside the names.
+/// The options of XCLAIM.
 #[derive(Clone, Copy, Default)]
 struct Claim {
-    /// How many names there are.
+    /// Number of IDs before the options.
     ids: usize,
     since_ms: Option<u64>,
     count: Option<u64>,
     force: bool,
     just_id: bool,
-    /// The group has come as far as this, at least.
+    /// LASTID: the group's last delivered ID is raised to at least this.
     last: StreamId,
 }
 
@@ -429,7 +431,7 @@ impl Claim {
                         let text = format!("ERR Invalid {name} option argument for XCLAIM");
                         integer(value).map_err(|_| CommandError::text(text))
                     };
-                    // Clients reckon with clocks of their own: a time that cannot be means now.
+                    // Clients use their own clocks, so a negative or future time is treated as now.
                     let past =
                         |at_ms: i64| u64::try_from(at_ms).ok().filter(|at_ms| *at_ms <= now_ms).unwrap_or(now_ms);
                     match option.as_slice() {
@@ -463,14 +465,14 @@ fn xclaim<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
             for id in ids {
                 let before = open(&stream.tree(FACTS), group, id)?;
                 if stream.tree(ENTRIES).get(&id.to_bytes())?.is_none() {
-                    // Nobody can deal with it any more.
+                    // The entry was deleted, so no consumer can process it.
                     remove_open(stream, group, id)?;
                     continue;
                 }
                 let count = match before {
                     Some(before) if !before.is_idle_for(min_idle, now_ms) => continue,
                     Some(before) => before.count_after(u64::from(!claim.just_id)),
-                    // Of one that nobody had, Redis counts this as the second time.
+                    // For an entry that was not pending, Redis counts this as the second delivery.
                     None if claim.force => 1 + u64::from(!claim.just_id),
                     None => continue,
                 };
@@ -488,7 +490,7 @@ fn xclaim<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     })
 }
 
-/// For how long an entry must not have been given to anybody.
+/// Parses the min-idle-time argument.
 fn min_idle(request: Request<'_>, name: &str) -> Result<u64, CommandError> {
     let invalid = |_| CommandError::text(format!("ERR Invalid min-idle-time argument for {name}"));
     integer(request.arg(4)).map_err(invalid).map(|ms| ms.max(0) as u64)
@@ -512,9 +514,9 @@ fn reply_claimed(cell: &Cell<'_, '_>, claimed: &[StreamId], just_id: bool, reply
     })
 }
 
-/// Open entries that one XAUTOCLAIM looks at, for each that it may give.
+/// Number of pending entries that XAUTOCLAIM examines for each entry it may claim.
 const LOOKED_AT: u64 = 10;
-/// Redis takes no larger COUNT: it makes room for so many names.
+/// Redis rejects a larger COUNT, because it preallocates that many IDs.
 const CLAIMED_MAX: u64 = i64::MAX as u64 / 16;
 
 fn xautoclaim<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {

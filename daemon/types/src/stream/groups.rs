@@ -1,6 +1,7 @@
-//! Groups of consumers, each of which gets every entry of a stream once, spread over its consumers.
+//! Consumer groups and XGROUP. A group receives each entry of a stream once, and distributes the
+//! entries among its consumers.
 //!
-//! They are entries of the stream's second tree (`layout.rs`).
+//! Groups are stored in the stream's metadata tree (`layout.rs`).
 
 use corering_engine::{Direction, Edit, Error, Tree};
 use corering_exec::asker::Asker;
@@ -24,62 +25,62 @@ const WRITE: Flags = Flags::WRITE;
 const GROUP: &[Keys] = &[Keys::one(2, Access::RW.or(Access::UPDATE))];
 const ADD: &[Keys] = &[Keys::one(2, Access::RW.or(Access::INSERT))];
 const REMOVE: &[Keys] = &[Keys::one(2, Access::RW.or(Access::DELETE))];
-pub const PENDING: &str = "O(N) where N is the number of entries not acknowledged in the group";
+pub const PENDING: &str = "O(N) where N is the number of pending entries in the group";
 
 pub const COMMANDS: &[Command] = &[Command::new("xgroup", -2, Group::Stream, "5.0.0", Handler::Container)
     .complexity("Depends on subcommand.")
-    .summary("Commands about groups of consumers.")
+    .summary("Commands that manage consumer groups.")
     .subcommands(XGROUP)];
 
 const XGROUP: &[Command] = &[
     row("create", -5, "5.0.0", WRITE.or(Flags::DENYOOM), Handler::Keys(create))
         .keys(ADD)
         .usage("<key> <group> <id | $> [MKSTREAM] [ENTRIESREAD <count>]")
-        .summary("Makes a group that gets the entries behind a name."),
+        .summary("Create a consumer group that reads the entries after an ID."),
     row("createconsumer", 5, "6.2.0", WRITE.or(Flags::DENYOOM), Handler::Keys(create_consumer))
         .keys(ADD)
         .usage("<key> <group> <consumer>")
-        .summary("Makes a consumer."),
+        .summary("Add a consumer to a group."),
     row("delconsumer", 5, "5.0.0", WRITE, Handler::Keys(delete_consumer))
         .keys(REMOVE)
         .usage("<key> <group> <consumer>")
         .complexity(PENDING)
-        .summary("Removes a consumer and what it has not acknowledged; answers how much that was."),
+        .summary("Remove a consumer and its pending entries, and return the number of those entries."),
     row("destroy", 4, "5.0.0", WRITE, Handler::Keys(destroy))
         .keys(REMOVE)
         .usage("<key> <group>")
         .complexity(PENDING)
-        .summary("Removes a group."),
+        .summary("Delete a consumer group."),
     row("help", 2, "5.0.0", Flags::LOADING.or(Flags::STALE), Handler::Help).summary("Print this help."),
     row("setid", -5, "5.0.0", WRITE, Handler::Keys(set_id))
         .keys(GROUP)
         .usage("<key> <group> <id | $> [ENTRIESREAD <count>]")
-        .summary("Has a group go on behind another name."),
+        .summary("Set the ID after which a consumer group continues reading."),
 ];
 
-// -- How they are kept
+// -- Storage
 
 fn group_key(group: &[u8]) -> Vec<u8> {
     [&[GROUPS][..], group].concat()
 }
 
-/// An entry that a consumer has not acknowledged.
+/// An entry in a group's pending entries list: delivered, but not yet acknowledged.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Open {
     pub id: StreamId,
-    /// The time of its last delivery; of a released entry, its rank among those.
+    /// The time of the last delivery. For a released entry, its rank among the released entries.
     pub since_ms: u64,
-    /// So often it was given.
+    /// Number of times the entry was delivered.
     pub count: u64,
     pub consumer: Vec<u8>,
 }
 
 impl Open {
-    /// Ranks of released entries are below this, which as a time is in February 1970.
+    /// Ranks of released entries are below this value. As a time, it is in February 1970.
     pub const RELEASED_END: u64 = 1 << 32;
     pub const COUNT_MAX: u64 = i64::MAX as u64;
 
-    /// Whether `XNACK` has taken it from its consumer.
+    /// Returns whether `XNACK` has released the entry from its consumer.
     pub fn is_released(&self) -> bool {
         self.consumer.is_empty() && self.since_ms < Open::RELEASED_END
     }
@@ -93,12 +94,12 @@ impl Open {
         if self.is_released() { 0 } else { self.since_ms }
     }
 
-    /// A released entry has been idle for any time.
+    /// A released entry satisfies any minimum idle time.
     pub fn is_idle_for(&self, min_ms: u64, now_ms: u64) -> bool {
         self.is_released() || now_ms.saturating_sub(self.since_ms) >= min_ms
     }
 
-    /// Its delivery count after so many more deliveries.
+    /// Returns the delivery count after `deliveries` further deliveries.
     pub fn count_after(&self, deliveries: u64) -> u64 {
         self.count.saturating_add(deliveries).min(Open::COUNT_MAX)
     }
@@ -132,7 +133,7 @@ pub fn open(facts: &Tree<'_>, group: &[u8], id: StreamId) -> Result<Option<Open>
     Ok(facts.get(&open_key(group, id))?.map(|value| Open::decode(id, value)))
 }
 
-/// A group's open entries from a name on, as long as `f` wants more.
+/// Calls `f` for a group's pending entries, starting at ID `from`, until it returns false.
 pub fn each_open(facts: &Tree<'_>, group: &[u8], from: StreamId, mut f: impl FnMut(Open) -> bool) -> Result<(), Error> {
     let prefix = prefix(OPEN, group);
     let all = beginning_with(facts, &prefix)?;
@@ -151,7 +152,7 @@ pub fn all_open(facts: &Tree<'_>, group: &[u8]) -> Result<Vec<Open>, Error> {
     Ok(all)
 }
 
-/// Names of a group's consumers, with when each was seen.
+/// Returns the names of a group's consumers, each with its last seen time.
 pub fn consumers(facts: &Tree<'_>, group: &[u8]) -> Result<Vec<(Vec<u8>, u64)>, Error> {
     let prefix = prefix(CONSUMERS, group);
     let mut all = Vec::new();
@@ -166,7 +167,7 @@ fn consumer_key(group: &[u8], consumer: &[u8]) -> Vec<u8> {
     [&prefix(CONSUMERS, group)[..], consumer].concat()
 }
 
-/// A consumer is here now; whether it is a new one.
+/// Sets a consumer's last seen time. Returns whether the consumer is new.
 pub fn saw(stream: &mut Edit<'_>, group: &[u8], consumer: &[u8], now_ms: u64) -> Result<bool, Error> {
     Ok(stream.put(FACTS, &consumer_key(group, consumer), &now_ms.to_le_bytes())?.is_none())
 }
@@ -177,10 +178,10 @@ fn active_key(group: &[u8], consumer: &[u8]) -> Vec<u8> {
 
 /// Stored as the active time of a consumer that was never delivered an entry.
 const NEVER: u64 = u64::MAX;
-/// A consumer that polls in vain is recorded at most this often, since each time costs a commit.
+/// Empty polls by a consumer are recorded at most this often, because each costs a commit.
 const SEEN_RESOLUTION_MS: u64 = 25;
 
-/// When a consumer, which was last seen at `seen_ms`, was last delivered a pending entry.
+/// Returns when a consumer was last delivered a pending entry. `seen_ms` is its last seen time.
 pub fn active_ms(facts: &Tree<'_>, group: &[u8], consumer: &[u8], seen_ms: u64) -> Result<Option<u64>, Error> {
     let [active_ms] = facts.get(&active_key(group, consumer))?.map_or([seen_ms], numbers);
     Ok(Some(active_ms).filter(|active_ms| *active_ms != NEVER))
@@ -208,10 +209,10 @@ pub fn record_attempt(
     saw(stream, group, consumer, now_ms)
 }
 
-/// What is told of a new consumer, whatever made it.
+/// The keyspace event for a new consumer, regardless of the command that created it.
 pub const NEW_CONSUMER: &str = "xgroup-createconsumer";
 
-/// A stream's groups, each with how far it has come.
+/// Returns a stream's groups, each with its progress.
 pub fn groups(facts: &Tree<'_>) -> Result<Vec<(Vec<u8>, Progress)>, Error> {
     let mut all = Vec::new();
     facts.walk(beginning_with(facts, &[GROUPS])?, Direction::Forward, |key, last| {
@@ -221,7 +222,7 @@ pub fn groups(facts: &Tree<'_>) -> Result<Vec<(Vec<u8>, Progress)>, Error> {
     Ok(all)
 }
 
-/// How far a group has come; `None`: there is no such group.
+/// Returns a group's progress, or `None` if the group does not exist.
 pub fn progress(facts: &Tree<'_>, group: &[u8]) -> Result<Option<Progress>, Error> {
     Ok(facts.get(&group_key(group))?.map(Progress::from_bytes))
 }
@@ -237,7 +238,7 @@ pub fn no_group(group: &[u8], key: &[u8]) -> CommandError {
 
 // -- XGROUP
 
-/// What XGROUP CREATE and SETID say behind the name.
+/// The options that follow the ID in XGROUP CREATE and SETID.
 #[derive(Clone, Copy, Default)]
 struct Options {
     makes_stream: bool,
@@ -268,7 +269,7 @@ const NO_STREAM: CommandError = CommandError::fixed(
     "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM option to create an empty stream automatically.",
 );
 
-/// Change a group that must be there. The arguments begin with the subcommand.
+/// Runs `f` to modify a group, which must exist. The arguments start with the subcommand.
 fn change_group<'a>(
     _: &Asker,
     request: Request<'a>,
@@ -299,7 +300,7 @@ fn create<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
                 id => StreamId::parse(id, 0)?,
             };
             if u16::try_from(group.len()).is_err() {
-                return Err(CommandError::fixed("ERR the name of a group has at most 65535 bytes"));
+                return Err(CommandError::fixed("ERR consumer group name is longer than 65535 bytes"));
             }
             if progress(&stream.tree(FACTS), group)?.is_some() {
                 return Err(CommandError::fixed("BUSYGROUP Consumer Group name already exists"));

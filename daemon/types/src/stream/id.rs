@@ -1,4 +1,4 @@
-//! Names of a stream's entries: a time in milliseconds, and a number among those of that time.
+//! Stream entry IDs: a time in milliseconds and a sequence number within that millisecond.
 
 use std::fmt;
 
@@ -18,7 +18,8 @@ impl fmt::Display for StreamId {
     }
 }
 
-/// As C reads it: zeros may stand before it, and a sign that changes nothing.
+/// Parses a number as C does: leading zeros are allowed, and so is a sign that does not change the
+/// value.
 fn number(text: &[u8]) -> Option<u64> {
     let digits = match text {
         [b'+', digits @ ..] => digits,
@@ -29,12 +30,12 @@ fn number(text: &[u8]) -> Option<u64> {
     std::str::from_utf8(digits).ok().filter(|_| is_number)?.parse().ok()
 }
 
-/// The name that a client wants for a new entry.
+/// The ID that a client requests for a new entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum NewId {
-    /// By the clock.
+    /// `*`: generated from the clock.
     Next,
-    /// The next one of this millisecond.
+    /// `ms-*`: the next sequence number in this millisecond.
     NextOf(u64),
     Given(StreamId),
 }
@@ -53,7 +54,7 @@ impl StreamId {
     pub const MAX: StreamId = StreamId { ms: u64::MAX, number: u64::MAX };
     pub const LEN: usize = 16;
 
-    /// `ms-number`, or `ms` alone, which has the number given.
+    /// Parses `ms-seq`, or `ms` alone, which gets the default sequence number.
     pub fn parse(text: &[u8], number: u64) -> Result<StreamId, CommandError> {
         let (ms, number) = match text.iter().position(|byte| *byte == b'-') {
             None => (text, Some(number)),
@@ -66,7 +67,7 @@ impl StreamId {
         texts.into_iter().map(|text| StreamId::parse(text, 0)).collect()
     }
 
-    /// As [`StreamId::parse`]; `-` and `+` are the first and the last name of all.
+    /// Like [`StreamId::parse`], but also accepts `-` and `+` for the minimum and maximum ID.
     pub fn parse_any(text: &[u8], number: u64) -> Result<StreamId, CommandError> {
         match text {
             b"-" => Ok(StreamId::MIN),
@@ -75,7 +76,7 @@ impl StreamId {
         }
     }
 
-    /// One end of a range: `-`, `+`, a name, or `(` and a name that is not part of it.
+    /// Parses a range bound: `-`, `+`, an ID, or `(` and an exclusive ID.
     pub fn parse_end(text: &[u8], is_upper: bool) -> Result<StreamId, CommandError> {
         let missing = if is_upper { u64::MAX } else { 0 };
         match text {
@@ -91,7 +92,7 @@ impl StreamId {
         }
     }
 
-    /// The next one there can be.
+    /// Returns the next possible ID.
     pub fn after(self) -> Option<StreamId> {
         match self.number.checked_add(1) {
             Some(number) => Some(StreamId { number, ..self }),
@@ -106,12 +107,12 @@ impl StreamId {
         }
     }
 
-    /// In the order of the names.
+    /// Encodes the ID so that byte order equals ID order.
     pub fn to_bytes(self) -> [u8; StreamId::LEN] {
         (u128::from(self.ms) << 64 | u128::from(self.number)).to_be_bytes()
     }
 
-    /// Of the first bytes; the first name of all, if there are too few.
+    /// Decodes the leading bytes. Returns the minimum ID if there are too few.
     pub fn from_bytes(bytes: &[u8]) -> StreamId {
         let name = bytes.first_chunk().map_or(0, |name| u128::from_be_bytes(*name));
         StreamId { ms: (name >> 64) as u64, number: name as u64 }

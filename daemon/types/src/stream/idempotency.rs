@@ -1,4 +1,5 @@
-//! Idempotent producers: `XADD ... IDMP` adds a message once, however often it is sent. `XCFGSET` says for how long.
+//! Idempotent producers: `XADD ... IDMP` adds a message only once, even if it is sent repeatedly.
+//! `XCFGSET` sets the deduplication window.
 //!
 //! Guards: a message is remembered in the same commit as its entry, so the guarantee survives a crash and a failover. A producer's
 //! latest `maxsize` messages are remembered for `duration` seconds, counted from the time in the entry's ID. Expired records are
@@ -24,7 +25,8 @@ use crate::args::integer;
 
 const DURATIONS_S: RangeInclusive<u64> = 1..=86_400;
 const SIZES: RangeInclusive<u64> = 1..=10_000;
-/// Expired records that one addition removes. It adds one, so they cannot pile up.
+/// Maximum number of expired records that one addition removes. It adds only one, so they cannot
+/// accumulate.
 const EXPIRED_AT_ONCE: usize = 64;
 
 /// A stream's settings and counters.
@@ -65,7 +67,7 @@ fn key(kind: u8, first: &[u8], second: &[u8]) -> Vec<u8> {
     [&[kind], first, second].concat()
 }
 
-/// A message, by the hashes of its producer's ID and its own.
+/// A message, identified by the hashes of its producer ID and its idempotent ID.
 #[derive(Clone, Copy, Debug)]
 pub struct Message {
     producer: Hash,
@@ -77,7 +79,7 @@ impl Message {
         Message { producer: hash(producer), id: hash(id) }
     }
 
-    /// The message that its fields and values identify, in whatever order they come.
+    /// Identifies a message by its field-value pairs, regardless of their order.
     pub fn by_content(producer: &[u8], fields: Request<'_>) -> Message {
         let mut pairs: Vec<Hash> =
             fields.pairs().map(|(name, value)| hash(&encode([name, value].into_iter()))).collect();
@@ -85,7 +87,8 @@ impl Message {
         Message::named(producer, pairs.as_flattened())
     }
 
-    /// The entry that holds this message already, if one is remembered. That counts as a duplicate.
+    /// Returns the entry that already holds this message, if one is remembered, and counts the
+    /// duplicate.
     pub fn find_duplicate(self, stream: &mut Edit<'_>, now_ms: u64) -> Result<Option<StreamId>, Error> {
         let facts = stream.tree(FACTS);
         let Some(config) = Config::of(&facts)? else { return Ok(None) };
@@ -99,7 +102,7 @@ impl Message {
         Ok(Some(entry))
     }
 
-    /// Remembers the entry of a message that is no duplicate.
+    /// Remembers the entry of a message that is not a duplicate.
     pub fn remember(self, stream: &mut Edit<'_>, entry: StreamId, now_ms: u64) -> Result<(), Error> {
         let config = Config::of(&stream.tree(FACTS))?.unwrap_or(Config::DEFAULT);
         Config { added: config.added + 1, ..config }.save(stream)?;
@@ -125,7 +128,7 @@ impl Message {
     }
 }
 
-/// The ID that follows `prefix` in the first key that starts with it.
+/// Returns the ID that follows `prefix` in the first key that starts with it.
 fn first_id(facts: &Tree<'_>, prefix: &[u8]) -> Result<Option<StreamId>, Error> {
     let first = facts.at(facts.rank(prefix)?.0)?;
     Ok(first.and_then(|(key, _)| key.strip_prefix(prefix)).map(StreamId::from_bytes))
@@ -140,7 +143,8 @@ fn forget(stream: &mut Edit<'_>, entry: StreamId) -> Result<(), Error> {
     stream.remove(FACTS, &key(MESSAGES_BY_PRODUCER, producer, &entry)).map(drop)
 }
 
-/// The fields that `XINFO STREAM` has in Redis 8.6; none for a stream that has never used the feature.
+/// Returns the idempotency fields of Redis 8.6's `XINFO STREAM`. Empty if the stream has never used
+/// the feature.
 pub fn info(facts: &Tree<'_>, now_ms: u64) -> Result<Vec<(&'static str, u64)>, Error> {
     let Some(config) = Config::of(facts)? else { return Ok(Vec::new()) };
     let start = facts.rank(&key(MESSAGES_BY_AGE, &config.oldest_valid(now_ms).to_bytes(), &[]))?.0;
@@ -159,7 +163,7 @@ pub fn info(facts: &Tree<'_>, now_ms: u64) -> Result<Vec<(&'static str, u64)>, E
     ])
 }
 
-/// The duration and the size that `XCFGSET` is given.
+/// Parses the duration and size arguments of `XCFGSET`.
 fn parse_settings(words: Request<'_>) -> Result<(Option<u64>, Option<u64>), CommandError> {
     let (mut duration_s, mut max_size, mut words) = (None, None, words.iter());
     while let Some(word) = words.next() {

@@ -1,4 +1,4 @@
-//! XINFO: what there is to know of a stream, its groups and their consumers.
+//! XINFO: introspection of a stream, its consumer groups and their consumers.
 
 use corering_engine::{Direction, Tree};
 use corering_exec::asker::Asker;
@@ -20,7 +20,7 @@ const ANY: &[&str] = &["nondeterministic_output"];
 
 pub const COMMANDS: &[Command] = &[Command::new("xinfo", -2, Group::Stream, "5.0.0", Handler::Container)
     .complexity("Depends on subcommand.")
-    .summary("Commands that tell of streams.")
+    .summary("Commands that inspect streams.")
     .subcommands(XINFO)];
 
 const XINFO: &[Command] = &[
@@ -29,22 +29,23 @@ const XINFO: &[Command] = &[
         .tips(ANY)
         .usage("<key> <group>")
         .complexity(PENDING)
-        .summary("Tells of a group's consumers."),
+        .summary("Describe each consumer in a group."),
     row("groups", 3, "5.0.0", Flags::READONLY, Handler::Keys(info_groups))
         .keys(LOOK)
         .usage("<key>")
         .complexity(PENDING)
-        .summary("Tells of a stream's groups."),
+        .summary("Describe each consumer group of a stream."),
     row("help", 2, "5.0.0", Flags::LOADING.or(Flags::STALE), Handler::Help).summary("Print this help."),
     row("stream", -3, "5.0.0", Flags::READONLY, Handler::Keys(stream))
         .keys(LOOK)
         .usage("<key> [FULL [COUNT <count>]]")
-        .summary("Tells of a stream; in full also of its first entries, and of what its groups have not acknowledged.")
-        .differs("There are no radix trees; their numbers are 0. The fields about idempotent producers appear once the stream has used \
-            `IDMP` or `XCFGSET`, and `nacked-count` while it is not 0."),
+        .summary("Describe a stream. FULL adds its first entries and the pending entries of its groups.")
+        .differs("There are no radix trees, so their counts are 0. The fields about idempotent producers appear once the stream has used \
+            `IDMP` or `XCFGSET`. `nacked-count` appears only while it is not 0."),
 ];
 
-/// Entries, and open ones of each group and consumer, that the long form tells of where nobody says how many.
+/// Default COUNT of the FULL form. It limits the entries, and the pending entries of each group and
+/// consumer.
 const TOLD_AT_MOST: u64 = 10;
 
 fn stream<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
@@ -93,7 +94,8 @@ fn stream<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     })
 }
 
-/// Seven facts with their names. Clients insist on those about radix trees, of which there are none here.
+/// Writes seven name-value pairs. Clients require the radix tree fields, although there are no
+/// radix trees here.
 fn reply_facts(entries: &Tree<'_>, state: &State, reply: &mut Reply<'_>) -> Outcome {
     let first = entries.at(0)?.map_or(StreamId::MIN, |(id, _)| StreamId::from_bytes(id));
     for (name, number) in [("length", entries.len()), ("radix-tree-keys", 0), ("radix-tree-nodes", 0)] {
@@ -112,7 +114,7 @@ fn reply_number(name: &str, number: u64, reply: &mut Reply<'_>) {
     reply.integer(number as i64);
 }
 
-/// Never is -1.
+/// Writes -1 for `None` (never).
 fn reply_time(name: &str, ms: Option<u64>, reply: &mut Reply<'_>) {
     reply.bulk(name.as_bytes());
     reply.integer(ms.map_or(-1, |ms| ms as i64));
@@ -123,7 +125,7 @@ fn reply_id(name: &str, id: StreamId, reply: &mut Reply<'_>) {
     reply.bulk(id.to_string().as_bytes());
 }
 
-/// How far a group has come, with what it has read and what is left; null where nobody knows.
+/// Writes a group's last delivered ID, entries read and lag. Unknown values are null.
 fn reply_progress(group: Progress, counts: &Counts, reply: &mut Reply<'_>) {
     reply_id("last-delivered-id", group.last, reply);
     for (name, number) in [("entries-read", group.read.map(|read| read as i64)), ("lag", counts.lag(group))] {

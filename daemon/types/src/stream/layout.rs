@@ -1,7 +1,8 @@
-//! The keys of a stream's second tree, which holds everything but the entries.
+//! The key layout of a stream's metadata tree, which holds everything except the entries.
 //!
-//! Guards: the records that release 2d3b80d knows (marked *) keep their format, and that release ignores the others. So it reads
-//! and writes a stream while a cluster is upgraded, and the readers of the other records accept that they are missing or stale.
+//! Guards: the records that release 2d3b80d knows (marked *) keep their format, and that release
+//! ignores the others. It can therefore read and write a stream during a rolling upgrade. Readers
+//! of the other records must tolerate missing or stale ones.
 //!
 //! ```text
 //!  key                                       value
@@ -41,12 +42,12 @@ pub const MESSAGES: u8 = 6;
 pub const MESSAGES_BY_AGE: u8 = 7;
 pub const MESSAGES_BY_PRODUCER: u8 = 8;
 
-/// The common start of a group's keys of one kind.
+/// Returns the common prefix of a group's keys of one kind.
 pub fn prefix(what: u8, group: &[u8]) -> Vec<u8> {
     [&[what][..], &(group.len() as u16).to_be_bytes(), group].concat()
 }
 
-/// Positions of the keys that start with `prefix`.
+/// Returns the ranks of the keys that start with `prefix`.
 pub fn beginning_with(facts: &Tree<'_>, prefix: &[u8]) -> Result<Range<u64>, Error> {
     let end = match prefix.iter().rposition(|byte| *byte != u8::MAX) {
         Some(last) => {
@@ -65,7 +66,7 @@ pub fn remove_all(stream: &mut Edit<'_>, prefix: &[u8]) -> Result<(), Error> {
     stream.remove_range(FACTS, places)
 }
 
-/// The numbers of a value; 0 for those that it lacks.
+/// Decodes a value as `N` integers. Missing ones are 0.
 pub fn numbers<const N: usize>(value: &[u8]) -> [u64; N] {
     std::array::from_fn(|nth| value.as_chunks().0.get(nth).map_or(0, |bytes| u64::from_le_bytes(*bytes)))
 }

@@ -1,4 +1,4 @@
-//! Commands on streams and their groups.
+//! Commands on streams and consumer groups.
 
 pub mod counts;
 pub mod delivery_order;

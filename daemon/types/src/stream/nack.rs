@@ -1,4 +1,5 @@
-//! `XNACK`: a consumer gives pending entries back, so that another one can claim them at once.
+//! `XNACK`: a consumer releases pending entries, so that another consumer can claim them
+//! immediately.
 
 use corering_exec::asker::Asker;
 use corering_exec::cell::Answer;
@@ -14,7 +15,7 @@ use super::id::StreamId;
 use super::streams::{ENTRIES, FACTS};
 use crate::args::integer;
 
-/// What becomes of an entry's delivery count.
+/// The change to an entry's delivery count.
 #[derive(Clone, Copy)]
 enum Count {
     Decrement,
@@ -24,13 +25,13 @@ enum Count {
 
 struct Nack {
     count: Count,
-    /// Entries that are not pending become so.
+    /// Entries that are not pending are added to the pending entries list.
     force: bool,
     ids: Vec<StreamId>,
 }
 
 impl Nack {
-    /// `words` begin with the mode.
+    /// `args` start with the mode.
     fn parse(words: Request<'_>) -> Result<Nack, CommandError> {
         let mut count = match words.arg(0).to_ascii_lowercase().as_slice() {
             b"silent" => Count::Decrement,

@@ -1,7 +1,8 @@
 //! Approximate trimming (`MAXLEN ~`), which in Redis removes whole nodes of entries.
 //!
-//! Streams have no such nodes here, but clients rely on how many entries may stay. So the boundaries that Redis would have are
-//! computed from the sizes of the oldest entries. After `XDEL` or an exact trim they are an estimate.
+//! Streams have no such nodes here, but clients rely on how many entries may remain. The node
+//! boundaries that Redis would have are therefore computed from the sizes of the oldest entries.
+//! After `XDEL` or an exact trim they are an estimate.
 
 use corering_engine::{Direction, Edit, Error, Tree};
 use corering_exec::config::Settings;
@@ -28,13 +29,14 @@ impl NodeLimits {
         NodeLimits { entries: setting("stream-node-max-entries", 100), bytes: setting("stream-node-max-bytes", 4096) }
     }
 
-    /// The most entries that one command removes, unless it has a `LIMIT`.
+    /// Returns the maximum number of entries that a command without `LIMIT` removes.
     pub fn default_trim_limit(self) -> u64 {
         self.entries.checked_mul(100).map_or(10_000, |limit| limit.min(1_000_000))
     }
 }
 
-/// The size of a node that is being filled. Its first entry gives the base for IDs, and field names that others need not repeat.
+/// Tracks the size of a node as it fills. Its first entry provides the base ID and the field names
+/// that later entries need not repeat.
 struct Node {
     base: StreamId,
     names: Vec<Vec<u8>>,
@@ -86,7 +88,8 @@ impl Node {
     }
 }
 
-/// The entries in the whole nodes among the first `most`, and the length of the node after them if it is full, else 0.
+/// Returns the number of entries in complete nodes among the first `max_count`, and the length of
+/// the next node if it is full, else 0.
 fn measure(entries: &Tree<'_>, most: u64, unaligned: u64, limits: NodeLimits) -> Result<(u64, u64), Error> {
     let (mut node, mut place, mut whole, mut next_len) = (None::<Node>, 0, 0, 0);
     entries.walk(0..entries.len(), Direction::Forward, |id, entry| {
@@ -103,11 +106,13 @@ fn measure(entries: &Tree<'_>, most: u64, unaligned: u64, limits: NodeLimits) ->
     Ok(if most >= entries.len() { (entries.len(), 0) } else { (whole, next_len) })
 }
 
-/// Removes the whole nodes among the first `most` entries. Returns the number of entries removed.
+/// Removes the complete nodes among the first `max_count` entries. Returns the number of entries
+/// removed.
 pub fn trim(stream: &mut Edit<'_>, most: u64, limits: NodeLimits) -> Result<u64, Error> {
     let (entries, facts) = (stream.tree(ENTRIES), stream.tree(FACTS));
     let removed = State::of(&facts)?.added.saturating_sub(entries.len());
-    // The last boundary, and the length of the node after it: most calls need not look at any entry.
+    // The last boundary and the length of the node after it are cached, so most calls read no
+    // entries.
     let [boundary, first_len] = numbers(facts.get(FIRST_NODE)?.unwrap_or_default());
     let unaligned = removed.saturating_sub(boundary);
     if most < first_len.saturating_sub(unaligned).min(entries.len()) {

@@ -1,4 +1,5 @@
-//! Deleting entries with regard to the groups that refer to them: `XDELEX`, `XACKDEL`, and the like options of trimming.
+//! Deleting entries that consumer groups may reference: `XDELEX`, `XACKDEL`, and the corresponding
+//! trim options.
 
 use corering_engine::{Edit, Error, Tree};
 use corering_exec::asker::Asker;
@@ -31,10 +32,10 @@ impl Policy {
     }
 }
 
-/// The groups of a stream.
+/// The consumer groups of a stream, which may reference its entries.
 pub struct References {
     names: Vec<Vec<u8>>,
-    /// Every group has been delivered the entries up to this one.
+    /// All entries up to this ID have been delivered to every group.
     pub delivered: StreamId,
 }
 
@@ -45,19 +46,20 @@ impl References {
         Ok(References { names: groups.into_iter().map(|(name, _)| name).collect(), delivered })
     }
 
-    /// Whether a group has yet to read or to acknowledge the entry.
+    /// Returns whether any group has yet to read or acknowledge the entry.
     pub fn need(&self, facts: &Tree<'_>, id: StreamId) -> Result<bool, Error> {
         let pending = |any, group: &Vec<u8>| Ok(any || open(facts, group, id)?.is_some());
         self.names.iter().try_fold(id > self.delivered, pending)
     }
 
-    /// Removes the entry from the pending entries of all groups.
+    /// Removes the entry from the pending entries lists of all groups.
     pub fn remove(&self, stream: &mut Edit<'_>, id: StreamId) -> Result<(), Error> {
         self.names.iter().try_for_each(|group| remove_open(stream, group, id).map(drop))
     }
 }
 
-/// The IDs after their count, which is the first of `words`. The errors are for a count that is not positive, and one that is too large.
+/// Parses `numids id...`. `errors` are the replies for a count that is not positive and for one
+/// that is too large.
 pub fn counted_ids<'a>(words: Request<'a>, errors: [&'static str; 2]) -> Result<Vec<&'a [u8]>, CommandError> {
     let count = integer(words.arg(0)).ok().and_then(|count| usize::try_from(count).ok()).filter(|count| *count > 0);
     match count {
@@ -86,12 +88,13 @@ fn parse(mut words: Request<'_>) -> Result<(Policy, Vec<&[u8]>), CommandError> {
     Ok((policy.unwrap_or_default(), ids.ok_or(CommandError::fixed("ERR IDS option is required"))?))
 }
 
-// What is replied for each ID.
+// Result codes, one per ID.
 const NOT_FOUND: i64 = -1;
 const DELETED: i64 = 1;
 const STILL_NEEDED: i64 = 2;
 
-/// With a group, each entry is acknowledged first, and is left alone unless it was pending.
+/// Handles XDELEX and XACKDEL. With a group, each entry is acknowledged first, and is skipped
+/// unless it was pending.
 fn delete<'a>(asker: &Asker, request: Request<'a>, has_group: bool) -> Wanted<'a> {
     let (kept, form) = (KeptRequest::new(request), asker.form());
     Work::update_collection(request.arg(1), move |cell| {

@@ -1,6 +1,8 @@
-//! Commands on streams: entries in the order of their names, each with fields and values, read by many.
+//! Commands on streams: entries ordered by ID, each with field-value pairs, that many clients can
+//! read.
 //!
-//! A stream is two trees: the first has the entries, the second what is known of the stream, and its groups (`layout.rs`).
+//! A stream is two trees. The first holds the entries; the second holds the metadata, including the
+//! consumer groups (`layout.rs`).
 
 use std::sync::{Arc, OnceLock};
 
@@ -35,7 +37,7 @@ const LOOK: &[Keys] = &[Keys::one(1, Access::RO)];
 const PUT: &[Keys] = &[Keys::one(1, Access::RW.or(Access::UPDATE))];
 const REMOVE: &[Keys] = &[Keys::one(1, Access::RW.or(Access::DELETE))];
 const ANY: &[&str] = &["nondeterministic_output"];
-const RANGE: &str = "O(log(N)+M) where N is the number of entries and M that of those returned";
+const RANGE: &str = "O(log(N)+M) where N is the length of the stream and M is the number of entries returned";
 
 pub const COMMANDS: &[Command] = &[
     row("xadd", -5, "5.0.0", WRITE_MORE.or(Flags::FAST), Handler::Short(xadd))
@@ -44,8 +46,8 @@ pub const COMMANDS: &[Command] = &[
         .tips(ANY)
         .usage("<key> [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [IDMPAUTO <producer> | IDMP <producer> <message>] [MAXLEN | MINID [= | ~] <threshold> [LIMIT <count>]] * | <id> <field> <value> [<field> <value> ...]")
         .complexity("O(log(N)) where N is the number of entries")
-        .summary("Adds an entry to a stream; answers its name.")
-        .differs("`DUMP` and `MIGRATE` do not carry what `IDMP` has remembered."),
+        .summary("Adds an entry to a stream and returns its ID.")
+        .differs("`DUMP` and `MIGRATE` do not transfer the deduplication state of `IDMP`."),
     row("xlen", 2, "5.0.0", READ.or(Flags::FAST), Handler::Short(xlen))
         .keys(LOOK)
         .summary("Returns the number of entries."),
@@ -53,21 +55,21 @@ pub const COMMANDS: &[Command] = &[
         .keys(GET)
         .usage("<key> <start> <end> [COUNT <count>]")
         .complexity(RANGE)
-        .summary("Returns the entries between two names."),
+        .summary("Returns the entries in an ID range."),
     row("xrevrange", -4, "5.0.0", READ, Handler::Keys(xrevrange))
         .keys(GET)
         .usage("<key> <end> <start> [COUNT <count>]")
         .complexity(RANGE)
-        .summary("Returns the entries between two names, the last first."),
+        .summary("Returns the entries in an ID range, newest first."),
     row("xdel", -3, "5.0.0", WRITE.or(Flags::FAST), Handler::Short(xdel))
         .keys(REMOVE)
-        .complexity("O(M log(N)) where M is the number of names given and N that of entries")
-        .summary("Removes entries."),
+        .complexity("O(M log(N)) where M is the number of IDs given and N is the length of the stream")
+        .summary("Deletes entries by ID."),
     row("xdelex", -5, "8.2.0", WRITE.or(Flags::FAST), Handler::Keys(references::xdelex))
         .keys(REMOVE)
         .usage("<key> [KEEPREF | DELREF | ACKED] IDS <numids> <id> [<id> ...]")
-        .complexity("O(M G log(N)) where M is the number of IDs, G that of groups and N that of entries")
-        .summary("Deletes entries, with their references in groups (DELREF) or only if all groups have acknowledged them (ACKED)."),
+        .complexity("O(M G log(N)) where M is the number of IDs, G is the number of groups and N is the length of the stream")
+        .summary("Deletes entries by ID. DELREF also removes their references in consumer groups; ACKED deletes only entries that all groups have acknowledged."),
     row("xcfgset", -2, "8.6.0", WRITE.or(Flags::FAST), Handler::Keys(idempotency::xcfgset))
         .keys(PUT)
         .usage("<key> [IDMP-DURATION <seconds>] [IDMP-MAXSIZE <count>]")
@@ -79,29 +81,29 @@ pub const COMMANDS: &[Command] = &[
         .usage("<key> MAXLEN | MINID [= | ~] <threshold> [LIMIT <count>] [KEEPREF | DELREF | ACKED]")
         .differs("With `DELREF` or `ACKED`, `LIMIT` counts single entries, not whole nodes.")
         .complexity("O(N) where N is the number of entries removed")
-        .summary("Removes the oldest entries, all but so many, or those before a name."),
+        .summary("Removes the oldest entries, down to a maximum length or a minimum ID."),
     row("xsetid", -3, "5.0.0", WRITE_MORE.or(Flags::FAST), Handler::Keys(xsetid))
         .keys(PUT)
         .usage("<key> <last-id> [ENTRIESADDED <count>] [MAXDELETEDID <id>]")
-        .summary("Sets the name after which the next entries come."),
+        .summary("Sets a stream's last ID, which the IDs of new entries must exceed."),
     row("xread", -4, "5.0.0", READ.or(Flags::BLOCKING).or(Flags::MOVABLEKEYS), Handler::Keys(xread))
         .keys(&[Keys::behind("STREAMS", 1, Access::RO.or(Access::ACCESS))])
         .categories(Categories::STREAM.or(Categories::BLOCKING))
         .usage("[COUNT <count>] [BLOCK <milliseconds>] STREAMS <key> [<key> ...] <id> [<id> ...]")
         .complexity(RANGE)
-        .summary("Returns the entries of several streams behind names; waits for some."),
+        .summary("Returns the entries after a given ID from each of several streams. Can block for new entries."),
 ];
 
 pub const ENTRIES: usize = 0;
-/// What is known of the stream, and its groups.
+/// The tree that holds the stream's metadata and consumer groups.
 pub const FACTS: usize = 1;
 
-/// What a stream remembers of entries that are gone.
+/// The IDs and the counter that a stream keeps even after its entries are removed.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct State {
-    /// The highest name that was given.
+    /// The highest ID assigned.
     pub last: StreamId,
-    /// The highest name of those that were removed.
+    /// The highest ID deleted.
     pub deleted: StreamId,
     pub added: u64,
 }
@@ -124,7 +126,7 @@ impl State {
     }
 }
 
-/// Fields and values of an entry, one behind the other.
+/// Encodes an entry's fields and values, each prefixed with its length.
 pub fn encode<'a>(fields: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
     let mut out = Vec::new();
     for field in fields {
@@ -155,7 +157,7 @@ pub fn reply_id_and_fields(reply: &mut Reply<'_>, id: &[u8], value: &[u8]) {
     fields.for_each(|field| reply.bulk(field));
 }
 
-/// Places of the entries between two names, both included.
+/// Returns the ranks of the entries in an inclusive ID range.
 pub fn places(entries: &Tree<'_>, from: StreamId, to: StreamId) -> Result<std::ops::Range<u64>, Error> {
     let start = entries.rank(&from.to_bytes())?.0;
     let (before, is_there) = entries.rank(&to.to_bytes())?;
@@ -164,7 +166,7 @@ pub fn places(entries: &Tree<'_>, from: StreamId, to: StreamId) -> Result<std::o
 
 // -- Adding and removing
 
-/// The name of a new entry, given what the client says.
+/// Returns the ID for a new entry, given the ID that the client requested.
 fn new_id(wanted: NewId, last: StreamId, now_ms: u64) -> Result<StreamId, CommandError> {
     if last == StreamId::MAX {
         return Err(CommandError::fixed("ERR The stream has exhausted the last possible ID, unable to add more items"));
@@ -318,7 +320,7 @@ fn xlen<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
 
 const ENTRY: Shape = Shape { head: |reply, len| reply.array(len), entry: reply_entry };
 
-/// The ends that XRANGE names, or, the other way round, XREVRANGE; and how many entries there are to be.
+/// Parses the bounds and the COUNT of XRANGE, or of XREVRANGE, whose bounds are swapped.
 fn ends(request: Request<'_>, reverse: bool) -> Result<(StreamId, StreamId, u64), CommandError> {
     let (start, end) = if reverse { (3, 2) } else { (2, 3) };
     let from = StreamId::parse_end(request.arg(start), false)?;
@@ -367,13 +369,13 @@ fn xrevrange<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     reply_range(request, true, |stream, request| range(stream, request, true))
 }
 
-/// What XREAD and XREADGROUP have in common.
+/// The options shared by XREAD and XREADGROUP.
 pub struct ReadOptions<'a> {
     pub count: u64,
-    /// Milliseconds to wait; 0: for ever.
+    /// Milliseconds to block; 0 means forever.
     pub block_ms: Option<u64>,
     pub no_ack: bool,
-    /// Pending entries that have been idle for so long are claimed first.
+    /// Pending entries that have been idle for at least this long are claimed first.
     pub claim_ms: Option<u64>,
     /// A group and its consumer.
     pub group: Option<(&'a [u8], &'a [u8])>,
@@ -446,7 +448,7 @@ impl<'a> ReadOptions<'a> {
     }
 }
 
-/// Streams of which there is something, each with its entries as they are replied.
+/// Builds the reply from the streams that have results, each with its encoded entries.
 pub fn reply_streams(streams: &[(Vec<u8>, Vec<u8>)], form: Form) -> Answer {
     let mut bytes = Vec::new();
     let mut reply = Reply::new(&mut bytes, form);
@@ -465,13 +467,14 @@ pub fn reply_streams(streams: &[(Vec<u8>, Vec<u8>)], form: Form) -> Answer {
     Answer::Raw(bytes)
 }
 
-/// Where a reader of a stream goes on.
+/// The ID after which XREAD reads.
 #[derive(Clone)]
 enum Behind {
     Id(Result<StreamId, CommandError>),
-    /// What was the last entry at the first look. Those who look later know it.
+    /// `$`: the last ID at the first attempt. Retries reuse it.
     Last(Arc<OnceLock<StreamId>>),
-    /// As `Last`, but just before the last entry that the stream still has, so that this one is read.
+    /// `+`: like `Last`, but just before the last entry that the stream still has, so that this
+    /// entry is read.
     BeforeLast(Arc<OnceLock<StreamId>>),
 }
 
@@ -500,7 +503,7 @@ fn xread<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     let options = ReadOptions::parse(request, false)?;
     let mut wanted = Vec::with_capacity(options.keys.len());
     for (key, id) in options.keys.iter().zip(&options.ids) {
-        // What is wrong with a name is told where its stream's turn comes.
+        // An invalid ID is reported only when its stream is checked.
         let behind = match *id {
             b">" => Behind::Id(Err(CommandError::fixed(
                 "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.",
@@ -528,7 +531,7 @@ fn xread<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     blocking::read(asker, options.keys, None, options.block_ms, read)
 }
 
-/// The entries behind a name, as they are replied; none if there are none.
+/// Returns the encoded entries after an ID, or `None` if there are none.
 fn read_behind(
     tx: &Tx<'_>,
     keyspace: Keyspace,
@@ -552,7 +555,8 @@ fn read_behind(
     })
 }
 
-/// The positions of the streams of XREAD and XREADGROUP. A group or a consumer may be called `STREAMS`.
+/// Returns the positions of the stream keys of XREAD and XREADGROUP. A group or a consumer may be
+/// named `STREAMS`.
 pub(crate) fn stream_keys(request: Request<'_>) -> Option<std::ops::Range<usize>> {
     let is_group = request.arg(0).eq_ignore_ascii_case(b"xreadgroup");
     let count = ReadOptions::parse(request, is_group).ok()?.keys.len();

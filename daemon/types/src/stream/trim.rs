@@ -1,4 +1,4 @@
-//! What XADD and XTRIM say about old entries, and its execution.
+//! Stream trimming: parses the options of XADD and XTRIM, and removes old entries.
 
 use corering_engine::{Edit, Error};
 use corering_exec::cell::Cell;
@@ -14,7 +14,7 @@ use super::references::{Policy, References};
 use super::streams::{ENTRIES, FACTS};
 use crate::args::integer;
 
-/// Which of the oldest entries go.
+/// The trim strategy: MAXLEN or MINID.
 #[derive(Clone, Copy, Debug)]
 enum What {
     ToLen(u64),
@@ -27,17 +27,17 @@ pub struct Trim {
     policy: Policy,
     /// With `~`, only whole nodes are removed.
     nodes: Option<NodeLimits>,
-    /// The most entries to remove.
+    /// Maximum number of entries to remove.
     limit: u64,
 }
 
-/// What stands before the fields of an XADD, or behind the key of an XTRIM.
+/// The options before the fields of XADD, or after the key of XTRIM.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Options {
     pub trim: Option<Trim>,
     pub only_present: bool,
     pub message: Option<Message>,
-    /// The name of the new entry, and where it stands.
+    /// The ID of the new entry, and its position among the arguments.
     pub id: Option<(NewId, usize)>,
 }
 
@@ -156,7 +156,7 @@ impl Trim {
         }
     }
 
-    /// Removes up to `most` entries, and looks at the groups for each.
+    /// Removes up to `max_count` entries, checking the consumer groups for each.
     fn remove_one_by_one(self, stream: &mut Edit<'_>, most: u64) -> Result<u64, Error> {
         let (references, mut kept, mut removed) = (References::of(&stream.tree(FACTS))?, 0, 0);
         while removed < most {

@@ -1,4 +1,4 @@
-//! Commands on the bits of strings, counted from the highest bit of the first byte on.
+//! Bitmap commands. Bit offsets start at the most significant bit of the first byte.
 
 use std::collections::BTreeMap;
 
@@ -29,8 +29,8 @@ pub const COMMANDS: &[Command] = &[
     row("setbit", 4, "2.2.0", WRITE, Handler::Short(setbit))
         .keys(&[Keys::one(1, PUT)])
         .complexity(ALL)
-        .summary("Sets or clears a bit; answers what it was."),
-    row("getbit", 3, "2.2.0", READ.or(Flags::FAST), Handler::Short(getbit)).keys(GET).summary("Returns a bit."),
+        .summary("Sets or clears a bit and returns its previous value."),
+    row("getbit", 3, "2.2.0", READ.or(Flags::FAST), Handler::Short(getbit)).keys(GET).summary("Returns the bit at an offset."),
     row("bitcount", -2, "2.6.0", READ, Handler::Keys(bitcount))
         .keys(GET)
         .usage("<key> [<start> [<end> [BYTE | BIT]]]")
@@ -41,21 +41,21 @@ pub const COMMANDS: &[Command] = &[
         .keys(GET)
         .usage("<key> <bit> [<start> [<end> [BYTE | BIT]]]")
         .complexity(ALL)
-        .summary("Returns the place of the first bit that is set, or clear."),
+        .summary("Returns the offset of the first bit that has the given value."),
     row("bitop", -4, "2.6.0", WRITE, Handler::Keys(bitop))
         .keys(&[
             Keys::one(2, Access::OW.or(Access::UPDATE)),
             Keys { first: 3, ..Keys::all(1, Access::RO.or(Access::ACCESS)) },
         ])
         .usage("AND | OR | XOR | NOT | DIFF | DIFF1 | ANDOR | ONE <destkey> <key> [<key> ...]")
-        .complexity("O(N) where N is the length of all strings")
-        .summary("Puts into a key what the bits of others together are."),
+        .complexity("O(N) where N is the total length of all strings")
+        .summary("Stores the result of a bitwise operation on several strings."),
     row("bitfield", -2, "3.2.0", WRITE, Handler::Keys(bitfield))
         .keys(&[Keys::one(1, PUT.or(Access::VARIABLE))
             .noted("This command allows both access and modification of the key")])
         .usage("<key> [GET <type> <offset> | [OVERFLOW WRAP | SAT | FAIL] SET <type> <offset> <value> | INCRBY <type> <offset> <increment> ...]")
-        .complexity("O(N) where N is the length of the string, once for all that is asked")
-        .summary("Reads, sets and adds to integers of any width within a string."),
+        .complexity("O(N) where N is the length of the string, once for all subcommands")
+        .summary("Reads, writes and increments integers of any width within a string."),
     row("bitfield_ro", -2, "6.0.0", READ.or(Flags::FAST), Handler::Keys(bitfield_ro))
         .keys(GET)
         .usage("<key> [GET <type> <offset> ...]")
@@ -65,7 +65,7 @@ pub const COMMANDS: &[Command] = &[
 const NO_OFFSET: CommandError = CommandError::fixed("ERR bit offset is not an integer or out of range");
 const NO_BIT: CommandError = CommandError::fixed("ERR bit is not an integer or out of range");
 
-/// The place of a bit. `#N` is the Nth integer of `width` bits, where there are such.
+/// Parses a bit offset. If `width` is given, `#N` is the offset of the Nth integer of that width.
 fn offset(text: &[u8], width: Option<u32>, max_bytes: u64) -> Result<u64, CommandError> {
     let (text, step) = match (text, width) {
         ([b'#', rest @ ..], Some(width)) => (rest, u64::from(width)),
@@ -86,7 +86,8 @@ fn set_bit(bytes: &mut [u8], at: u64, on: bool) {
     }
 }
 
-/// The bytes that so many bits from `at` on lie in, with zeros where the string has ended.
+/// Reads the bytes that contain `bits` bits starting at `at`, padded with zeros past the end of the
+/// string.
 fn window(string: &Bytes<'_>, at: u64, bits: u32) -> Result<Vec<u8>, CommandError> {
     let range = bytes_of(&(at..at + u64::from(bits)));
     let mut bytes = string.read(range.clone())?.into_owned();
@@ -98,7 +99,7 @@ fn bytes_of(bits: &std::ops::Range<u64>) -> std::ops::Range<usize> {
     (bits.start / 8) as usize..bits.end.div_ceil(8) as usize
 }
 
-/// Whether the string has to grow to have so many bits.
+/// Returns whether the string must grow to hold `bits` bits.
 fn is_too_short(string: &Bytes<'_>, bits: u64) -> Result<bool, CommandError> {
     let len = bits.div_ceil(8);
     if len > VALUE_LEN_MAX as u64 {
@@ -107,10 +108,10 @@ fn is_too_short(string: &Bytes<'_>, bits: u64) -> Result<bool, CommandError> {
     Ok((string.len() as u64) < len)
 }
 
-/// A long stretch is read so many bits at a time.
+/// A long range is read in chunks of this many bits.
 const BITS_AT_ONCE: u64 = 8 << 16;
 
-/// A stretch of bits, part by part.
+/// Splits a range of bits into chunks.
 fn parts(bits: std::ops::Range<u64>) -> impl Iterator<Item = std::ops::Range<u64>> {
     bits.clone().step_by(BITS_AT_ONCE as usize).map(move |start| start..bits.end.min(start + BITS_AT_ONCE))
 }
@@ -143,12 +144,13 @@ fn getbit<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     })
 }
 
-/// A range as BITCOUNT and BITPOS take it: both ends are included, and count from the end of the string where negative.
+/// The range argument of BITCOUNT and BITPOS. Both bounds are inclusive, and count from the end of
+/// the string if negative.
 #[derive(Clone, Copy)]
 struct BitRange {
     start: i64,
     end: Option<i64>,
-    /// The bits that one position stands for.
+    /// Number of bits per position: 8 for BYTE, 1 for BIT.
     unit: u64,
 }
 
@@ -168,7 +170,7 @@ impl BitRange {
         Ok(BitRange { start, end: end?, unit })
     }
 
-    /// Its bits in a string of `len` bytes.
+    /// Returns the range in bits, for a string of `len` bytes.
     fn bits(self, len: usize) -> std::ops::Range<u64> {
         let count = (len as u64 * 8 / self.unit) as i64;
         let place = |at: i64| if at < 0 { at.saturating_add(count).max(0) } else { at };
@@ -177,7 +179,8 @@ impl BitRange {
     }
 }
 
-/// The bytes that a stretch of bits touches; those of its first and last byte that do not belong to it are `outside`.
+/// Yields the bytes that a bit range touches. Bits of the first and last byte that are outside the
+/// range are taken from `outside`.
 fn masked(bytes: &[u8], bits: &std::ops::Range<u64>, outside: u8) -> impl Iterator<Item = u8> {
     let (head, tail) = (0xffu8 >> (bits.start % 8), 0xffu8.checked_shl(((8 - bits.end % 8) % 8) as u32).unwrap_or(0));
     let len = bytes.len();
@@ -189,7 +192,8 @@ fn masked(bytes: &[u8], bits: &std::ops::Range<u64>, outside: u8) -> impl Iterat
 
 fn bitcount<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     let range = BitRange::parse(request.skip(2), false)?;
-    // Both counted from the end, and the wrong way round: nothing, also where they lie before the string, unlike for BITPOS.
+    // Two negative bounds in reverse order select nothing, even if both lie before the string.
+    // BITPOS differs here.
     let is_reversed = range.start < 0 && range.end.is_some_and(|end| end < range.start);
     Work::look(request.arg(1), move |found, reply| {
         let bytes = found.string()?;
@@ -212,7 +216,7 @@ fn bitpos<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     let range = BitRange::parse(request.skip(3), true)?;
     Work::look(request.arg(1), move |found, reply| {
         if found.value.is_none() {
-            // As if it was zeros without end.
+            // A missing key is treated as an infinite string of zeros.
             reply.integer(if on { -1 } else { 0 });
             return Ok(());
         }
@@ -227,7 +231,7 @@ fn bitpos<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
                 return Ok(());
             }
         }
-        // Behind a string whose end nobody named there are zeros.
+        // Without an explicit end, the string is treated as if followed by zeros.
         reply.integer(if !on && range.end.is_none() && !bits.is_empty() { bytes.len() as i64 * 8 } else { -1 });
         Ok(())
     })
@@ -338,7 +342,7 @@ fn bitop<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     })
 }
 
-// -- Integers of any width
+// -- BITFIELD
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Overflow {
@@ -347,7 +351,7 @@ enum Overflow {
     Fail,
 }
 
-/// Such as `i16` or `u8`.
+/// An integer type, such as `i16` or `u8`.
 #[derive(Clone, Copy)]
 struct Width {
     signed: bool,
@@ -374,7 +378,7 @@ impl Width {
         self.cut(i128::from(raw))
     }
 
-    /// The number that the lowest bits are.
+    /// Truncates a number to this width, and sign-extends it if the type is signed.
     fn cut(self, number: i128) -> i128 {
         let low = number & ((1 << self.bits) - 1);
         if self.signed && low >> (self.bits - 1) == 1 { low - (1 << self.bits) } else { low }
@@ -386,7 +390,8 @@ impl Width {
         }
     }
 
-    /// `None`: it does not fit, and that is to be told.
+    /// Applies the overflow policy. Returns `None` if the number does not fit and the policy is
+    /// FAIL.
     fn fit(self, number: i128, overflow: Overflow) -> Option<i128> {
         let (min, max) =
             if self.signed { (-(1 << (self.bits - 1)), (1 << (self.bits - 1)) - 1) } else { (0, (1 << self.bits) - 1) };
@@ -447,7 +452,7 @@ fn fields(mut words: Request<'_>, max_bulk: u64, only_reads: bool) -> Result<Vec
     Ok(fields)
 }
 
-/// Take each step in turn, and answer it. Gives the bytes that are others afterwards, by their places.
+/// Runs the subcommands in order and writes their replies. Returns the changed bytes by offset.
 fn run(fields: &[Field], string: &Bytes<'_>, reply: &mut Reply<'_>) -> Result<BTreeMap<usize, u8>, CommandError> {
     let mut changed = BTreeMap::new();
     reply.array(fields.len());
@@ -457,7 +462,7 @@ fn run(fields: &[Field], string: &Bytes<'_>, reply: &mut Reply<'_>) -> Result<BT
         let before = width.get(&bytes, at % 8);
         let (next, answers_next) = match *step {
             Step::Get => (Some(before), false),
-            // Without a sign, a negative number is as large as its bits say.
+            // For an unsigned type, a negative number is reinterpreted as unsigned.
             Step::Set(value, overflow) if width.signed => (width.fit(i128::from(value), overflow), false),
             Step::Set(value, overflow) => (width.fit(i128::from(value as u64), overflow), false),
             Step::Add(by, overflow) => (width.fit(before + i128::from(by), overflow), true),
@@ -489,7 +494,7 @@ fn bitfield<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     Work::update(request.arg(1), move |cell| {
         let (string, mut answers) = (cell.found()?.string()?, Vec::new());
         let mut changed = run(&fields, &string, &mut Reply::new(&mut answers, form))?;
-        // The string grows as Redis's does, also where nothing fitted into its number.
+        // As in Redis, the string grows even if the write failed with an overflow.
         if is_too_short(&string, end)? {
             changed.entry(((end - 1) / 8) as usize).or_insert(0);
         }

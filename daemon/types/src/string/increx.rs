@@ -1,6 +1,7 @@
-//! `INCREX`: an increment within bounds that also sets the key's expiry, as a rate limiter needs it.
+//! `INCREX`: a bounded increment that also sets the key's TTL, for example for rate limiters.
 //!
-//! Guards: an increment that is refused for its bounds changes neither the value nor the expiry, and creates no key.
+//! Guards: an increment that is rejected for exceeding its bounds changes neither the value nor the
+//! TTL, and creates no key.
 
 use corering_engine::Expiry;
 use corering_exec::asker::Asker;
@@ -18,7 +19,7 @@ use crate::args::string;
 trait Number: Copy + Send + 'static {
     const ZERO: Self;
     const EVENT: KeyEvent;
-    /// Ends the error about a text that is no such number.
+    /// The end of the error message for text that cannot be parsed.
     const INVALID: &str;
     const UNREPRESENTABLE: &str;
 
@@ -34,7 +35,7 @@ trait Number: Copy + Send + 'static {
     fn reply(self, reply: &mut Reply<'_>);
 }
 
-/// Integers of 64 bits, with room for their sums.
+/// 64-bit integers, widened so that their sums cannot overflow.
 impl Number for i128 {
     const ZERO: i128 = 0;
     const EVENT: KeyEvent = KeyEvent::IncrBy;
@@ -85,7 +86,7 @@ impl Number for LongDouble {
     }
 
     fn limits() -> (LongDouble, LongDouble) {
-        let max = LongDouble::parse(b"0xffffffffffffffffp16320").expect("the largest finite number");
+        let max = LongDouble::parse(b"0xffffffffffffffffp16320").expect("the largest finite long double must parse");
         (max.negated(), max)
     }
 
@@ -114,7 +115,7 @@ impl Number for LongDouble {
     }
 }
 
-/// The options as they were given. None may be repeated.
+/// The unparsed option values. No option may be repeated.
 #[derive(Default)]
 struct Options<'a> {
     by: Option<&'a [u8]>,
@@ -183,7 +184,7 @@ impl<N: Number> Increment<N> {
         Ok(Increment { by, lower, upper, saturates: options.saturates, expiry, keeps_expiry: options.keeps_expiry })
     }
 
-    /// Returns the key's number afterwards, and the increment that was applied.
+    /// Returns the key's new value and the increment that was applied.
     fn apply(&self, cell: &mut Cell<'_, '_>) -> Result<[N; 2], CommandError> {
         let found = cell.whole()?.map(string).transpose()?;
         let (exists, current) = (found.is_some(), found.map_or(Expiry::NEVER, |value| value.expiry));

@@ -1,4 +1,4 @@
-//! Commands on strings, their bits and the sketches kept in them.
+//! Commands on strings, and on the bitmaps and HyperLogLogs stored in them.
 
 pub mod bits;
 pub mod increx;

@@ -1,7 +1,8 @@
-//! Commands on several keys.
+//! Multi-key commands: MGET, the MSET family, DEL, EXISTS, RENAME and COPY.
 //!
-//! Guards: each is one step over the shards of all its keys, or with others part of one, and its events are told after it; reads of many keys see
-//! one state.
+//! Guards: each command is one atomic operation over the shards of all its keys, or part of a
+//! batched one. Its keyspace events are published afterwards. A read of several keys sees one
+//! consistent state.
 
 use corering_engine::{Expiry, KEY_LEN_MAX, Kind, ValueRef};
 use corering_exec::asker::Asker;
@@ -32,20 +33,20 @@ pub const COMMANDS: &[Command] = &[
     row("mget", -2, "1.0.0", Flags::READONLY.or(Flags::FAST), Handler::Keys(mget))
         .keys(&[Keys::all(1, Access::RO.or(Access::ACCESS))])
         .tips(&["request_policy:multi_shard"])
-        .summary("Returns the strings of several keys."),
+        .summary("Returns the string values of several keys."),
     row("mset", -3, "1.0.1", Flags::WRITE.or(Flags::DENYOOM), Handler::Keys(mset))
         .keys(&[Keys::all(2, Access::OW.or(Access::UPDATE))])
         .tips(&["request_policy:multi_shard", "response_policy:all_succeeded"])
-        .summary("Sets the strings of several keys."),
+        .summary("Sets several keys to string values."),
     row("msetnx", -3, "1.0.1", Flags::WRITE.or(Flags::DENYOOM), Handler::Keys(msetnx))
         .keys(&[Keys::all(2, Access::OW.or(Access::INSERT))])
-        .summary("Sets the strings of several keys if none of them exists."),
+        .summary("Sets several keys to string values, only if none of them exists."),
     row("msetex", -4, "8.4.0", Flags::WRITE.or(Flags::DENYOOM).or(Flags::MOVABLEKEYS), Handler::Keys(msetex))
         .keys(&[Keys { step: 2, ..Keys::counted(1, Access::OW.or(Access::UPDATE)) }])
         .tips(&["request_policy:multi_shard", "response_policy:all_succeeded"])
         .usage("<numkeys> <key> <value> [<key> <value> ...] [NX | XX] [EX <seconds> | PX <milliseconds> | EXAT <unix-time-seconds> | PXAT <unix-time-milliseconds> | KEEPTTL]")
-        .summary("Sets the strings of several keys with one expiry: always, if none exists (NX), or if all exist (XX).")
-        .differs("The event `set` comes before `expire`, as in Valkey."),
+        .summary("Sets several keys to string values with a shared TTL: always, if none exists (NX), or if all exist (XX).")
+        .differs("The `set` event is published before `expire`, as in Valkey."),
 ];
 
 fn keys(request: Request<'_>, step: usize) -> Vec<&[u8]> {
@@ -76,7 +77,7 @@ impl Visit for Strings {
         }
     }
 
-    /// The array's length is out already: the error takes this element's place.
+    /// The array length has already been written, so the error replaces this element.
     fn fail(&mut self, error: CommandError, reply: &mut Reply<'_>) -> Outcome {
         reply.error(error.as_bytes());
         Ok(())
@@ -87,7 +88,7 @@ fn mget<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     Work::visit(keys(request, 1), Strings)
 }
 
-/// How many there are; a key given twice counts twice.
+/// Counts existing keys. A key given twice counts twice.
 struct Count(i64);
 
 impl Visit for Count {
@@ -115,7 +116,7 @@ pub fn exists<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
 
 /// DEL and UNLINK.
 pub fn del<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    // One that is too long for a key is not there.
+    // A key that exceeds the maximum length cannot exist.
     let may_be = |key: &&[u8]| key.len() <= KEY_LEN_MAX;
     if request.len() == 2 && may_be(&request.arg(1)) {
         return Work::delete(request.arg(1));

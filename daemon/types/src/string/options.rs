@@ -1,4 +1,4 @@
-//! The options of SET, MSETEX and GETEX: which go together, and what each takes.
+//! Parses the options of SET, MSETEX and GETEX, and checks which of them may be combined.
 
 use corering_engine::Expiry;
 use corering_exec::errors::CommandError;
@@ -7,17 +7,17 @@ use corering_resp::Request;
 use crate::key::expiry;
 use crate::key::expiry::Unit;
 
-/// On what a write depends.
+/// The condition under which a write is applied.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum When {
     Always,
     Absent,
     Present,
-    /// It is there and holds this.
+    /// The key exists and has this value.
     Equal(Vec<u8>),
-    /// It holds something else, or is not there.
+    /// The key has a different value or does not exist.
     Different(Vec<u8>),
-    /// As `Equal` and `Different`, by the string's [`digest`].
+    /// Like `Equal` and `Different`, but compares the string's [`digest`].
     DigestEqual(Vec<u8>),
     DigestDifferent(Vec<u8>),
 }
@@ -36,7 +36,7 @@ fn has_digest(found: Option<&[u8]>, wanted: &[u8]) -> Result<bool, CommandError>
 }
 
 impl When {
-    /// The condition that `IFEQ`, `IFNE`, `IFDEQ` or `IFDNE` makes of its argument.
+    /// Builds the condition for `IFEQ`, `IFNE`, `IFDEQ` or `IFDNE` and its argument.
     pub fn comparison(option: &[u8], value: &[u8]) -> Option<When> {
         Some(match option.to_ascii_lowercase().as_slice() {
             b"ifeq" => When::Equal(value.to_vec()),
@@ -47,7 +47,8 @@ impl When {
         })
     }
 
-    /// Whether it allows a write over these bytes; `None`: there is no key.
+    /// Returns whether the condition holds for the current value. `None` means that the key does
+    /// not exist.
     pub fn allows(&self, found: Option<&[u8]>) -> Result<bool, CommandError> {
         Ok(match self {
             When::Always => true,
@@ -60,13 +61,13 @@ impl When {
         })
     }
 
-    /// Whether the key's bytes matter, and so must be a string's.
+    /// Returns whether the condition reads the value, which must then be a string.
     pub fn compares(&self) -> bool {
         !matches!(self, When::Always | When::Absent | When::Present)
     }
 }
 
-/// How a time was given: `EX`, `PX`, `EXAT`, `PXAT`.
+/// The form of an expiry option: `EX`, `PX`, `EXAT` or `PXAT`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Time {
     unit: Unit,
@@ -74,7 +75,7 @@ pub struct Time {
 }
 
 impl Time {
-    /// The date that the option's argument stands for.
+    /// Converts the option's argument to an expiry time.
     pub fn expiry(self, text: &[u8], now_ms: u64, command: &str) -> Result<Expiry, CommandError> {
         if self.absolute {
             expiry::at(text, self.unit, command)
@@ -109,12 +110,12 @@ impl<'a> StringOptions<'a> {
         StringOptions::parse(request, 2, Of::Getex)
     }
 
-    /// `words` are what follows the last value.
+    /// `args` are the arguments after the last value.
     pub fn parse_msetex(words: Request<'a>) -> Result<StringOptions<'a>, CommandError> {
         StringOptions::parse(words, 0, Of::Msetex)
     }
 
-    /// The same condition may come again, and the last one counts; another may not.
+    /// A condition may be repeated, and the last one wins. Different conditions conflict.
     fn set_condition(&mut self, when: When) -> Result<(), CommandError> {
         if self.when != When::Always && std::mem::discriminant(&self.when) != std::mem::discriminant(&when) {
             return Err(CommandError::SYNTAX);
@@ -140,7 +141,8 @@ impl<'a> StringOptions<'a> {
                 Of::Getex if is("persist") && options.time.is_none() => options.persist = true,
                 _ => {
                     let time = time(word).ok_or(CommandError::SYNTAX)?;
-                    // The same way of giving a time may come again, and the last one counts; another may not.
+                    // An expiry option may be repeated, and the last one wins. Different ones
+                    // conflict.
                     let other = options.time.is_some_and(|(before, _)| before != time);
                     let text = words.next().ok_or(CommandError::SYNTAX)?;
                     if other || options.keep_ttl || options.persist {
@@ -153,17 +155,18 @@ impl<'a> StringOptions<'a> {
         Ok(options)
     }
 
-    /// The date of expiry, if a time was given.
+    /// Returns the expiry time, if one was given.
     pub fn expiry(&self, now_ms: u64, command: &str) -> Result<Option<Expiry>, CommandError> {
         self.time.map(|(time, text)| time.expiry(text, now_ms, command)).transpose()
     }
 
-    /// Whether nothing of what the key holds matters.
+    /// Returns whether the write is independent of the key's current state.
     pub fn is_plain(&self) -> bool {
         self.when == When::Always && !self.get && !self.keep_ttl
     }
 
-    /// Without what borrows the request, for a step on another thread.
+    /// Returns a copy without the parts that borrow the request, for an operation on another
+    /// thread.
     pub fn detached(&self) -> StringOptions<'static> {
         StringOptions {
             when: self.when.clone(),

@@ -1,4 +1,4 @@
-//! PFDEBUG and PFSELFTEST: what a HyperLogLog has inside, and whether they count well.
+//! PFDEBUG and PFSELFTEST: inspect a HyperLogLog and test the accuracy of its estimate.
 
 use corering_exec::asker::Asker;
 use corering_exec::cell::Answer;
@@ -21,9 +21,9 @@ pub const COMMANDS: &[Command] = &[
     row("pfdebug", 3, Flags::WRITE.or(Flags::DENYOOM), Handler::Keys(pfdebug))
         .keys(&[Keys::one(2, Access::RW.or(Access::ACCESS))])
         .usage("(GETREG|DECODE|ENCODING|TODENSE) <key>")
-        .summary("Shows what a HyperLogLog has inside."),
+        .summary("Inspects the registers and encoding of a HyperLogLog, or converts it to dense."),
     row("pfselftest", 1, Flags::NONE, Handler::Keys(pfselftest))
-        .summary("Counts a hundred thousand elements, and says whether the estimate is near enough."),
+        .summary("Adds 100,000 elements to a HyperLogLog and checks that the estimate is within 2%."),
 ];
 
 fn pfdebug<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
@@ -56,7 +56,8 @@ fn pfdebug<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     })
 }
 
-/// The codes of a sparse one: `z` and `Z` for zeros, `v` for a value and how often it stands there.
+/// Formats the opcodes of the sparse encoding: `z` and `Z` for runs of zeros, `v` for a value and
+/// its run length.
 fn decode(mut codes: &[u8]) -> String {
     let mut words = Vec::new();
     while let Some((code, rest)) = codes.split_first() {
@@ -83,7 +84,7 @@ fn pfselftest<'a>(_: &Asker, _: Request<'a>) -> Wanted<'a> {
     }
     let estimate = sketch.estimate();
     if (estimate - ELEMENTS).abs() * 50 > ELEMENTS {
-        return Err(CommandError::text(format!("TESTFAILED {estimate} of {ELEMENTS} elements were counted")));
+        return Err(CommandError::text(format!("TESTFAILED estimated {estimate} for {ELEMENTS} elements")));
     }
     Work::said(Answer::Ok)
 }

@@ -1,4 +1,5 @@
-//! How many different elements there were, without keeping them: HyperLogLog, in strings as Redis has them.
+//! HyperLogLog: estimates the number of distinct elements without storing them. Stored as a string
+//! in Redis's format.
 //!
 //! ```text
 //!  | HYLL | 0: dense, 1: sparse | unused: 3 | estimate, the highest bit set while there is none: 8 | registers |
@@ -6,8 +7,9 @@
 //!  sparse:  00llllll: 1 to 64 zeros | 01llllll llllllll: 1 to 16,384 zeros | 1vvvvvll: 1 to 4 times the value 1 to 32
 //! ```
 //!
-//! Each element's hash names a register, which keeps the longest run of zeros seen there (P. Flajolet and others, 2007); the estimate is that of
-//! O. Ertl, "New cardinality estimation algorithms for HyperLogLog sketches", 2017.
+//! Each element's hash selects a register, which keeps the longest run of zeros seen (P. Flajolet
+//! and others, 2007). The estimator is from O. Ertl, "New cardinality estimation algorithms for
+//! HyperLogLog sketches", 2017.
 
 use corering_engine::{Expiry, Keyspace, Tx, ValueRef};
 use corering_exec::asker::Asker;
@@ -32,12 +34,12 @@ pub const COMMANDS: &[Command] = &[
         .keys(&[Keys::one(1, Access::RW.or(Access::INSERT))])
         .usage("<key> [<element> ...]")
         .complexity("O(N) where N is the number of elements; a change writes up to 12 KiB")
-        .summary("Counts elements in; answers whether that may have changed how many there are."),
+        .summary("Adds elements to a HyperLogLog and returns whether its estimate may have changed."),
     row("pfcount", -2, Flags::READONLY, Handler::Keys(pfcount))
         .keys(&[Keys::all(1, Access::RW.or(Access::ACCESS))
             .noted("RW because it may change the internal representation of the key, and propagate to replicas")])
         .complexity("O(N) where N is the number of keys")
-        .summary("Estimates how many different elements were counted in, within about 1 %."),
+        .summary("Estimates the number of distinct elements added to the given HyperLogLogs, within about 1%."),
     row("pfmerge", -2, MORE, Handler::Keys(pfmerge))
         .keys(&[
             Keys::one(1, Access::RW.or(Access::ACCESS).or(Access::INSERT)),
@@ -45,17 +47,17 @@ pub const COMMANDS: &[Command] = &[
         ])
         .usage("<destkey> [<sourcekey> ...]")
         .complexity("O(N) where N is the number of keys")
-        .summary("Counts all that others have counted into a key."),
+        .summary("Stores the union of several HyperLogLogs, including the destination, in the destination."),
 ];
 
 pub(super) const REGISTERS: usize = 1 << INDEX_BITS;
 const INDEX_BITS: u32 = 14;
 pub(super) const HEAD: usize = 16;
 const DENSE_LEN: usize = HEAD + REGISTERS * 6 / 8;
-/// A longer one becomes dense.
+/// A longer sparse encoding is converted to dense.
 const SPARSE_LEN_MAX: usize = HEAD + 3000;
 const SPARSE_VALUE_MAX: u8 = 32;
-/// The longest run that a hash can have, and one.
+/// The longest possible run of zeros in a hash, plus one.
 const VALUE_MAX: usize = 64 - INDEX_BITS as usize + 1;
 
 /// 1 / (2 ln 2).
@@ -85,7 +87,7 @@ fn hash(bytes: &[u8]) -> u64 {
     hash ^ hash >> 47
 }
 
-/// The register of an element, and what it is to have at least.
+/// Returns an element's register and the minimum value that the register must have.
 pub(super) fn place(element: &[u8]) -> (usize, u8) {
     let hash = hash(element);
     let run = (hash >> INDEX_BITS | 1 << (u64::BITS - INDEX_BITS)).trailing_zeros();
@@ -108,10 +110,10 @@ fn dense_set(bytes: &mut [u8], register: usize, value: u8) {
     }
 }
 
-/// A string that counts elements, to be changed.
+/// A mutable HyperLogLog.
 pub(super) enum Sketch {
     Dense(Vec<u8>),
-    /// The registers, a byte each.
+    /// One byte per register.
     Wide(Vec<u8>),
 }
 
@@ -154,7 +156,7 @@ impl Sketch {
         }
     }
 
-    /// Have a register be no less than this; whether it was.
+    /// Raises a register to at least `value`. Returns whether it changed.
     pub fn raise(&mut self, register: usize, value: u8) -> bool {
         if self.get(register) >= value {
             return false;
@@ -166,7 +168,7 @@ impl Sketch {
         true
     }
 
-    /// Count in what another has.
+    /// Merges another HyperLogLog into this one.
     fn take_in(&mut self, other: &Sketch) {
         for register in 0..REGISTERS {
             self.raise(register, other.get(register));
@@ -212,7 +214,7 @@ impl Sketch {
         Sketch::Wide(registers).into_dense()
     }
 
-    /// With a place for each register.
+    /// Returns the dense encoding.
     pub fn into_dense(self) -> Vec<u8> {
         let registers = match self {
             Sketch::Dense(bytes) => return bytes,
@@ -273,7 +275,7 @@ fn pfadd<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     })
 }
 
-/// What all keys of a request have counted, together.
+/// Returns the union of the HyperLogLogs at all keys of the request.
 fn all_of(tx: &Tx<'_>, keyspace: Keyspace, request: Request<'_>) -> Result<Sketch, CommandError> {
     let mut all = Sketch::new();
     for key in request.skip(1).iter() {

@@ -1,4 +1,4 @@
-//! Commands on single strings. Each write is one atomic step on the shard that owns its key.
+//! Commands on single strings. Each write is one atomic operation on the shard that owns its key.
 
 use corering_engine::{Expiry, ValueRef};
 use corering_exec::asker::Asker;
@@ -34,36 +34,36 @@ const REMOVE_KEY: &[Keys] = &[Keys::one(1, Access::RM.or(Access::ACCESS).or(Acce
 const TAKE_KEY: &[Keys] = &[Keys::one(1, Access::RW.or(Access::ACCESS).or(Access::DELETE))];
 
 pub const COMMANDS: &[Command] = &[
-    row("get", 2, "1.0.0", READ_FAST, Handler::Short(get)).keys(GET_KEY).summary("Returns the string of a key."),
+    row("get", 2, "1.0.0", READ_FAST, Handler::Short(get)).keys(GET_KEY).summary("Returns a key's string value."),
     row("set", -3, "1.0.0", WRITE, Handler::Short(set))
         .keys(&[Keys::one(1, Access::RW.or(Access::ACCESS).or(Access::UPDATE).or(Access::VARIABLE))
             .noted("RW and ACCESS due to the optional `GET` argument")])
         .usage("<key> <value> [NX | XX | IFEQ <value> | IFNE <value> | IFDEQ <digest> | IFDNE <digest>] [GET] [EX s | PX ms | EXAT unix-s | PXAT unix-ms | KEEPTTL]")
-        .summary("Sets the string of a key, whatever it held, with conditions and an expiry if asked for."),
+        .summary("Sets a key to a string, replacing a value of any type. Accepts a condition and a TTL."),
     row("setnx", 3, "1.0.0", WRITE_FAST, Handler::Short(setnx))
         .keys(NEW_KEY)
-        .summary("Sets the string of a key that does not exist."),
+        .summary("Sets a key to a string, only if the key does not exist."),
     row("setex", 4, "2.0.0", WRITE, Handler::Short(setex))
         .keys(PUT_KEY)
-        .summary("Sets the string of a key and its expiry in seconds."),
+        .summary("Sets a key to a string with a TTL in seconds."),
     row("psetex", 4, "2.6.0", WRITE, Handler::Short(psetex))
         .keys(PUT_KEY)
-        .summary("Sets the string of a key and its expiry in milliseconds."),
+        .summary("Sets a key to a string with a TTL in milliseconds."),
     row("getset", 3, "1.0.0", WRITE_FAST, Handler::Short(getset))
         .keys(CHANGE_KEY)
-        .summary("Sets the string of a key and returns the one before."),
+        .summary("Sets a key to a string and returns the previous value."),
     row("getdel", 2, "6.2.0", Flags::WRITE.or(Flags::FAST), Handler::Short(getdel))
         .keys(TAKE_KEY)
-        .summary("Returns the string of a key and deletes the key."),
+        .summary("Deletes a key and returns its string value."),
     row("delifeq", 3, "9.0.0", Flags::WRITE.or(Flags::FAST), Handler::Short(delifeq))
         .keys(REMOVE_KEY)
         .usage("<key> <value>")
-        .summary("Deletes a key if its string is the one given (as Valkey 9 does)."),
+        .summary("Deletes a key if its string equals the given value (as in Valkey 9)."),
     row("delex", -2, "8.4.0", Flags::WRITE.or(Flags::FAST), Handler::Short(delex))
         .keys(&[Keys::one(1, Access::RW.or(Access::DELETE).or(Access::VARIABLE))])
         .usage("<key> [IFEQ <value> | IFNE <value> | IFDEQ <digest> | IFDNE <digest>]")
-        .summary("Deletes a key, if its string or the string's digest is, or is not, the one given (as Redis 8.4 does).")
-        .differs("A condition on a key of another type is refused with `WRONGTYPE`."),
+        .summary("Deletes a key, optionally only if its string or digest equals, or differs from, the given one (as in Redis 8.4).")
+        .differs("A condition on a key that is not a string fails with `WRONGTYPE`."),
     row("digest", 2, "8.4.0", READ_FAST, Handler::Keys(digest))
         .keys(GET_KEY)
         .usage("<key>")
@@ -72,45 +72,45 @@ pub const COMMANDS: &[Command] = &[
     row("getex", -2, "6.2.0", Flags::WRITE.or(Flags::FAST), Handler::Keys(getex))
         .keys(&[Keys::one(1, Access::RW.or(Access::ACCESS).or(Access::UPDATE))
             .noted("RW and UPDATE because it changes the TTL")])
-        .summary("Returns the string of a key and changes its expiry."),
+        .summary("Returns a key's string value and optionally changes its TTL."),
     row("append", 3, "2.0.0", WRITE_FAST, Handler::Keys(append))
         .keys(&[Keys::one(1, Access::RW.or(Access::INSERT))])
         .complexity("O(N) where N is the length of the new string")
-        .summary("Appends to the string of a key, or sets it."),
+        .summary("Appends to a key's string, creating the key if needed."),
     row("strlen", 2, "2.2.0", READ_FAST, Handler::Short(strlen))
         .keys(LEN_KEY)
         .summary("Returns the length of a key's string."),
     row("getrange", 4, "2.4.0", READ, Handler::Short(getrange))
         .keys(GET_KEY)
-        .complexity("O(N) where N is the length of the part")
-        .summary("Returns a part of a key's string."),
+        .complexity("O(N) where N is the length of the range")
+        .summary("Returns a byte range of a key's string."),
     row("substr", 4, "1.0.0", READ, Handler::Short(getrange))
         .keys(GET_KEY)
-        .complexity("O(N) where N is the length of the part")
-        .summary("Returns a part of a key's string; the older name of GETRANGE."),
+        .complexity("O(N) where N is the length of the range")
+        .summary("Returns a byte range of a key's string; the legacy name of GETRANGE."),
     row("setrange", 4, "2.2.0", WRITE, Handler::Keys(setrange))
         .keys(&[Keys::one(1, Access::RW.or(Access::UPDATE))])
         .complexity("O(N) where N is the length of the new string")
-        .summary("Writes over a part of a key's string, which grows as needed."),
+        .summary("Overwrites a key's string starting at an offset, extending it as needed."),
     row("incr", 2, "1.0.0", WRITE_FAST, Handler::Short(incr))
         .keys(CHANGE_KEY)
-        .summary("Adds one to the integer of a key; none counts as 0."),
+        .summary("Adds 1 to a key's integer value. A missing key counts as 0."),
     row("decr", 2, "1.0.0", WRITE_FAST, Handler::Short(decr))
         .keys(CHANGE_KEY)
-        .summary("Subtracts one from the integer of a key; none counts as 0."),
+        .summary("Subtracts 1 from a key's integer value. A missing key counts as 0."),
     row("incrby", 3, "1.0.0", WRITE_FAST, Handler::Short(incrby))
         .keys(CHANGE_KEY)
-        .summary("Adds to the integer of a key; none counts as 0."),
+        .summary("Adds an integer to a key's value. A missing key counts as 0."),
     row("decrby", 3, "1.0.0", WRITE_FAST, Handler::Short(decrby))
         .keys(CHANGE_KEY)
-        .summary("Subtracts from the integer of a key; none counts as 0."),
+        .summary("Subtracts an integer from a key's value. A missing key counts as 0."),
     row("increx", -2, "8.8.0", WRITE_FAST, Handler::Short(increx))
         .keys(CHANGE_KEY)
         .usage("<key> [BYINT <integer> | BYFLOAT <float>] [LBOUND <lowerbound>] [UBOUND <upperbound>] [SATURATE] [EX <seconds> | PX <milliseconds> | EXAT <unix-time-seconds> | PXAT <unix-time-milliseconds> | PERSIST] [ENX]")
-        .summary("Adds to the number of a key within bounds, and sets its expiry; returns the number and the increment applied."),
+        .summary("Increments a key's value within bounds and optionally sets its TTL. Returns the new value and the increment applied."),
     row("incrbyfloat", 3, "2.6.0", WRITE_FAST, Handler::Short(incrbyfloat))
         .keys(CHANGE_KEY)
-        .summary("Adds to the number of a key; none counts as 0."),
+        .summary("Adds a floating-point number to a key's value. A missing key counts as 0."),
 ];
 
 fn reply_string(found: Option<ValueRef<'_>>, reply: &mut Reply<'_>) -> Outcome {
@@ -142,7 +142,8 @@ fn getrange<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     })
 }
 
-/// Of `len` bytes those from `start` to `end`, both included, counted from the end where negative.
+/// Converts inclusive `start` and `end` offsets into a range within `len` bytes. Negative offsets
+/// count from the end.
 fn range(len: usize, start: i64, end: i64) -> std::ops::Range<usize> {
     if start < 0 && end < 0 && start > end {
         return 0..0;
@@ -237,7 +238,7 @@ fn getdel<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     })
 }
 
-/// Delete a key if its string is as asked; answers whether it was.
+/// Deletes a key if its string meets the condition. Replies with whether it was deleted.
 fn delete_if(key: &[u8], when: When) -> Wanted<'_> {
     Work::update(key, move |cell| {
         let Some(found) = cell.whole()? else { return Ok(Answer::Integer(0)) };
@@ -275,7 +276,7 @@ fn digest<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
 
 fn getex<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     let options = StringOptions::parse_getex(request)?;
-    // A bad expiry is an error only where there is a key to give it to.
+    // An invalid expiry is an error only if the key exists.
     let expiry = options.expiry(asker.wall_ms(), "getex");
     let persist = options.persist;
     if matches!(expiry, Ok(None)) && !persist {
@@ -299,12 +300,13 @@ fn append<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     let max = asker.settings().value_len_max();
     Work::update(request.arg(1), move |cell| {
         let end = cell.found()?.string()?.len() as u64;
-        // Redis appends nothing without a trace; so do we, at the price of a write that changes nothing.
+        // An empty append is not special-cased. As in Redis it leaves the value as it is, at the
+        // cost of a write.
         write_part(cell, KeyEvent::Append, end, &tail, max)
     })
 }
 
-/// Answers the length of the string afterwards, which may be up to `max`.
+/// Writes `part` at offset `at` and replies with the new length, which must not exceed `max`.
 fn write_part(
     cell: &mut Cell<'_, '_>,
     event: KeyEvent,

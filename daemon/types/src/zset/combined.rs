@@ -1,4 +1,5 @@
-//! Commands that make one sorted set of several, or of sets, whose members all have a score of 1.
+//! Union, intersection and difference of sorted sets. A plain set is accepted as input, with a
+//! score of 1 for each member.
 
 use corering_engine::{Keyspace, Tx};
 use corering_exec::asker::Asker;
@@ -19,7 +20,7 @@ const READ: Flags = Flags::READONLY.or(Flags::MOVABLEKEYS);
 const WRITE: Flags = Flags::WRITE.or(Flags::DENYOOM).or(Flags::MOVABLEKEYS);
 const GET: &[Keys] = &[Keys::counted(1, Access::RO.or(Access::ACCESS))];
 const STORE: &[Keys] = &[Keys::one(1, Access::OW.or(Access::UPDATE)), Keys::counted(2, Access::RO.or(Access::ACCESS))];
-const ALL: &str = "O(N log(N)) where N is the number of members of all";
+const ALL: &str = "O(N log(N)) where N is the total size of all inputs";
 const USAGE: &str =
     "<numkeys> <key> [<key> ...] [WEIGHTS <weight> ...] [AGGREGATE SUM | MIN | MAX | COUNT] [WITHSCORES]";
 const STORE_USAGE: &str =
@@ -30,37 +31,37 @@ pub const COMMANDS: &[Command] = &[
         .keys(GET)
         .usage(USAGE)
         .complexity(ALL)
-        .summary("Returns what is a member of any of the sorted sets."),
+        .summary("Returns the union of the given sorted sets."),
     row("zinter", -3, "6.2.0", READ, Handler::Keys(zinter))
         .keys(GET)
         .usage(USAGE)
         .complexity(ALL)
-        .summary("Returns what is a member of all sorted sets."),
+        .summary("Returns the intersection of the given sorted sets."),
     row("zdiff", -3, "6.2.0", READ, Handler::Keys(zdiff))
         .keys(GET)
         .usage("<numkeys> <key> [<key> ...] [WITHSCORES]")
         .complexity(ALL)
-        .summary("Returns what is a member of the first sorted set and of no other."),
+        .summary("Returns the members of the first sorted set that are in none of the others."),
     row("zintercard", -3, "7.0.0", READ, Handler::Keys(zintercard))
         .keys(GET)
         .usage("<numkeys> <key> [<key> ...] [LIMIT <limit>]")
         .complexity(ALL)
-        .summary("Counts what is a member of all sorted sets."),
+        .summary("Returns the size of the intersection of the given sorted sets."),
     row("zunionstore", -4, "2.0.0", WRITE, Handler::Keys(zunionstore))
         .keys(STORE)
         .usage(STORE_USAGE)
         .complexity(ALL)
-        .summary("Has a key hold what ZUNION returns."),
+        .summary("Stores the result of ZUNION in a key."),
     row("zinterstore", -4, "2.0.0", WRITE, Handler::Keys(zinterstore))
         .keys(STORE)
         .usage(STORE_USAGE)
         .complexity(ALL)
-        .summary("Has a key hold what ZINTER returns."),
+        .summary("Stores the result of ZINTER in a key."),
     row("zdiffstore", -4, "6.2.0", WRITE, Handler::Keys(zdiffstore))
         .keys(STORE)
         .usage("<destination> <numkeys> <key> [<key> ...]")
         .complexity(ALL)
-        .summary("Has a key hold what ZDIFF returns."),
+        .summary("Stores the result of ZDIFF in a key."),
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -80,14 +81,14 @@ enum Aggregate {
 }
 
 impl Aggregate {
-    /// What one set contributes to a member's score. Infinity times zero is NaN.
+    /// Returns one set's contribution to a member's score. Infinity times zero is NaN.
     fn weighted(self, score: f64, weight: f64) -> f64 {
         if self == Aggregate::Count { weight } else { score * weight }
     }
 
     fn of(self, a: f64, b: f64) -> f64 {
         match self {
-            // Infinities of both signs make nothing.
+            // The sum of opposite infinities counts as 0.
             Aggregate::Sum | Aggregate::Count => number(a + b),
             Aggregate::Min => a.min(b),
             Aggregate::Max => a.max(b),
@@ -99,7 +100,7 @@ fn number(score: f64) -> f64 {
     if score.is_nan() { 0.0 } else { score }
 }
 
-/// What is made of what.
+/// A set operation with its inputs and options.
 #[derive(Clone, Debug)]
 struct Combination {
     of: Of,
@@ -114,7 +115,7 @@ fn no_input_key(name: &str) -> CommandError {
 }
 
 impl Combination {
-    /// `words` begin with the number of keys.
+    /// `args` start at `numkeys`.
     fn parse(of: Of, name: &str, words: Request<'_>, stores: bool) -> Result<Combination, CommandError> {
         let count = integer(words.arg(0))?;
         let Some(count) = usize::try_from(count).ok().filter(|count| *count > 0) else {
@@ -152,7 +153,7 @@ impl Combination {
         Ok(combination)
     }
 
-    /// In the order of their names.
+    /// Computes the result, ordered by member.
     fn members(&self, tx: &Tx<'_>, keyspace: Keyspace) -> Result<Scored, CommandError> {
         let operands = self.keys.iter().map(|key| Operand::of(Found::of(tx, keyspace, key)?));
         let operands = operands.collect::<Result<Vec<_>, _>>()?;
@@ -163,7 +164,8 @@ impl Combination {
         }
     }
 
-    /// The sets with their weights, the smallest first: Redis's order, on which rounding and sums of infinities depend.
+    /// Returns the sets with their weights, smallest first. This is Redis's order; rounding and
+    /// sums of infinities depend on it.
     fn by_size<'o, 'a>(&self, operands: &'o [Operand<'a>]) -> Vec<(&'o Operand<'a>, f64)> {
         let mut all: Vec<_> = operands.iter().zip(self.weights.iter().copied()).collect();
         all.sort_by_key(|(operand, _)| operand.len);
@@ -175,7 +177,8 @@ impl Combination {
         for (nth, (operand, weight)) in self.by_size(operands).into_iter().enumerate() {
             let weighted = |(member, score)| (member, number(self.aggregate.weighted(score, weight)));
             all.extend(operand.members()?.into_iter().map(weighted));
-            // Not after each: there may be thousands. The sort keeps the scores of a member in the order of the sets.
+            // Do not merge after every set: there may be thousands. The stable sort keeps a
+            // member's scores in set order.
             if all.len() > 2 * merged || nth + 1 == operands.len() {
                 all.sort_by(|a, b| a.0.cmp(&b.0));
                 all.dedup_by(|(later, score), (member, sum)| {
@@ -204,7 +207,7 @@ impl Combination {
         Ok(all)
     }
 
-    /// The keys where they stand behind their number.
+    /// Returns the key arguments that follow `numkeys`.
     fn named<'a>(&self, words: Request<'a>) -> Vec<&'a [u8]> {
         words.iter().skip(1).take(self.keys.len()).collect()
     }
@@ -222,7 +225,7 @@ impl Combination {
         })
     }
 
-    /// Of a request that names the target first.
+    /// Stores the result. The request's first argument is the destination.
     fn store<'a>(self, asker: &Asker, request: Request<'a>, event: &'static str) -> Wanted<'a> {
         let (keyspace, tells, own) = (asker.keyspace(), asker.tells(), request.arg(1).to_vec());
         let mut keys = self.named(request.skip(2));
@@ -237,7 +240,7 @@ impl Combination {
 fn difference(operands: &[Operand<'_>]) -> Result<Scored, CommandError> {
     let Some((first, others)) = operands.split_first() else { return Ok(Scored::new()) };
     let mut all = first.members()?;
-    // Many small ones are cheaper together than one after the other.
+    // Removing the members of many small sets in one batch is cheaper than one set at a time.
     let mut gone = Scored::new();
     for other in others {
         if other.len < all.len() as u64 {
@@ -253,7 +256,7 @@ fn difference(operands: &[Operand<'_>]) -> Result<Scored, CommandError> {
     Ok(all)
 }
 
-/// Takes the members of `gone` out of both.
+/// Removes the members of `excluded` from `all`, and clears `excluded`.
 fn remove_all(all: &mut Scored, gone: &mut Scored) {
     gone.sort_by(|a, b| a.0.cmp(&b.0));
     all.retain(|(member, _)| gone.binary_search_by(|(other, _)| other.cmp(member)).is_err());
@@ -295,7 +298,7 @@ fn zintercard<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     }
     let keys = usize::try_from(count).ok().filter(|count| *count < words.len()).ok_or(CommandError::SYNTAX)?;
     let most = limit(words.skip(1 + keys))?;
-    // Without the limit it is as ZINTER.
+    // Apart from LIMIT, the arguments are those of ZINTER.
     let kept = KeptRequest::of(&words.iter().take(1 + keys).map(<[u8]>::to_vec).collect::<Vec<_>>());
     let combination = Combination::parse(Of::Inter, "zintercard", kept.request(), true)?;
     let (keyspace, keys) = (asker.keyspace(), combination.named(words));

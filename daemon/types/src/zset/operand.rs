@@ -1,6 +1,8 @@
-//! A sorted set that is combined with others, or a set, whose members all have a score of 1.
+//! An input of a union, intersection or difference: a sorted set, or a plain set whose members all
+//! have a score of 1.
 //!
-//! Guards: to look for some members costs no more than they are many, however large it is.
+//! Guards: the cost of looking up members is proportional to their number, however large the input
+//! is.
 
 use corering_engine::{Direction, Error, Tree};
 use corering_exec::errors::CommandError;
@@ -8,7 +10,7 @@ use corering_exec::found::{Found, SET, SORTED_SET, Type};
 
 use super::sorted_sets::Scored;
 
-/// To look one member up takes as long as to walk over so many.
+/// One point lookup costs about as much as scanning this many members.
 const WALKED: u64 = 32;
 
 pub struct Operand<'a> {
@@ -32,7 +34,7 @@ impl<'a> Operand<'a> {
         self.found.with(self.of, |collection| Ok(f(collection.tree(0)?)?))
     }
 
-    /// In the order of their names.
+    /// Returns all members with their scores, ordered by member.
     pub fn members(&self) -> Result<Scored, CommandError> {
         let mut all = Scored::new();
         self.with(|tree| {
@@ -44,7 +46,8 @@ impl<'a> Operand<'a> {
         Ok(all)
     }
 
-    /// Of `members`, which are in the order of their names, those stay of which `keeps` says so, given their score and the one here.
+    /// Keeps the `members` for which `keeps` returns true, given their score and their score in
+    /// this input. `members` must be ordered by member.
     pub fn retain(
         &self,
         members: &mut Scored,
@@ -56,7 +59,7 @@ impl<'a> Operand<'a> {
     }
 }
 
-/// One for each of these members; those at the end that have none may be left out.
+/// Returns the score of each member in `tree`. Trailing members that have no score may be omitted.
 fn scores_in(tree: Tree<'_>, members: &Scored) -> Result<Vec<Option<f64>>, Error> {
     if members.len() as u64 * WALKED < tree.len() {
         return members.iter().map(|(member, _)| Ok(tree.get(member)?.map(score_of))).collect();

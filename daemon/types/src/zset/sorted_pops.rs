@@ -1,4 +1,4 @@
-//! Commands that take members of sorted sets, and wait for some.
+//! Commands that pop members from sorted sets, including the blocking variants.
 
 use corering_exec::asker::Asker;
 use corering_exec::cell::{Answer, Cell};
@@ -12,7 +12,7 @@ use super::sorted_sets::{IN_ORDER, Scored, in_order, remove};
 use crate::blocking::End as _;
 use crate::{blocking, collection};
 
-/// One of the ends of the order.
+/// The lowest-scored or highest-scored end of a sorted set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum End {
     Min,

@@ -1,4 +1,4 @@
-//! Commands on the members of a sorted set between two places, scores or names.
+//! Range commands on sorted sets: by rank, by score, or in lexicographic order.
 
 use std::ops::Range;
 
@@ -16,7 +16,7 @@ use super::sorted_sets::{IN_ORDER, Scored, fill, in_order, place_of, rank_of_sco
 use crate::args::integer;
 use crate::collection::places;
 
-/// How the two ends of a range are given.
+/// The kind of a range's bounds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum By {
     Place,
@@ -24,7 +24,8 @@ enum By {
     Name,
 }
 
-/// A score with `(` before it if it is not part of the range.
+/// Parses a score bound. Returns the score and whether it is inclusive; a leading `(` makes it
+/// exclusive.
 fn score_bound(text: &[u8]) -> Result<(f64, bool), CommandError> {
     let not_a_float = CommandError::fixed("ERR min or max is not a float");
     match text {
@@ -33,7 +34,7 @@ fn score_bound(text: &[u8]) -> Result<(f64, bool), CommandError> {
     }
 }
 
-/// How many scores come before this end of a range: its lower end, or its upper one.
+/// Returns the rank at which a lower or upper score bound falls.
 fn before_score(sorted: &Tree<'_>, (score, included): (f64, bool), upper: bool) -> Result<u64, Error> {
     let rank = rank_of_score(score) + u64::from(included == upper);
     Ok(sorted.rank(&rank.to_be_bytes())?.0)
@@ -57,7 +58,7 @@ fn name_bound(text: &[u8]) -> Result<NameBound<'_>, CommandError> {
 }
 
 impl NameBound<'_> {
-    /// Whether `name` comes before this end of a range: its lower end, or its upper one.
+    /// Returns whether `name` sorts before this bound, taken as a lower or an upper bound.
     fn comes_after(self, name: &[u8], upper: bool) -> bool {
         match self {
             NameBound::First => false,
@@ -67,11 +68,12 @@ impl NameBound<'_> {
     }
 }
 
-/// Up to this size, a sorted set with different scores is searched for names from one end, as Redis searches its listpack.
+/// Up to this size, a lexicographic range over differing scores is searched linearly, as Redis
+/// searches its listpack.
 const LINEAR_SEARCH_MAX: u64 = 128;
 
-/// The places between two names, in the order of the scores. Unless the names ascend in that order, as they do when all scores are
-/// equal, Redis leaves the result unspecified.
+/// Returns the ranks of a lexicographic range. Redis leaves the result unspecified unless the
+/// members ascend in score order, as they do when all scores are equal.
 fn between_names(
     sorted: &Tree<'_>,
     min: NameBound<'_>,
@@ -119,14 +121,14 @@ fn between_names(
     Ok(before(min, false)?..before(max, true)?)
 }
 
-/// Which members a command is about.
+/// The range of members that a command selects.
 #[derive(Clone, Copy)]
 struct Span<'a> {
     by: By,
     reverse: bool,
-    /// In the order in which they were given.
+    /// The bounds, in argument order.
     ends: [&'a [u8]; 2],
-    /// So many are left out, and so many taken, if not all.
+    /// LIMIT offset and count. A negative count means all.
     limit: Option<(i64, i64)>,
 }
 
@@ -135,7 +137,7 @@ impl<'a> Span<'a> {
         Span { by, reverse: false, ends: [min, max], limit: None }
     }
 
-    /// Whether its ends are what they should be.
+    /// Validates the syntax of the bounds.
     fn check(&self) -> Outcome {
         for end in self.ends {
             match self.by {
@@ -178,18 +180,19 @@ impl<'a> Span<'a> {
     }
 }
 
-/// What the name of a range command says already.
+/// The options that the name of a range command implies.
 #[derive(Clone, Copy)]
 struct Fixed {
     by: Option<By>,
     reverse: Option<bool>,
-    /// Scores may be asked for.
+    /// WITHSCORES is allowed.
     replies: bool,
 }
 
-/// The range in these arguments, of which the first two are its ends, and whether scores are wanted.
+/// Parses two bounds and the options that follow. Returns the range and whether WITHSCORES was
+/// given.
 fn parse_range(words: Request<'_>, fixed: Fixed) -> Result<(Span<'_>, bool), CommandError> {
-    // What is said already may not be said again, in the name or among the options.
+    // An option that the command name or an earlier option has set must not be given again.
     let (mut by, mut reverse, mut with_scores, mut limit) = (fixed.by, fixed.reverse, false, None);
     let mut options = words.skip(2).iter();
     while let Some(word) = options.next() {
@@ -234,7 +237,7 @@ const WITH_SCORES: Shape = Shape {
     },
 };
 
-/// Two elements more by RESP2, one more by RESP3.
+/// Writes a member and its score: two elements in RESP2, one pair in RESP3.
 fn reply_scored(member: &[u8], score: f64, reply: &mut Reply<'_>) {
     if reply.form().is_resp3() {
         reply.array(2);
@@ -243,7 +246,7 @@ fn reply_scored(member: &[u8], score: f64, reply: &mut Reply<'_>) {
     reply.double(score);
 }
 
-/// One behind the other, by either form.
+/// Writes members and scores as a flat sequence, in both RESP versions.
 pub fn reply_flat(members: &Scored, reply: &mut Reply<'_>) {
     for (member, score) in members {
         reply.bulk(member);
@@ -300,7 +303,7 @@ pub fn zlexcount<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     count(asker, request, By::Name)
 }
 
-/// The members of a stretch, with their scores.
+/// Returns the members in a range, with their scores.
 fn members_of(sorted: &Collection<'_>, stretch: &Stretch) -> Result<Scored, Error> {
     let mut members = Scored::new();
     sorted.tree(stretch.tree)?.walk(stretch.places.clone(), stretch.direction, |key, _| {
@@ -325,7 +328,7 @@ pub fn zrangestore<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     })
 }
 
-/// Have a key hold these members and no others; answers how many they are.
+/// Replaces a key's value with these members. Replies with their number.
 pub fn store(
     tx: &mut Tx<'_>,
     keyspace: Keyspace,

@@ -1,7 +1,7 @@
-//! Commands on sorted sets: members with scores, in the order of these.
+//! Commands on sorted sets: members ordered by score.
 //!
-//! A sorted set is two trees: the first finds a member's score, the second has the members in the order of their scores, and of their bytes where those are
-//! the same.
+//! A sorted set is two trees. The first maps each member to its score. The second orders the
+//! members by score, and by their bytes if scores are equal.
 
 use std::cmp::Ordering;
 
@@ -40,9 +40,9 @@ const TAKE: Access = Access::RW.or(Access::ACCESS).or(Access::DELETE);
 const TAKE_ANY: &[Keys] = &[Keys { last: -2, ..Keys::all(1, TAKE) }];
 
 const ONE: &str = "O(log(N)) where N is the number of members";
-const PER_MEMBER: &str = "O(N log(M)) where N is the number of members given and M that of the sorted set";
-const RANGE: &str = "O(log(N)+M) where N is the number of members and M that of those returned";
-const REMOVED: &str = "O(log(N)+M log(N)) where N is the number of members and M that of those removed";
+const PER_MEMBER: &str = "O(N log(M)) where N is the number of members given and M is the size of the sorted set";
+const RANGE: &str = "O(log(N)+M) where N is the size of the sorted set and M is the number of members returned";
+const REMOVED: &str = "O(log(N)+M log(N)) where N is the size of the sorted set and M is the number of members removed";
 const RANGE_USAGE: &str = "<key> <min> <max> [WITHSCORES] [LIMIT <offset> <count>]";
 const ANY: &[&str] = &["nondeterministic_output"];
 
@@ -51,15 +51,15 @@ pub const COMMANDS: &[Command] = &[
         .keys(PUT)
         .usage("<key> [NX | XX] [GT | LT] [CH] [INCR] <score> <member> [<score> <member> ...]")
         .complexity(PER_MEMBER)
-        .summary("Adds members, or changes their scores."),
+        .summary("Adds members or updates their scores."),
     row("zincrby", 4, "1.2.0", WRITE_MORE.or(Flags::FAST), Handler::Short(zincrby))
         .keys(CHANGE)
         .complexity(ONE)
-        .summary("Adds to the score of a member; one that is new has 0."),
+        .summary("Adds to a member's score. A new member starts at 0."),
     row("zrem", -3, "1.2.0", WRITE.or(Flags::FAST), Handler::Short(zrem))
         .keys(REMOVE)
         .complexity(PER_MEMBER)
-        .summary("Removes members, and the sorted set with its last one."),
+        .summary("Removes members. A sorted set that becomes empty is deleted."),
     row("zcard", 2, "1.2.0", READ_FAST, Handler::Short(zcard)).keys(LOOK).summary("Returns the number of members."),
     row("zscore", 3, "1.2.0", READ_FAST, Handler::Short(zscore))
         .keys(GET)
@@ -72,116 +72,116 @@ pub const COMMANDS: &[Command] = &[
     row("zrank", -3, "2.0.0", READ_FAST, Handler::Short(zrank))
         .keys(GET)
         .complexity(ONE)
-        .summary("Counts the members before one."),
+        .summary("Returns a member's rank, counted from the lowest score."),
     row("zrevrank", -3, "2.0.0", READ_FAST, Handler::Short(zrevrank))
         .keys(GET)
         .complexity(ONE)
-        .summary("Counts the members behind one."),
+        .summary("Returns a member's rank, counted from the highest score."),
     row("zcount", 4, "2.0.0", READ_FAST, Handler::Keys(ranges::zcount))
         .keys(GET)
         .complexity(ONE)
-        .summary("Counts the members with scores between two."),
+        .summary("Counts the members in a score range."),
     row("zlexcount", 4, "2.8.9", READ_FAST, Handler::Keys(ranges::zlexcount))
         .keys(GET)
         .complexity(ONE)
-        .summary("Counts the members between two, where all scores are the same."),
+        .summary("Counts the members in a lexicographic range. All scores should be equal."),
     row("zrange", -4, "1.2.0", READ, Handler::Keys(ranges::zrange))
         .keys(GET)
         .usage("<key> <start> <stop> [BYSCORE | BYLEX] [REV] [LIMIT <offset> <count>] [WITHSCORES]")
         .complexity(RANGE)
-        .summary("Returns the members between two places, scores or names."),
+        .summary("Returns the members in a rank, score or lexicographic range."),
     row("zrevrange", -4, "1.2.0", READ, Handler::Keys(ranges::zrevrange))
         .keys(GET)
         .usage("<key> <start> <stop> [WITHSCORES]")
         .complexity(RANGE)
-        .summary("Returns the members between two places, counted from the highest score."),
+        .summary("Returns the members in a rank range, counted from the highest score."),
     row("zrangebyscore", -4, "1.0.5", READ, Handler::Keys(ranges::zrangebyscore))
         .keys(GET)
         .usage(RANGE_USAGE)
         .complexity(RANGE)
-        .summary("Returns the members with scores between two."),
+        .summary("Returns the members in a score range."),
     row("zrevrangebyscore", -4, "2.2.0", READ, Handler::Keys(ranges::zrevrangebyscore))
         .keys(GET)
         .usage("<key> <max> <min> [WITHSCORES] [LIMIT <offset> <count>]")
         .complexity(RANGE)
-        .summary("Returns the members with scores between two, the highest first."),
+        .summary("Returns the members in a score range, highest first."),
     row("zrangebylex", -4, "2.8.9", READ, Handler::Keys(ranges::zrangebylex))
         .keys(GET)
         .usage("<key> <min> <max> [LIMIT <offset> <count>]")
         .complexity(RANGE)
-        .summary("Returns the members between two, where all scores are the same."),
+        .summary("Returns the members in a lexicographic range. All scores should be equal."),
     row("zrevrangebylex", -4, "2.8.9", READ, Handler::Keys(ranges::zrevrangebylex))
         .keys(GET)
         .usage("<key> <max> <min> [LIMIT <offset> <count>]")
         .complexity(RANGE)
-        .summary("Returns the members between two, the last first, where all scores are the same."),
+        .summary("Returns the members in a lexicographic range, last first. All scores should be equal."),
     row("zrangestore", -5, "6.2.0", WRITE_MORE, Handler::Keys(ranges::zrangestore))
         .keys(&[Keys::one(1, Access::OW.or(Access::UPDATE)), Keys::one(2, Access::RO.or(Access::ACCESS))])
         .usage("<destination> <source> <min> <max> [BYSCORE | BYLEX] [REV] [LIMIT <offset> <count>]")
         .complexity(RANGE)
-        .summary("Has a key hold what ZRANGE returns."),
+        .summary("Stores the result of ZRANGE in a key."),
     row("zremrangebyrank", 4, "2.0.0", WRITE, Handler::Keys(ranges::zremrangebyrank))
         .keys(REMOVE)
         .complexity(REMOVED)
-        .summary("Removes the members between two places."),
+        .summary("Removes the members in a rank range."),
     row("zremrangebyscore", 4, "1.2.0", WRITE, Handler::Keys(ranges::zremrangebyscore))
         .keys(REMOVE)
         .complexity(REMOVED)
-        .summary("Removes the members with scores between two."),
+        .summary("Removes the members in a score range."),
     row("zremrangebylex", 4, "2.8.9", WRITE, Handler::Keys(ranges::zremrangebylex))
         .keys(REMOVE)
         .complexity(REMOVED)
-        .summary("Removes the members between two, where all scores are the same."),
+        .summary("Removes the members in a lexicographic range. All scores should be equal."),
     row("zpopmin", -2, "5.0.0", WRITE.or(Flags::FAST), Handler::Short(pops::zpopmin))
         .keys(&[Keys::one(1, TAKE)])
         .usage("<key> [<count>]")
         .complexity(REMOVED)
-        .summary("Takes the members with the lowest scores."),
+        .summary("Pops the members with the lowest scores."),
     row("zpopmax", -2, "5.0.0", WRITE.or(Flags::FAST), Handler::Short(pops::zpopmax))
         .keys(&[Keys::one(1, TAKE)])
         .usage("<key> [<count>]")
         .complexity(REMOVED)
-        .summary("Takes the members with the highest scores."),
+        .summary("Pops the members with the highest scores."),
     row("zmpop", -4, "7.0.0", WRITE.or(Flags::MOVABLEKEYS), Handler::Keys(pops::zmpop))
         .keys(&[Keys::counted(1, TAKE)])
         .usage("<numkeys> <key> [<key> ...] MIN | MAX [COUNT <count>]")
         .complexity(
-            "O(N+M log(L)) where N is the number of keys, M that of members returned and L that of the sorted set",
+            "O(N+M log(L)) where N is the number of keys, M is the number of members returned and L is the size of the sorted set",
         )
-        .summary("Takes members of the first sorted set that has any."),
+        .summary("Pops members from the first non-empty sorted set."),
     blocking_row("bzpopmin", -3, "5.0.0", WRITE.or(Flags::FAST), Handler::Keys(pops::bzpopmin))
         .keys(TAKE_ANY)
         .complexity(ONE)
-        .summary("Takes the member with the lowest score of the first sorted set that has any; waits for one."),
+        .summary("Pops the lowest-scored member of the first non-empty sorted set; blocks if all are empty."),
     blocking_row("bzpopmax", -3, "5.0.0", WRITE.or(Flags::FAST), Handler::Keys(pops::bzpopmax))
         .keys(TAKE_ANY)
         .complexity(ONE)
-        .summary("Takes the member with the highest score of the first sorted set that has any; waits for one."),
+        .summary("Pops the highest-scored member of the first non-empty sorted set; blocks if all are empty."),
     blocking_row("bzmpop", -5, "7.0.0", WRITE.or(Flags::MOVABLEKEYS), Handler::Keys(pops::bzmpop))
         .keys(&[Keys::counted(2, TAKE)])
         .usage("<timeout> <numkeys> <key> [<key> ...] MIN | MAX [COUNT <count>]")
-        .complexity("As ZMPOP")
-        .summary("Does what ZMPOP does; waits for a member."),
+        .complexity("Same as ZMPOP")
+        .summary("Like ZMPOP, but blocks while all sorted sets are empty."),
     row("zrandmember", -2, "6.2.0", READ, Handler::Keys(zrandmember))
         .keys(GET)
         .tips(ANY)
         .usage("<key> [<count> [WITHSCORES]]")
-        .complexity("O(N log(M)) where N is the number of members returned and M that of the sorted set")
-        .summary("Returns members at random."),
+        .complexity("O(N log(M)) where N is the number of members returned and M is the size of the sorted set")
+        .summary("Returns randomly chosen members."),
     row("zscan", -3, "2.8.0", READ, Handler::Keys(zscan))
         .keys(GET)
         .tips(ANY)
-        .complexity("O(1) for a call, O(N) for all of them")
-        .summary("Walks over the members and their scores, some at a time."),
+        .complexity("O(1) per call, O(N) for a full iteration")
+        .summary("Iterates over members and their scores with a cursor."),
 ];
 
 pub const SCORES: usize = 0;
 pub const IN_ORDER: usize = 1;
 const SCORE_LEN: usize = 8;
 
-/// A number whose order is that of the scores.
+/// Maps a score to an integer that sorts in the same order.
 pub fn rank_of_score(score: f64) -> u64 {
-    // There is one zero.
+    // Normalize -0 to +0.
     let bits = (score + 0.0).to_bits();
     if bits >> 63 == 1 { !bits } else { bits | 1 << 63 }
 }
@@ -194,7 +194,7 @@ pub(super) fn place_of(score: f64, member: &[u8]) -> Vec<u8> {
     [&rank_of_score(score).to_be_bytes()[..], member].concat()
 }
 
-/// The member and score of an entry of the second tree.
+/// Decodes a key of the second tree into its score and member.
 pub fn in_order(key: &[u8]) -> (f64, &[u8]) {
     let (rank, member) = key.split_first_chunk::<SCORE_LEN>().unwrap_or((&[0; SCORE_LEN], &[]));
     (score_of_rank(u64::from_be_bytes(*rank)), member)
@@ -208,25 +208,27 @@ pub fn score(sorted: &Tree<'_>, member: &[u8]) -> Result<Option<f64>, Error> {
     Ok(sorted.get(member)?.map(decode))
 }
 
-/// Fills an empty sorted set with members that all differ. Each tree gets them in its own order, so that one page is filled after the other.
+/// Fills an empty sorted set with distinct members. Each tree receives them in its own order, so
+/// that pages fill sequentially.
 pub fn fill(sorted: &mut Edit<'_>, members: &Scored) -> Result<(), Error> {
     let mut all: Vec<&(Vec<u8>, f64)> = members.iter().collect();
     all.sort_unstable_by_key(|(member, _)| member);
-    // There is one zero, also to who asks for the score.
+    // Normalize -0 to +0 in the score that clients read, too.
     all.iter().try_for_each(|(member, score)| sorted.put(SCORES, member, &(score + 0.0).to_le_bytes()).map(drop))?;
     all = members.iter().collect();
     all.sort_unstable_by(|a, b| in_their_order(a, b));
     all.iter().try_for_each(|(member, score)| sorted.put(IN_ORDER, &place_of(*score, member), &[]).map(drop))
 }
 
-/// Gives a member this score, or adds it, if `wants` says so of the score that it has: gives that, and what was said.
+/// Sets a member's score, or adds the member, if `predicate` accepts its current score. Returns
+/// that score and the predicate's result.
 fn set_score_if(
     sorted: &mut Edit<'_>,
     member: &[u8],
     score: f64,
     wants: impl Fn(Option<f64>) -> bool,
 ) -> Result<(Option<f64>, bool), Error> {
-    // There is one zero, also to who asks for the score.
+    // Normalize -0 to +0 in the score that clients read, too.
     let score = score + 0.0;
     let (mut before, mut is_wanted) = (None, false);
     sorted.put_if(SCORES, member, &score.to_le_bytes(), |there| {
@@ -249,7 +251,7 @@ pub fn remove(sorted: &mut Edit<'_>, member: &[u8]) -> Result<bool, Error> {
     Ok(true)
 }
 
-/// Members and their scores, in their order.
+/// Members with their scores.
 pub type Scored = Vec<(Vec<u8>, f64)>;
 
 // -- ZADD
@@ -265,7 +267,7 @@ struct AddOptions {
 }
 
 impl AddOptions {
-    /// With how many arguments they are.
+    /// Returns the options and the number of arguments that they occupy.
     fn parse(words: Request<'_>) -> Result<(AddOptions, usize), CommandError> {
         let (mut options, mut count) = (AddOptions::default(), 0);
         for word in words.iter() {
@@ -305,7 +307,7 @@ impl AddOptions {
     }
 }
 
-/// Scores and members.
+/// Parses score-member pairs.
 fn scored(words: Request<'_>) -> Result<Vec<(f64, &[u8])>, CommandError> {
     let pairs = (0..words.len()).step_by(2).map(|at| (words.arg(at), words.arg(at + 1)));
     pairs.map(|(score, member)| Ok((parse_float(score).ok_or(CommandError::NOT_A_FLOAT)?, member))).collect()
@@ -322,20 +324,20 @@ fn zincrby<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     add(asker, request, AddOptions { add: true, ..AddOptions::default() }, 2)
 }
 
-/// Adds the members from the argument `from` on.
+/// Adds the score-member pairs that start at argument `from`.
 fn add<'a>(asker: &Asker, request: Request<'a>, options: AddOptions, from: usize) -> Wanted<'a> {
     let form = asker.form();
     Work::add_elements(request, move |cell, request| add_to(cell, request.skip(from), options, form))
 }
 
-/// ZADD to the key of `given`, by the words of another request.
+/// Runs ZADD on the key of `original`, with the arguments of a rewritten request.
 pub(super) fn add_by<'a>(asker: &Asker, given: Request<'a>, words: &[Vec<u8>]) -> Wanted<'a> {
     let (kept, form) = (KeptRequest::of(words), asker.form());
     let (options, count) = AddOptions::parse(kept.request().skip(2))?;
     Work::add_elements(given, move |cell, _| add_to(cell, kept.request().skip(2 + count), options, form))
 }
 
-/// Adds members, each behind its score.
+/// Adds the score-member pairs in `args`.
 fn add_to(
     cell: &mut Cell<'_, '_>,
     words: Request<'_>,
@@ -384,7 +386,7 @@ fn zrem<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     })
 }
 
-// -- Questions about members
+// -- Member queries
 
 fn zcard<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     Work::look_for(request, |found, _, reply| {
@@ -424,13 +426,13 @@ fn zmscore<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     })
 }
 
-/// How many members come before one.
+/// Returns a member's rank: the number of members before it.
 fn rank(sorted: &Collection<'_>, member: &[u8]) -> Result<Option<u64>, CommandError> {
     let Some(score) = score(&sorted.tree(SCORES)?, member)? else { return Ok(None) };
     Ok(Some(sorted.tree(IN_ORDER)?.rank(&place_of(score, member))?.0))
 }
 
-/// Whether the score is wanted, too.
+/// Parses the optional WITHSCORE argument.
 fn with_score(request: Request<'_>, name: &str) -> Result<bool, CommandError> {
     match request.get(3) {
         None => Ok(false),
@@ -508,7 +510,7 @@ fn zscan<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     })
 }
 
-/// By score, then by name.
+/// Compares by score, then by member.
 pub fn in_their_order(a: &(Vec<u8>, f64), b: &(Vec<u8>, f64)) -> Ordering {
     rank_of_score(a.1).cmp(&rank_of_score(b.1)).then_with(|| a.0.cmp(&b.0))
 }

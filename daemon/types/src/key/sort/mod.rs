@@ -1,6 +1,8 @@
-//! SORT and SORT_RO: the elements of a list or a set in another order, with what other keys say of them.
+//! SORT and SORT_RO: sort a list, set or sorted set, optionally with weights and values from other
+//! keys.
 //!
-//! Guards: the key and all that its patterns name are read as they are at one moment, the one in which a result is stored.
+//! Guards: the key and all keys that its patterns name are read, and the result is stored, in one
+//! atomic operation.
 
 mod order;
 
@@ -27,7 +29,7 @@ const fn row(name: &'static str, since: &'static str, flags: Flags, handler: Han
     Command::new(name, -2, Group::Generic, since, handler)
         .flags(flags.or(Flags::MOVABLEKEYS))
         .categories(Categories::SET.or(Categories::SORTED_SET).or(Categories::LIST).or(Categories::DANGEROUS))
-        .complexity("O(N+M log(M)) where N is the number of elements and M that of those returned")
+        .complexity("O(N+M log(M)) where N is the number of elements and M is the number returned")
         .extra_keys(pattern_keys)
 }
 
@@ -54,11 +56,11 @@ pub const COMMANDS: &[Command] = &[
     row("sort", "1.0.0", Flags::WRITE.or(Flags::DENYOOM), Handler::Keys(sort))
         .keys(&[Keys::one(1, GET), NAMED, STORED])
         .usage("<key> [BY <pattern>] [LIMIT <offset> <count>] [GET <pattern> [GET <pattern> ...]] [ASC | DESC] [ALPHA] [STORE <destination>]")
-        .summary("Returns the elements of a list, a set or a sorted set in order, or stores them."),
+        .summary("Sorts the elements of a list, set or sorted set, and returns or stores them."),
     row("sort_ro", "7.0.0", Flags::READONLY, Handler::Keys(sort_ro))
         .keys(&[Keys::one(1, GET), NAMED])
         .usage("<key> [BY <pattern>] [LIMIT <offset> <count>] [GET <pattern> [GET <pattern> ...]] [ASC | DESC] [ALPHA]")
-        .summary("Returns the elements of a list, a set or a sorted set in order."),
+        .summary("Sorts the elements of a list, set or sorted set, and returns them."),
 ];
 
 #[derive(Clone, Debug)]
@@ -68,7 +70,7 @@ struct Options {
     limit: (i64, i64),
     by: Option<Pattern>,
     get: Vec<Pattern>,
-    /// The argument that names the key to store in.
+    /// Position of the STORE destination among the arguments.
     store: Option<usize>,
 }
 
@@ -92,7 +94,7 @@ impl Options {
                     at += 1;
                 }
                 b"by" if more > 0 => {
-                    // An element is no key either: nothing is sorted by it.
+                    // `#` names no key either, so `BY #` disables sorting.
                     let by = Pattern::parse(request.arg(at + 1));
                     options.by = Some(if by == Pattern::Element { Pattern::Nothing } else { by });
                     at += 1;
@@ -108,12 +110,12 @@ impl Options {
         Ok(options)
     }
 
-    /// Whether it reads keys that the request does not name.
+    /// Returns whether the command reads keys that the request does not name.
     fn looks_elsewhere(&self) -> bool {
         self.by.iter().chain(&self.get).any(|pattern| matches!(pattern, Pattern::Key { .. }))
     }
 
-    /// What is replied or stored, given a way to what patterns name.
+    /// Returns the values to reply with or store. `lookup` resolves patterns.
     fn run(&self, found: &Found<'_>, look: &Look<'_>) -> Result<Vec<Option<Vec<u8>>>, CommandError> {
         let elements = self.elements(found, look)?;
         if self.get.is_empty() {
@@ -143,7 +145,7 @@ impl Options {
             let (range, direction) = if sorts {
                 (0..tree.len(), Direction::Forward)
             } else {
-                // As they stand; only those that are wanted are read.
+                // Keep the stored order, and read only the requested elements.
                 let Range { start, end } = places.start as u64..places.end as u64;
                 if self.descending {
                     (tree.len() - end..tree.len() - start, Direction::Reverse)
@@ -172,7 +174,7 @@ impl Options {
         if self.alpha {
             return Ok(named.map_or(Weight::Own, Weight::Text));
         }
-        // A key that is not there counts as 0.
+        // A missing key counts as 0.
         let number = match &named {
             Some(None) => Some(0.0),
             Some(Some(text)) => parse_bound(text),
@@ -182,10 +184,10 @@ impl Options {
     }
 }
 
-/// What a pattern names for an element; none if that is not there.
+/// Resolves a pattern for an element. Returns `None` if the target does not exist.
 type Look<'a> = dyn Fn(&Pattern, &[u8]) -> Result<Option<Vec<u8>>, CommandError> + 'a;
 
-/// Where no pattern names another key.
+/// The lookup to use when no pattern names another key.
 fn here(pattern: &Pattern, element: &[u8]) -> Result<Option<Vec<u8>>, CommandError> {
     Ok((*pattern == Pattern::Element).then(|| element.to_vec()))
 }

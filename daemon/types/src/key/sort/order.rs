@@ -1,16 +1,16 @@
-//! How SORT orders elements, and which keys its patterns mean.
+//! The ordering and the key patterns of SORT.
 
 use std::cmp::Ordering;
 use std::ops::Range;
 
-/// A name that is made of an element.
+/// A BY or GET pattern, into which an element is substituted.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Pattern {
     /// `#`: the element itself.
     Element,
-    /// Without a `*` there is nothing to put it in, and it names nothing.
+    /// A pattern without `*`, which names nothing.
     Nothing,
-    /// The element stands between the two, and may lead to a field of a hash.
+    /// The key is `before`, the element and `after`. `field` selects a hash field.
     Key { before: Vec<u8>, after: Vec<u8>, field: Option<Vec<u8>> },
 }
 
@@ -30,11 +30,11 @@ impl Pattern {
     }
 }
 
-/// What an element is compared by.
+/// The sort key of an element.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Weight {
     Number(f64),
-    /// None: the key that its pattern names is not there.
+    /// `None` if the key that the pattern names does not exist.
     Text(Option<Vec<u8>>),
     /// The element itself, as text.
     Own,
@@ -43,7 +43,7 @@ pub enum Weight {
 impl Weight {
     fn cmp(&self, other: &Weight) -> Ordering {
         match (self, other) {
-            // None of them is NaN, and there is one zero.
+            // Neither is NaN, and -0 equals +0.
             (Weight::Number(a), Weight::Number(b)) => a.partial_cmp(b).unwrap_or(Ordering::Equal),
             (Weight::Text(a), Weight::Text(b)) => a.cmp(b),
             _ => Ordering::Equal,
@@ -51,14 +51,15 @@ impl Weight {
     }
 }
 
-/// An element on its way to its place.
+/// An element with its sort key.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Weighed {
     pub element: Vec<u8>,
     pub weight: Weight,
 }
 
-/// Puts the elements at these places of the whole order first, in that order, and drops the others. Of the same text they stay as they came.
+/// Returns the elements at positions `window` of the sorted order. Elements with equal text weights
+/// keep their input order.
 pub fn sort(elements: Vec<Weighed>, descending: bool, places: Range<usize>) -> Vec<Vec<u8>> {
     let mut numbered: Vec<(usize, Weighed)> = elements.into_iter().enumerate().collect();
     let order = |a: &(usize, Weighed), b: &(usize, Weighed)| {
@@ -76,7 +77,8 @@ pub fn sort(elements: Vec<Weighed>, descending: bool, places: Range<usize>) -> V
     numbered.into_iter().map(|(_, weighed)| weighed.element).take(places.end).skip(places.start).collect()
 }
 
-/// The places that `LIMIT offset count` means among `len`; below zero, the offset is 0 and the count all.
+/// Converts `LIMIT offset count` into a range within `len`. A negative offset means 0; a negative
+/// count means all.
 pub fn limited(offset: i64, count: i64, len: usize) -> Range<usize> {
     let start = usize::try_from(offset.max(0)).unwrap_or(usize::MAX).min(len);
     let count = usize::try_from(count).unwrap_or(usize::MAX);
@@ -117,7 +119,7 @@ mod tests {
     }
 
     proptest! {
-        /// The first of them are found without sorting the rest.
+        /// The first elements are selected without sorting the rest.
         #[test]
         fn a_part_is_that_of_the_whole(
             weights in prop::collection::vec((0_u8..4, 0_u8..6), 0..40), descending: bool, start in 0_usize..45, len in 0_usize..45,

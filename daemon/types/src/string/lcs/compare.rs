@@ -1,28 +1,28 @@
-//! The longest common subsequence of two strings: the most bytes that both have in the same order.
+//! Computes the longest common subsequence of two strings by dynamic programming.
 //!
-//! A table of lengths is filled row by row, of which only the last row is kept, and of each place one bit: which way leads back. So it takes a
-//! thirty-second part of the memory that the whole table would.
+//! The table of lengths is filled row by row. Only the last row is kept, plus one bit per cell for
+//! the backtracking direction. This takes 1/32 of the memory of the full table.
 
 use std::ops::Range;
 
-/// Places of each string that have the same bytes.
+/// A range in each string; both contain the same bytes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Match {
     pub a: Range<usize>,
     pub b: Range<usize>,
 }
 
-/// Two strings that are being compared.
+/// The state of a comparison of two strings.
 pub struct Comparison<'a> {
     a: &'a [u8],
     b: &'a [u8],
-    /// For the bytes of `a` so far: how long the longest is with so many bytes of `b`.
+    /// The current row: the LCS length of the processed prefix of `a` and each prefix of `b`.
     lens: Vec<u32>,
-    /// For each pair of places, whether the way back is along `a`; none if nobody asks for it.
+    /// One bit per cell: whether backtracking moves along `a`. `None` if only the length is needed.
     along_a: Option<Vec<u64>>,
 }
 
-/// Numbers of a table in which a way back can be noted.
+/// Number of cells per word of the backtracking bitmap.
 pub const BITS: usize = u64::BITS as usize;
 
 impl<'a> Comparison<'a> {
@@ -31,10 +31,10 @@ impl<'a> Comparison<'a> {
         Comparison { a, b, lens: vec![0; b.len() + 1], along_a: finds_matches.then(|| vec![0; words]) }
     }
 
-    /// Fill the table.
+    /// Fills the table.
     pub fn run(&mut self) {
         for row in 0..self.a.len() {
-            // What was left above the place before this one.
+            // The previous row's value in the previous column.
             let mut corner = 0;
             for (column, byte) in self.b.iter().enumerate() {
                 let (above, before) = (self.lens[column + 1], self.lens[column]);
@@ -56,7 +56,7 @@ impl<'a> Comparison<'a> {
         self.lens.last().map_or(0, |len| *len as usize)
     }
 
-    /// The stretches that are common, the last first, once it is done.
+    /// Returns the matching ranges, last first. Call it after `run`.
     pub fn matches(&self) -> Vec<Match> {
         let Some(bits) = &self.along_a else { return Vec::new() };
         let (mut a, mut b) = (self.a.len(), self.b.len());
@@ -96,7 +96,7 @@ mod tests {
         assert_eq!(compared(b"", b"a").len(), 0);
     }
 
-    /// By trying all: slow, and plainly right.
+    /// Brute-force reference implementation.
     fn longest(a: &[u8], b: &[u8]) -> usize {
         match (a, b) {
             ([first, a @ ..], [other, b @ ..]) if first == other => 1 + longest(a, b),

@@ -1,4 +1,4 @@
-//! LCS: what two strings have in common.
+//! LCS: the longest common subsequence of two strings.
 
 mod compare;
 
@@ -19,12 +19,12 @@ pub const COMMANDS: &[Command] = &[Command::new("lcs", -3, Group::String, "7.0.0
     .keys(&[Keys { last: 1, ..Keys::one(1, Access::RO.or(Access::ACCESS)) }])
     .usage("<key1> <key2> [LEN] [IDX] [MINMATCHLEN <min-match-len>] [WITHMATCHLEN]")
     .complexity("O(N M) where N and M are the lengths of the strings")
-    .summary("Returns the longest string of bytes that two strings have in the same order.")];
+    .summary("Returns the longest common subsequence of two strings, or its length or positions.")];
 
-/// Bytes of the table that Redis would make, and of a string.
+/// Maximum size of the table that Redis would allocate. It equals the maximum size of a string.
 const TABLE_BYTES_MAX: usize = 512 << 20;
 
-/// What is told of the strings.
+/// The options that select the form of the reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Options {
     only_len: bool,
@@ -96,7 +96,7 @@ impl Options {
     }
 }
 
-/// A key's string; an empty one if it is not there.
+/// Returns a key's string, or an empty string if the key does not exist.
 fn string(found: Option<(Kind, &[u8])>) -> Result<Vec<u8>, CommandError> {
     match found {
         None => Ok(Vec::new()),
@@ -107,7 +107,7 @@ fn string(found: Option<(Kind, &[u8])>) -> Result<Vec<u8>, CommandError> {
 
 fn lcs<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     let (keyspace, form) = (asker.keyspace(), asker.form());
-    // What is wrong with the arguments is told after what is wrong with the keys.
+    // Errors about the keys take precedence over errors about the options.
     let options = Options::parse(request.skip(3));
     let own = [request.arg(1).to_vec(), request.arg(2).to_vec()];
     Work::step(vec![request.arg(1), request.arg(2)], 0, move |tx| {

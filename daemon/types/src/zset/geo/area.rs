@@ -1,8 +1,9 @@
-//! What a search looks at: the squares of the map that cover a circle or a box, and which places in them it means.
+//! Search areas: the geohash cells that cover a circle or a box, and the test of whether a point is
+//! inside.
 
 use super::hash::{Bounds, Point, STEPS_MAX, Square};
 
-/// Half of the equator, as the square map shows it.
+/// Half the length of the equator in the Mercator projection.
 const HALF_WAY_ROUND_M: f64 = 20_037_726.37;
 
 /// In metres.
@@ -19,7 +20,7 @@ pub struct Area {
 }
 
 impl Area {
-    /// How far a place in it is from its middle; none for one outside.
+    /// Returns a point's distance from the centre, or `None` if the point is outside the area.
     pub fn distance(&self, place: Point) -> Option<f64> {
         let is_within = match self.shape {
             Shape::Circle { radius } => self.middle.distance(place) <= radius,
@@ -32,7 +33,7 @@ impl Area {
         is_within.then(|| self.middle.distance(place))
     }
 
-    /// Squares that together have all of it, in the order in which Redis looks at them.
+    /// Returns cells that together cover the area, in the order in which Redis searches them.
     pub fn squares(&self) -> Vec<Square> {
         let (aside, up, reach) = match self.shape {
             Shape::Circle { radius } => (radius, radius, radius),
@@ -41,7 +42,8 @@ impl Area {
         let Bounds { longitude: (west, east), latitude: (south, north) } = Bounds::around(self.middle, aside, up);
         let mut steps = steps_for(reach, self.middle.latitude);
         let mut square = Square::of(self.middle, steps);
-        // Near an edge of its square the area may reach beyond the next one.
+        // If the centre is near an edge of its cell, the area may extend beyond the neighbouring
+        // cell.
         let is_covered = square.neighbour(0, 1).bounds().latitude.1 >= north
             && square.neighbour(0, -1).bounds().latitude.0 <= south
             && square.neighbour(1, 0).bounds().longitude.1 >= east
@@ -68,7 +70,7 @@ impl Area {
         let mut squares = vec![square];
         for (to_east, to_north) in around.into_iter().filter(|(east, north)| is_needed(*east, *north)) {
             let next = square.neighbour(to_east, to_north);
-            // Of four squares each has the same neighbour on both sides.
+            // With only four cells, each has the same neighbour on both sides.
             if squares.len() == 1 || squares.last() != Some(&next) {
                 squares.push(next);
             }
@@ -77,7 +79,8 @@ impl Area {
     }
 }
 
-/// How often the map can be halved so that a square and those around it have all within `reach` metres.
+/// Returns the geohash precision at which a cell and its neighbours cover everything within `reach`
+/// metres.
 fn steps_for(reach: f64, latitude: f64) -> u32 {
     if reach == 0.0 {
         return STEPS_MAX;
@@ -87,7 +90,7 @@ fn steps_for(reach: f64, latitude: f64) -> u32 {
         reach *= 2.0;
         steps += 1;
     }
-    // Towards the poles the squares are narrower than the map shows them.
+    // Towards the poles, cells are narrower than the projection shows them.
     steps -= i32::from(latitude.abs() > 66.0) + i32::from(latitude.abs() > 80.0);
     steps.clamp(1, STEPS_MAX as i32) as u32
 }
@@ -116,7 +119,7 @@ mod tests {
     }
 
     proptest! {
-        /// Beyond 80 degrees Redis misses some places, and so does this.
+        /// Beyond 80 degrees of latitude Redis misses some points, and so does this code.
         #[test]
         fn squares_have_all_places_within_and_none_twice(
             longitude in -150.0..150.0, latitude in -60.0..60.0, radius in 1.0..1_000_000.0,

@@ -1,19 +1,20 @@
-//! Places on the earth as numbers: the geohash that a sorted set keeps as a score.
+//! Geohash encoding: converts coordinates to and from sorted set scores.
 //!
-//! The map is halved 26 times in each direction. The bits that say which half was taken alternate, longitude first, so that places with the
-//! same leading bits lie in the same [`Square`], and a square is one range of scores. All arithmetic is done in the order in which Redis does
-//! it: scores must be equal to the last bit.
+//! The map is halved 26 times along each axis. The bits that select the halves are interleaved,
+//! longitude first. Points with the same leading bits therefore lie in the same [`GeoCell`], and a
+//! cell is one contiguous score range. Arithmetic is done in the same order as in Redis, because
+//! scores must be bit-identical.
 
-/// Degrees to either side of Greenwich.
+/// Maximum absolute longitude, in degrees.
 pub const LONGITUDE_MAX: f64 = 180.0;
-/// Degrees to either side of the equator: those of the square map that web pages show (EPSG:3857).
+/// Maximum absolute latitude, in degrees: the limit of Web Mercator (EPSG:3857).
 pub const LATITUDE_MAX: f64 = 85.051_128_78;
-/// Halvings in each direction that fit into the 53 bits of a score.
+/// Number of halvings per axis that fit into the 53 bits of a score.
 pub const STEPS_MAX: u32 = 26;
 /// The earth's quadratic mean radius (WGS 84).
 const EARTH_RADIUS_M: f64 = 6_372_797.560_856;
 
-/// Bits of longitudes and of latitudes in a geohash.
+/// Masks of the longitude bits and the latitude bits of a geohash.
 const LONGITUDES: u64 = 0xaaaa_aaaa_aaaa_aaaa;
 const LATITUDES: u64 = 0x5555_5555_5555_5555;
 
@@ -24,26 +25,26 @@ pub struct Point {
     pub latitude: f64,
 }
 
-/// In degrees, from the lowest to the highest.
+/// A bounding box: (minimum, maximum) on each axis, in degrees.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Bounds {
     pub longitude: (f64, f64),
     pub latitude: (f64, f64),
 }
 
-/// The part of the map that a geohash can say.
+/// The coordinate range that a score can represent.
 const MAP: Bounds = Bounds { longitude: (-LONGITUDE_MAX, LONGITUDE_MAX), latitude: (-LATITUDE_MAX, LATITUDE_MAX) };
-/// That of the geohashes that other programs write as text.
+/// The coordinate range of standard geohash strings.
 const WHOLE_MAP: Bounds = Bounds { latitude: (-90.0, 90.0), ..MAP };
 
-/// A part of the map that is left after some halvings.
+/// A geohash cell: the part of the map that remains after `steps` halvings.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Square {
     pub bits: u64,
     pub steps: u32,
 }
 
-/// Puts a zero before each bit.
+/// Inserts a zero before each bit.
 fn spread(number: u32) -> u64 {
     let mut bits = u64::from(number);
     for (shift, mask) in [
@@ -58,7 +59,7 @@ fn spread(number: u32) -> u64 {
     bits
 }
 
-/// Takes every other bit, from the lowest on.
+/// Extracts every other bit, starting with the lowest.
 fn gather(bits: u64) -> u32 {
     let mut bits = bits & LATITUDES;
     for (shift, mask) in [
@@ -78,12 +79,13 @@ impl Point {
         self.longitude.abs() <= LONGITUDE_MAX && self.latitude.abs() <= LATITUDE_MAX
     }
 
-    /// The score that a sorted set keeps.
+    /// Returns the score that a sorted set stores for this point.
     pub fn score(self) -> f64 {
         Square::around(self, STEPS_MAX, MAP).bits as f64
     }
 
-    /// The middle of the smallest square with this score. Any number is one, as in Redis.
+    /// Returns the centre of the smallest cell with this score. Any number is accepted, as in
+    /// Redis.
     pub fn of_score(score: f64) -> Point {
         let Bounds { longitude, latitude } = Square { bits: whole(score), steps: STEPS_MAX }.bounds();
         Point {
@@ -92,7 +94,7 @@ impl Point {
         }
     }
 
-    /// Metres along the surface of a ball (haversine).
+    /// Returns the great-circle distance in metres (haversine formula).
     pub fn distance(self, other: Point) -> f64 {
         let (latitude, other_latitude) = (radians(self.latitude), radians(other.latitude));
         let up = ((other_latitude - latitude) / 2.0).sin();
@@ -100,7 +102,7 @@ impl Point {
         2.0 * EARTH_RADIUS_M * (up * up + latitude.cos() * other_latitude.cos() * aside * aside).sqrt().asin()
     }
 
-    /// The geohash as other programs write it: eleven letters, the last of which says nothing.
+    /// Returns the standard geohash string: 11 characters, the last of which is padding.
     pub fn text(self) -> [u8; 11] {
         const LETTERS: &[u8; 32] = b"0123456789bcdefghjkmnpqrstuvwxyz";
         let bits = Square::around(self, STEPS_MAX, WHOLE_MAP).bits;
@@ -112,7 +114,7 @@ impl Point {
     }
 }
 
-/// The whole number that x86-64 makes of a score, also of one that is no geohash.
+/// Converts a score to an integer as x86-64 does, even if the score is not a valid geohash.
 fn whole(score: f64) -> u64 {
     const TOP: f64 = (1u64 << 63) as f64;
     let signed = |score: f64| if (-TOP..TOP).contains(&score) { score as i64 } else { i64::MIN };
@@ -123,14 +125,15 @@ fn radians(degrees: f64) -> f64 {
     degrees * (std::f64::consts::PI / 180.0)
 }
 
-/// Degrees on the surface for so many metres.
+/// Converts a distance on the surface from metres to degrees.
 fn degrees(metres: f64) -> f64 {
     metres / EARTH_RADIUS_M / (std::f64::consts::PI / 180.0)
 }
 
 impl Bounds {
-    /// What lies within so many metres to each side. A degree of longitude is shortest at the side towards the pole, which is where Redis measures it in the
-    /// north, and on the other in the south.
+    /// Returns the box that extends the given distances from `centre`. The width is measured at the
+    /// edge nearer to the pole, where a degree of longitude is shortest. Redis uses the northern
+    /// edge in the northern hemisphere and the southern edge in the southern.
     pub fn around(middle: Point, aside_m: f64, up_m: f64) -> Bounds {
         let Point { longitude, latitude } = middle;
         let up = degrees(up_m);
@@ -147,7 +150,7 @@ impl Square {
         Square { bits: spread(north) | spread(east) << 1, steps }
     }
 
-    /// The one of those after so many halvings that has this place.
+    /// Returns the cell that contains the point after `steps` halvings.
     pub fn of(point: Point, steps: u32) -> Square {
         Square::around(point, steps, MAP)
     }
@@ -163,7 +166,8 @@ impl Square {
         }
     }
 
-    /// So many squares to the east and to the north; beyond an edge of the map it goes on at the other one.
+    /// Returns the cell at this offset to the east and north, wrapping around at the edges of the
+    /// map.
     pub fn neighbour(self, east: i64, north: i64) -> Square {
         let own = u64::MAX >> (64 - 2 * self.steps);
         let moved = |bits: u64, by: i64| {
@@ -176,7 +180,7 @@ impl Square {
         Square { bits: moved(LONGITUDES, east) | moved(LATITUDES, north), ..self }
     }
 
-    /// Scores of the places in it, the last excluded.
+    /// Returns the half-open range of the scores in this cell.
     pub fn scores(self) -> (f64, f64) {
         let shift = 2 * (STEPS_MAX - self.steps);
         ((self.bits << shift) as f64, ((self.bits + 1) << shift) as f64)

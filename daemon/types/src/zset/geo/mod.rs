@@ -1,6 +1,7 @@
-//! Commands on places: a sorted set whose scores are geohashes.
+//! Geospatial commands. A geospatial index is a sorted set whose scores are geohashes.
 //!
-//! Guards: what they store is a sorted set like any other, with the scores that Redis gives, so that places can be taken from one to the other.
+//! Guards: the stored value is an ordinary sorted set with the same scores as in Redis, so data can
+//! be moved between the two.
 
 mod area;
 mod hash;
@@ -25,7 +26,7 @@ const READ: Flags = Flags::READONLY;
 const WRITE: Flags = Flags::WRITE.or(Flags::DENYOOM);
 const READ_ACCESS: Access = Access::RO.or(Access::ACCESS);
 const STORED: Access = Access::OW.or(Access::UPDATE);
-/// The key that the last STORE or STOREDIST names, if it is behind this word.
+/// The destination named by the last STORE or STOREDIST option, if it follows this keyword.
 const fn stored(word: &'static str, from: usize) -> Keys {
     let is_by_member = from == 5;
     let find = if is_by_member { search::stored_by_member } else { search::stored_around };
@@ -35,56 +36,56 @@ const fn stored(word: &'static str, from: usize) -> Keys {
 const GET: &[Keys] = &[Keys::one(1, READ_ACCESS)];
 const GET_OR_STORE: &[Keys] = &[Keys::one(1, READ_ACCESS), stored("STORE", 6), stored("STOREDIST", 6)];
 
-const PER_MEMBER: &str = "O(N log(M)) where N is the number of members given and M that of the sorted set";
-const SEARCH: &str = "O(N+log(M)) where N is the number of places in the squares of the map around the area and M that of the sorted set";
+const PER_MEMBER: &str = "O(N log(M)) where N is the number of members given and M is the size of the sorted set";
+const SEARCH: &str = "O(N+log(M)) where N is the number of members in the geohash cells that cover the area and M is the size of the sorted set";
 
 pub const COMMANDS: &[Command] = &[
     row("geoadd", -5, "3.2.0", WRITE, Handler::Short(geoadd))
         .keys(&[Keys::one(1, Access::RW.or(Access::UPDATE))])
         .usage("<key> [NX | XX] [CH] <longitude> <latitude> <member> [<longitude> <latitude> <member> ...]")
         .complexity(PER_MEMBER)
-        .summary("Adds places, or moves them."),
+        .summary("Adds members with their coordinates, or updates the coordinates."),
     row("geodist", -4, "3.2.0", READ, Handler::Short(geodist))
         .usage("<key> <member1> <member2> [M | KM | FT | MI]")
-        .summary("Returns how far two places are from each other."),
+        .summary("Measures the distance from one member to another."),
     row("geohash", -2, "3.2.0", READ, Handler::Short(geohash))
         .usage("<key> [<member> ...]")
         .complexity(PER_MEMBER)
-        .summary("Returns places as the eleven letters by which web pages name them."),
+        .summary("Returns the positions of members as standard 11-character geohashes."),
     row("geopos", -2, "3.2.0", READ, Handler::Short(geopos))
         .usage("<key> [<member> ...]")
         .complexity(PER_MEMBER)
-        .summary("Returns the longitudes and latitudes of places."),
+        .summary("Returns the coordinates of members."),
     row("georadius", -6, "3.2.0", WRITE.or(Flags::MOVABLEKEYS), Handler::Keys(search::georadius))
         .keys(GET_OR_STORE)
         .usage("<key> <longitude> <latitude> <radius> M | KM | FT | MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT <count> [ANY]] [ASC | DESC] [STORE <key> | STOREDIST <key>]")
         .complexity(SEARCH)
-        .summary("Returns the places around a point, or stores them."),
+        .summary("Returns or stores the members within a radius of a point."),
     row("georadiusbymember", -5, "3.2.0", WRITE.or(Flags::MOVABLEKEYS), Handler::Keys(search::georadiusbymember))
         .keys(&[Keys::one(1, READ_ACCESS), stored("STORE", 5), stored("STOREDIST", 5)])
         .usage("<key> <member> <radius> M | KM | FT | MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT <count> [ANY]] [ASC | DESC] [STORE <key> | STOREDIST <key>]")
         .complexity(SEARCH)
-        .summary("Returns the places around another, or stores them."),
+        .summary("Returns or stores the members within a radius of another member."),
     row("georadius_ro", -6, "3.2.10", READ, Handler::Keys(search::georadius_ro))
         .usage("<key> <longitude> <latitude> <radius> M | KM | FT | MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT <count> [ANY]] [ASC | DESC]")
         .complexity(SEARCH)
-        .summary("Returns the places around a point."),
+        .summary("Returns the members within a radius of a point."),
     row("georadiusbymember_ro", -5, "3.2.10", READ, Handler::Keys(search::georadiusbymember_ro))
         .usage("<key> <member> <radius> M | KM | FT | MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT <count> [ANY]] [ASC | DESC]")
         .complexity(SEARCH)
-        .summary("Returns the places around another."),
+        .summary("Returns the members within a radius of another member."),
     row("geosearch", -7, "6.2.0", READ, Handler::Keys(search::geosearch))
         .usage("<key> (FROMMEMBER <member> | FROMLONLAT <longitude> <latitude>) (BYRADIUS <radius> M | KM | FT | MI | BYBOX <width> <height> M | KM | FT | MI) [ASC | DESC] [COUNT <count> [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]")
         .complexity(SEARCH)
-        .summary("Returns the places in a circle or a box."),
+        .summary("Returns the members within a circle or a box."),
     row("geosearchstore", -8, "6.2.0", WRITE, Handler::Keys(search::geosearchstore))
         .keys(&[Keys::one(1, STORED), Keys::one(2, READ_ACCESS)])
         .usage("<destination> <source> (FROMMEMBER <member> | FROMLONLAT <longitude> <latitude>) (BYRADIUS <radius> M | KM | FT | MI | BYBOX <width> <height> M | KM | FT | MI) [ASC | DESC] [COUNT <count> [ANY]] [STOREDIST]")
         .complexity(SEARCH)
-        .summary("Has a key hold what GEOSEARCH returns."),
+        .summary("Stores the result of GEOSEARCH in a key."),
 ];
 
-/// Metres of a unit of length.
+/// Parses a unit of length and returns its size in metres.
 fn unit(name: &[u8]) -> Result<f64, CommandError> {
     match name.to_ascii_lowercase().as_slice() {
         b"m" => Ok(1.0),
@@ -105,7 +106,7 @@ fn point(longitude: &[u8], latitude: &[u8]) -> Result<Point, CommandError> {
     Ok(point)
 }
 
-/// The places of members, where there are any.
+/// Returns the position of each member, or `None` for a missing member.
 fn places(found: &Found<'_>, members: Request<'_>) -> Result<Vec<Option<Point>>, CommandError> {
     found.with(SORTED_SET, |sorted| {
         let scores = sorted.tree(SCORES)?;
@@ -113,7 +114,7 @@ fn places(found: &Found<'_>, members: Request<'_>) -> Result<Vec<Option<Point>>,
     })
 }
 
-/// As ZADD with the scores of these places.
+/// Rewrites the request as a ZADD whose scores are geohashes.
 fn geoadd<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     let is_option = |word: &[u8]| ["nx", "xx", "ch"].iter().any(|option| word.eq_ignore_ascii_case(option.as_bytes()));
     let options = request.skip(2).iter().take_while(|word| is_option(word)).count();
@@ -173,7 +174,7 @@ fn geopos<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     })
 }
 
-/// Four digits behind the point, whatever the unit: a tenth of a millimetre, or of a kilometre.
+/// Writes a distance with four decimal places, regardless of the unit.
 fn reply_distance(distance: f64, reply: &mut Reply<'_>) {
     reply.bulk(format!("{distance:.4}").as_bytes());
 }
@@ -185,7 +186,7 @@ fn reply_point(point: Point, reply: &mut Reply<'_>) {
     }
 }
 
-/// Up to 17 digits behind the point, without zeros at the end.
+/// Formats a number with up to 17 decimal places and no trailing zeros.
 fn exact_text(number: f64) -> String {
     let text = format!("{number:.17}");
     let text = text.trim_end_matches('0').trim_end_matches('.');

@@ -1,4 +1,4 @@
-//! GEOSEARCH and GEORADIUS: the places in an area, replied or stored.
+//! GEOSEARCH and GEORADIUS: find the members in an area, and return or store them.
 
 use corering_engine::Direction;
 use corering_exec::asker::Asker;
@@ -15,10 +15,10 @@ use crate::args::integer;
 use crate::zset::sorted_ranges::store;
 use crate::zset::sorted_sets::{IN_ORDER, Scored, in_order, place_of};
 
-/// Which command asks.
+/// The command that runs the search.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Asked {
-    /// GEORADIUS, GEORADIUSBYMEMBER and, if nothing may be stored, those of `_RO`.
+    /// GEORADIUS and GEORADIUSBYMEMBER, or their `_RO` variants if `may_store` is false.
     Radius {
         by_member: bool,
         may_store: bool,
@@ -33,31 +33,31 @@ enum Order {
     Farthest,
 }
 
-/// What a search looks for, and what is told of what it finds.
+/// A parsed search: the area, and the options for the reply.
 #[derive(Clone, PartialEq, Debug)]
 struct Search {
-    /// None if its middle is a member of what is not there.
+    /// `None` if the centre is a member of a key that does not exist.
     area: Option<Area>,
-    /// Metres of the unit in which distances are told.
+    /// The unit of reported distances, in metres.
     unit: f64,
     order: Option<Order>,
     count: Option<usize>,
-    /// The first that are found will do.
+    /// ANY: stop as soon as `count` members have been found.
     any: bool,
     with_distance: bool,
     with_hash: bool,
     with_point: bool,
-    /// The argument that names the key to store in.
+    /// Position of the destination key among the arguments.
     store: Option<usize>,
     stores_distances: bool,
 }
 
-/// A number that is no less than zero.
+/// Parses a length. The caller checks that it is not negative.
 fn length(text: &[u8], missing: &'static str) -> Result<f64, CommandError> {
     parse_float(text).ok_or(CommandError::fixed(missing))
 }
 
-/// A radius and its unit.
+/// Parses a radius and its unit.
 fn circle(words: Request<'_>) -> Result<(Shape, f64), CommandError> {
     let radius = length(words.arg(0), "ERR need numeric radius")?;
     if radius < 0.0 {
@@ -67,7 +67,7 @@ fn circle(words: Request<'_>) -> Result<(Shape, f64), CommandError> {
     Ok((Shape::Circle { radius: radius * unit }, unit))
 }
 
-/// Width, height and their unit.
+/// Parses a width, a height and their unit.
 fn rectangle(words: Request<'_>) -> Result<(Shape, f64), CommandError> {
     let width = length(words.arg(0), "ERR need numeric width")?;
     let height = length(words.arg(1), "ERR need numeric height")?;
@@ -79,7 +79,8 @@ fn rectangle(words: Request<'_>) -> Result<(Shape, f64), CommandError> {
 }
 
 impl Search {
-    /// `found`: the sorted set; without it, members have no places, but all else is read.
+    /// `found` is the sorted set. Without it, members are not resolved to positions, but everything
+    /// else is parsed.
     fn parse(asked: Asked, request: Request<'_>, found: Option<&Found<'_>>) -> Result<Search, CommandError> {
         let found = found.filter(|found| found.value.is_some());
         let member = |at: usize| {
@@ -108,7 +109,7 @@ impl Search {
             }
             Asked::Radius { by_member: true, .. } => {
                 middle = Some(member(2)?);
-                // As Redis does, it minds the radius only where there is a sorted set.
+                // As in Redis, the radius is validated only if the sorted set exists.
                 shape = found.map(|_| circle(request.skip(3))).transpose()?;
                 5
             }
@@ -183,7 +184,7 @@ impl Search {
             return Err(CommandError::fixed("ERR the ANY argument requires COUNT argument"));
         }
         if search.count.is_some() && !search.any {
-            // The nearest, unless the client wants others.
+            // COUNT returns the nearest members, unless the client specified an order.
             search.order = search.order.or(Some(Order::Nearest));
         }
         if let (Some(Some(middle)), Some((shape, unit))) = (middle, shape) {
@@ -246,28 +247,28 @@ impl Search {
     }
 }
 
-/// One that was found.
+/// A member that the search found.
 struct Place {
     member: Vec<u8>,
     score: f64,
     point: Point,
-    /// From the middle of the area, in the unit that was asked for.
+    /// Distance from the centre of the area, in the requested unit.
     distance: f64,
 }
 
-/// The argument of GEORADIUS that names the key to store in.
+/// Returns the position of GEORADIUS's destination key.
 pub fn stored_around(request: Request<'_>) -> Option<usize> {
     Search::parse(Asked::Radius { by_member: false, may_store: true }, request, None).ok()?.store
 }
 
-/// That of GEORADIUSBYMEMBER.
+/// Returns the position of GEORADIUSBYMEMBER's destination key.
 pub fn stored_by_member(request: Request<'_>) -> Option<usize> {
     Search::parse(Asked::Radius { by_member: true, may_store: true }, request, None).ok()?.store
 }
 
 fn search<'a>(asker: &Asker, request: Request<'a>, asked: Asked) -> Wanted<'a> {
     let (source, kept) = (if asked == Asked::SearchStore { 2 } else { 1 }, KeptRequest::new(request));
-    // What is wrong with the arguments is told after what is wrong with the key.
+    // Errors about the key take precedence over errors about the arguments.
     let into = Search::parse(asked, request, None).ok().and_then(|search| search.store);
     let Some(into) = into else {
         return Work::look(request.arg(source), move |found, reply| {
