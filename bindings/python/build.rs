@@ -1,5 +1,6 @@
-//! Makes the C side of the extension module: cffi writes it from include/corering.h, the C compiler compiles it, and it is
-//! linked with the crate corering-ffi into one shared object. Without the feature `extension` there is nothing to do.
+//! Builds the C side of the Python extension module. cffi generates it from include/corering.h, and
+//! it is compiled and linked with the crate corering-ffi into one shared object. Does nothing
+//! without the feature `extension`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,7 +12,7 @@ fn main() {
     }
     let here = PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo sets it"));
     let out = PathBuf::from(std::env::var_os("OUT_DIR").expect("cargo sets it"));
-    // A link to the header at the root, which becomes a copy of it in a source distribution.
+    // Holds a symlink to the header at the root, which becomes a copy in a source distribution.
     let include = here.join("include");
     let python = std::env::var("PYO3_PYTHON").unwrap_or_else(|_| "python3".to_owned());
     for input in [here.join("emit.py"), here.join("src/helpers.h"), include.join("corering.h")] {
@@ -34,7 +35,8 @@ fn main() {
         .include(python_include)
         .include(&include)
         .include(here.join("src"))
-        // A shared object made by rustc shows only what Rust exports; src/lib.rs exports the module's entry and calls this.
+        // A shared object built by rustc exposes only Rust's exports, so src/lib.rs exports the
+        // module's entry point and calls this.
         .define("PyInit__native", "corering_python_init")
         .warnings(false)
         .compile("corering_python");

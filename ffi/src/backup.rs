@@ -1,6 +1,6 @@
-//! Images of a database, and databases made of them.
+//! Backup, restore and point-in-time recovery.
 
-#![allow(unsafe_code)] // exports only; pointers are raw.rs's
+#![allow(unsafe_code)] // exports only; raw.rs handles the pointers
 
 use std::ffi::{CStr, OsStr, c_char};
 use std::os::unix::ffi::OsStrExt;
@@ -22,16 +22,21 @@ fn path<'a>(what: &'static str, text: &'a CStr) -> Result<&'a Path, Failure> {
     Ok(Path::new(OsStr::from_bytes(text.to_bytes())))
 }
 
-/// Makes an image of the database, of one moment, while it serves. The directory `dest` is missing, empty, or has an earlier image of it: that stays
-/// whole until the new one is, and what it has already is not copied again. `corering_restore` makes a database of an image.
+/// Takes a consistent online backup of the database. The directory `dest` must be missing, be
+/// empty, or hold an earlier backup of this database. An earlier backup stays valid until the new
+/// one is complete, and the files that it already has are not copied again. `corering_restore`
+/// creates a database from a backup.
 ///
 /// Owns: nothing.
 /// Writes: nothing.
-/// Threads: any; blocks, for as long as it takes to copy the database. On one file system its files are shared, not copied.
-/// Status: OK; INVALID_ARGUMENT, also if `dest` holds something else, such as another database's image; INVALID_HANDLE; CLOSED; FORKED; LOCKED, if another image is being made there;
-///   POISONED; NO_SPACE; IO; CORRUPT, if the index of a table is damaged. Keys that the database has lost with a damaged block are
-///   missing in the image too; `backup_lost_ranges` of `corering_stats` counts them.
-/// Safety: `dest` ends with a zero byte.
+/// Threads: any; blocks while the database is copied. Within one file system the files are shared,
+///   not copied.
+/// Status: OK; INVALID_ARGUMENT, also if `dest` holds something else, such as another database's
+///   backup; INVALID_HANDLE; CLOSED; FORKED; LOCKED, if another backup to `dest` is in progress;
+///   POISONED; NO_SPACE; IO; CORRUPT, if the index of a table is damaged. Keys that the database
+///   has lost to a damaged block are missing from the backup too; `backup_lost_ranges` of
+///   `corering_stats` counts them.
+/// Safety: `dest` is zero-terminated.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_backup(db: *mut corering_db, dest: *const c_char) -> corering_status {
     guarded!(|c| {
@@ -41,17 +46,20 @@ pub unsafe extern "C" fn corering_backup(db: *mut corering_db, dest: *const c_ch
     })
 }
 
-/// Makes a database in the directory `dir`, which is missing or empty, of an image. With `log`, a directory that `keep_log` of the options named, it
-/// goes on from the image by what was committed since, until `until_ms` (in milliseconds since 1970; 0: to the log's end). The database is one of its own:
-/// its fencing tokens and versions are above all of the old one's.
+/// Restores the backup `image` into the directory `dir`, which must be missing or empty. For
+/// point-in-time recovery, `log` names the log archive (the directory in the option `keep_log`).
+/// Commits after the backup are then replayed up to `until_ms` (milliseconds since 1970; 0: to the
+/// end of the log). The result is an independent database: its fencing tokens and versions are
+/// greater than all of the original's.
 ///
 /// Owns: nothing.
 /// Writes: nothing.
-/// Threads: any; blocks, for as long as it takes to read the image.
-/// Status: OK; INVALID_ARGUMENT, also if there is no image, if it is later than `until_ms`, if `log` is not of this database or is not
-///   known to reach `until_ms`, or if `dir` is not empty; LOCKED; CORRUPT, if the image or the log is damaged, or the log has a gap;
+/// Threads: any; blocks while the backup is read.
+/// Status: OK; INVALID_ARGUMENT, also if there is no backup, if it is newer than `until_ms`, if
+///   `log` belongs to another database or is not known to reach `until_ms`, or if `dir` is not
+///   empty; LOCKED; CORRUPT, if the backup or the log is damaged, or the log has a gap;
 ///   INCOMPATIBLE; NO_SPACE; IO.
-/// Safety: `image` and `dir` end with a zero byte; `log` is null or does.
+/// Safety: `image` and `dir` are zero-terminated; `log` is null or zero-terminated.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_restore(
     image: *const c_char,
@@ -65,12 +73,12 @@ pub unsafe extern "C" fn corering_restore(
     })
 }
 
-/// As `corering_restore`, and reports what was reached.
+/// Like `corering_restore`, but also reports the recovery point that was reached.
 ///
 /// Owns: nothing.
 /// Writes: `version`: the new database has every commit of the original up to this one. `time_ms`: when the original had that state, in
 ///   milliseconds since 1970. Zeros on failure.
-/// Threads: any; blocks, for as long as it takes to read the image.
+/// Threads: any; blocks while the backup is read.
 /// Status: those of `corering_restore`.
 /// Safety: as for `corering_restore`; each output is null or can be written.
 #[unsafe(no_mangle)]

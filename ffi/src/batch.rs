@@ -1,6 +1,6 @@
-//! Writes collected to take effect together.
+//! Atomic write batches.
 
-#![allow(unsafe_code)] // exports only; pointers are raw.rs's
+#![allow(unsafe_code)] // exports only; raw.rs handles the pointers
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::c_void;
@@ -15,7 +15,8 @@ use crate::options::{self, corering_write_options};
 use crate::status::corering_status::{self, *};
 use crate::write::Write;
 
-/// Writes that take effect together or not at all, whatever shards their keys belong to. For one thread at a time.
+/// An atomic write batch: all of its writes take effect or none, across any shards. For one thread
+/// at a time.
 #[allow(non_camel_case_types)]
 pub struct corering_batch(());
 
@@ -27,16 +28,16 @@ pub(crate) struct Batch {
     given: Given,
 }
 
-/// What the options of a batch's writes said.
+/// A summary of the options passed with a batch's writes.
 #[derive(Default)]
 struct Given {
     has_puts: bool,
     has_expiry: bool,
-    /// Other than the default one.
+    /// The keyspaces used, except the default one.
     keyspaces: BTreeSet<Keyspace>,
-    /// The strictest level.
+    /// The strictest durability level requested.
     durability: Option<Durability>,
-    /// Of the ephemeral keys, by the position of their puts.
+    /// The sessions of ephemeral keys, by the position of their puts.
     sessions: BTreeMap<usize, SessionKey>,
 }
 
@@ -61,7 +62,8 @@ fn stricter(one: Durability, other: Durability) -> Durability {
 }
 
 impl Batch {
-    /// Refuses at the door what the engine would refuse at the commit, so that a batch cannot grow without bound.
+    /// Accounts for a new write. Rejects early what the engine would reject at commit, so that a
+    /// batch cannot grow without bound.
     fn grow(&mut self, bytes: usize) -> Result<(), Failure> {
         let bytes = self.bytes + bytes;
         if bytes > BATCH_BYTES_MAX && !self.writes.is_empty() {
@@ -71,7 +73,8 @@ impl Batch {
         Ok(())
     }
 
-    /// The options of a commit, checked against those of the writes, and at least as durable as any of these asked for.
+    /// Checks the commit's options against those of the writes, and raises its durability to the
+    /// strictest level that any write requested.
     pub(crate) fn commit_options(&self, mut write: Write) -> Result<Write, Failure> {
         let given = &self.given;
         write.check_applied(
@@ -97,14 +100,15 @@ impl Batch {
     }
 }
 
-/// A panic of an earlier call with the object left it in an unknown state.
+/// Locks a handle's mutex. Fails if an earlier call panicked and left the object in an unknown
+/// state.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> Result<MutexGuard<'_, T>, Failure> {
-    mutex.lock().map_err(|_| Failure::Panic("an earlier call with this handle ended in a panic; free it".into()))
+    mutex.lock().map_err(|_| Failure::Panic("an earlier call with this handle panicked; free the handle".into()))
 }
 
-/// Makes an empty batch for a database.
+/// Creates an empty batch for a database.
 ///
-/// Owns: the caller owns the batch; `corering_batch_free` ends it.
+/// Owns: the caller owns the batch and releases it with `corering_batch_free`.
 /// Writes: the handle to `batch`, null on failure.
 /// Threads: any.
 /// Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; TOO_MANY_HANDLES.
@@ -120,13 +124,13 @@ pub unsafe extern "C" fn corering_batch_new(db: *mut corering_db, batch: *mut *m
     })
 }
 
-/// Ends a batch; what was not committed is forgotten.
+/// Frees a batch and discards its uncommitted writes.
 ///
-/// Owns: the handle ends here.
+/// Owns: the handle becomes invalid.
 /// Writes: nothing.
 /// Threads: any.
-/// Status: OK, also for null; CLOSED if it was freed before; INVALID_HANDLE; FORKED.
-/// Safety: any pointer will do; it is not dereferenced.
+/// Status: OK, also for null; CLOSED if it was already freed; INVALID_HANDLE; FORKED.
+/// Safety: any pointer is allowed; it is not dereferenced.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_batch_free(batch: *mut corering_batch) -> corering_status {
     guarded!(|_c| {
@@ -137,12 +141,13 @@ pub unsafe extern "C" fn corering_batch_free(batch: *mut corering_batch) -> core
     })
 }
 
-/// Adds: store a value under a key. Of `options`, which may be null, it heeds the keyspace, the expiry and the session; a `ttl_ms`
-/// counts from here. The commit is at least as durable as `options` asks for. Guards are refused.
+/// Adds a put to the batch. `options` may be null; its keyspace, expiry and session apply, and a
+/// `ttl_ms` counts from this call. The commit is at least as durable as `options` requests. Guards
+/// are rejected.
 ///
 /// Owns: the caller keeps key and value; they are copied.
 /// Writes: nothing.
-/// Threads: one at a time for a batch.
+/// Threads: one at a time per batch.
 /// Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; VALUE_TOO_LARGE; BATCH_TOO_LARGE.
 /// Safety: `key` has `key_len` bytes, `value` has `value_len`; `options` is null or begins with its size.
 #[unsafe(no_mangle)]
@@ -172,11 +177,12 @@ pub unsafe extern "C" fn corering_batch_put(
     })
 }
 
-/// Adds: remove a key. Of `options`, which may be null, it heeds the keyspace, and the durability as `corering_batch_put` does.
+/// Adds a delete to the batch. `options` may be null; its keyspace applies, and its durability as
+/// in `corering_batch_put`.
 ///
 /// Owns: the caller keeps the key; it is copied.
 /// Writes: nothing.
-/// Threads: one at a time for a batch.
+/// Threads: one at a time per batch.
 /// Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; BATCH_TOO_LARGE.
 /// Safety: `key` has `key_len` bytes; `options` is null or begins with its size.
 #[unsafe(no_mangle)]
@@ -198,13 +204,13 @@ pub unsafe extern "C" fn corering_batch_delete(
     })
 }
 
-/// Empties a batch, for use again.
+/// Empties a batch for reuse.
 ///
 /// Owns: nothing.
 /// Writes: nothing.
-/// Threads: one at a time for a batch.
+/// Threads: one at a time per batch.
 /// Status: OK; INVALID_HANDLE; CLOSED; FORKED.
-/// Safety: no pointers but the handle.
+/// Safety: no pointers except the handle.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_batch_clear(batch: *mut corering_batch) -> corering_status {
     guarded!(|_c| {
@@ -217,11 +223,11 @@ pub unsafe extern "C" fn corering_batch_clear(batch: *mut corering_batch) -> cor
     })
 }
 
-/// How many writes a batch holds.
+/// Returns the number of writes in a batch.
 ///
 /// Owns: nothing.
 /// Writes: `count`, 0 on failure.
-/// Threads: one at a time for a batch.
+/// Threads: one at a time per batch.
 /// Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED.
 /// Safety: `count` is writable.
 #[unsafe(no_mangle)]
@@ -233,13 +239,14 @@ pub unsafe extern "C" fn corering_batch_len(batch: *mut corering_batch, count: *
     })
 }
 
-/// Does all writes of a batch at once. The batch keeps them, so that a commit that was refused can be tried again;
-/// `corering_batch_clear` empties it. Of `options`, which may be null, it heeds the durability, the guards, and the session, for
-/// the puts that name none. The keyspace and the expiry are each write's own, and are refused in `options` if no write has them.
+/// Commits all writes of a batch atomically. The batch keeps them, so that a rejected commit can be
+/// retried; `corering_batch_clear` empties it. `options` may be null; its durability and guards
+/// apply, and its session applies to the puts that name none. Keyspace and expiry are set per
+/// write, and are rejected in `options` if no write has them.
 ///
 /// Owns: the caller keeps the batch.
-/// Writes: the commit to `version`, if given.
-/// Threads: one at a time for a batch; blocks until the writes are as durable as asked for.
+/// Writes: the commit version to `version`, if not null.
+/// Threads: one at a time per batch; blocks until the writes are as durable as requested.
 /// Status: OK; BATCH_TOO_LARGE; FENCED; NO_SESSION; WRONG_SECRET; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; BUSY; NO_SPACE;
 ///   POISONED.
 /// Safety: `options` is null or begins with its size; `version` is null or writable.

@@ -1,6 +1,6 @@
-//! Opening and closing a database, and what concerns all of it.
+//! Opening and closing a database, and database-wide operations.
 
-#![allow(unsafe_code)] // exports only; pointers are raw.rs's
+#![allow(unsafe_code)] // exports only; raw.rs handles the pointers
 
 use std::ffi::{OsStr, c_char, c_void};
 use std::os::unix::ffi::OsStrExt;
@@ -21,12 +21,12 @@ use crate::version;
 #[allow(non_camel_case_types)]
 pub struct corering_db(());
 
-/// What the handle of a database stands for; batches, snapshots, iterators and queues keep it.
+/// The object behind a database handle. Batches, snapshots, iterators and queues keep it alive.
 pub(crate) struct Db {
     pub engine: Engine,
     pub client: Client,
     closed: AtomicBool,
-    /// Waits for locks that were asked for by queues.
+    /// The next id for a lock request made through a queue.
     asked: AtomicU64,
 }
 
@@ -45,7 +45,7 @@ impl Db {
         if self.closed.load(Ordering::Acquire) { Err(Error::Closed.into()) } else { Ok(()) }
     }
 
-    /// One that no other wait has.
+    /// Returns a unique id for a lock request.
     pub(crate) fn new_ask(&self) -> AskId {
         AskId(self.asked.fetch_add(1, Ordering::Relaxed))
     }
@@ -55,15 +55,15 @@ impl Db {
     }
 }
 
-/// Opens the database in the directory `path`, and makes it if there is none (see CORERING_OPEN_MUST_EXIST). `options`
-/// may be null for the defaults.
+/// Opens the database in the directory `path`, creating it if it does not exist (see
+/// CORERING_OPEN_MUST_EXIST). `options` may be null for the defaults.
 ///
-/// Owns: the caller owns the handle; `corering_close` ends it.
+/// Owns: the caller owns the handle and releases it with `corering_close`.
 /// Writes: the handle to `db`, null on failure.
 /// Threads: any. It starts a thread for each shard; blocks while the log is replayed.
 /// Status: OK; ABI_MISMATCH; INVALID_ARGUMENT; LOCKED (the message names the holder); CORRUPT; INCOMPATIBLE;
 ///   UNSUPPORTED (io_uring or locked memory; the message says what to do); NO_SPACE; IO.
-/// Safety: `path` ends with a zero byte; `options` is null or begins with its size; `db` is writable.
+/// Safety: `path` is zero-terminated; `options` is null or begins with its size; `db` is writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_open(
     abi_version: u32,
@@ -92,16 +92,17 @@ pub unsafe extern "C" fn corering_open(
     })
 }
 
-/// Closes a database: everything answered becomes durable, its threads end. The handle ends here whatever the status.
-/// Batches, snapshots, iterators and queues of the database answer CLOSED from here on, and are still to be freed.
-/// Calls of other threads that are under way are answered first, with what they did or with CLOSED.
+/// Closes a database: makes all acknowledged writes durable and stops its threads. The handle
+/// becomes invalid whatever the status. The database's batches, snapshots, iterators and queues
+/// return CLOSED from now on, and must still be freed. Calls in progress on other threads finish
+/// first, with their result or with CLOSED.
 ///
-/// Owns: the handle ends here.
+/// Owns: the handle becomes invalid.
 /// Writes: nothing.
 /// Threads: any; blocks.
-/// Status: OK, also for null; CLOSED if it was closed before; INVALID_HANDLE; FORKED; POISONED or IO if something
-///   that was answered at a level below sync could not be made durable.
-/// Safety: any pointer will do; it is not dereferenced.
+/// Status: OK, also for null; CLOSED if it was already closed; INVALID_HANDLE; FORKED; POISONED or
+///   IO if a write that was acknowledged at a level below sync could not be made durable.
+/// Safety: any pointer is allowed; it is not dereferenced.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_close(db: *mut corering_db) -> corering_status {
     guarded!(|_c| {
@@ -114,13 +115,13 @@ pub unsafe extern "C" fn corering_close(db: *mut corering_db) -> corering_status
     })
 }
 
-/// Makes durable everything that was answered before, at whatever level.
+/// Makes all previously acknowledged writes durable, whatever their durability level.
 ///
 /// Owns: nothing.
 /// Writes: nothing.
 /// Threads: any; blocks.
 /// Status: OK; INVALID_HANDLE; CLOSED; FORKED; POISONED; IO.
-/// Safety: no pointers but the handle.
+/// Safety: no pointers except the handle.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_sync(db: *mut corering_db) -> corering_status {
     guarded!(|_c| {
@@ -129,13 +130,14 @@ pub unsafe extern "C" fn corering_sync(db: *mut corering_db) -> corering_status 
     })
 }
 
-/// Writes what is in memory as sorted tables and trims the log, so that the next opening has nothing to replay.
+/// Flushes the memtables to SSTables and trims the write-ahead log, so that the next open has
+/// nothing to replay.
 ///
 /// Owns: nothing.
 /// Writes: nothing.
 /// Threads: any; blocks, for seconds if there is much in memory.
 /// Status: OK; INVALID_HANDLE; CLOSED; FORKED; POISONED; NO_SPACE; IO.
-/// Safety: no pointers but the handle.
+/// Safety: no pointers except the handle.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_checkpoint(db: *mut corering_db) -> corering_status {
     guarded!(|_c| {
@@ -144,14 +146,15 @@ pub unsafe extern "C" fn corering_checkpoint(db: *mut corering_db) -> corering_s
     })
 }
 
-/// Writes everything anew, as one run of sorted tables in each shard, without what was replaced, deleted or has expired: the disk space of
-/// that becomes free, and reads of tables look in one place. It writes as much as the database has, and needs as much space meanwhile.
+/// Runs a full compaction: rewrites each shard as one sorted run, without overwritten, deleted or
+/// expired entries. This frees their disk space, and a table read then searches one run. It writes
+/// as much data as the database holds, and temporarily needs as much extra space.
 ///
 /// Owns: nothing.
 /// Writes: nothing.
-/// Threads: any; blocks, for as long as that takes.
+/// Threads: any; blocks until the compaction is finished.
 /// Status: OK; INVALID_HANDLE; CLOSED; FORKED; POISONED; NO_SPACE; IO; CORRUPT, if a table is damaged.
-/// Safety: no pointers but the handle.
+/// Safety: no pointers except the handle.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_compact(db: *mut corering_db) -> corering_status {
     guarded!(|_c| {
@@ -160,7 +163,7 @@ pub unsafe extern "C" fn corering_compact(db: *mut corering_db) -> corering_stat
     })
 }
 
-/// How many shards the database has.
+/// Returns the number of shards of the database.
 ///
 /// Owns: nothing.
 /// Writes: `count`, 0 on failure.
@@ -176,14 +179,15 @@ pub unsafe extern "C" fn corering_shard_count(db: *mut corering_db, count: *mut 
     })
 }
 
-/// What the opening found and did: what was replayed from each log, what was cut, which keys were moved. UTF-8, ended
-/// by a zero byte, cut to fit.
+/// Returns the recovery report of the open: what was replayed from each log, what was truncated,
+/// and which keys were moved. The text is UTF-8, zero-terminated and truncated to fit.
 ///
 /// Owns: the caller keeps the buffer.
-/// Writes: `buffer`; the text's length without the zero byte to `len`, if given.
+/// Writes: `buffer`; the text's length without the zero byte to `len`, if not null.
 /// Threads: any.
-/// Status: OK; BUFFER_TOO_SMALL if the text was cut; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED.
-/// Safety: `buffer` has room for `capacity` bytes; `len` is null or writable.
+/// Status: OK; BUFFER_TOO_SMALL if the text was truncated; INVALID_ARGUMENT; INVALID_HANDLE;
+///   CLOSED; FORKED.
+/// Safety: `buffer` has space for `capacity` bytes; `len` is null or writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_open_report(
     db: *mut corering_db,

@@ -1,6 +1,6 @@
-//! What a program may ask about a status, and the text behind the last failure.
+//! Status names and predicates, and the message and errno of the last failure.
 
-#![allow(unsafe_code)] // exports only; pointers are raw.rs's
+#![allow(unsafe_code)] // exports only; raw.rs handles the pointers
 
 use std::ffi::{c_char, c_void};
 
@@ -32,8 +32,9 @@ pub extern "C" fn corering_status_is_retryable(status: i32) -> bool {
     corering_status::from_number(status).is_some_and(corering_status::is_retryable)
 }
 
-/// Whether a write that was not acknowledged may yet be found later. Every other error means: nothing was written.
-/// A number that this version does not have may mean anything, so it counts as a yes.
+/// Whether a write that was not acknowledged may still have committed. Every other error means that
+/// nothing was written. A status unknown to this version could mean anything, so the result is
+/// true.
 ///
 /// Owns: nothing.
 /// Writes: nothing.
@@ -45,14 +46,16 @@ pub extern "C" fn corering_status_may_have_committed(status: i32) -> bool {
     corering_status::from_number(status).is_none_or(corering_status::may_have_committed)
 }
 
-/// The text behind the last call of this thread that failed: which argument, file, byte, limit, process. UTF-8, ended
-/// by a zero byte, cut to fit. Successful calls leave it alone. Empty if no call of this thread has failed.
+/// Returns the message of this thread's last failed call, which names the argument, file, byte,
+/// limit or process. The text is UTF-8, zero-terminated and truncated to fit. Successful calls do
+/// not change it. It is empty if no call on this thread has failed.
 ///
 /// Owns: the caller keeps the buffer.
-/// Writes: `buffer`; the text's length without the zero byte to `len`, if given.
+/// Writes: `buffer`; the text's length without the zero byte to `len`, if not null.
 /// Threads: any; each has its own text.
-/// Status: OK; BUFFER_TOO_SMALL if the text was cut; INVALID_ARGUMENT for null with a capacity (the text stays).
-/// Safety: `buffer` has room for `capacity` bytes; `len` is null or writable.
+/// Status: OK; BUFFER_TOO_SMALL if the text was truncated; INVALID_ARGUMENT for a null buffer with
+///   a capacity (the message is kept).
+/// Safety: `buffer` has space for `capacity` bytes; `len` is null or writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_error_message(
     buffer: *mut c_char,
@@ -71,8 +74,8 @@ pub unsafe extern "C" fn corering_error_message(
     })
 }
 
-/// The operating system's error number (errno) behind the last call of this thread that failed with IO or NO_SPACE; 0 if the last failure
-/// has none. Successful calls leave it alone.
+/// Returns the errno of this thread's last failed call, if that failed with IO or NO_SPACE; 0 if
+/// the last failure has none. Successful calls do not change it.
 ///
 /// Owns: nothing.
 /// Writes: nothing.

@@ -1,6 +1,7 @@
-//! Many independent operations in one call, with one hop for each shard that they write to.
+//! Multi-operation calls: many independent operations, sent as one request to each shard that they
+//! write to.
 
-#![allow(unsafe_code)] // exports only; pointers are raw.rs's
+#![allow(unsafe_code)] // exports only; raw.rs handles the pointers
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,13 +17,14 @@ use crate::raw::Outs;
 use crate::status::corering_status::{self, *};
 use crate::write::{self, Write};
 
-/// Bytes of one hop. A record stays well below the engine's limit for it, and a shard is not kept for long.
+/// The most bytes in one request to a shard. This keeps a log record well below the engine's limit,
+/// and a shard is not held for long.
 const HOP_BYTES_MAX: usize = 8 << 20;
 
-/// An operation and its place among those given.
+/// An operation and its index in the caller's array.
 type Placed = (usize, Op);
 
-/// Runs `ops` and fills in an answer for each.
+/// Runs `ops` and stores the outcome of each.
 fn run(db: &Arc<Db>, ops: Vec<Placed>, write: &Write, answers: &mut [Option<Answer>]) {
     let mut reads = Vec::new();
     let mut hops: Vec<(Vec<usize>, Pending<Vec<Answer>>)> = Vec::new();
@@ -35,7 +37,7 @@ fn run(db: &Arc<Db>, ops: Vec<Placed>, write: &Write, answers: &mut [Option<Answ
             hops.push(send(db, hop, write));
         }
     }
-    // Reads of shards that get no write run here, while the writes are on their way to disk.
+    // Reads on shards that get no write run on this thread, while the writes go to disk.
     for (place, op) in reads {
         let found = db.client.get(op.keyspace, &op.key);
         answers[place] = Some(found.map_or_else(|error| Answer::Failed(error.into()), Answer::Value));
@@ -48,7 +50,7 @@ fn run(db: &Arc<Db>, ops: Vec<Placed>, write: &Write, answers: &mut [Option<Answ
     }
 }
 
-/// Nothing of the hop was done, or nobody knows: that is every operation's answer.
+/// Fails every operation of a chunk that had no effect, or whose outcome is unknown.
 fn fail(places: &[usize], error: &Error, answers: &mut [Option<Answer>]) {
     for place in places {
         answers[*place] = Some(Answer::Failed(error.clone().into()));
@@ -64,7 +66,7 @@ fn by_shard(db: &Db, ops: Vec<Placed>) -> BTreeMap<u16, Vec<Placed>> {
     groups
 }
 
-/// Cuts a shard's operations, in their order, into hops of bounded size.
+/// Splits a shard's operations into chunks of bounded size, keeping their order.
 fn split(group: Vec<Placed>) -> Vec<Vec<Placed>> {
     let mut hops = vec![Vec::new()];
     let mut bytes = 0;
@@ -74,7 +76,7 @@ fn split(group: Vec<Placed>) -> Vec<Vec<Placed>> {
             bytes = 0;
         }
         bytes += placed.1.len();
-        hops.last_mut().expect("there is one from the start").push(placed);
+        hops.last_mut().expect("the list starts with one chunk").push(placed);
     }
     hops
 }
@@ -86,25 +88,26 @@ fn send(db: &Db, hop: Vec<Placed>, write: &Write) -> (Vec<usize>, Pending<Vec<An
 
 fn deliver(answers: Vec<Option<Answer>>, ops: &[corering_op], results: &Outs<'_, corering_result>) {
     for (place, answer) in answers.into_iter().enumerate() {
-        let answer = answer.unwrap_or_else(|| Answer::Failed(Failure::Panic("an operation was left out".into())));
+        let answer = answer.unwrap_or_else(|| Answer::Failed(Failure::Panic("an operation has no outcome".into())));
         results.set(place, answer.into_c(ops[place].user_data, ops[place].kind));
     }
 }
 
-/// Does many independent operations: one hop for each shard that they write to, one wait for all. Those of one shard
-/// take effect in their order, and a get sees the writes before it. They are not atomic together: each has its own
-/// outcome, and one that fails leaves the others alone. Of `options`, which may be null, it heeds the durability, the session and the
-/// guards, on which then each operation depends, also a get. The keyspace and the expiry are each operation's own, and are refused in
+/// Executes many independent operations, with one request per shard written to and one wait for
+/// all. Operations on the same shard take effect in order, and a get sees the writes before it. The
+/// call is not atomic: each operation has its own outcome, and a failure does not affect the
+/// others. `options` may be null; its durability, session and guards apply. Every operation depends
+/// on the guards, including gets. Keyspace and expiry are set per operation, and are rejected in
 /// `options` if no operation has them.
 ///
-/// Owns: the caller keeps the operations and what they lead to; it owns the values of the results, each to be freed
-///   with `corering_value_free`.
+/// Owns: the caller keeps the operations and the memory they point to; it owns the values of the
+///   results, each to be freed with `corering_value_free`.
 /// Writes: `count` results, in the order of the operations; zeroes on failure.
-/// Threads: any; blocks until all writes are as durable as asked for.
+/// Threads: any; blocks until all writes are as durable as requested.
 /// Status: OK if each operation has its own status in its result; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED:
 ///   then nothing was done.
-/// Safety: `ops` has `count` operations, each with its bytes; `options` is null or begins with its size; `results`
-///   has room for `count`.
+/// Safety: `ops` has `count` operations, each with its bytes; `options` is null or begins with its
+///   size; `results` has space for `count`.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_execute(
     db: *mut corering_db,

@@ -1,4 +1,5 @@
-//! What went wrong in a call: a status for the program, and a text for people, kept until the thread's next failure.
+//! Call failures: a status for the program, and a message that is kept until the thread's next
+//! failure.
 
 use std::borrow::Cow;
 use std::cell::RefCell;
@@ -32,7 +33,8 @@ impl Failure {
         Failure::Argument(what.into())
     }
 
-    /// Nothing was done, for reasons of others' work: as [`crate::engine::Error::is_lost_race`].
+    /// Whether the call had no effect because of concurrent work; see
+    /// [`crate::engine::Error::is_lost_race`].
     pub(crate) fn is_lost_race(&self) -> bool {
         self.status().is_lost_race()
     }
@@ -76,11 +78,11 @@ impl fmt::Display for Failure {
             Failure::Handle(fault) => fault.fmt(f),
             Failure::Abi { asked } => write!(
                 f,
-                "the program was compiled for ABI {asked}; this library has ABI {}: compile it again with this library's corering.h",
+                "the program was compiled for ABI {asked}, but this library has ABI {}: recompile it with this library's corering.h",
                 crate::version::CORERING_ABI_VERSION
             ),
             Failure::TooManyHandles { limit } => write!(f, "{limit} handles are open; close some"),
-            Failure::Panic(text) => write!(f, "a mistake in the library, please report it: {text}"),
+            Failure::Panic(text) => write!(f, "internal error in the library, please report it: {text}"),
         }
     }
 }
@@ -88,19 +90,19 @@ impl fmt::Display for Failure {
 impl fmt::Display for HandleFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            HandleFault::Null { wanted } => write!(f, "a null pointer where a {} is needed", wanted.noun()),
+            HandleFault::Null { wanted } => write!(f, "expected a handle ({}), got a null pointer", wanted.noun()),
             HandleFault::Unknown { wanted } => {
-                write!(f, "not a handle of this library where a {} is needed", wanted.noun())
+                write!(f, "expected a handle ({}), got a pointer that is not a handle of this library", wanted.noun())
             }
             HandleFault::WrongKind { wanted, found: Some(found) } => {
-                write!(f, "the handle of a {} where a {} is needed", found.noun(), wanted.noun())
+                write!(f, "wrong kind of handle: got {}, expected {}", found.noun(), wanted.noun())
             }
             HandleFault::WrongKind { wanted, found: None } => {
-                write!(f, "not a handle of this library where a {} is needed", wanted.noun())
+                write!(f, "expected a handle ({}), got a pointer that is not a handle of this library", wanted.noun())
             }
-            HandleFault::Closed { kind } => write!(f, "the {} was closed before", kind.noun()),
+            HandleFault::Closed { kind } => write!(f, "the {} is already closed", kind.noun()),
             HandleFault::Forked => f.write_str(
-                "the handle belongs to the process that this one was forked from; open the database in this process",
+                "the handle belongs to the parent process and cannot be used after fork; open the database in this process",
             ),
         }
     }
@@ -110,11 +112,11 @@ thread_local! {
     static LAST: RefCell<Option<Failure>> = const { RefCell::new(None) };
 }
 
-/// Keeps `failure` as the calling thread's last one and gives its status.
+/// Stores `failure` as the calling thread's last failure and returns its status.
 #[cold]
 pub(crate) fn keep(failure: Failure) -> corering_status {
     let status = failure.status();
-    // A thread that is ending has nowhere to keep it; the status is enough then.
+    // An exiting thread may have lost its thread-local storage. It gets only the status.
     let _ = LAST.try_with(|last| {
         if let Ok(mut last) = last.try_borrow_mut() {
             *last = Some(failure);
@@ -123,12 +125,12 @@ pub(crate) fn keep(failure: Failure) -> corering_status {
     status
 }
 
-/// The text of the calling thread's last failure.
+/// The message of the calling thread's last failure.
 pub(crate) fn last_text() -> String {
     of_last(Failure::to_string)
 }
 
-/// What `read` finds in the calling thread's last failure; the default if there is none.
+/// Applies `read` to the calling thread's last failure. Returns the default if there is none.
 pub(crate) fn of_last<T: Default>(read: impl FnOnce(&Failure) -> T) -> T {
     LAST.try_with(|last| last.try_borrow().ok().and_then(|last| last.as_ref().map(read)))
         .ok()

@@ -1,4 +1,5 @@
-//! The one frame around every exported function: no panic leaves, every failure becomes a status and a text.
+//! The panic guard around every exported function: no panic escapes, and every failure becomes a
+//! status and a message.
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -9,7 +10,8 @@ use crate::status::corering_status;
 /// Runs the body of an exported function.
 #[inline]
 pub(crate) fn run(body: impl FnOnce() -> Result<corering_status, Failure>) -> corering_status {
-    // What a panic may leave half done is behind mutexes, which it poisons, or in the engine, which poisons the shard.
+    // State that a panic can leave inconsistent is either behind a mutex, which the panic poisons,
+    // or in the engine, which poisons the shard.
     match catch_unwind(AssertUnwindSafe(body)) {
         Ok(Ok(status)) => status,
         Ok(Err(failure)) => failure::keep(failure),
@@ -21,16 +23,16 @@ fn text(payload: &(dyn Any + Send)) -> String {
     match (payload.downcast_ref::<&str>(), payload.downcast_ref::<String>()) {
         (Some(text), _) => (*text).to_owned(),
         (_, Some(text)) => text.clone(),
-        _ => "a panic without a text".to_owned(),
+        _ => "panic without a message".to_owned(),
     }
 }
 
-/// The body of an exported function, with the promise of its caller at hand.
+/// Runs the body of an exported function under the guard, with a `Caller` for pointer access.
 macro_rules! guarded {
     (|$caller:ident| $body:expr) => {
         $crate::guard::run(|| {
-            // SAFETY: stands in an exported function, whose "Safety" covers the pointers of its own signature; they are
-            // all that its body passes on.
+            // SAFETY: used only in exported functions, whose "Safety" section covers the pointers
+            // in their signature. The body passes on no other pointers.
             let $caller = &unsafe { $crate::raw::Caller::promised() };
             $body
         })

@@ -1,6 +1,6 @@
-//! Ranges of keys, in order, in one consistent state.
+//! Iterators: ordered range scans over a consistent view.
 
-#![allow(unsafe_code)] // exports only; pointers are raw.rs's
+#![allow(unsafe_code)] // exports only; raw.rs handles the pointers
 
 use std::ffi::c_void;
 use std::ops::Bound;
@@ -20,46 +20,47 @@ use crate::snapshot::corering_snapshot;
 use crate::status::corering_status::{self, *};
 use crate::transaction::Txn;
 
-/// Entries that a transaction's iterator reads at once: few at first, for those who look at few.
+/// Entries per page of a transaction's iterator. The first page is small, for callers that read
+/// only a few entries.
 const PAGE_FIRST: usize = 16;
 const PAGE_MAX: usize = 256;
 /// A transaction's page, and a short fill, end with the entry that reaches this many bytes.
 const FILL_BYTES: usize = 1 << 20;
-/// The flags with which a fill may be short.
+/// The flags that allow a short fill.
 const SELECTING: u32 =
     CORERING_SCAN_STRINGS_ONLY as u32 | CORERING_SCAN_KEYS_ONLY as u32 | CORERING_SCAN_SHORT_FILLS as u32;
 
-/// Walks over keys in order. For one thread at a time.
+/// Iterates over keys in order. For one thread at a time.
 #[allow(non_camel_case_types)]
 pub struct corering_iterator(());
 
-/// What a scan runs over. A bound that is null is none.
+/// The range and options of a scan. A null bound means unbounded.
 #[allow(non_camel_case_types)]
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct corering_scan_options {
-    /// The bytes of this struct that the program knows: sizeof(corering_scan_options).
+    /// The size of this struct as the program was compiled: sizeof(corering_scan_options).
     pub struct_size: usize,
-    /// The name space of the keys: 0 to 65279.
+    /// The namespace of the keys: 0 to 65279.
     pub keyspace: u32,
     /// Any of `corering_scan_flags`.
     pub flags: u32,
-    /// The least key; without CORERING_SCAN_LOWER_EXCLUSIVE, it belongs to the range.
+    /// The lower bound; inclusive unless CORERING_SCAN_LOWER_EXCLUSIVE is set.
     pub lower: *const c_void,
     pub lower_len: usize,
-    /// The greatest key; with CORERING_SCAN_UPPER_INCLUSIVE, it belongs to the range.
+    /// The upper bound; exclusive unless CORERING_SCAN_UPPER_INCLUSIVE is set.
     pub upper: *const c_void,
     pub upper_len: usize,
-    /// Only keys that begin so, beside the bounds.
+    /// Restricts the scan to keys with this prefix, in addition to the bounds.
     pub prefix: *const c_void,
     pub prefix_len: usize,
-    /// At most so many entries; 0: all.
+    /// The maximum number of entries; 0: no limit.
     pub limit: u64,
-    /// Read as of this snapshot; null: one of its own, made now.
+    /// The snapshot to read; null: an implicit snapshot, taken now.
     pub snapshot: *mut corering_snapshot,
 }
 
-/// A key and its value, in memory of the iterator that gave it.
+/// A key and its value, in memory owned by the iterator.
 #[allow(non_camel_case_types)]
 #[repr(C)]
 #[derive(Clone, Copy)]
@@ -70,7 +71,7 @@ pub struct corering_entry {
     pub value_len: usize,
     /// The commit that wrote it.
     pub version: u64,
-    /// Milliseconds since 1970 at which it ceases to exist; 0: never.
+    /// Expiry time in milliseconds since 1970; 0: never.
     pub expires_at_ms: u64,
 }
 
@@ -139,11 +140,11 @@ enum Source {
 /// A transaction's entries, page by page.
 struct Pages {
     of: Weak<Txn>,
-    /// What is behind the page; none at the end.
+    /// The range after the current page; `None` at the end.
     rest: Option<ScanRange>,
     page: Vec<Entry>,
     at: usize,
-    /// Pages before it, at which the program may still look.
+    /// Earlier pages, to which the program may still hold pointers.
     read: Vec<Vec<Entry>>,
     ask: usize,
 }
@@ -178,7 +179,7 @@ impl Pages {
 }
 
 impl Source {
-    /// The program looks no more at what it got before.
+    /// Releases the entries returned earlier, which the program may no longer use.
     fn forget(&mut self) {
         match self {
             Source::Stored(scan) => scan.release(),
@@ -186,9 +187,10 @@ impl Source {
         }
     }
 
-    /// Gives what comes next, where it lies: `room` entries, and no more than `most`. Says how many, and why no more.
+    /// Emits the next entries without copying: at most `capacity`, and at most `limit`. Returns
+    /// their number and the reason for stopping.
     fn fill(&mut self, room: usize, most: u64, give: impl FnMut(usize, corering_entry)) -> (usize, End) {
-        // Each in a loop of its own, which does nothing else for a row.
+        // One loop per source, so that there is no dispatch per row.
         match self {
             Source::Stored(scan) => fill(room, most, give, |_| Ok(scan.next_kept()?.map(corering_entry::of))),
             Source::Transaction(pages) => {
@@ -197,7 +199,7 @@ impl Source {
         }
     }
 
-    /// As [`Source::fill`], with any of the flags [`SELECTING`].
+    /// Like [`Source::fill`], when any of [`SHORT_FILL_FLAGS`] is set.
     #[inline(never)]
     fn fill_selected(
         &mut self,
@@ -223,7 +225,7 @@ impl Source {
                 Ok(None) => return (filled, End::Last),
                 Err(failure) => return (filled, End::Failed(failure)),
             };
-            // Also what is left out: the block that holds it stays in memory until the next call.
+            // Skipped entries count too: their block stays in memory until the next call.
             bytes += key.len() + value.bytes.len();
             if !strings_only || is_string(value.kind) {
                 let entry = corering_entry::of((key, value));
@@ -242,14 +244,14 @@ fn is_string(kind: Kind) -> bool {
     corering_type::of(kind) == corering_type::CORERING_TYPE_STRING
 }
 
-/// Why no more entries came.
+/// Why a fill stopped.
 enum End {
     Full,
     Last,
     Failed(Failure),
 }
 
-/// `next` is told how many are still wanted.
+/// The fill loop. `next` receives the number of entries left within the limit.
 #[inline]
 fn fill(
     room: usize,
@@ -276,9 +278,9 @@ pub(crate) struct Iter {
     db: Arc<Db>,
     scan: Source,
     left: u64,
-    /// Those of [`SELECTING`] that are set.
+    /// The flags of [`SHORT_FILL_FLAGS`] that are set.
     selecting: u32,
-    /// Met after entries that the program got first.
+    /// An error that followed some entries. The next call returns it.
     failed: Option<Failure>,
 }
 
@@ -299,7 +301,7 @@ impl Iter {
     ) -> Result<Iter, Failure> {
         let options = caller.options(options, corering_scan_options::NEW)?;
         if !options.snapshot.is_null() {
-            return Err(Failure::argument("a transaction reads its own state; it takes no snapshot"));
+            return Err(Failure::argument("a transaction reads from its own view; do not pass a snapshot"));
         }
         let rest = Some(options.range(caller)?);
         txn.lock()?.check_open()?;
@@ -312,14 +314,14 @@ impl Iter {
         Iter { db: Arc::clone(db), scan, left, selecting: options.flags & SELECTING, failed: None }
     }
 
-    /// Before each call for entries.
+    /// Prepares for a call that returns entries.
     fn begin(&mut self) -> Result<(), Failure> {
         self.db.check_open()?;
         self.scan.forget();
         self.failed.take().map_or(Ok(()), Err)
     }
 
-    /// Gives the next entries where they lie, as many as there is `room` for; says how many there were.
+    /// Emits up to `capacity` entries without copying, and returns their number.
     fn fill(&mut self, room: usize, give: impl FnMut(usize, corering_entry)) -> Result<usize, Failure> {
         let (filled, end) = match self.selecting {
             0 => self.scan.fill(room, self.left, give),
@@ -342,7 +344,7 @@ impl Iter {
 /// Writes: `struct_size` bytes at `options`.
 /// Threads: any.
 /// Status: OK; INVALID_ARGUMENT for null, or for a size that no version of the struct has.
-/// Safety: `options` has room for `struct_size` bytes.
+/// Safety: `options` has space for `struct_size` bytes.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_scan_options_init(
     options: *mut corering_scan_options,
@@ -354,17 +356,18 @@ pub unsafe extern "C" fn corering_scan_options_init(
     })
 }
 
-/// Begins to walk over a range of keys, in order over all shards, in one consistent state. `options` may be null for
-/// all keys of keyspace 0. The iterator stands before the first entry.
+/// Creates an iterator over a range of keys, in order across all shards, on a consistent view.
+/// `options` may be null for all keys of keyspace 0. The iterator is positioned before the first
+/// entry.
 ///
-/// Owns: the caller owns the iterator; `corering_iterator_free` ends it. The bounds are copied. A snapshot in the
-///   options may be freed before the iterator.
+/// Owns: the caller owns the iterator and releases it with `corering_iterator_free`. The bounds are
+///   copied. A snapshot in the options may be freed before the iterator.
 /// Writes: the handle to `iterator`, null on failure.
 /// Threads: any; makes a snapshot if none is given.
 /// Status: OK, also if the range is empty; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE;
 ///   TOO_MANY_HANDLES; POISONED; CORRUPT; IO.
-/// Safety: `options` is null or begins with its size, its bounds have as many bytes as they say; `iterator` is
-///   writable.
+/// Safety: `options` is null or begins with its size, its bounds have the stated lengths;
+///   `iterator` is writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_scan(
     db: *mut corering_db,
@@ -380,11 +383,11 @@ pub unsafe extern "C" fn corering_scan(
     })
 }
 
-/// The next entry.
+/// Returns the next entry.
 ///
 /// Owns: the iterator owns the bytes; they are valid until the next call with this iterator.
 /// Writes: `entry`, zeroes at the end or on failure.
-/// Threads: one at a time for an iterator.
+/// Threads: one at a time per iterator.
 /// Status: OK; END; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED, also if the database was closed; FORKED; CORRUPT; IO.
 /// Safety: `entry` is writable.
 #[unsafe(no_mangle)]
@@ -401,14 +404,15 @@ pub unsafe extern "C" fn corering_iterator_next(
     })
 }
 
-/// The next entries, at most `capacity`: one call for many rows, none of which is copied.
+/// Returns up to `capacity` entries in one call, without copying them.
 ///
 /// Owns: the iterator owns the bytes; they are valid until the next call with this iterator.
-/// Writes: `entries`, zeroes behind the last; how many there are to `count`.
-/// Threads: one at a time for an iterator.
-/// Status: OK with at least one entry; END with none; INVALID_ARGUMENT, also for a capacity of 0; INVALID_HANDLE;
-///   CLOSED; FORKED; CORRUPT; IO. An error that is met behind some entries is the next call's.
-/// Safety: `entries` has room for `capacity`; `count` is writable.
+/// Writes: `entries`, zeroes after the last; their number to `count`.
+/// Threads: one at a time per iterator.
+/// Status: OK with at least one entry; END with none; INVALID_ARGUMENT, also for a capacity of 0;
+///   INVALID_HANDLE; CLOSED; FORKED; CORRUPT; IO. An error that occurs after some entries is
+///   returned by the next call.
+/// Safety: `entries` has space for `capacity`; `count` is writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_iterator_fill(
     iterator: *mut corering_iterator,
@@ -432,13 +436,13 @@ pub unsafe extern "C" fn corering_iterator_fill(
     })
 }
 
-/// Ends an iterator.
+/// Frees an iterator.
 ///
-/// Owns: the handle and the bytes of its entries end here.
+/// Owns: the handle and the bytes of its entries become invalid.
 /// Writes: nothing.
 /// Threads: any.
-/// Status: OK, also for null; CLOSED if it was freed before; INVALID_HANDLE; FORKED.
-/// Safety: any pointer will do; it is not dereferenced.
+/// Status: OK, also for null; CLOSED if it was already freed; INVALID_HANDLE; FORKED.
+/// Safety: any pointer is allowed; it is not dereferenced.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_iterator_free(iterator: *mut corering_iterator) -> corering_status {
     guarded!(|_c| {

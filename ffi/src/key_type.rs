@@ -1,6 +1,6 @@
 //! The type of a key: a string, or one of the collections that Redis clients make.
 
-#![allow(unsafe_code)] // exports only; pointers are raw.rs's
+#![allow(unsafe_code)] // exports only; raw.rs handles the pointers
 
 use std::ffi::c_void;
 use std::sync::Arc;
@@ -12,8 +12,9 @@ use crate::object::using;
 use crate::options::{self, corering_read_options};
 use crate::status::corering_status::{self, *};
 
-/// What a key holds. Programs write strings. Of any other type, gets, scans and watches give internal bytes that are not the collection:
-/// a put of these bytes replaces it with a string.
+/// The type of a key's value. Programs write strings. For any other type, gets, scans and watches
+/// return internal bytes, not the collection. Putting those bytes back replaces the collection with
+/// a string.
 #[allow(non_camel_case_types)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u32)]
@@ -30,7 +31,7 @@ pub enum corering_type {
 use corering_type::*;
 
 impl corering_type {
-    /// The numbers of the collections are on disk; the daemon's `step/found.rs` assigns them.
+    /// The collections' kind numbers are stored on disk. `daemon/exec/src/found.rs` assigns them.
     pub(crate) fn of(kind: Kind) -> corering_type {
         match kind.0.checked_sub(Kind::FIRST_COLLECTION.0).filter(|_| kind != Kind::PIECES) {
             None => CORERING_TYPE_STRING,

@@ -1,6 +1,6 @@
 //! Single keys: get, put, delete, conditional put, increment; and many gets at once.
 
-#![allow(unsafe_code)] // exports only; pointers are raw.rs's
+#![allow(unsafe_code)] // exports only; raw.rs handles the pointers
 
 use std::ffi::c_void;
 use std::sync::Arc;
@@ -24,9 +24,9 @@ pub const CORERING_VALUE_LEN_MAX: usize = 536870912;
 const _: () = assert!(CORERING_KEY_LEN_MAX == crate::engine::KEY_LEN_MAX);
 const _: () = assert!(CORERING_VALUE_LEN_MAX == crate::engine::VALUE_LEN_MAX);
 
-/// The value of a key, in memory of the library. `options` may be null.
+/// Gets the value of a key, in memory allocated by the library. `options` may be null.
 ///
-/// Owns: the caller owns the value; `corering_value_free` ends it.
+/// Owns: the caller owns the value and releases it with `corering_value_free`.
 /// Writes: `value`, zeroes if there is none.
 /// Threads: any; runs in the calling thread, without waiting for a write.
 /// Status: OK; NOT_FOUND; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; TOO_MANY_HANDLES; CORRUPT;
@@ -55,16 +55,19 @@ pub unsafe extern "C" fn corering_get(
     })
 }
 
-/// The value of a key, in memory of the caller: the fast way. `options` may be null.
+/// Gets the value of a key into the caller's buffer, which is faster than `corering_get`. `options`
+/// may be null.
 ///
 /// Owns: the caller keeps the buffer.
-/// Writes: the bytes to `buffer`, all or none; the value's length to `value_len`, also if the buffer is too small;
-///   its version to `version`, if given. A `capacity` of 0 asks for the length alone.
+/// Writes: the bytes to `buffer`, all or none; the value's length to `value_len`, also if the
+///   buffer is too small; its version to `version`, if not null. A `capacity` of 0 asks for the
+///   length alone.
 /// Threads: any; runs in the calling thread, without waiting for a write.
 /// Status: OK; NOT_FOUND; BUFFER_TOO_SMALL; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; CORRUPT;
 ///   IO.
-/// Safety: `key` has `key_len` bytes; `options` is null or begins with its size; `buffer` has room for `capacity`
-///   bytes and does not overlap the key; `value_len` is writable; `version` is null or writable.
+/// Safety: `key` has `key_len` bytes; `options` is null or begins with its size; `buffer` has space
+///   for `capacity` bytes and does not overlap the key; `value_len` is writable; `version` is null
+///   or writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_get_into(
     db: *mut corering_db,
@@ -101,15 +104,16 @@ pub unsafe extern "C" fn corering_get_into(
     })
 }
 
-/// The values of many keys at once, all of one keyspace and snapshot. `options` may be null.
+/// Gets the values of many keys, all from one keyspace and snapshot. `options` may be null.
 ///
-/// Owns: the caller owns the values; `corering_value_free` ends each.
-/// Writes: `count` values in the order of the keys; zeroes for a key that is not there; zeroes to all on failure.
+/// Owns: the caller owns the values and releases each with `corering_value_free`.
+/// Writes: `count` values in the order of the keys; zeroes for a missing key; all zeroes on
+///   failure.
 /// Threads: any; runs in the calling thread, without waiting for a write.
-/// Status: OK, also if no key is there; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE;
-///   TOO_MANY_HANDLES; CORRUPT; IO.
-/// Safety: `keys` has `count` keys, each with its bytes; `options` is null or begins with its size; `values` has room
-///   for `count`.
+/// Status: OK, also if none of the keys exists; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED;
+///   KEY_TOO_LARGE; TOO_MANY_HANDLES; CORRUPT; IO.
+/// Safety: `keys` has `count` keys, each with its bytes; `options` is null or begins with its size;
+///   `values` has space for `count`.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_multi_get(
     db: *mut corering_db,
@@ -135,15 +139,19 @@ pub unsafe extern "C" fn corering_multi_get(
     })
 }
 
-/// The values of many keys at once, in memory of the caller: the fast way. All of one keyspace and snapshot. `options` may be null.
+/// Gets the values of many keys into the caller's buffer, which is faster than
+/// `corering_multi_get`. All come from one keyspace and snapshot. `options` may be null.
 ///
 /// Owns: the caller keeps the buffer.
-/// Writes: the values' bytes to `buffer`, one behind the other, and to `values` where each lies, in the order of the keys; no `data` for a
-///   key that is not there; the length of all to `values_len`, also if the buffer is too small, and then nothing to `values`.
+/// Writes: the values back to back to `buffer`, and their locations to `values`, in the order of
+///   the keys; `data` is null for a missing key. The total length goes to `values_len`, also if the
+///   buffer is too small; `values` is then zeroed.
 /// Threads: any; runs in the calling thread, without waiting for a write.
-/// Status: OK, also if no key is there; BUFFER_TOO_SMALL; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; CORRUPT; IO.
-/// Safety: `keys` has `count` keys, each with its bytes; `options` is null or begins with its size; `buffer` has room for `capacity`
-///   bytes and overlaps none of the keys; `values` has room for `count`; `values_len` is writable.
+/// Status: OK, also if none of the keys exists; BUFFER_TOO_SMALL; INVALID_ARGUMENT; INVALID_HANDLE;
+///   CLOSED; FORKED; KEY_TOO_LARGE; CORRUPT; IO.
+/// Safety: `keys` has `count` keys, each with its bytes; `options` is null or begins with its size;
+///   `buffer` has space for `capacity` bytes and overlaps none of the keys; `values` has space for
+///   `count`; `values_len` is writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_multi_get_into(
     db: *mut corering_db,
@@ -183,10 +191,10 @@ pub unsafe extern "C" fn corering_multi_get_into(
     })
 }
 
-/// Values that are copied behind each other.
+/// Copies values back to back into the caller's buffer.
 struct Copied<'o, 'c> {
     buffer: Buffer<'c>,
-    /// Where each lies.
+    /// Receives the location of each value.
     outs: &'o Outs<'c, corering_bytes>,
     count: usize,
     len: usize,
@@ -194,7 +202,7 @@ struct Copied<'o, 'c> {
 }
 
 impl Copied<'_, '_> {
-    /// The next one, if there is one; once one does not fit, only lengths are added up.
+    /// Copies the next value, if it exists. After one does not fit, only the lengths are summed.
     fn add(&mut self, found: Option<&[u8]>) {
         if let Some(bytes) = found {
             self.len += bytes.len();
@@ -208,7 +216,7 @@ impl Copied<'_, '_> {
     }
 }
 
-/// Hands all values over, or none.
+/// Publishes all values to the caller, or none.
 fn publish_all(
     found: Vec<Option<crate::engine::Value>>,
     outs: &Outs<'_, corering_value>,
@@ -227,11 +235,11 @@ fn publish_all(
     Ok(())
 }
 
-/// Stores a value under a key, over whatever was there. `options` may be null.
+/// Stores a value under a key, overwriting any previous value. `options` may be null.
 ///
 /// Owns: the caller keeps key and value.
-/// Writes: the commit to `version`, if given.
-/// Threads: any; blocks until the write is as durable as asked for.
+/// Writes: the commit version to `version`, if not null.
+/// Threads: any; blocks until the write is as durable as requested.
 /// Status: OK; FENCED; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; VALUE_TOO_LARGE; BUSY; NO_SPACE;
 ///   POISONED.
 /// Safety: `key` has `key_len` bytes, `value` has `value_len`; `options` is null or begins with its size; `version`
@@ -266,10 +274,10 @@ pub unsafe extern "C" fn corering_put(
 /// Removes a key. `options` may be null.
 ///
 /// Owns: the caller keeps the key.
-/// Writes: whether it was there to `existed`, if given.
-/// Threads: any; blocks until the write is as durable as asked for.
-/// Status: OK, also if the key was not there; FENCED; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; BUSY;
-///   NO_SPACE; POISONED.
+/// Writes: whether the key existed to `existed`, if not null.
+/// Threads: any; blocks until the write is as durable as requested.
+/// Status: OK, also if the key did not exist; FENCED; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED;
+///   FORKED; KEY_TOO_LARGE; BUSY; NO_SPACE; POISONED.
 /// Safety: `key` has `key_len` bytes; `options` is null or begins with its size; `existed` is null or writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_delete(
@@ -293,15 +301,17 @@ pub unsafe extern "C" fn corering_delete(
     })
 }
 
-/// Stores a value under a key if `condition` holds for what is there. `options` may be null.
+/// Stores a value under a key if `condition` holds for the current value. `options` may be null.
 ///
 /// Owns: the caller keeps key, value and condition.
-/// Writes: to `version`, if given: the commit; if refused, the commit that wrote what is there, 0 if nothing is.
-/// Threads: any; blocks until the write, or what refused it, is as durable as asked for.
+/// Writes: to `version`, if not null: the commit version; if refused, the version of the current
+///   value, or 0 if there is none.
+/// Threads: any; blocks until the write, or the value that caused the refusal, is as durable as
+///   requested.
 /// Status: OK; REFUSED; FENCED; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; VALUE_TOO_LARGE; BUSY;
 ///   NO_SPACE; POISONED.
-/// Safety: `key` has `key_len` bytes, `value` has `value_len`, the condition's `expected` as many as it says;
-///   `options` is null or begins with its size; `version` is null or writable.
+/// Safety: `key` has `key_len` bytes, `value` has `value_len`, the condition's `expected` has
+///   `expected_len`; `options` is null or begins with its size; `version` is null or writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_put_if(
     db: *mut corering_db,
@@ -342,12 +352,12 @@ pub unsafe extern "C" fn corering_put_if(
     })
 }
 
-/// Adds `by` to the decimal number under a key, 0 if there is none, and keeps its expiry; the expiry in `options`, which
-/// may be null, is for a key that is new.
+/// Adds `by` to the decimal integer under a key; a missing key counts as 0. An existing key keeps
+/// its expiry. The expiry in `options`, which may be null, applies to a new key.
 ///
 /// Owns: the caller keeps the key.
-/// Writes: the new number to `result`, if given.
-/// Threads: any; blocks until the write is as durable as asked for.
+/// Writes: the new number to `result`, if not null.
+/// Threads: any; blocks until the write is as durable as requested.
 /// Status: OK; NOT_AN_INTEGER; OVERFLOW; FENCED; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; BUSY;
 ///   NO_SPACE; POISONED.
 /// Safety: `key` has `key_len` bytes; `options` is null or begins with its size; `result` is null or writable.

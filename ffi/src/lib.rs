@@ -1,14 +1,17 @@
 //! The C ABI of Corering: libcorering.so, libcorering.a and, by cbindgen, include/corering.h.
 //!
-//! Guards: whatever a C program passes (null, closed, foreign, forked handles; impossible lengths), it gets a status,
-//! never a crash; no panic crosses. docs/c-abi.md has the conventions once for all functions.
+//! Guards: whatever a C program passes (null, closed, foreign or forked handles; impossible
+//! lengths), it gets a status, never a crash. No panic crosses the ABI. docs/c-abi.md has the
+//! conventions common to all functions.
 //!
-//! Does not: store or decide anything. Each exported function is the same few lines in one guard: outputs zeroed,
-//! handles looked up, arguments converted, the engine called, outputs written. Pointers from C are touched in `raw.rs`
-//! only, handles become objects in `registry.rs` only; `tests/all/source.rs` keeps it so.
+//! Does not: store or decide anything. Each exported function runs the same steps inside one guard:
+//! zero the outputs, look up the handles, convert the arguments, call the engine, write the
+//! outputs. Only `raw.rs` touches pointers from C, and only `registry.rs` resolves handles;
+//! `tests/all/source.rs` enforces this.
 
 #![deny(unsafe_code)]
-// The safety of an exported function is stated for C's readers, under "Safety:" in its comment; tests/all/source.rs checks.
+// Each exported function states its safety contract for C readers, under "Safety:" in its comment.
+// tests/all/source.rs checks this.
 #![allow(clippy::missing_safety_doc)]
 
 #[cfg(not(target_pointer_width = "64"))]

@@ -1,6 +1,6 @@
-//! Locks: taken, waited for, given back, looked at; and the guards that a write may carry.
+//! Locks: acquire, wait, release and inspect; and the fencing guards of a write.
 
-#![allow(unsafe_code)] // exports only; pointers are raw.rs's
+#![allow(unsafe_code)] // exports only; raw.rs handles the pointers
 
 use std::ffi::c_void;
 use std::sync::Arc;
@@ -18,13 +18,13 @@ use crate::session::{self, corering_session};
 use crate::span;
 use crate::status::corering_status::{self, *};
 
-/// Bytes of the longest name of a lock.
+/// The maximum length of a lock name, in bytes.
 pub const CORERING_LOCK_NAME_MAX: usize = 1024;
 
 /// For `wait_ms`: as long as the session lives.
 pub const CORERING_WAIT_FOREVER: u64 = u64::MAX;
 
-/// Guards of one write.
+/// The maximum number of guards on one write.
 const GUARDS_MAX: usize = 256;
 
 /// How a lock is taken.
@@ -32,30 +32,33 @@ const GUARDS_MAX: usize = 256;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u32)]
 pub enum corering_lock_mode {
-    /// Alone.
+    /// One holder only.
     CORERING_LOCK_EXCLUSIVE = 0,
-    /// Together with others that share it. Whoever holds it so and takes it exclusively upgrades it.
+    /// Shared with other holders in this mode. A shared holder upgrades by acquiring the lock
+    /// exclusively.
     CORERING_LOCK_SHARED = 1,
-    /// `units` of `permits`.
+    /// Takes `units` out of `permits`.
     CORERING_LOCK_SEMAPHORE = 2,
 }
 use corering_lock_mode::*;
 
-/// How a lock is taken. The functions that end or change a hold heed the durability alone.
+/// Options for acquiring a lock. Functions that release or change a hold use only the durability.
 #[allow(non_camel_case_types)]
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct corering_lock_options {
-    /// The bytes of this struct that the program knows: sizeof(corering_lock_options).
+    /// The size of this struct as the program was compiled: sizeof(corering_lock_options).
     pub struct_size: usize,
     /// A `corering_lock_mode`.
     pub mode: u32,
-    /// For CORERING_LOCK_SEMAPHORE: how many there are in all; everybody who uses the name says the same number.
+    /// For CORERING_LOCK_SEMAPHORE: the total number of permits. All users of the name must pass
+    /// the same number.
     pub permits: u32,
     /// For CORERING_LOCK_SEMAPHORE: how many to take; 0: one.
     pub units: u32,
-    /// A `corering_durability`. To acquire, CORERING_DURABILITY_DEFAULT is sync, whatever the database's level: below that, a
-    /// crash of the machine may lose the grant, and the next opening waits for as long as it could still run.
+    /// A `corering_durability`. For an acquire, CORERING_DURABILITY_DEFAULT means sync, whatever
+    /// the database's level. At a weaker level, a machine crash may lose the grant, and after the
+    /// next open locks wait for as long as that grant could still be valid.
     pub durability: u32,
     /// For CORERING_DURABILITY_INTERVAL: 1 to 3600000.
     pub interval_ms: u32,
@@ -67,20 +70,21 @@ pub struct corering_lock_options {
     pub lease_ms: u64,
 }
 
-/// What the holder of a lock is told.
+/// The result of acquiring a lock.
 #[allow(non_camel_case_types)]
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct corering_grant {
-    /// The fencing token: larger than those of all grants before it.
+    /// The fencing token: larger than that of every earlier grant.
     pub token: u64,
-    /// How often the session holds the lock now; it is to be released as often.
+    /// The session's reentrant hold count. The lock must be released this many times.
     pub count: u32,
     /// Zero.
     pub reserved: u32,
 }
 
-/// A condition of a write: the token is the one of a present holder of the lock, whose lease is running.
+/// A fencing condition on a write: the token must belong to a current holder of the lock whose
+/// lease has not expired.
 #[allow(non_camel_case_types)]
 #[repr(C)]
 #[derive(Clone, Copy)]
@@ -96,22 +100,23 @@ pub struct corering_guard {
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct corering_lock_part {
-    /// The session's number.
+    /// The session's id.
     pub session: u64,
-    /// Of a hold: its fencing token. 0: the session waits.
+    /// For a holder: its fencing token. 0: the session is waiting.
     pub token: u64,
     /// A `corering_lock_mode`.
     pub mode: u32,
-    /// Of a semaphore: the permits in all, and those held or asked for.
+    /// For a semaphore: the total permits, and the units held or requested.
     pub permits: u32,
     pub units: u32,
-    /// Of a hold: how often the session has taken it.
+    /// For a holder: its reentrant hold count.
     pub count: u32,
-    /// Of a hold: milliseconds since 1970 at which it was granted.
+    /// For a holder: the time of the grant, in milliseconds since 1970.
     pub since_ms: u64,
-    /// Of a hold: the milliseconds that its lease runs on; CORERING_WAIT_FOREVER if it ends with the session only.
+    /// For a holder: the milliseconds left on its lease; CORERING_WAIT_FOREVER if the hold ends
+    /// only with the session.
     pub left_ms: u64,
-    /// Of a wait: how long it has lasted.
+    /// For a waiter: how long it has waited.
     pub waited_ms: u64,
     /// Zero.
     pub reserved: u64,
@@ -122,7 +127,7 @@ pub struct corering_lock_part {
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct corering_lock_entry {
-    /// How many hold it, and how many wait for it.
+    /// The number of holders and of waiters.
     pub holders: u64,
     pub waiters: u64,
     pub name_len: u32,
@@ -163,10 +168,10 @@ impl corering_lock_options {
             (EXCLUSIVE, 0, 0) => Ok(Mode::Exclusive),
             (SHARED, 0, 0) => Ok(Mode::Shared),
             (EXCLUSIVE | SHARED, ..) => {
-                Err(Failure::argument("permits and units belong to CORERING_LOCK_SEMAPHORE only"))
+                Err(Failure::argument("permits and units are only valid with CORERING_LOCK_SEMAPHORE"))
             }
             (SEMAPHORE, permits, units) => Ok(Mode::Semaphore { permits, units: units.max(1) }),
-            (mode, ..) => Err(Failure::argument(format!("mode is {mode}, which is no corering_lock_mode"))),
+            (mode, ..) => Err(Failure::argument(format!("mode is {mode}, which is not a valid corering_lock_mode"))),
         }
     }
 
@@ -193,18 +198,18 @@ fn name_of(caller: &Caller, name: *const c_void, len: usize) -> Result<&[u8], Fa
     if (1..=CORERING_LOCK_NAME_MAX).contains(&len) {
         return caller.bytes("the lock's name", name, len);
     }
-    Err(Failure::argument(format!("the lock's name has {len} bytes; give 1 to {CORERING_LOCK_NAME_MAX}")))
+    Err(Failure::argument(format!("the lock name has {len} bytes; it must have 1 to {CORERING_LOCK_NAME_MAX}")))
 }
 
-/// Zero stands for whatever the session holds.
+/// Zero means whichever token the session holds.
 fn token_of(token: u64) -> Option<FencingToken> {
     (token != 0).then_some(FencingToken(token))
 }
 
-/// The guards of a write.
+/// Converts the guards of a write.
 pub(crate) fn guards(caller: &Caller, given: *const corering_guard, count: usize) -> Result<Vec<Guard>, Failure> {
     if count > GUARDS_MAX {
-        return Err(Failure::argument(format!("guards_len is {count}; at most {GUARDS_MAX} are checked in one step")));
+        return Err(Failure::argument(format!("guards_len is {count}; a write may have at most {GUARDS_MAX} guards")));
     }
     let owned = |guard: &corering_guard| {
         let name = name_of(caller, guard.name, guard.name_len)?.to_vec();
@@ -213,13 +218,14 @@ pub(crate) fn guards(caller: &Caller, given: *const corering_guard, count: usize
     caller.array("guards", given, count)?.iter().map(owned).collect()
 }
 
-/// Fills `options` with the defaults: exclusive, no wait, for as long as the session lives, durable before it is answered.
+/// Fills `options` with the defaults: exclusive, no wait, held as long as the session lives,
+/// durable before it is acknowledged.
 ///
 /// Owns: the caller keeps the struct.
 /// Writes: `struct_size` bytes at `options`.
 /// Threads: any.
 /// Status: OK; INVALID_ARGUMENT for null, or for a size that no version of the struct has.
-/// Safety: `options` has room for `struct_size` bytes.
+/// Safety: `options` has space for `struct_size` bytes.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_lock_options_init(
     options: *mut corering_lock_options,
@@ -231,16 +237,19 @@ pub unsafe extern "C" fn corering_lock_options_init(
     })
 }
 
-/// Takes a lock for a session, or takes it once more. Who waits is served strictly in order. `options` may be null.
+/// Acquires a lock for a session. Locks are reentrant, and waiters are served in strict FIFO order.
+/// `options` may be null.
 ///
 /// Owns: the caller keeps session and name. The session holds the lock until `corering_lock_release`, or the end of the lease or
 ///   of the session.
-/// Writes: `grant`, if given.
-/// Threads: any; blocks until the lock is granted and that is as durable as asked for, or `wait_ms` have passed.
-/// Status: OK; LOCK_HELD; LOCK_NOT_YET; LOCK_TIMEOUT; LEASE_EXPIRED if the session's own earlier hold has just run out; DEADLOCK;
-///   OTHER_PERMITS; NO_SESSION; WRONG_SECRET; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; BUSY; NO_SPACE; POISONED.
-/// Safety: `session` is null or a session; `name` has `name_len` bytes; `options` is null or begins with its size; `grant`
-///   is null or writable.
+/// Writes: `grant`, if not null.
+/// Threads: any; blocks until the lock is granted and the grant is as durable as requested, or
+///   `wait_ms` have passed.
+/// Status: OK; LOCK_HELD; LOCK_NOT_YET; LOCK_TIMEOUT; LEASE_EXPIRED if the session's own earlier
+///   hold has just expired; DEADLOCK; OTHER_PERMITS; NO_SESSION; WRONG_SECRET; INVALID_ARGUMENT;
+///   INVALID_HANDLE; CLOSED; FORKED; BUSY; NO_SPACE; POISONED.
+/// Safety: `session` is null or points to a session; `name` has `name_len` bytes; `options` is null
+///   or begins with its size; `grant` is null or writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_lock_acquire(
     db: *mut corering_db,
@@ -260,18 +269,20 @@ pub unsafe extern "C" fn corering_lock_acquire(
     })
 }
 
-/// Gives a lock back, or one of the times that the session has taken it. `token` is the hold's, or 0 for whatever the session
-/// holds by this name. Of `options`, which may be null, it heeds the durability. A hold whose lease has run out is removed a little
-/// later (1 % of the lease, at least 50 ms): until then the answer is OK with `expired`, afterwards NOT_HELD. Both mean that it was lost.
+/// Releases a lock, or decrements its reentrant hold count. `token` is the hold's token, or 0 for
+/// whatever the session holds under this name. `options` may be null; only its durability applies.
+/// An expired hold is removed after a grace period (1 % of the lease, at least 50 ms). Until then
+/// the call returns OK with `expired` set, and afterwards NOT_HELD. Both mean that the lock was
+/// lost.
 ///
 /// Owns: the caller keeps session and name.
-/// Writes: how often the session still holds it to `count`, and to `expired` whether the lease had run out before, so that
-///   others may have held the lock already; both if given.
-/// Threads: any; blocks until the release is as durable as asked for.
+/// Writes: the remaining hold count to `count`; to `expired`, whether the lease had already
+///   expired, so that others may have held the lock since. Either may be null.
+/// Threads: any; blocks until the release is as durable as requested.
 /// Status: OK; NOT_HELD; WRONG_TOKEN; NO_SESSION; WRONG_SECRET; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; BUSY;
 ///   NO_SPACE; POISONED.
-/// Safety: `session` is null or a session; `name` has `name_len` bytes; `options` is null or begins with its size; `count`
-///   and `expired` are null or writable.
+/// Safety: `session` is null or points to a session; `name` has `name_len` bytes; `options` is null
+///   or begins with its size; `count` and `expired` are null or writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_lock_release(
     db: *mut corering_db,
@@ -297,14 +308,16 @@ pub unsafe extern "C" fn corering_lock_release(
     })
 }
 
-/// Begins the lease of a hold anew, with its whole length. `token` is the hold's, or 0 for whatever the session holds.
+/// Renews the lease of a hold for its full length. `token` is the hold's token, or 0 for whatever
+/// the session holds.
 ///
 /// Owns: the caller keeps session and name.
-/// Writes: the hold's token to `current`, if given.
+/// Writes: the hold's token to `current`, if not null.
 /// Threads: any; does not wait for the disk.
 /// Status: OK; NOT_HELD; WRONG_TOKEN; LEASE_EXPIRED; NO_SESSION; WRONG_SECRET; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED;
 ///   FORKED; BUSY; POISONED.
-/// Safety: `session` is null or a session; `name` has `name_len` bytes; `current` is null or writable.
+/// Safety: `session` is null or points to a session; `name` has `name_len` bytes; `current` is null
+///   or writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_lock_renew(
     db: *mut corering_db,
@@ -324,16 +337,16 @@ pub unsafe extern "C" fn corering_lock_renew(
     })
 }
 
-/// Shares a lock that the session holds exclusively, without letting go; the token stays. `token` is the hold's, or 0. Of
-/// `options`, which may be null, it heeds the durability.
+/// Downgrades an exclusive hold to a shared one without releasing the lock. The token does not
+/// change. `token` is the hold's token, or 0. `options` may be null; only its durability applies.
 ///
 /// Owns: the caller keeps session and name.
-/// Writes: `grant`, if given.
-/// Threads: any; blocks until the change is as durable as asked for.
+/// Writes: `grant`, if not null.
+/// Threads: any; blocks until the change is as durable as requested.
 /// Status: OK; NOT_HELD; WRONG_TOKEN; LEASE_EXPIRED; NO_SESSION; WRONG_SECRET; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED;
 ///   FORKED; BUSY; NO_SPACE; POISONED.
-/// Safety: `session` is null or a session; `name` has `name_len` bytes; `options` is null or begins with its size; `grant`
-///   is null or writable.
+/// Safety: `session` is null or points to a session; `name` has `name_len` bytes; `options` is null
+///   or begins with its size; `grant` is null or writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_lock_downgrade(
     db: *mut corering_db,
@@ -356,14 +369,15 @@ pub unsafe extern "C" fn corering_lock_downgrade(
     })
 }
 
-/// Who holds a lock, then who waits for it, in the order in which they will be served.
+/// Lists the holders of a lock, then its waiters in the order in which they will be served.
 ///
 /// Owns: the caller keeps the array.
-/// Writes: at most `capacity` parts, zeroes behind the last; how many there are to `count`, also if there are more.
+/// Writes: at most `capacity` parts, zeroes after the last; their total number to `count`, even if
+///   it exceeds `capacity`.
 /// Threads: any.
-/// Status: OK; NOT_FOUND if nobody holds it or waits; BUFFER_TOO_SMALL if there are more; INVALID_ARGUMENT; INVALID_HANDLE;
-///   CLOSED; FORKED; BUSY; POISONED.
-/// Safety: `name` has `name_len` bytes; `parts` has room for `capacity`; `count` is writable.
+/// Status: OK; NOT_FOUND if the lock has no holder or waiter; BUFFER_TOO_SMALL if there are more;
+///   INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; BUSY; POISONED.
+/// Safety: `name` has `name_len` bytes; `parts` has space for `capacity`; `count` is writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_lock_info(
     db: *mut corering_db,
@@ -397,15 +411,16 @@ pub unsafe extern "C" fn corering_lock_info(
     })
 }
 
-/// Some of the locks that are held or waited for, in no order. A lock that is there from the first call to the last is in exactly one
-/// answer. An answer may be empty and not the last: `next` tells.
+/// Returns one page of the locks that are held or waited for, in no particular order. A lock that
+/// exists from the first call to the last appears in exactly one page. An empty page need not be
+/// the last: check `next`.
 ///
 /// Owns: the caller keeps the array.
-/// Writes: at most `capacity` locks, zeroes behind the last; how many to `count`; to `next` the `cursor` of the next call, 0 if there are
-///   no more.
+/// Writes: at most `capacity` locks, zeroes after the last; how many to `count`; to `next` the
+///   `cursor` of the next call, 0 if there are no more.
 /// Threads: any.
 /// Status: OK; INVALID_ARGUMENT, also for a capacity of 0; INVALID_HANDLE; CLOSED; FORKED; BUSY; POISONED.
-/// Safety: `locks` has room for `capacity`; `count` and `next` are writable.
+/// Safety: `locks` has space for `capacity`; `count` and `next` are writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_lock_scan(
     db: *mut corering_db,
@@ -421,7 +436,7 @@ pub unsafe extern "C" fn corering_lock_scan(
         let (count, next) = (count.required("count")?, next.required("next")?);
         let db = using::<Arc<Db>, _>(db)?;
         if capacity == 0 {
-            return Err(Failure::argument("the capacity is 0: there is room for no lock"));
+            return Err(Failure::argument("capacity is 0; it must be at least 1"));
         }
         let filter = LockFilter { matches: Arc::new(|_| true), at_most: capacity, shown_max: 0 };
         let (found, after) = db.client.locks(LockCursor(cursor), filter).wait()?;
@@ -459,16 +474,18 @@ fn part(session: u64, mode: Mode) -> corering_lock_part {
     }
 }
 
-/// As `corering_lock_acquire`, without waiting: the grant is a completion of kind CORERING_OP_ACQUIRE, with the token in
-/// `version` and the count in `integer`. A wait ends with its `wait_ms`, by `corering_queue_cancel` (both LOCK_TIMEOUT) or with its
-/// session (NO_SESSION); it takes one of the queue's places until then. `options` may be null.
+/// Asynchronous `corering_lock_acquire`: the grant arrives as a completion of kind
+/// CORERING_OP_ACQUIRE, with the token in `version` and the hold count in `integer`. The wait also
+/// ends after `wait_ms`, on `corering_queue_cancel` (both LOCK_TIMEOUT), or with its session
+/// (NO_SESSION). Until then it counts towards the queue's limit on waits. `options` may be null.
 ///
 /// Owns: the caller keeps session and name; they are copied.
 /// Writes: nothing.
 /// Threads: any; does not wait.
-/// Status: OK; BUSY if the queue has too many waits; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED. The others of
-///   `corering_lock_acquire` are in the completion.
-/// Safety: `session` is null or a session; `name` has `name_len` bytes; `options` is null or begins with its size.
+/// Status: OK; BUSY if the queue has too many waits; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED;
+///   FORKED. The other statuses of `corering_lock_acquire` arrive in the completion.
+/// Safety: `session` is null or points to a session; `name` has `name_len` bytes; `options` is null
+///   or begins with its size.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_queue_acquire(
     queue: *mut corering_queue,
@@ -487,16 +504,17 @@ pub unsafe extern "C" fn corering_queue_acquire(
     })
 }
 
-/// Ends the wait of a `corering_queue_acquire` of this queue: it leaves the line, and the others move up. Its completion comes all the
-/// same, and once: LOCK_TIMEOUT, or the grant if that was first; then the session holds the lock, which is to be released. Of
-/// several waits with this `user_data`, all are ended.
+/// Cancels a `corering_queue_acquire` of this queue, and removes it from the lock's wait queue. Its
+/// completion still arrives, exactly once: LOCK_TIMEOUT, or the grant if that came first. In that
+/// case the session holds the lock and must release it. All waits with this `user_data` are
+/// cancelled.
 ///
 /// Owns: nothing.
 /// Writes: nothing.
 /// Threads: any; does not wait.
-/// Status: OK; NOT_FOUND if the queue has no such wait: it was never asked for, or its completion is there already; BUSY: ask again;
-///   INVALID_HANDLE; CLOSED; FORKED; POISONED.
-/// Safety: any pointer will do; it is not dereferenced.
+/// Status: OK; NOT_FOUND if the queue has no such wait: it was never submitted, or has already
+///   completed; BUSY: retry; INVALID_HANDLE; CLOSED; FORKED; POISONED.
+/// Safety: any pointer is allowed; it is not dereferenced.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_queue_cancel(queue: *mut corering_queue, user_data: u64) -> corering_status {
     guarded!(|_c| {

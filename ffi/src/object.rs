@@ -12,7 +12,7 @@ use crate::snapshot::Snap;
 use crate::transaction::Txn;
 use crate::watch::Watcher;
 
-/// What a handle stands for; the number is a part of the handle.
+/// The kind of object behind a handle. The number is encoded in the handle.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u64)]
 pub(crate) enum HandleKind {
@@ -48,13 +48,14 @@ impl HandleKind {
 
 pub(crate) enum Object {
     Db(Arc<Db>),
-    /// The mutex answers a host that uses one batch or iterator in two threads at once: they take turns.
+    /// The mutex serializes a host program that uses one batch or iterator from two threads at
+    /// once.
     Batch(Box<Mutex<Batch>>),
     Snapshot(Arc<Snap>),
     Iterator(Box<Mutex<Iter>>),
     Queue(Box<Queue>),
     Watch(Box<Watcher>),
-    /// Only owned here: C reads the bytes.
+    /// Only keeps the bytes alive: C reads them directly.
     Value(#[allow(dead_code)] Vec<u8>),
     Tx(Arc<Txn>),
 }
@@ -100,7 +101,7 @@ kinded! {
     Arc<Txn> => Tx,
 }
 
-/// An object that one call uses.
+/// An object that is pinned for the duration of a call.
 pub(crate) struct Using<T> {
     held: Held,
     kind: std::marker::PhantomData<T>,
@@ -120,13 +121,13 @@ pub(crate) fn using<T: Kinded, C>(handle: *mut C) -> Result<Using<T>, Failure> {
     Ok(Using { held: registry::hold(handle.addr() as u64, T::KIND)?, kind: std::marker::PhantomData })
 }
 
-/// As [`using`], with null for none.
+/// Like [`using`], but a null handle gives `None`.
 #[inline]
 pub(crate) fn using_if_given<T: Kinded, C>(handle: *mut C) -> Result<Option<Using<T>>, Failure> {
     if handle.is_null() { Ok(None) } else { using(handle).map(Some) }
 }
 
-/// Ends a handle; null is no handle and needs no end.
+/// Invalidates a handle. A null handle gives `None`.
 pub(crate) fn retire<C>(handle: *mut C, kind: HandleKind) -> Result<Option<Retired>, Failure> {
     retire_number(handle.addr() as u64, kind)
 }
@@ -139,7 +140,7 @@ pub(crate) fn retire_number(handle: u64, kind: HandleKind) -> Result<Option<Reti
     }
 }
 
-/// Gives `object` a handle, in the form that C sees.
+/// Registers `object` and returns its handle as C sees it.
 pub(crate) fn publish<C>(object: Object) -> Result<*mut C, Failure> {
     let number = registry::insert(object)?;
     Ok(std::ptr::without_provenance_mut(number as usize))

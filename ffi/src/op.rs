@@ -1,4 +1,5 @@
-//! One operation of many: as C gives it, as the engine does it, as its outcome goes back.
+//! Operations of multi-operation calls and queues: the C form, execution in the engine, and the
+//! result.
 
 use std::ffi::c_void;
 
@@ -10,7 +11,7 @@ use crate::raw::{Caller, c_struct};
 use crate::status::corering_status::{self, *};
 use crate::value::corering_value;
 
-/// Some bytes of the program.
+/// A byte slice in the program's memory.
 #[allow(non_camel_case_types)]
 #[repr(C)]
 #[derive(Clone, Copy)]
@@ -19,16 +20,16 @@ pub struct corering_bytes {
     pub len: usize,
 }
 
-/// What a conditional write asks of what is there.
+/// What a conditional write requires of the current value.
 #[allow(non_camel_case_types, dead_code)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u32)]
 pub enum corering_condition_kind {
-    /// Nothing.
+    /// No condition.
     CORERING_IF_ALWAYS = 0,
-    /// There is no such key.
+    /// The key does not exist.
     CORERING_IF_ABSENT = 1,
-    /// There is such a key.
+    /// The key exists.
     CORERING_IF_PRESENT = 2,
     /// The value's bytes are exactly `expected`.
     CORERING_IF_EQUAL = 3,
@@ -68,19 +69,19 @@ pub enum corering_op_kind {
     CORERING_OP_PUT_IF = 4,
     /// Add `delta` to the number under a key.
     CORERING_OP_INCR = 5,
-    /// Make durable everything that was answered before. Has no key. Only in a queue.
+    /// Make all previously acknowledged writes durable. Has no key. Only in a queue.
     CORERING_OP_SYNC = 6,
     /// In results only: the batch of `corering_queue_submit_batch`.
     CORERING_OP_BATCH = 7,
     /// In results only: the lock of `corering_queue_acquire`.
     CORERING_OP_ACQUIRE = 8,
-    /// Only in results: a watch given to `corering_queue_watch` has something to be taken.
+    /// In results only: a watch passed to `corering_queue_watch` is ready to be read.
     CORERING_OP_WATCH = 9,
     /// In results only: the transaction of `corering_queue_commit`.
     CORERING_OP_COMMIT = 10,
     /// In results only: the key of `corering_queue_get_for_update`.
     CORERING_OP_GET_FOR_UPDATE = 11,
-    /// In results only: the session of `corering_queue_lost` has lost something.
+    /// In results only: the session of `corering_queue_lost` has lost a hold or has ended.
     CORERING_OP_LOST = 12,
     /// In results only: the transaction of `corering_queue_wait_turn` has its turn.
     CORERING_OP_TURN = 13,
@@ -94,7 +95,7 @@ use corering_op_kind::*;
 pub struct corering_op {
     /// A `corering_op_kind`.
     pub kind: u32,
-    /// The name space of the key: 0 to 65279.
+    /// The namespace of the key: 0 to 65279.
     pub keyspace: u32,
     pub key: *const c_void,
     pub key_len: usize,
@@ -105,11 +106,12 @@ pub struct corering_op {
     pub condition: corering_condition,
     /// For INCR.
     pub delta: i64,
-    /// For PUT, PUT_IF and an INCR of a new key: milliseconds since 1970 at which the value ceases to exist; 0: never.
+    /// For PUT, PUT_IF and an INCR of a new key: the expiry time in milliseconds since 1970; 0:
+    /// never.
     pub expires_at_ms: u64,
-    /// The same as milliseconds from now at which the value ceases to exist; 0: never.
+    /// The expiry as a time to live, in milliseconds from now; 0: never.
     pub ttl_ms: u64,
-    /// Comes back in the result.
+    /// Returned unchanged in the result.
     pub user_data: u64,
     /// Zero.
     pub reserved: [u64; 3],
@@ -120,19 +122,21 @@ pub struct corering_op {
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct corering_result {
-    /// The operation's.
+    /// The operation's `user_data`.
     pub user_data: u64,
-    /// How it went. Below zero, `value` holds the text of the error.
+    /// The operation's status. If it is negative, `value` holds the error message.
     pub status: corering_status,
-    /// The operation's: a `corering_op_kind`.
+    /// The operation's `corering_op_kind`.
     pub kind: u32,
-    /// PUT, PUT_IF, BATCH and COMMIT: the commit; GET and GET_FOR_UPDATE: the commit that wrote the value; a PUT_IF that was refused: the commit that wrote what is there, 0 if
-    /// nothing is; ACQUIRE: the fencing token.
+    /// PUT, PUT_IF, BATCH and COMMIT: the commit version. GET and GET_FOR_UPDATE: the version of
+    /// the value. A refused PUT_IF: the version of the current value, 0 if there is none. ACQUIRE:
+    /// the fencing token.
     pub version: u64,
-    /// INCR: the new number. DELETE: 1 if the key was there. ACQUIRE: how often the session holds the lock. An error: the number that
-    /// `corering_error_errno` would give.
+    /// INCR: the new number. DELETE: 1 if the key existed. ACQUIRE: the session's hold count. An
+    /// error: the number that `corering_error_errno` would return.
     pub integer: i64,
-    /// GET, GET_FOR_UPDATE: the value. An error: its text, in UTF-8. To be freed with `corering_value_free`.
+    /// GET, GET_FOR_UPDATE: the value. An error: its message, in UTF-8. Free it with
+    /// `corering_value_free`.
     pub value: corering_value,
     /// Zero.
     pub reserved: [u64; 2],
@@ -148,7 +152,7 @@ impl corering_condition {
         const PRESENT: u32 = CORERING_IF_PRESENT as u32;
         const EQUAL: u32 = CORERING_IF_EQUAL as u32;
         const VERSION: u32 = CORERING_IF_VERSION as u32;
-        options::zero("the condition's reserved", self.reserved)?;
+        options::zero("the condition's reserved field", self.reserved)?;
         match self.kind {
             ALWAYS => Ok(Condition::Always),
             ABSENT => Ok(Condition::Absent),
@@ -156,13 +160,13 @@ impl corering_condition {
             EQUAL => Ok(Condition::Equal(caller.value(self.expected, self.expected_len)?.to_vec())),
             VERSION => Ok(Condition::Version(CommitTs(self.version))),
             kind => {
-                Err(Failure::argument(format!("the condition's kind is {kind}, which is no corering_condition_kind")))
+                Err(Failure::argument(format!("the condition's kind is {kind}, which is not a valid corering_condition_kind")))
             }
         }
     }
 }
 
-/// An operation that owns its bytes, so that it can travel to its shard.
+/// An operation that owns its bytes, so that it can be sent to its shard.
 pub(crate) struct Op {
     pub keyspace: Keyspace,
     pub key: Vec<u8>,
@@ -178,10 +182,10 @@ pub(crate) enum Action {
     Sync,
 }
 
-/// How an operation went.
+/// The outcome of an operation.
 pub(crate) enum Answer {
     Value(Option<Value>),
-    /// Written; the commit is not known yet.
+    /// Written, but the commit version is not known yet.
     Put,
     Written {
         version: u64,
@@ -197,7 +201,7 @@ pub(crate) enum Answer {
     },
     Done,
     Failed(Failure),
-    /// To be asked by the thread of the program that wants to know.
+    /// Evaluated on the program's thread that reaps the result.
     Later(Box<dyn FnOnce() -> Answer + Send>),
 }
 
@@ -209,7 +213,7 @@ impl Op {
         const PUT_IF: u32 = CORERING_OP_PUT_IF as u32;
         const INCR: u32 = CORERING_OP_INCR as u32;
         const SYNC: u32 = CORERING_OP_SYNC as u32;
-        options::zero("the operation's reserved", given.reserved.iter().fold(0, |all, part| all | part))?;
+        options::zero("the operation's reserved field", given.reserved.iter().fold(0, |all, part| all | part))?;
         let value = || Ok::<_, Failure>(caller.value(given.value, given.value_len)?.to_vec());
         let expiry = || options::expiry(given.expires_at_ms, given.ttl_ms, db);
         let action = match given.kind {
@@ -224,7 +228,7 @@ impl Op {
             SYNC => Action::Sync,
             kind => {
                 return Err(Failure::argument(format!(
-                    "the kind is {kind}, which is no corering_op_kind of a request"
+                    "the operation's kind is {kind}, which is not a corering_op_kind that can be submitted"
                 )));
             }
         };
@@ -236,7 +240,7 @@ impl Op {
         matches!(self.action, Action::Get)
     }
 
-    /// Bytes that it adds to a record.
+    /// The bytes that the operation adds to a log record.
     pub(crate) fn len(&self) -> usize {
         let value = match &self.action {
             Action::Put { value, .. } | Action::PutIf { value, .. } => value.len(),
@@ -246,7 +250,8 @@ impl Op {
         self.key.len() + value
     }
 
-    /// Does it on its shard. What goes wrong is its own answer, so that its neighbours are not undone.
+    /// Runs the operation on its shard. An error becomes its own outcome, so that the other
+    /// operations are not rolled back.
     pub(crate) fn run(&self, tx: &mut Tx<'_>, owner: Option<SessionId>) -> Answer {
         self.try_run(tx, owner).unwrap_or_else(|error| Answer::Failed(error.into()))
     }
@@ -273,13 +278,14 @@ impl Op {
                 })
             }
             Action::Incr { by, expiry } => tx.incr(keyspace, key, *by, *expiry, owner).map(Answer::Number),
-            Action::Sync => Err(Error::invalid("CORERING_OP_SYNC belongs into a queue; call corering_sync")),
+            Action::Sync => Err(Error::invalid("CORERING_OP_SYNC is only valid in a queue; call corering_sync")),
         }
     }
 }
 
 impl Answer {
-    /// The commit of its shard's hop is known now: the version of what the hop wrote, and of what it read of that.
+    /// Fills in the commit version once it is known: for the chunk's writes, and for its reads of
+    /// those writes.
     pub(crate) fn committed(self, commit: CommitTs) -> Answer {
         let known = |version: CommitTs| if version == CommitTs::MAX { commit } else { version };
         match self {
@@ -290,7 +296,8 @@ impl Answer {
         }
     }
 
-    /// The result as C sees it. With no handle left for a value, that is its outcome; an error only goes without text.
+    /// Converts to the C result. If no handle is left for a value, the result is that error. If
+    /// none is left for an error's message, the message is omitted.
     pub(crate) fn into_c(self, user_data: u64, kind: u32) -> corering_result {
         let mut result = corering_result {
             user_data,

@@ -1,7 +1,7 @@
-//! The structs that carry a call's settings. Each begins with its size, so that later versions can add fields at the
-//! end; zero always means what the program would get without the struct.
+//! The option structs. Each begins with its size, so that later versions can append fields. A zero
+//! field always means the default.
 
-#![allow(unsafe_code)] // exports only; pointers are raw.rs's
+#![allow(unsafe_code)] // exports only; raw.rs handles the pointers
 
 use std::ffi::{OsStr, c_char};
 use std::os::unix::ffi::OsStrExt;
@@ -20,8 +20,8 @@ use crate::span;
 use crate::status::corering_status::{self, *};
 use crate::write::Write;
 
-/// When a write is answered. At every level, a process that is killed loses nothing that was answered; only a crash of
-/// the machine may, at the levels `interval` and `none`.
+/// When a write is acknowledged. At every level, killing the process loses no acknowledged write.
+/// Only a machine crash can, at the levels `interval` and `none`.
 #[allow(non_camel_case_types, dead_code)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u32)]
@@ -32,7 +32,7 @@ pub enum corering_durability {
     CORERING_DURABILITY_SYNC = 1,
     /// At once; durable within `interval_ms`.
     CORERING_DURABILITY_INTERVAL = 2,
-    /// At once; durable when something else makes it so.
+    /// At once; durable when a later sync covers it.
     CORERING_DURABILITY_NONE = 3,
 }
 use corering_durability::*;
@@ -46,13 +46,14 @@ pub enum corering_open_flags {
     CORERING_OPEN_MUST_EXIST = 1,
     /// Refuse a directory that already holds a database.
     CORERING_OPEN_MUST_NOT_EXIST = 2,
-    /// Pin the shards' threads to processors, which no other program uses.
+    /// Pin the shards' threads to processors. Meant for processors that no other program uses.
     CORERING_OPEN_PIN_THREADS = 4,
-    /// Change nothing in the directory, which may lie on a read-only file system; writes and locks are refused. Nobody may have it open to write.
+    /// Change nothing in the directory, which may be on a read-only file system. Writes and locks
+    /// are rejected. The database must not be open for writing elsewhere.
     CORERING_OPEN_READ_ONLY = 8,
-    /// Do not compress new tables. Without this flag or the next, they are compressed by LZ4.
+    /// Do not compress new tables. Without this flag or the next, they are compressed with LZ4.
     CORERING_OPEN_COMPRESS_NONE = 16,
-    /// Compress new tables by Zstandard: smaller, and slower.
+    /// Compress new tables with Zstandard: smaller, but slower.
     CORERING_OPEN_COMPRESS_ZSTD = 32,
 }
 use corering_open_flags::*;
@@ -64,16 +65,17 @@ use corering_open_flags::*;
 pub enum corering_scan_flags {
     /// From the last key to the first.
     CORERING_SCAN_REVERSE = 1,
-    /// Leave out the key that equals `lower`.
+    /// Exclude the key that equals `lower`.
     CORERING_SCAN_LOWER_EXCLUSIVE = 2,
-    /// Take in the key that equals `upper`.
+    /// Include the key that equals `upper`.
     CORERING_SCAN_UPPER_INCLUSIVE = 4,
     /// Leave out the collections of Redis clients (see `corering_key_type`); they do not count towards `limit`. Implies
     /// CORERING_SCAN_SHORT_FILLS.
     CORERING_SCAN_STRINGS_ONLY = 8,
     /// Give every entry an empty value. Implies CORERING_SCAN_SHORT_FILLS.
     CORERING_SCAN_KEYS_ONLY = 16,
-    /// `corering_iterator_fill` stops once it has read about 1 MiB, which bounds the iterator's memory. Only END then tells the end.
+    /// `corering_iterator_fill` stops once it has read about 1 MiB, which bounds the iterator's
+    /// memory. Only END then marks the end of the scan.
     CORERING_SCAN_SHORT_FILLS = 32,
 }
 
@@ -82,32 +84,36 @@ pub enum corering_scan_flags {
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct corering_options {
-    /// The bytes of this struct that the program knows: sizeof(corering_options).
+    /// The size of this struct as the program was compiled: sizeof(corering_options).
     pub struct_size: usize,
-    /// Shards, each with its own core and log; 0: what an existing database has, or one for each processor, at most 4.
+    /// The number of shards, each with its own core and log; 0: as in the existing database, or
+    /// else one per processor, at most 4.
     pub shards: u32,
-    /// The level of writes that do not name one: a `corering_durability`.
+    /// The default `corering_durability` of writes.
     pub durability: u32,
     /// For CORERING_DURABILITY_INTERVAL: 1 to 3600000.
     pub interval_ms: u32,
     /// Any of `corering_open_flags`.
     pub flags: u32,
-    /// Memory for each shard before its memtable is written as a table, of which up to four wait for that while others are faster; 0: the
-    /// engine's default.
+    /// The size at which a shard's memtable is flushed to an SSTable. Up to four memtables per
+    /// shard wait for their flush when writers are faster. 0: the engine's default.
     pub memtable_bytes: u64,
-    /// Length of a full-grown log segment; 0: the engine's default.
+    /// The full size of a log segment; 0: the engine's default.
     pub segment_bytes: u64,
-    /// Requests that may wait for one shard; 0: the engine's default.
+    /// The number of requests that may queue for one shard; 0: the engine's default.
     pub inbox_len: u32,
     /// Zero.
     pub reserved: u32,
-    /// Bytes of each shard's log that are kept beyond what recovery needs, for watches from further back.
+    /// Bytes of each shard's log that are retained beyond what recovery needs, for watches that
+    /// start in the past.
     pub history_bytes: u64,
-    /// Memory for all shards, which bounds what waits to be written as tables; writers wait when it is full. 0: half of what the machine or the
-    /// process's control group grants. A `memtable_bytes` that is not 0 holds whatever this is.
+    /// The memory budget of all shards, which bounds the memtables not yet flushed. Writers stall
+    /// when it is used up. 0: half of what the machine or the process's cgroup grants. A non-zero
+    /// `memtable_bytes` takes precedence.
     pub memory_bytes: u64,
-    /// Keep every commit in this directory, too, so that `corering_restore` can go on from an image to any second; null: do not. The logs then keep
-    /// 256 MiB of each shard's past.
+    /// The directory of the log archive, which receives every commit, so that `corering_restore`
+    /// can roll a backup forward to any second; null: no archive. With an archive, each shard's log
+    /// retains 256 MiB of history.
     pub keep_log: *const c_char,
 }
 
@@ -116,9 +122,9 @@ pub struct corering_options {
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct corering_write_options {
-    /// The bytes of this struct that the program knows: sizeof(corering_write_options).
+    /// The size of this struct as the program was compiled: sizeof(corering_write_options).
     pub struct_size: usize,
-    /// The name space of the key: 0 to 65279.
+    /// The namespace of the key: 0 to 65279.
     pub keyspace: u32,
     /// A `corering_durability`.
     pub durability: u32,
@@ -126,15 +132,18 @@ pub struct corering_write_options {
     pub interval_ms: u32,
     /// Zero.
     pub reserved: u32,
-    /// Milliseconds since 1970 at which the value ceases to exist; 0: never.
+    /// Expiry time in milliseconds since 1970; 0: never.
     pub expires_at_ms: u64,
-    /// Milliseconds from now at which the value ceases to exist; 0: never. Not together with `expires_at_ms`.
+    /// The time to live, in milliseconds from now; 0: no expiry. Cannot be combined with
+    /// `expires_at_ms`.
     pub ttl_ms: u64,
-    /// The write takes effect only if all of these hold at that moment, else it fails as FENCED and changes nothing.
+    /// The write takes effect only if all these guards hold at that moment. Otherwise it fails with
+    /// FENCED and changes nothing.
     pub guards: *const corering_guard,
     /// At most 256.
     pub guards_len: usize,
-    /// Keys that are put are ephemeral: they go when this session ends. Null: they stay.
+    /// Makes the keys that are put ephemeral: they are deleted when this session ends. Null: they
+    /// persist.
     pub session: *const corering_session,
 }
 
@@ -143,9 +152,9 @@ pub struct corering_write_options {
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct corering_read_options {
-    /// The bytes of this struct that the program knows: sizeof(corering_read_options).
+    /// The size of this struct as the program was compiled: sizeof(corering_read_options).
     pub struct_size: usize,
-    /// The name space of the key: 0 to 65279.
+    /// The namespace of the key: 0 to 65279.
     pub keyspace: u32,
     /// Zero.
     pub reserved: u32,
@@ -190,7 +199,7 @@ impl corering_options {
         Ok(Options {
             shards: match self.shards {
                 0 => None,
-                n => Some(u16::try_from(n).map_err(|_| Failure::argument(format!("shards is {n}; at most 1024")))?),
+                n => Some(u16::try_from(n).map_err(|_| Failure::argument(format!("shards is {n}; the maximum is 1024")))?),
             },
             durability: durability(self.durability, self.interval_ms)?.unwrap_or(Durability::Sync),
             create_if_missing: !has(CORERING_OPEN_MUST_EXIST),
@@ -241,7 +250,7 @@ impl corering_read_options {
     };
 }
 
-/// A call's keyspace, how it writes, and its guards.
+/// Converts a call's write options: keyspace, engine options and guards.
 #[inline]
 pub(crate) fn write(caller: &Caller, given: *const corering_write_options, db: &Db) -> Result<Write, Failure> {
     if given.is_null() {
@@ -256,7 +265,7 @@ pub(crate) fn write(caller: &Caller, given: *const corering_write_options, db: &
     Ok(Write { keyspace: keyspace(options.keyspace)?, options: WriteOptions { durability, expiry, session }, guards })
 }
 
-/// What a read is about.
+/// A call's parsed `corering_read_options`.
 pub(crate) struct Read {
     pub keyspace: Keyspace,
     pub snapshot: Option<object::Using<std::sync::Arc<Snap>>>,
@@ -272,7 +281,7 @@ pub(crate) fn read(caller: &Caller, given: *const corering_read_options, db: &Db
     Ok(Read { keyspace: keyspace(options.keyspace)?, snapshot: snapshot_of(options.snapshot, db)? })
 }
 
-/// The snapshot that options name, if they do, and if it is one of this database.
+/// Looks up the snapshot in the options, if any, and checks that it belongs to this database.
 pub(crate) fn snapshot_of(
     given: *mut corering_snapshot,
     db: &Db,
@@ -287,7 +296,7 @@ pub(crate) fn snapshot_of(
 pub(crate) fn keyspace(number: u32) -> Result<Keyspace, Failure> {
     match u16::try_from(number) {
         Ok(n) if Keyspace(n) < Keyspace::FIRST_INTERNAL => Ok(Keyspace(n)),
-        _ => Err(Failure::argument(format!("keyspace is {number}; 0 to {} are yours", Keyspace::FIRST_INTERNAL.0 - 1))),
+        _ => Err(Failure::argument(format!("keyspace is {number}; it must be 0 to {}", Keyspace::FIRST_INTERNAL.0 - 1))),
     }
 }
 
@@ -298,14 +307,14 @@ pub(crate) fn durability(level: u32, interval_ms: u32) -> Result<Option<Durabili
     const NONE: u32 = CORERING_DURABILITY_NONE as u32;
     match (level, interval_ms) {
         (INTERVAL, 1..=3_600_000) => Ok(Some(Durability::Interval(Duration::from_millis(interval_ms.into())))),
-        (INTERVAL, _) => Err(Failure::argument(format!("interval_ms is {interval_ms}; give 1 to 3600000"))),
+        (INTERVAL, _) => Err(Failure::argument(format!("interval_ms is {interval_ms}; it must be 1 to 3600000"))),
         (DEFAULT, 0) => Ok(None),
         (SYNC, 0) => Ok(Some(Durability::Sync)),
         (NONE, 0) => Ok(Some(Durability::None)),
         (DEFAULT | SYNC | NONE, _) => {
-            Err(Failure::argument("interval_ms belongs to CORERING_DURABILITY_INTERVAL only"))
+            Err(Failure::argument("interval_ms is only valid with CORERING_DURABILITY_INTERVAL"))
         }
-        _ => Err(Failure::argument(format!("durability is {level}, which is no corering_durability"))),
+        _ => Err(Failure::argument(format!("durability is {level}, which is not a valid corering_durability"))),
     }
 }
 
@@ -339,7 +348,7 @@ fn or_default(given: u64, default: u64) -> u64 {
 /// Writes: `struct_size` bytes at `options`.
 /// Threads: any.
 /// Status: OK; INVALID_ARGUMENT for null, or for a size that no version of the struct has.
-/// Safety: `options` has room for `struct_size` bytes.
+/// Safety: `options` has space for `struct_size` bytes.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_options_init(options: *mut corering_options, struct_size: usize) -> corering_status {
     guarded!(|c| {
@@ -354,7 +363,7 @@ pub unsafe extern "C" fn corering_options_init(options: *mut corering_options, s
 /// Writes: `struct_size` bytes at `options`.
 /// Threads: any.
 /// Status: OK; INVALID_ARGUMENT for null, or for a size that no version of the struct has.
-/// Safety: `options` has room for `struct_size` bytes.
+/// Safety: `options` has space for `struct_size` bytes.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_write_options_init(
     options: *mut corering_write_options,
@@ -372,7 +381,7 @@ pub unsafe extern "C" fn corering_write_options_init(
 /// Writes: `struct_size` bytes at `options`.
 /// Threads: any.
 /// Status: OK; INVALID_ARGUMENT for null, or for a size that no version of the struct has.
-/// Safety: `options` has room for `struct_size` bytes.
+/// Safety: `options` has space for `struct_size` bytes.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_read_options_init(
     options: *mut corering_read_options,

@@ -1,8 +1,9 @@
-//! What the library asks of the process it is in: whether it is a child of fork, and no signals for its threads.
+//! Fork detection, and signal masking for the library's threads.
 //!
-//! Guards: a child never touches an engine of its parent: the threads behind it do not exist there, and the files are
-//! still the parent's. A page that the kernel wipes on fork answers for the price of one load; `getpid` would be a
-//! system call each time. Where the kernel refuses such a page, `getpid` it is.
+//! Guards: a forked child never touches its parent's engine. The engine's threads do not exist in
+//! the child, and the files still belong to the parent. A page that the kernel wipes on fork makes
+//! the check one load, whereas `getpid` is a system call. `getpid` is the fallback if the kernel
+//! refuses such a page.
 
 #![allow(unsafe_code)]
 
@@ -15,7 +16,8 @@ use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous, munmap};
 const PAGE_LEN: usize = 4096;
 const HERE: u32 = 0x0ca5_ca1e;
 
-/// The process in which it was made. Never freed: it belongs to a registry, which lives as long as its process.
+/// Identifies the process that created it. Never freed: it belongs to a registry, which lives as
+/// long as its process.
 pub(crate) struct Birthplace {
     mark: Option<&'static AtomicU32>,
     pid: u32,
@@ -30,7 +32,7 @@ impl Birthplace {
         Birthplace { mark, pid: std::process::id() }
     }
 
-    /// Is this still the process that called `here`?
+    /// Whether this is still the process that called `new`.
     pub(crate) fn is_here(&self) -> bool {
         match self.mark {
             Some(mark) => mark.load(Ordering::Relaxed) == HERE,
@@ -39,8 +41,8 @@ impl Birthplace {
     }
 }
 
-/// Runs `f` with all signals blocked that are not faults of the code itself. Threads that it starts inherit that, so that
-/// no handler of the program ever runs on one of ours.
+/// Runs `f` with all signals blocked except synchronous faults. Threads that it starts inherit the
+/// mask, so the program's handlers never run on the library's threads.
 pub(crate) fn without_signals<T>(f: impl FnOnce() -> T) -> T {
     struct Restore(libc::sigset_t);
     impl Drop for Restore {
@@ -50,8 +52,8 @@ pub(crate) fn without_signals<T>(f: impl FnOnce() -> T) -> T {
         }
     }
     let (mut blocked, mut before) = (MaybeUninit::uninit(), MaybeUninit::uninit());
-    // SAFETY: sigfillset writes the set, the others change one that is written; pthread_sigmask fills `before`, and fails
-    // only for a first argument that makes no sense.
+    // SAFETY: sigfillset initializes the set, and the other calls use an initialized set.
+    // pthread_sigmask fills `before`, and fails only for an invalid first argument.
     let _restore = unsafe {
         libc::sigfillset(blocked.as_mut_ptr());
         for fault in [libc::SIGSEGV, libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGTRAP, libc::SIGABRT] {
@@ -63,7 +65,7 @@ pub(crate) fn without_signals<T>(f: impl FnOnce() -> T) -> T {
     f()
 }
 
-/// A page of zeroes that is zeroes again in a child.
+/// Maps a zeroed page that the kernel zeroes again in a forked child.
 fn wiped_page() -> Option<&'static AtomicU32> {
     // SAFETY: an anonymous mapping at an address of the kernel's choice touches no other memory.
     let page = unsafe {
@@ -71,7 +73,7 @@ fn wiped_page() -> Option<&'static AtomicU32> {
     };
     // SAFETY: the range is the mapping made above; the advice changes only what a child finds there.
     if unsafe { madvise(page, PAGE_LEN, Advice::LinuxWipeOnFork) }.is_err() {
-        // SAFETY: nobody else knows of the mapping.
+        // SAFETY: there is no other reference to the mapping.
         let _ = unsafe { munmap(page, PAGE_LEN) };
         return None;
     }

@@ -1,12 +1,15 @@
-//! Completion queues: submit without waiting, then poll one descriptor, or wait, and reap. No code of the program runs in our threads.
+//! Completion queues: submit without waiting, then poll an eventfd or block, and reap. The
+//! program's code never runs on the library's threads.
 //!
-//! Guards: at most `capacity` operations are under way or unreaped, so the queue of those that are done never overflows
-//! and its memory is bounded; the descriptor is readable whenever something can be reaped. An operation that was
-//! submitted is never taken back: freeing the queue only forgets its completion.
-//! A wait for others (a lock, a key, a change, a loss) takes a slot only once it has ended, so a full queue always drains by
-//! itself. If no slot is free then, its completion stays in the backlog and gets the next one.
+//! Guards: at most `capacity` operations are in flight or unreaped, so the completion ring never
+//! overflows and its memory is bounded. The descriptor is readable whenever a completion can be
+//! reaped. A submitted operation is never withdrawn: freeing the queue only drops its completion.
+//!
+//! A wait (for a lock, a key, a change or a lost hold) takes a slot only once it has ended, so a
+//! full queue always drains by itself. If no slot is free then, its completion stays in the backlog
+//! until one is.
 
-#![allow(unsafe_code)] // exports only; pointers are raw.rs's
+#![allow(unsafe_code)] // exports only; raw.rs handles the pointers
 
 use std::collections::VecDeque;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -31,16 +34,17 @@ use crate::status::corering_status::{self, *};
 use crate::waits::Waits;
 use crate::write::{self, Write};
 
-/// Operations under way, and those that are done and not yet reaped. Any number of threads may use it at the same time.
+/// A completion queue: operations in flight, and completions not yet reaped. Any number of threads
+/// may use it at the same time.
 #[allow(non_camel_case_types)]
 pub struct corering_queue(());
 
-/// Slots of the largest queue.
+/// The maximum capacity of a queue.
 const CAPACITY_MAX: u32 = 1 << 20;
 
-/// Waits that one queue may have beside its slots.
+/// The maximum number of waits per queue, in addition to its slots.
 const WAITS_MAX: u64 = 1 << 20;
-/// One wait in [`Shared::open`].
+/// One wait in [`QueueState::outstanding`].
 const WAIT: u64 = 1 << 32;
 
 struct Done {
@@ -49,7 +53,8 @@ struct Done {
     answer: Answer,
 }
 
-/// What the shards' threads see of a queue; outlives its handle while operations are under way.
+/// The part of a queue that is shared with the shards' threads. It outlives the handle while
+/// operations are in flight.
 struct Shared {
     done: Completions<Done>,
     /// Operations submitted and not yet reaped: slots in the lower half, waits without a slot in the upper half.
@@ -60,8 +65,8 @@ struct Shared {
     event: OwnedFd,
     /// The descriptor is readable, or about to be.
     raised: AtomicBool,
-    /// Who is told of completions. Whoever wants to be says so here before it looks whether there are some; whoever has completed something
-    /// looks here afterwards.
+    /// The parties to notify of completions. A listener registers here before it checks for
+    /// completions, and a producer checks here after it has pushed one.
     listeners: Mutex<Listeners>,
     came: Condvar,
     waits: Waits,
@@ -71,7 +76,7 @@ struct Shared {
 struct Listeners {
     /// Threads that sleep until there are completions.
     sleeping: u32,
-    /// The program has asked for the descriptor.
+    /// The program has requested the descriptor.
     polls: bool,
     /// The queue was freed.
     is_over: bool,
@@ -108,13 +113,14 @@ impl Shared {
         self.open.fetch_update(Ordering::Relaxed, Ordering::Relaxed, change).is_ok()
     }
 
-    /// A wait has ended.
+    /// Completes a wait.
     fn complete_wait(self: &Arc<Self>, done: Done, wakes: &mut Wakes) {
         self.admit(Some(done), wakes);
     }
 
-    /// Adds `ended` to the backlog, and gives the free slots to the backlog's oldest. Whoever frees a slot while there are waits comes
-    /// here afterwards, so nothing stays in the backlog beside a free slot.
+    /// Adds `ended` to the backlog, and assigns free slots to its oldest entries. A thread that
+    /// frees a slot while there are waits calls this afterwards, so the backlog is never left
+    /// waiting while a slot is free.
     #[cold]
     fn admit(self: &Arc<Self>, ended: Option<Done>, wakes: &mut Wakes) {
         let mut backlog = self.backlog.lock().unwrap_or_else(PoisonError::into_inner);
@@ -127,14 +133,15 @@ impl Shared {
         }
     }
 
-    /// An operation with a reserved slot is done.
+    /// Completes an operation that has reserved a slot.
     fn complete(self: &Arc<Self>, done: Done) {
         self.complete_among(done, &mut Wakes::default());
     }
 
-    /// As [`Shared::complete`]. Whoever polls is woken once for all that is done together.
+    /// Like [`QueueState::complete`], but pollers are woken once per batch of completions.
     fn complete_among(self: &Arc<Self>, done: Done, wakes: &mut Wakes) {
-        // Full only if more were submitted than slots were reserved; then one completion is lost, and nothing else.
+        // The ring is full only if more operations were submitted than slots reserved. The only
+        // damage is then one lost completion.
         let pushed = self.done.push(done).is_ok();
         debug_assert!(pushed, "every operation has reserved its slot");
         wakes.add(self);
@@ -159,19 +166,20 @@ impl Shared {
         }
     }
 
-    /// Whoever waits is told that there will be no more.
+    /// Marks the queue as freed and wakes all sleepers.
     fn end(&self) {
         let mut listeners = self.listeners();
         listeners.is_over = true;
         self.wake_sleepers(listeners);
     }
 
-    /// Nothing can be waited for: there is a completion, or none will come.
+    /// Whether waiting is pointless: a completion is available, or none will arrive.
     fn is_settled(&self) -> bool {
         !self.done.is_empty() || self.open.load(Ordering::Acquire) == 0
     }
 
-    /// Sleep until there is a completion, or none will come, or `at_most`. False: the queue was freed.
+    /// Sleeps until a completion is available, none can arrive, or `at_most` has passed. Returns
+    /// false if the queue was freed.
     fn sleep(&self, at_most: Option<Duration>) -> bool {
         let mut listeners = self.listeners();
         listeners.sleeping += 1;
@@ -194,7 +202,8 @@ impl Shared {
         }
     }
 
-    /// Nothing was left to reap. Whatever came in since must raise the descriptor again.
+    /// Clears the descriptor after everything was reaped, and raises it again if a completion has
+    /// arrived since.
     fn lower(&self) {
         if self.raised.load(Ordering::SeqCst) {
             let _ = rustix::io::read(&self.event, &mut [0u8; 8]);
@@ -216,7 +225,7 @@ impl Shared {
 
 impl Awaited for Shared {
     fn wake(&self) {
-        // Whoever was awake may have reaped all of it.
+        // A running thread may already have reaped everything.
         if self.done.is_empty() {
             return;
         }
@@ -229,7 +238,7 @@ impl Awaited for Shared {
     }
 }
 
-/// A wait of a queue, whose completion comes in any case.
+/// A wait on a queue. It always completes: with CLOSED if it is dropped.
 pub(crate) struct Slot {
     shared: Arc<Shared>,
     user_data: u64,
@@ -266,13 +275,14 @@ impl Queue {
         Err(Error::Busy { queue: "list of a completion queue's waits", limit: WAITS_MAX }.into())
     }
 
-    /// Begins a wait that the caller completes.
+    /// Starts a wait that the caller completes.
     pub(crate) fn begin_wait(&self, user_data: u64, kind: u32) -> Result<Slot, Failure> {
         self.reserve_wait()?;
         Ok(Slot { shared: Arc::clone(&self.shared), user_data, kind, answered: false })
     }
 
-    /// Sends operations off, as many as there is room for, and says how many. Whoever calls sees to what they wait for.
+    /// Submits as many operations as there are free slots, and returns their number. The caller
+    /// must then trigger the log flush.
     fn submit_all(
         &self,
         c: &Caller,
@@ -302,7 +312,7 @@ impl Queue {
         Ok(taken)
     }
 
-    /// Takes completions that are there. Says how many.
+    /// Reaps the available completions and returns their number.
     fn reap(&self, outs: &Outs<'_, corering_result>, count: Out<'_, usize>) -> usize {
         let mut reaped = 0;
         while reaped < outs.len()
@@ -321,7 +331,8 @@ impl Queue {
         reaped
     }
 
-    /// Reaps until that gives something, nothing is under way, or `at_most` has passed. What the operations wait for is done here if nobody is at it.
+    /// Reaps until there is a result, nothing is in flight, or `at_most` has passed. This thread
+    /// flushes the log itself if no other is doing so.
     fn wait(&self, at_most: Option<Duration>, reap: impl Fn() -> usize) -> Result<(), Failure> {
         let clock = self.db.client.clock();
         let began_ns = clock.monotonic_ns();
@@ -339,7 +350,7 @@ impl Queue {
         Ok(())
     }
 
-    /// Sends one operation off; its slot is reserved.
+    /// Submits one operation whose slot is already reserved.
     fn start(&self, user_data: u64, kind: u32, op: Op, write: &Write) {
         let options = &write.options;
         if write.is_guarded() && !matches!(op.action, Action::Sync) {
@@ -367,7 +378,7 @@ impl Queue {
             Action::Incr { by, expiry } => {
                 self.follow(user_data, kind, client.incr(keyspace, &key, by, with(expiry)), Answer::Number);
             }
-            // On its shard, so that it sees what was submitted before it.
+            // Runs on the shard, so that it sees the writes submitted before it.
             Action::Get => {
                 let route = key.clone();
                 let read = client.run(&route, *options, move |tx| Ok(tx.get(keyspace, &key)?.map(ValueRef::to_value)));
@@ -377,7 +388,7 @@ impl Queue {
         }
     }
 
-    /// Starts something that is no operation on a key, if there is room for its completion.
+    /// Starts work other than a single-key operation, if there is a slot for its completion.
     pub(crate) fn submit<T: Send + 'static>(
         &self,
         user_data: u64,
@@ -394,7 +405,8 @@ impl Queue {
         Ok(())
     }
 
-    /// Begins a wait, unless `start` refuses it at once. Its outcome is asked for when it is reaped.
+    /// Starts a wait, unless `start` fails at once. The outcome is computed when the completion is
+    /// reaped.
     pub(crate) fn submit_later<T: Send + 'static>(
         &self,
         user_data: u64,
@@ -412,7 +424,7 @@ impl Queue {
         Ok(())
     }
 
-    /// Asks for a lock, so that [`Queue::cancel`] finds it.
+    /// Requests a lock, and registers the wait for [`Queue::cancel`].
     pub(crate) fn acquire(&self, user_data: u64, name: &[u8], acquire: Acquire) -> Result<(), Failure> {
         self.reserve_wait()?;
         let id = self.db.new_ask();
@@ -429,7 +441,7 @@ impl Queue {
         Ok(())
     }
 
-    /// Asks for the end of the waits for locks with this tag; false if there are none.
+    /// Cancels the lock waits with this tag. Returns false if there are none.
     pub(crate) fn cancel(&self, user_data: u64) -> Result<bool, Failure> {
         self.db.check_open()?;
         Ok(self.shared.waits.cancel(&self.db.client, user_data)?)
@@ -439,7 +451,7 @@ impl Queue {
         &self.db
     }
 
-    /// Whoever calls sees to what the answer waits for.
+    /// Pushes a completion when `pending` resolves. The caller must trigger the log flush.
     fn follow<T: Send + 'static>(
         &self,
         user_data: u64,
@@ -459,11 +471,11 @@ impl Queue {
     }
 }
 
-/// Makes a completion queue for a database, for at most `capacity` (1 to 1048576) operations under way or not reaped.
-/// Waits for others (a lock, a key, a turn, a change, a loss) count only once they have ended, so they cannot keep writes out. A queue
-/// may have 1048576 of them.
+/// Creates a completion queue for a database, for at most `capacity` (1 to 1048576) operations in
+/// flight or not yet reaped. Waits (for a lock, a key, a turn, a change or a lost hold) count only
+/// once they have ended, so they cannot block writes. A queue may have 1048576 waits.
 ///
-/// Owns: the caller owns the queue; `corering_queue_free` ends it.
+/// Owns: the caller owns the queue and releases it with `corering_queue_free`.
 /// Writes: the handle to `queue`, null on failure.
 /// Threads: any.
 /// Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; TOO_MANY_HANDLES; IO.
@@ -478,7 +490,7 @@ pub unsafe extern "C" fn corering_queue_new(
         let out = c.out(queue).required("queue")?;
         let db = Arc::clone(&*using::<Arc<Db>, _>(db)?);
         if !(1..=CAPACITY_MAX).contains(&capacity) {
-            return Err(Failure::argument(format!("capacity is {capacity}; give 1 to {CAPACITY_MAX}")));
+            return Err(Failure::argument(format!("capacity is {capacity}; it must be 1 to {CAPACITY_MAX}")));
         }
         let shared = Arc::new(Shared::new(capacity)?);
         out.set(object::publish(Object::Queue(Box::new(Queue { db, shared })))?);
@@ -488,7 +500,7 @@ pub unsafe extern "C" fn corering_queue_new(
 
 /// The descriptor that is readable whenever a completion can be reaped. Poll it; do not read, write or close it.
 ///
-/// Owns: the queue owns the descriptor; it ends with the queue.
+/// Owns: the queue owns the descriptor and closes it when it is freed.
 /// Writes: `fd`, 0 on failure.
 /// Threads: any.
 /// Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED.
@@ -502,14 +514,15 @@ pub unsafe extern "C" fn corering_queue_fd(queue: *mut corering_queue, fd: *mut 
     })
 }
 
-/// Submits operations without waiting for them. Those of one shard take effect in the order in which one thread submits
-/// them, and a get sees the writes submitted before it. Of `options`, which may be null, it heeds the durability, the session and the
-/// guards, on which then each operation depends; the keyspace and the expiry are each operation's own, and are refused in
-/// `options` if no operation has them. An operation that makes no sense is accepted and fails in its completion.
-/// Completions come as operations end, in any order: `user_data` says whose each is.
+/// Submits operations without waiting for them. Operations on the same shard take effect in the
+/// order in which one thread submits them, and a get sees the writes submitted before it. `options`
+/// may be null; its durability, session and guards apply, and every operation depends on the
+/// guards. Keyspace and expiry are set per operation, and are rejected in `options` if no operation
+/// has them. An invalid operation is accepted and fails in its completion. Completions arrive in
+/// any order; `user_data` identifies each.
 ///
-/// Owns: the caller keeps the operations and what they lead to; they are copied.
-/// Writes: to `accepted` how many were taken, from the first on.
+/// Owns: the caller keeps the operations and the memory they point to; they are copied.
+/// Writes: to `accepted`, the number of operations accepted, counted from the first.
 /// Threads: any; does not wait for the disk.
 /// Status: OK if at least one was accepted, or none was given; BUSY if the queue is full: reap, then submit again;
 ///   INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED.
@@ -533,19 +546,23 @@ pub unsafe extern "C" fn corering_queue_submit(
     })
 }
 
-/// Submits operations as `corering_queue_submit` does, as many as there is room for, and takes completions as `corering_queue_reap` does. If
-/// there are none, it waits for the first ones, up to `wait_ms`; 0 does not wait, CORERING_WAIT_FOREVER has no end. This thread then
-/// makes the writes durable itself if nobody else is at it, which is the fastest way for a thread that has nothing else to do: give it
-/// all operations that are ready. Without operations it only waits. It does not wait if nothing is under way.
+/// Submits as many operations as fit, like `corering_queue_submit`, and reaps completions, like
+/// `corering_queue_reap`. If there are none, it waits up to `wait_ms` for the first; 0 does not
+/// wait, and CORERING_WAIT_FOREVER has no timeout. The calling thread then makes the writes durable
+/// itself, unless another thread is doing so. This is the fastest method for a thread with no other
+/// work: pass it all operations that are ready. Without operations it only waits. It does not wait
+/// if nothing is in flight.
 ///
-/// Owns: as in those.
-/// Writes: to `accepted` how many were taken, from the first on; `results`, zeroes behind the last; how many there are to `reaped`.
-/// Threads: any; blocks until there is a completion, no operation is under way any more, or `wait_ms` have passed and its own write, if it is at
-///   one, has ended.
-/// Status: OK, also if none was accepted or none is done; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED if the queue was freed, also meanwhile, or, with
-///   operations, if the database was closed; FORKED.
-/// Safety: `ops` has `count` operations, each with its bytes; `options` is null or begins with its size; `results` has room for
-///   `capacity`; `accepted` and `reaped` are writable.
+/// Owns: as for `corering_queue_submit` and `corering_queue_reap`.
+/// Writes: to `accepted`, the number of operations accepted, counted from the first; `results`,
+///   zeroes after the last; their number to `reaped`.
+/// Threads: any; blocks until there is a completion, no operation is in flight, or `wait_ms` have
+///   passed and any disk write that this thread has started is finished.
+/// Status: OK, also if none was accepted or has completed; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED
+///   if the queue was freed, also during the call, or if operations were passed and the database
+///   was closed; FORKED.
+/// Safety: `ops` has `count` operations, each with its bytes; `options` is null or begins with its
+///   size; `results` has space for `capacity`; `accepted` and `reaped` are writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_queue_submit_and_wait(
     queue: *mut corering_queue,
@@ -573,8 +590,8 @@ pub unsafe extern "C" fn corering_queue_submit_and_wait(
     })
 }
 
-/// Submits an atomic batch without waiting for it. The batch keeps its writes and may be changed or freed at once. Of
-/// `options`, which may be null, it heeds what `corering_batch_commit` does.
+/// Submits an atomic batch without waiting for it. The batch keeps its writes and may be changed or
+/// freed at once. `options` may be null, and applies as in `corering_batch_commit`.
 ///
 /// Owns: the caller keeps the batch; its writes are copied.
 /// Writes: nothing.
@@ -594,7 +611,7 @@ pub unsafe extern "C" fn corering_queue_submit_batch(
         let batch = using::<Mutex<Batch>, _>(batch)?;
         let batch = lock(&batch)?;
         if !batch.db.is(&queue.db) {
-            return Err(Failure::argument("the batch is one of another database"));
+            return Err(Failure::argument("the batch belongs to another database"));
         }
         let write = batch.commit_options(options::write(c, options, &queue.db)?)?;
         let kind = corering_op_kind::CORERING_OP_BATCH as u32;
@@ -604,14 +621,14 @@ pub unsafe extern "C" fn corering_queue_submit_batch(
     })
 }
 
-/// Takes completions that are there, at most `capacity`, without waiting. The descriptor stays readable while some are
-/// left. Completions can be reaped after the database was closed.
+/// Reaps up to `capacity` available completions without waiting. The descriptor stays readable
+/// while some are left. Completions can be reaped after the database was closed.
 ///
 /// Owns: the caller owns the values of the results, each to be freed with `corering_value_free`.
-/// Writes: `results`, zeroes behind the last; how many there are to `count`.
+/// Writes: `results`, zeroes after the last; their number to `count`.
 /// Threads: any.
 /// Status: OK, also if there are none; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED if the queue was freed; FORKED.
-/// Safety: `results` has room for `capacity`; `count` is writable.
+/// Safety: `results` has space for `capacity`; `count` is writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_queue_reap(
     queue: *mut corering_queue,
@@ -629,14 +646,15 @@ pub unsafe extern "C" fn corering_queue_reap(
     })
 }
 
-/// Ends a queue. Operations that are under way go on and take effect; their completions are dropped, as are those not
-/// reaped. To know every outcome, reap before. Who waits in `corering_queue_submit_and_wait` is told CLOSED.
+/// Frees a queue. Operations in flight continue and take effect. Their completions are dropped, as
+/// are unreaped ones, so reap first to learn every outcome. Threads blocked in
+/// `corering_queue_submit_and_wait` return CLOSED.
 ///
-/// Owns: the handle and the descriptor end here.
+/// Owns: the handle becomes invalid and the descriptor is closed.
 /// Writes: nothing.
 /// Threads: any.
-/// Status: OK, also for null; CLOSED if it was freed before; INVALID_HANDLE; FORKED.
-/// Safety: any pointer will do; it is not dereferenced.
+/// Status: OK, also for null; CLOSED if it was already freed; INVALID_HANDLE; FORKED.
+/// Safety: any pointer is allowed; it is not dereferenced.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_queue_free(queue: *mut corering_queue) -> corering_status {
     guarded!(|_c| {

@@ -1,8 +1,8 @@
-//! What a scan runs over: bounds and a prefix become two bounds.
+//! Scan ranges: combines bounds and a prefix into two bounds.
 
 use std::ops::Bound;
 
-/// Bounds of keys as a program gives them; each may be missing.
+/// The bounds and prefix of a scan as the program passes them. Each is optional.
 #[derive(Default)]
 pub(crate) struct Limits<'a> {
     pub lower: Option<&'a [u8]>,
@@ -13,7 +13,7 @@ pub(crate) struct Limits<'a> {
 }
 
 impl Limits<'_> {
-    /// The keys that keep to all of them.
+    /// The bounds of the keys that satisfy all limits.
     pub(crate) fn bounds(&self) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
         let own_lower = self.lower.map(|key| bound(key.to_vec(), !self.lower_exclusive));
         let own_upper = self.upper.map(|key| bound(key.to_vec(), self.upper_inclusive));
@@ -21,7 +21,7 @@ impl Limits<'_> {
             return (own_lower.unwrap_or(Bound::Unbounded), own_upper.unwrap_or(Bound::Unbounded));
         };
         let lower = match own_lower {
-            // A bound that is in the prefix, or behind it, is the tighter one.
+            // A bound inside or after the prefix is the tighter one.
             Some(own) if key_of(&own) >= prefix => own,
             _ => Bound::Included(prefix.to_vec()),
         };
@@ -46,7 +46,7 @@ fn key_of(bound: &Bound<Vec<u8>>) -> &[u8] {
     }
 }
 
-/// The least key behind all that begin with `prefix`; none if nothing can be behind them.
+/// The smallest key after all keys with `prefix`; `None` if there is no such key.
 fn after(prefix: &[u8]) -> Option<Vec<u8>> {
     let last = prefix.iter().rposition(|byte| *byte != 0xff)?;
     let mut end = prefix[..=last].to_vec();
@@ -71,7 +71,8 @@ mod tests {
         })
     }
 
-    /// All keys of up to three bytes out of four that matter, against the plain meaning of each limit.
+    /// Checks all keys of up to three bytes, from four boundary values, against the direct
+    /// definition of each limit.
     #[test]
     fn bounds_mean_what_all_limits_mean_together() {
         let bytes = [0u8, 1, 0xfe, 0xff];

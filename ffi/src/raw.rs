@@ -1,9 +1,10 @@
-//! C's pointers become Rust's slices here, and nowhere else.
+//! Converts C pointers to Rust slices. No other module does.
 //!
-//! Guards: no null, no length that no object can have, no misaligned array and no half-known options struct gets
-//! through; outputs are zero from the start of a call, so that a failure leaves them so. What cannot be checked (that a
-//! pointer that is not null leads to as many bytes as its length says) is the caller's promise, under "Safety" in the
-//! comment of each exported function; a `Caller` is the proof that such a promise was given.
+//! Guards: rejects null pointers, impossible lengths, misaligned arrays and option structs that are
+//! only partly understood. Outputs are zeroed at the start of a call, so they are zero after a
+//! failure. That a non-null pointer really points to the stated number of bytes cannot be checked.
+//! The caller promises it, under "Safety" in each exported function's comment, and a `Caller` is
+//! the proof of that promise.
 
 #![allow(unsafe_code)]
 
@@ -14,22 +15,22 @@ use std::ptr;
 use crate::engine::{Error, KEY_LEN_MAX, VALUE_LEN_MAX};
 use crate::failure::Failure;
 
-/// A type for which zeroes are a value.
+/// A type for which all-zero bytes are a valid value.
 ///
 /// # Safety
-/// They are.
+/// All-zero bytes must be a valid value of the type.
 pub(crate) unsafe trait Zeroable: Copy {}
 
-/// A type for which all bits are a value.
+/// A type for which every bit pattern is a valid value.
 ///
 /// # Safety
-/// They are.
+/// Every bit pattern must be a valid value of the type.
 pub(crate) unsafe trait Plain: Zeroable {}
 
-/// An options struct: `repr(C)`, its first field the `usize` that says how many bytes of it the program knows.
+/// An extensible struct that begins with its size as the program was compiled.
 ///
 /// # Safety
-/// It is.
+/// The type must be `repr(C)`, and its first field must be that size, as a `usize`.
 pub(crate) unsafe trait Growing: Plain {
     /// Its size in the first version that had it.
     const LEN_MIN: usize;
@@ -66,7 +67,7 @@ macro_rules! c_struct {
     (growing $type:ty, first_len $len:expr) => {
         $crate::raw::c_struct!(plain $type);
         const _: () = assert!(std::mem::offset_of!($type, struct_size) == 0);
-        // SAFETY: as above; the size is the first field by the line before.
+        // SAFETY: as above; the assertion shows that the size is the first field.
         #[allow(unsafe_code)]
         unsafe impl $crate::raw::Growing for $type {
             const LEN_MIN: usize = $len;
@@ -75,10 +76,11 @@ macro_rules! c_struct {
 }
 pub(crate) use c_struct;
 
-/// An options struct longer than this is taken for a size that was never set.
+/// A larger `struct_size` is treated as uninitialized.
 const STRUCT_LEN_MAX: usize = 4096;
 
-/// The promise of whoever called an exported function about the pointers it passed, for the time of that call.
+/// Proof of the C caller's promise about the pointers that it passed, valid for the duration of the
+/// call.
 pub(crate) struct Caller(());
 
 impl Caller {
@@ -121,18 +123,18 @@ impl Caller {
         Ok(unsafe { std::slice::from_raw_parts(data, count) })
     }
 
-    /// A struct that must be given.
+    /// Reads a required struct.
     #[inline]
     pub(crate) fn one<T: Plain>(&self, what: &'static str, data: *const T) -> Result<T, Failure> {
         if data.is_null() {
             return Err(Failure::argument(format!("{what} is null")));
         }
-        // SAFETY: not null; the caller promises that it is readable; any alignment will do.
+        // SAFETY: not null; the caller promises that it is readable; no alignment is required.
         Ok(unsafe { data.read_unaligned() })
     }
 
-    /// An options struct of any version: what the program does not know of is as in `default`; what this library does
-    /// not know of must be zero. Null is the default.
+    /// Reads an options struct of any version. Fields unknown to the program come from `default`.
+    /// Fields unknown to this library must be zero. Null gives the default.
     #[inline]
     pub(crate) fn options<T: Growing>(&self, given: *const T, default: T) -> Result<T, Failure> {
         if given.is_null() { Ok(default) } else { self.read_options(given, default) }
@@ -154,7 +156,7 @@ impl Caller {
         let unknown = unsafe { std::slice::from_raw_parts(given.cast::<u8>().add(known), len - known) };
         if unknown.iter().any(|byte| *byte != 0) {
             return Err(Failure::argument(
-                "the options ask for something that this version of the library does not know",
+                "the options set a field that is unknown to this version of the library",
             ));
         }
         Ok(options)
@@ -178,13 +180,13 @@ impl Caller {
         Ok(())
     }
 
-    /// Fills a growing struct of which the program says that it knows `struct_size` bytes.
+    /// Fills an extensible output struct, up to the `struct_size` that the program has set.
     pub(crate) fn fill<T: Growing>(&self, given: *mut T, filled: &T) -> Result<(), Failure> {
         let len = self.one("the struct", given.cast_const().cast::<usize>())?;
         self.init_options(given, len, filled)
     }
 
-    /// Text that ends with a zero byte.
+    /// Reads a zero-terminated string.
     pub(crate) fn text(&self, what: &'static str, text: *const c_char) -> Result<&CStr, Failure> {
         if text.is_null() {
             return Err(Failure::argument(format!("{what} is null")));
@@ -193,7 +195,7 @@ impl Caller {
         Ok(unsafe { CStr::from_ptr(text) })
     }
 
-    /// A place for one output, zeroed now. A null pointer takes nothing.
+    /// Zeroes and wraps one output. Writes to a null pointer are ignored.
     #[inline]
     pub(crate) fn out<T: Zeroable>(&self, place: *mut T) -> Out<'_, T> {
         if !place.is_null() {
@@ -203,7 +205,7 @@ impl Caller {
         Out { place, call: PhantomData }
     }
 
-    /// Places for `count` outputs, zeroed now.
+    /// Zeroes and wraps an array of `count` outputs.
     pub(crate) fn outs<T: Zeroable>(
         &self,
         what: &'static str,
@@ -218,11 +220,11 @@ impl Caller {
         Ok(Outs { places, count, call: PhantomData })
     }
 
-    /// The caller's memory for bytes.
+    /// Wraps the caller's byte buffer.
     #[inline]
     pub(crate) fn buffer(&self, place: *mut c_void, capacity: usize) -> Result<Buffer<'_>, Failure> {
         if place.is_null() && capacity > 0 {
-            return Err(Failure::argument("the buffer is null, its capacity is not"));
+            return Err(Failure::argument("the buffer is null, but its capacity is not 0"));
         }
         Ok(Buffer { place: place.cast(), capacity, call: PhantomData })
     }
@@ -247,7 +249,7 @@ fn array_fault<T>(what: &'static str, data: *const T, count: usize) -> Failure {
     })
 }
 
-/// Where one output goes.
+/// One output parameter.
 #[derive(Clone, Copy)]
 pub(crate) struct Out<'c, T> {
     place: *mut T,
@@ -255,7 +257,7 @@ pub(crate) struct Out<'c, T> {
 }
 
 impl<T: Zeroable> Out<'_, T> {
-    /// Refuses null for an output that makes no sense to leave out.
+    /// Rejects null for a required output.
     #[inline]
     pub(crate) fn required(self, what: &'static str) -> Result<Self, Failure> {
         if self.place.is_null() {
@@ -267,13 +269,13 @@ impl<T: Zeroable> Out<'_, T> {
     #[inline]
     pub(crate) fn set(self, value: T) {
         if !self.place.is_null() {
-            // SAFETY: not null; the caller promises that it is writable; any alignment will do.
+            // SAFETY: not null; the caller promises that it is writable; no alignment is required.
             unsafe { self.place.write_unaligned(value) };
         }
     }
 }
 
-/// Where a number of outputs go.
+/// An output array.
 pub(crate) struct Outs<'c, T> {
     places: *mut T,
     count: usize,
@@ -285,7 +287,7 @@ impl<T: Zeroable> Outs<'_, T> {
         self.count
     }
 
-    /// All are zero again.
+    /// Zeroes all outputs again.
     pub(crate) fn clear(&self) {
         // SAFETY: the array that was checked when this was made; empty ones may be null, and nothing is written there.
         (0..self.count).for_each(|index| unsafe { ptr::write_bytes(self.places.add(index), 0, 1) });
@@ -298,7 +300,7 @@ impl<T: Zeroable> Outs<'_, T> {
     }
 }
 
-/// The caller's memory for bytes of which the length is not known before.
+/// The caller's buffer, for output whose length is not known in advance.
 #[derive(Clone, Copy)]
 pub(crate) struct Buffer<'c> {
     place: *mut u8,
@@ -307,7 +309,7 @@ pub(crate) struct Buffer<'c> {
 }
 
 impl Buffer<'_> {
-    /// Copies all of `bytes`, or, if they do not fit, nothing. Says whether they did.
+    /// Copies all of `bytes`, or nothing if they do not fit. Returns whether they fit.
     #[inline]
     pub(crate) fn put(self, bytes: &[u8]) -> bool {
         if bytes.len() > self.capacity {
@@ -320,20 +322,20 @@ impl Buffer<'_> {
         true
     }
 
-    /// As [`Buffer::put`]; the next bytes go behind these. Says where they lie.
+    /// Like [`Buffer::put`], but advances past the copied bytes. Returns their address.
     #[inline]
     pub(crate) fn append(&mut self, bytes: &[u8]) -> Option<*const c_void> {
         let place = self.place;
         if place.is_null() || !self.put(bytes) {
             return None;
         }
-        // SAFETY: so many bytes of the buffer were just written.
+        // SAFETY: `bytes.len()` bytes of the buffer were just written.
         self.place = unsafe { place.add(bytes.len()) };
         self.capacity -= bytes.len();
         Some(place.cast())
     }
 
-    /// Copies as much of `text` as fits before a zero byte, which is always there unless there is no room at all.
+    /// Copies as much of `text` as fits, and zero-terminates it unless the capacity is 0.
     pub(crate) fn put_text(self, text: &str) {
         let Some(room) = self.capacity.checked_sub(1) else { return };
         let mut kept = room.min(text.len());

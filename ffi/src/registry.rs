@@ -1,23 +1,27 @@
-//! Turns handles into objects, and survives every handle that is none.
+//! The handle registry: resolves handles to objects, and safely rejects invalid handles.
 //!
-//! A handle is a number that C sees as a pointer to an incomplete type. Nobody ever dereferences it: it is looked up.
+//! A handle is a number that C sees as a pointer to an incomplete type. It is looked up, never
+//! dereferenced.
 //!
 //! ```text
 //!  63   62..60  59..52       51..28   27..0
 //!  1    kind    incarnation  index    generation
 //! ```
 //!
-//! The top bit is never set in an address of a program, so no pointer passes for a handle. `index` names a slot;
-//! `generation` grows with every use of it, so that a closed handle is told from the one that has its slot now;
-//! `incarnation` counts the forks behind this process, so that a child's handles are not its parent's.
+//! The top bit is never set in a user-space address, so no pointer passes for a handle. `index`
+//! names a slot. `generation` grows with every use of the slot, which distinguishes a closed handle
+//! from the slot's current one. `incarnation` counts the forks that led to this process, which
+//! distinguishes a child's handles from its parent's.
 //!
-//! Guards: an object is not dropped while a call uses it. A call announces the handle in its thread's `Record` and then
-//! looks whether the slot still holds it; whoever closes clears the slot first and then looks at all records, and waits
-//! (hazard pointers: Michael, "Safe memory reclamation for dynamic lock-free objects using atomic reads and writes",
-//! 2002). A lookup writes only to its own thread's cache line.
+//! Guards: an object is not dropped while a call uses it. A call publishes the handle in its
+//! thread's `HazardRecord`, then checks that the slot still holds it. A closing thread clears the
+//! slot first, then scans all records and waits (hazard pointers: Michael, "Safe memory reclamation
+//! for dynamic lock-free objects using atomic reads and writes", 2002). A lookup writes only to its
+//! own thread's cache line.
 //!
-//! Does not: know what the objects are (`object.rs`). This is the one global of the library: the price of surviving a
-//! double close. Slots and records are never freed; a slot takes 64 bytes and is used again.
+//! Does not: know what the objects are (`object.rs`). This is the library's only global, and the
+//! price of surviving a double close. Slots and records are never freed; a slot takes 64 bytes and
+//! is reused.
 
 #![allow(unsafe_code)]
 
@@ -42,29 +46,29 @@ const INCARNATION_SHIFT: u32 = 52;
 const INDEX_SHIFT: u32 = 28;
 const GENERATION_MAX: u32 = (1 << INDEX_SHIFT) - 1;
 const INDEX_COUNT: u32 = 1 << (INCARNATION_SHIFT - INDEX_SHIFT);
-/// A child so many forks away gets no handles: their numbers would begin to repeat.
+/// A child more forks deep than this gets no handles, because their numbers would repeat.
 const INCARNATION_MAX: u64 = 0xff;
 
 /// Slots of the first chunk; each further chunk has twice as many as the one before.
 const CHUNK_LEN: u32 = 64;
 const CHUNKS: usize = 18;
-/// Handles that one call uses at the same time.
+/// The most handles that one call uses at the same time.
 const LANES: usize = 3;
 
 const _: () = assert!(CHUNK_LEN as u64 * ((1 << CHUNKS) - 1) + CHUNK_LEN as u64 == INDEX_COUNT as u64);
 
 #[repr(align(64))]
 struct Slot {
-    /// The handle that lives here, or zero.
+    /// The slot's current handle, or zero.
     live: AtomicU64,
-    /// Of the handle that lives here, or will next.
+    /// The generation of the current handle, or of the next one.
     generation: AtomicU32,
     /// The next free slot's index + 1.
     next_free: AtomicU32,
     object: UnsafeCell<Option<Object>>,
 }
 
-/// What one thread is using.
+/// One thread's hazard pointers: the handles that it is using.
 struct Record {
     lanes: [AtomicU64; LANES],
     taken: AtomicBool,
@@ -83,32 +87,37 @@ pub(crate) struct Registry {
     records: AtomicPtr<CachePadded<Record>>,
 }
 
-// SAFETY: a slot's object is written only by the thread that took the slot from the free stack or cleared `live`, when
-// no other can see it; it is read only under a lane that keeps it; objects are Send and Sync. `next` and `registry` of
-// a record never change once it is published.
+// SAFETY: a slot's object is written only by the thread that took the slot from the free stack or
+// cleared `live`, while no other thread can see it. It is read only under a hazard pointer that
+// protects it. Objects are Send and Sync. `next` and `registry` of a record never change once it is
+// published.
 unsafe impl Sync for Registry {}
 
 static REGISTRY: AtomicPtr<Registry> = AtomicPtr::new(ptr::null_mut());
 
 thread_local! {
-    // Nothing to drop: it can be used while the thread's other variables are being destroyed.
+    // Has no destructor, so it can be used while the thread's other thread-locals are being
+    // destroyed.
     static MINE: Cell<Option<&'static Record>> = const { Cell::new(None) };
 }
 
-/// Called by the C library at a thread's end, in as many rounds as it takes: a call that another destructor makes after
-/// this one takes a record again, and this one runs again. (Rust's own thread locals have one round.)
+/// Called by the C library at thread exit, in as many rounds as needed. If a later destructor calls
+/// into this library, it takes a record again, and this function runs again. (Rust's thread-locals
+/// get only one round.)
 unsafe extern "C" fn release_at_exit(record: *mut c_void) {
     MINE.set(None);
-    // SAFETY: what `first_record` set for this key: a record, which is never freed.
+    // SAFETY: `first_record` stored a record under this key, and records are never freed.
     unsafe { &*record.cast::<Record>() }.taken.store(false, Release);
 }
 
-/// The key under which a thread keeps its record until its end; none if the process has run out of keys.
+/// The pthread key that holds a thread's record until it exits; `None` if the process has run out
+/// of keys.
 fn exit_key() -> Option<libc::pthread_key_t> {
     static KEY: OnceLock<Option<libc::pthread_key_t>> = OnceLock::new();
     *KEY.get_or_init(|| {
         let mut key = 0;
-        // SAFETY: `key` is writable; the destructor stays where it is, since the library is never unloaded (build.rs).
+        // SAFETY: `key` is writable; the destructor stays mapped, since the library is never
+        // unloaded (build.rs).
         (unsafe { libc::pthread_key_create(&raw mut key, Some(release_at_exit)) } == 0).then_some(key)
     })
 }
@@ -123,8 +132,8 @@ fn registry() -> Result<&'static Registry, Failure> {
     }
 }
 
-/// Makes the first registry of a process. What a child inherited from its parent is left as it is, for ever: dropping
-/// it would act on the parent's files.
+/// Creates the first registry of a process. A registry inherited from the parent is leaked:
+/// dropping it would act on the parent's files.
 #[cold]
 fn start(inherited: Option<&'static Registry>) -> Result<&'static Registry, Failure> {
     let incarnation = inherited.map_or(0, |r| r.incarnation + 1);
@@ -144,7 +153,7 @@ fn start(inherited: Option<&'static Registry>) -> Result<&'static Registry, Fail
         // SAFETY: just leaked, never freed.
         Ok(_) => Ok(unsafe { &*new }),
         Err(theirs) => {
-            // SAFETY: `new` was never published; `theirs` was leaked by another thread's `start`.
+            // SAFETY: `new` was never published; `winner` was leaked by another thread's `start`.
             unsafe {
                 drop(Box::from_raw(new));
                 Ok(&*theirs)
@@ -153,18 +162,19 @@ fn start(inherited: Option<&'static Registry>) -> Result<&'static Registry, Fail
     }
 }
 
-/// Gives `object` a handle.
+/// Registers `object` and returns its handle.
 pub(crate) fn insert(object: Object) -> Result<u64, Failure> {
     let registry = registry()?;
     let kind = object.kind();
     let index = registry.take_slot()?;
-    let slot = registry.slot(index).expect("a slot taken exists");
+    let slot = registry.slot(index).expect("an allocated slot exists");
     let handle = HANDLE_BIT
         | (kind as u64) << KIND_SHIFT
         | registry.incarnation << INCARNATION_SHIFT
         | u64::from(index) << INDEX_SHIFT
         | u64::from(slot.generation.load(Relaxed));
-    // SAFETY: the slot is off the free stack and `live` is zero: nobody else looks at the object.
+    // SAFETY: the slot is off the free stack and `live` is zero, so no other thread accesses the
+    // object.
     unsafe { *slot.object.get() = Some(object) };
     slot.live.store(handle, SeqCst);
     Ok(handle)
@@ -176,16 +186,16 @@ pub(crate) fn hold(handle: u64, kind: HandleKind) -> Result<Held, Failure> {
     let registry = registry()?;
     let slot = registry.find(handle, kind)?;
     let (record, borrowed) = registry.record();
-    // Only this thread fills its lanes.
+    // Only this thread sets its hazard pointers.
     let Some(lane) = record.lanes.iter().find(|lane| lane.load(Relaxed) == 0) else {
-        return Err(Failure::Panic("a call uses more handles than there are lanes".into()));
+        return Err(Failure::Panic("a call uses more handles than a thread has hazard pointers".into()));
     };
     lane.store(handle, SeqCst);
     let held = Held { slot, lane, record, borrowed, not_send: PhantomData };
     if slot.live.load(SeqCst) == handle { Ok(held) } else { Err(slot.fault(handle, kind)) }
 }
 
-/// Ends `handle`: from here on it is closed for everybody. Of several threads that try, one gets the object.
+/// Closes `handle` for all threads. If several threads race, exactly one gets the object.
 pub(crate) fn retire(handle: u64, kind: HandleKind) -> Result<Retired, Failure> {
     let registry = registry()?;
     let slot = registry.find(handle, kind)?;
@@ -195,12 +205,12 @@ pub(crate) fn retire(handle: u64, kind: HandleKind) -> Result<Retired, Failure> 
     }
 }
 
-/// An object that this call may use.
+/// An object that is pinned for this call.
 pub(crate) struct Held {
     slot: &'static Slot,
     lane: &'static AtomicU64,
     record: &'static Record,
-    /// The record is for this call only: the thread is ending and has none of its own any more.
+    /// The record is for this call only, because the thread could not keep one until its exit.
     borrowed: bool,
     not_send: PhantomData<*const ()>,
 }
@@ -208,7 +218,8 @@ pub(crate) struct Held {
 impl Held {
     #[inline]
     pub(crate) fn object(&self) -> &Object {
-        // SAFETY: the lane was set before `live` was seen to be this handle, so the closer waits for us.
+        // SAFETY: the hazard pointer was set before `live` was seen to be this handle, so a closing
+        // thread waits for us.
         unsafe { (*self.slot.object.get()).as_ref() }.expect("a live slot has an object")
     }
 }
@@ -237,7 +248,7 @@ impl Retired {
         unsafe { (*self.slot.object.get()).as_ref() }.expect("a retired slot has its object")
     }
 
-    /// Waits until no call uses the object, and hands it over.
+    /// Waits until no call uses the object, and returns it.
     pub(crate) fn finish(mut self) -> Object {
         self.take()
     }
@@ -245,7 +256,8 @@ impl Retired {
     fn take(&mut self) -> Object {
         self.done = true;
         self.registry.wait_for_calls(self.handle);
-        // SAFETY: `live` is zero, so no new call finds the object, and those that had found it are over.
+        // SAFETY: `live` is zero, so no new call finds the object, and the calls that had found it
+        // have returned.
         let object = unsafe { (*self.slot.object.get()).take() }.expect("a retired slot has its object");
         self.registry.give_back(self.slot, self.handle);
         object
@@ -310,7 +322,7 @@ impl Registry {
         Ok(index)
     }
 
-    /// Makes sure that the chunk is there.
+    /// Allocates the chunk if it does not exist yet.
     fn grow_to(&self, chunk: usize) {
         if !self.chunks[chunk].load(Acquire).is_null() {
             return;
@@ -324,7 +336,8 @@ impl Registry {
         }
     }
 
-    /// The slot may be used again, unless its generations are used up: a closed handle must never come back to life.
+    /// Frees the slot for reuse, unless its generations are exhausted: a closed handle must never
+    /// become valid again.
     fn give_back(&self, slot: &Slot, handle: u64) {
         let generation = slot.generation.load(Relaxed);
         slot.generation.store(generation + 1, Release);
@@ -356,7 +369,7 @@ impl Registry {
 
     fn is_used(&self, handle: u64) -> bool {
         let mut record = self.records.load(SeqCst).cast_const();
-        // SAFETY: records are published whole and never freed.
+        // SAFETY: records are fully initialized before they are published, and never freed.
         while let Some(r) = unsafe { record.as_ref() } {
             if r.lanes.iter().any(|lane| lane.load(SeqCst) == handle) {
                 return true;
@@ -366,7 +379,7 @@ impl Registry {
         false
     }
 
-    /// The calling thread's record, and whether it must be given back after the call.
+    /// The calling thread's record, and whether it must be released after the call.
     #[inline]
     fn record(&self) -> (&'static Record, bool) {
         match MINE.get() {
@@ -384,13 +397,13 @@ impl Registry {
         if kept {
             MINE.set(Some(record));
         }
-        // Otherwise nobody would release the record at the thread's end.
+        // Without a registered destructor, nothing would release the record at thread exit.
         (record, !kept)
     }
 
     fn take_record(&self) -> &'static Record {
         let mut at = self.records.load(Acquire).cast_const();
-        // SAFETY: records are published whole and never freed.
+        // SAFETY: records are fully initialized before they are published, and never freed.
         while let Some(record) = unsafe { at.as_ref() } {
             if record.taken.compare_exchange(false, true, AcqRel, Relaxed).is_ok() {
                 return record;
@@ -424,7 +437,7 @@ impl Slot {
         }
     }
 
-    /// Why this handle is not the one that lives here.
+    /// Explains why `handle` is not the slot's current handle.
     #[cold]
     fn fault(&self, handle: u64, wanted: HandleKind) -> Failure {
         let given = handle as u32 & GENERATION_MAX;
@@ -440,7 +453,7 @@ fn not_of_kind(handle: u64, wanted: HandleKind) -> Failure {
     } else if handle & HANDLE_BIT == 0 {
         HandleFault::Unknown { wanted }
     } else {
-        // A pointer of all ones is nobody's, though its bits are those of a kind.
+        // An all-ones pointer is never a handle, although its kind bits are valid.
         let found = HandleKind::from_bits(kind_bits(handle)).filter(|_| handle != u64::MAX);
         HandleFault::WrongKind { wanted, found }
     })
@@ -450,7 +463,7 @@ fn chunk_len(chunk: usize) -> usize {
     (CHUNK_LEN as usize) << chunk
 }
 
-/// Chunk and place in it.
+/// Maps a slot index to its chunk and the offset in it.
 #[inline]
 fn place(index: u32) -> (usize, usize) {
     let chunk = (index / CHUNK_LEN + 1).ilog2();
@@ -462,7 +475,7 @@ mod tests {
     use super::*;
 
     fn value(bytes: &[u8]) -> u64 {
-        insert(Object::Value(bytes.to_vec())).expect("there is room")
+        insert(Object::Value(bytes.to_vec())).expect("a slot is free")
     }
 
     fn fault(result: Result<Held, Failure>) -> HandleFault {
@@ -502,7 +515,7 @@ mod tests {
         assert!(matches!(fault(hold(later, HandleKind::Value)), HandleFault::Unknown { .. }));
         let other_process = live ^ 1 << INCARNATION_SHIFT;
         assert!(matches!(fault(hold(other_process, HandleKind::Value)), HandleFault::Forked));
-        drop(retire(live, HandleKind::Value).expect("it lives").finish());
+        drop(retire(live, HandleKind::Value).expect("the handle is live").finish());
         assert!(matches!(fault(hold(live, HandleKind::Value)), HandleFault::Closed { .. }));
         assert!(retire(live, HandleKind::Value).is_err());
     }
@@ -510,10 +523,10 @@ mod tests {
     #[test]
     fn a_slot_used_again_does_not_revive_the_old_handle() {
         let old = value(b"old");
-        drop(retire(old, HandleKind::Value).expect("it lives"));
+        drop(retire(old, HandleKind::Value).expect("the handle is live"));
         let all: Vec<u64> = (0..200).map(|n| value(&[n])).collect();
         assert!(matches!(fault(hold(old, HandleKind::Value)), HandleFault::Closed { .. }));
-        all.into_iter().for_each(|handle| drop(retire(handle, HandleKind::Value).expect("it lives")));
+        all.into_iter().for_each(|handle| drop(retire(handle, HandleKind::Value).expect("the handle is live")));
     }
 
     #[test]
@@ -530,8 +543,9 @@ mod tests {
         }
     }
 
-    /// Readers hold and read while another thread closes and opens: nobody reads bytes that were given back. Its bytes
-    /// are checked, so that memory used again shows (and an address sanitizer sees it at once).
+    /// Readers pin and read an object while another thread closes and replaces it. No reader may
+    /// see freed bytes. The bytes are checked, so that reused memory shows up (AddressSanitizer
+    /// detects it at once).
     #[test]
     fn an_object_outlives_the_calls_that_use_it() {
         let shared = AtomicU64::new(value(&[7; 64]));
@@ -554,7 +568,7 @@ mod tests {
                     break;
                 }
                 let old = shared.swap(value(&[round as u8; 64]), Relaxed);
-                let Object::Value(mut bytes) = retire(old, HandleKind::Value).expect("ours").finish() else {
+                let Object::Value(mut bytes) = retire(old, HandleKind::Value).expect("only this thread closes handles").finish() else {
                     panic!("a value became something else")
                 };
                 bytes.iter_mut().enumerate().for_each(|(n, byte)| *byte = n as u8);

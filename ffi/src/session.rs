@@ -1,6 +1,7 @@
-//! Sessions: who holds locks. A plain struct that a program can keep, so that it can go on with its session after a restart.
+//! Sessions, which own locks. A session is a plain struct that a program can store, to resume the
+//! session after a restart.
 
-#![allow(unsafe_code)] // exports only; pointers are raw.rs's
+#![allow(unsafe_code)] // exports only; raw.rs handles the pointers
 
 use std::ffi::c_void;
 use std::sync::Arc;
@@ -19,14 +20,14 @@ use crate::raw::{Caller, c_struct};
 use crate::span;
 use crate::status::corering_status::{self, *};
 
-/// Bytes of the longest label of a session.
+/// The maximum length of a session label, in bytes.
 pub const CORERING_SESSION_LABEL_MAX: usize = 256;
 
-/// What a session lives without being kept alive, if nothing else is said.
+/// The default time to live of a session without a keep-alive.
 const TTL_MS_DEFAULT: u64 = 10_000;
 
-/// A session: whoever has this may act for it, in this process or, after the database was opened again, in another. Keep the
-/// secret as one.
+/// A session's credentials. Any holder of this struct may act for the session: in this process or,
+/// after the database is reopened, in another. Keep `secret` confidential.
 #[allow(non_camel_case_types)]
 #[repr(C)]
 #[derive(Clone, Copy)]
@@ -40,22 +41,23 @@ pub struct corering_session {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u32)]
 pub enum corering_session_flags {
-    /// The session does not outlive this opening of the database: after a close or a crash, the next opening frees its locks and deletes
-    /// its ephemeral keys at once. For sessions whose key never leaves the process. `corering_session_persist` undoes it.
+    /// The session does not survive a restart: after a close or a crash, the next open immediately
+    /// releases its locks and deletes its ephemeral keys. Meant for sessions whose credentials
+    /// never leave the process. `corering_session_persist` undoes it.
     CORERING_SESSION_TRANSIENT = 1,
 }
 use corering_session_flags::*;
 
-/// How a session is made.
+/// Options for creating a session.
 #[allow(non_camel_case_types)]
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct corering_session_options {
-    /// The bytes of this struct that the program knows: sizeof(corering_session_options).
+    /// The size of this struct as the program was compiled: sizeof(corering_session_options).
     pub struct_size: usize,
-    /// It ends when it was not kept alive for so long; 0: 10000.
+    /// The session ends after this many milliseconds without a keep-alive; 0: 10000.
     pub ttl_ms: u64,
-    /// For people who look at locks: at most CORERING_SESSION_LABEL_MAX bytes.
+    /// A description for operators who inspect locks: at most CORERING_SESSION_LABEL_MAX bytes.
     pub label: *const c_void,
     pub label_len: usize,
     /// Any of `corering_session_flags`.
@@ -64,14 +66,14 @@ pub struct corering_session_options {
     pub reserved: u32,
 }
 
-/// A session, to look at.
+/// Information about a session.
 #[allow(non_camel_case_types)]
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct corering_session_info {
     pub id: u64,
     pub ttl_ms: u64,
-    /// Until it runs out, if it is not kept alive.
+    /// The time until it expires without a keep-alive.
     pub left_ms: u64,
     pub label_len: u32,
     /// Zero.
@@ -80,12 +82,12 @@ pub struct corering_session_info {
     pub label: [u8; 256],
 }
 
-/// A hold that ended without being released: its lease ran out, or its session ended.
+/// A hold that ended without being released: its lease expired, or its session ended.
 #[allow(non_camel_case_types)]
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct corering_loss {
-    /// The hold's fencing token, with which nothing can be written any more.
+    /// The hold's fencing token, which no longer permits writes.
     pub token: u64,
     pub name_len: u32,
     /// Zero.
@@ -124,13 +126,13 @@ pub(crate) fn given(caller: &Caller, session: *const corering_session) -> Result
     Ok(caller.one("the session", session)?.key())
 }
 
-/// Fills `options` with the defaults: ten seconds to live, no label.
+/// Fills `options` with the defaults: a time to live of ten seconds, no label.
 ///
 /// Owns: the caller keeps the struct.
 /// Writes: `struct_size` bytes at `options`.
 /// Threads: any.
 /// Status: OK; INVALID_ARGUMENT for null, or for a size that no version of the struct has.
-/// Safety: `options` has room for `struct_size` bytes.
+/// Safety: `options` has space for `struct_size` bytes.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_session_options_init(
     options: *mut corering_session_options,
@@ -142,9 +144,10 @@ pub unsafe extern "C" fn corering_session_options_init(
     })
 }
 
-/// Makes a session, durably. It lives until `corering_session_end` or `corering_session_kill`, or until it was not kept
-/// alive for its time to live; not only as long as this process, unless it has CORERING_SESSION_TRANSIENT. Each opening of the database
-/// begins its time to live and its leases anew. `options` may be null.
+/// Creates a durable session. It lives until `corering_session_end` or `corering_session_kill`, or
+/// until its time to live passes without a keep-alive. It outlives this process unless it has
+/// CORERING_SESSION_TRANSIENT. Each open of the database restarts its time to live and its leases.
+/// `options` may be null.
 ///
 /// Owns: the caller keeps the session, which needs no freeing.
 /// Writes: `session`.
@@ -188,7 +191,7 @@ pub unsafe extern "C" fn corering_session_open(
 /// Writes: nothing.
 /// Threads: any; blocks until the session is durable.
 /// Status: OK; NO_SESSION; WRONG_SECRET; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; BUSY; NO_SPACE; POISONED.
-/// Safety: `session` is null or a session.
+/// Safety: `session` is null or points to a session.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_session_persist(
     db: *mut corering_db,
@@ -201,13 +204,13 @@ pub unsafe extern "C" fn corering_session_persist(
     })
 }
 
-/// Begins a session's time to live anew. Every third of it is often enough.
+/// Restarts a session's time to live. Once every third of the time to live is often enough.
 ///
 /// Owns: the caller keeps the session.
 /// Writes: nothing.
 /// Threads: any; does not wait.
 /// Status: OK; NO_SESSION; WRONG_SECRET; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED.
-/// Safety: `session` is null or a session.
+/// Safety: `session` is null or points to a session.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_session_keep_alive(
     db: *mut corering_db,
@@ -220,13 +223,13 @@ pub unsafe extern "C" fn corering_session_keep_alive(
     })
 }
 
-/// Ends a session with all its holds and waits; what waits for a grant answers NO_SESSION.
+/// Ends a session with all its holds and waits. Pending acquires return NO_SESSION.
 ///
-/// Owns: the caller keeps the struct, which names nothing any more.
+/// Owns: the caller keeps the struct, which no longer refers to a session.
 /// Writes: nothing.
 /// Threads: any; blocks until the end is durable.
 /// Status: OK; NO_SESSION; WRONG_SECRET; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; BUSY; NO_SPACE; POISONED.
-/// Safety: `session` is null or a session.
+/// Safety: `session` is null or points to a session.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_session_end(
     db: *mut corering_db,
@@ -239,13 +242,14 @@ pub unsafe extern "C" fn corering_session_end(
     })
 }
 
-/// As `corering_session_end`, by whoever knows no more than the session's number: for administrators.
+/// Like `corering_session_end`, but needs only the session's id, not its secret. For
+/// administrators.
 ///
 /// Owns: nothing.
 /// Writes: nothing.
 /// Threads: any; blocks until the end is durable.
 /// Status: OK; NO_SESSION; INVALID_HANDLE; CLOSED; FORKED; BUSY; NO_SPACE; POISONED.
-/// Safety: no pointers but the handle.
+/// Safety: no pointers except the handle.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_session_kill(db: *mut corering_db, id: u64) -> corering_status {
     guarded!(|_c| {
@@ -255,13 +259,14 @@ pub unsafe extern "C" fn corering_session_kill(db: *mut corering_db, id: u64) ->
     })
 }
 
-/// The sessions that live, without their secrets. A `capacity` of 0 asks for their number alone.
+/// Lists the live sessions, without their secrets. A `capacity` of 0 returns only their number.
 ///
 /// Owns: the caller keeps the array.
-/// Writes: at most `capacity` sessions, zeroes behind the last; how many live to `count`, also if there are more.
+/// Writes: at most `capacity` sessions, zeroes after the last; their total number to `count`, even
+///   if it exceeds `capacity`.
 /// Threads: any.
 /// Status: OK; BUFFER_TOO_SMALL if there are more; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED.
-/// Safety: `sessions` has room for `capacity`; `count` is writable.
+/// Safety: `sessions` has space for `capacity`; `count` is writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_session_list(
     db: *mut corering_db,
@@ -288,16 +293,18 @@ pub unsafe extern "C" fn corering_session_list(
     })
 }
 
-/// The next hold that the session lost, waited for up to `wait_ms`; 0 only looks, CORERING_WAIT_FOREVER has no end. Losses are
-/// kept for the session from the first call of this, or of `corering_queue_lost`, on.
+/// Returns the next hold that the session lost, waiting up to `wait_ms`; 0 does not wait, and
+/// CORERING_WAIT_FOREVER has no timeout. Losses are recorded from the session's first call of this
+/// function or of `corering_queue_lost`.
 ///
 /// Owns: the caller keeps the session.
 /// Writes: `loss`, zeroes if there is none.
-/// Threads: any; each loss is told once, to one of those who ask.
-/// Status: OK; END if there was none in time; NO_SESSION if the session has ended, and with it all its holds, also those that were
-///   not told one by one; BUSY if more than 65536 waited to be taken: the oldest are gone, ask again for the others; WRONG_SECRET;
-///   INVALID_ARGUMENT; INVALID_HANDLE; CLOSED, also if the database is closed meanwhile; FORKED.
-/// Safety: `session` is null or a session; `loss` is writable.
+/// Threads: any; each loss is reported once, to one caller.
+/// Status: OK; END on timeout; NO_SESSION if the session has ended, which loses all its holds,
+///   including those not reported individually; BUSY if more than 65536 losses were queued: the
+///   oldest were dropped, call again for the rest; WRONG_SECRET; INVALID_ARGUMENT; INVALID_HANDLE;
+///   CLOSED, also if the database is closed during the call; FORKED.
+/// Safety: `session` is null or points to a session; `loss` is writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_session_lost(
     db: *mut corering_db,
@@ -318,16 +325,16 @@ pub unsafe extern "C" fn corering_session_lost(
     })
 }
 
-/// Has a completion of the kind CORERING_OP_LOST arrive in the queue, once, when the session has lost a hold or has ended. Take with
-/// `corering_session_lost` and a `wait_ms` of 0 until END, then ask again. Asking again before completes what was asked first as
-/// CLOSED.
+/// Requests one completion of kind CORERING_OP_LOST for when the session loses a hold or ends.
+/// After it arrives, call `corering_session_lost` with a `wait_ms` of 0 until END, then request the
+/// next. A second request while one is pending completes the first with CLOSED.
 ///
 /// Owns: the caller keeps queue and session.
 /// Writes: nothing.
 /// Threads: any; does not wait.
 /// Status: OK; BUSY if the queue has too many waits; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED. NO_SESSION and WRONG_SECRET are in the
 ///   completion.
-/// Safety: `session` is null or a session.
+/// Safety: `session` is null or points to a session.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_queue_lost(
     queue: *mut corering_queue,

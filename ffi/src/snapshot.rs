@@ -1,6 +1,6 @@
-//! Read views.
+//! Snapshots: consistent read views.
 
-#![allow(unsafe_code)] // exports only; pointers are raw.rs's
+#![allow(unsafe_code)] // exports only; raw.rs handles the pointers
 
 use std::sync::Arc;
 
@@ -11,8 +11,8 @@ use crate::guard::guarded;
 use crate::object::{self, HandleKind, Object};
 use crate::status::corering_status::{self, *};
 
-/// One state of the whole database, kept for reading. Any number of threads may use it at the same time. What was
-/// overwritten since it was made takes memory until it is freed.
+/// A consistent read view of the whole database. Any number of threads may use it at the same time.
+/// Values overwritten since it was taken use memory until it is freed.
 #[allow(non_camel_case_types)]
 pub struct corering_snapshot(());
 
@@ -23,13 +23,13 @@ pub(crate) struct Snap {
 
 impl Snap {
     pub(crate) fn check_db(&self, db: &Db) -> Result<(), Failure> {
-        if self.db.is(db) { Ok(()) } else { Err(Failure::argument("the snapshot is one of another database")) }
+        if self.db.is(db) { Ok(()) } else { Err(Failure::argument("the snapshot belongs to another database")) }
     }
 }
 
-/// Keeps the present state of all shards for reading.
+/// Takes a snapshot of the current state of all shards.
 ///
-/// Owns: the caller owns the snapshot; `corering_snapshot_free` ends it.
+/// Owns: the caller owns the snapshot and releases it with `corering_snapshot_free`.
 /// Writes: the handle to `snapshot`, null on failure.
 /// Threads: any; may wait for a write that is on its way to disk.
 /// Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; POISONED.
@@ -50,11 +50,11 @@ pub unsafe extern "C" fn corering_snapshot_new(
 
 /// Releases a snapshot. Iterators made from it keep what they need.
 ///
-/// Owns: the handle ends here.
+/// Owns: the handle becomes invalid.
 /// Writes: nothing.
 /// Threads: any.
-/// Status: OK, also for null; CLOSED if it was freed before; INVALID_HANDLE; FORKED.
-/// Safety: any pointer will do; it is not dereferenced.
+/// Status: OK, also for null; CLOSED if it was already freed; INVALID_HANDLE; FORKED.
+/// Safety: any pointer is allowed; it is not dereferenced.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_snapshot_free(snapshot: *mut corering_snapshot) -> corering_status {
     guarded!(|_c| {
@@ -65,7 +65,7 @@ pub unsafe extern "C" fn corering_snapshot_free(snapshot: *mut corering_snapshot
     })
 }
 
-/// The last commit that the snapshot shows.
+/// Returns the version of the last commit that is visible in the snapshot.
 ///
 /// Owns: nothing.
 /// Writes: `version`, 0 on failure.

@@ -1,7 +1,7 @@
-//! Spans of time as programs give them: milliseconds, in unsigned numbers.
+//! Validation of durations, which programs pass as unsigned milliseconds.
 //!
-//! Guards: a span that is over never becomes one without an end. `deadline - now` is below zero then, which an unsigned number holds
-//! as half an eternity.
+//! Guards: a negative duration never becomes an unlimited one. `deadline - now` is negative after
+//! the deadline, and wraps to a huge unsigned number.
 
 use std::time::Duration;
 
@@ -11,24 +11,25 @@ use crate::lock::CORERING_WAIT_FOREVER;
 /// A thousand years.
 const SPAN_MS_MAX: u64 = 1000 * 366 * 86_400_000;
 
-/// How long something lasts. Zero is the caller's to understand.
+/// Validates a duration. The caller decides what zero means.
 pub(crate) fn checked(what: &'static str, ms: u64) -> Result<u64, Failure> {
     if ms <= SPAN_MS_MAX {
         return Ok(ms);
     }
     Err(Failure::argument(if i64::try_from(ms).is_err() {
-        format!("{what} is a time that is over: it must be above zero milliseconds")
+        format!("{what} is negative; it must be above zero milliseconds")
     } else {
         format!("{what} is {ms}, more than a thousand years in milliseconds")
     }))
 }
 
-/// How long a call waits at most; none: without an end. Programs may well have a number of their own for that, such as INT64_MAX.
+/// Converts a timeout; `None` means no timeout. Huge positive values are accepted, since programs
+/// may use, say, INT64_MAX for "forever".
 pub(crate) fn at_most(wait_ms: u64) -> Result<Option<Duration>, Failure> {
     match wait_ms {
         CORERING_WAIT_FOREVER => Ok(None),
         ms if i64::try_from(ms).is_ok() => Ok(Some(Duration::from_millis(ms))),
-        _ => Err(Failure::argument("wait_ms is below zero; 0 does not wait, CORERING_WAIT_FOREVER has no end")),
+        _ => Err(Failure::argument("wait_ms is negative; use 0 for no wait, or CORERING_WAIT_FOREVER for no timeout")),
     }
 }
 
@@ -41,7 +42,7 @@ mod tests {
         assert_eq!(checked("ttl_ms", 1).ok(), Some(1));
         assert_eq!(checked("ttl_ms", SPAN_MS_MAX).ok(), Some(SPAN_MS_MAX));
         let over = checked("ttl_ms", 999_000u64.wrapping_sub(1_000_000)).expect_err("it is below zero").to_string();
-        assert!(over.contains("ttl_ms is a time that is over"), "{over}");
+        assert!(over.contains("ttl_ms is negative"), "{over}");
         let odd = checked("lease_ms", SPAN_MS_MAX + 1).expect_err("it is too long").to_string();
         assert!(odd.contains("thousand years"), "{odd}");
     }

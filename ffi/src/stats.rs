@@ -1,6 +1,6 @@
-//! Counters, of one shard or of all.
+//! Statistics, per shard or summed over all shards.
 
-#![allow(unsafe_code)] // exports only; pointers are raw.rs's
+#![allow(unsafe_code)] // exports only; raw.rs handles the pointers
 
 use std::sync::Arc;
 
@@ -19,12 +19,13 @@ use crate::status::corering_status::{self, *};
 /// For `corering_get_stats`: the sum over all shards.
 pub const CORERING_ALL_SHARDS: u32 = 0xffffffff;
 
-/// What shards have done since the database was opened, and what they hold now.
+/// Counters since the database was opened, and current gauges.
 #[allow(non_camel_case_types)]
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct corering_stats {
-    /// The bytes of this struct that the program knows: sizeof(corering_stats). Set it before the call.
+    /// The size of this struct as the program was compiled: sizeof(corering_stats). Set it before
+    /// the call.
     pub struct_size: usize,
     /// Shards that were counted.
     pub shards: u64,
@@ -34,84 +35,86 @@ pub struct corering_stats {
     /// Writes of records to the logs and to the journal that they share, and their bytes.
     pub flushes: u64,
     pub flushed_bytes: u64,
-    /// Memtables written as tables, and tables merged.
+    /// Memtable flushes, and compactions.
     pub checkpoints: u64,
     pub merges: u64,
-    /// Writes that had to wait for memory.
+    /// Write stalls: writes that had to wait for memory.
     pub stalls: u64,
     /// Bytes of log that are not durable yet.
     pub undurable_bytes: u64,
-    /// Bytes of log that the next opening would replay.
+    /// Bytes of log that the next open would replay.
     pub replay_bytes: u64,
     /// Bytes of the log's files.
     pub log_file_bytes: u64,
-    /// Bytes of memtables, and how many of them are on their way to a table.
+    /// Bytes in memtables, and the number of sealed memtables that await their flush.
     pub memory_bytes: u64,
     pub sealed_memtables: u64,
-    /// Sorted tables, and their bytes.
+    /// SSTables, and their bytes.
     pub tables: u64,
     pub table_bytes: u64,
     /// Writes that wait for the disk now.
     pub waiting: u64,
     /// Snapshots in use, in the whole database.
     pub snapshots: u64,
-    /// How long writes waited in an inbox for their shard's core; only those that their caller could not execute.
+    /// Time that writes waited in a shard's inbox. Covers only writes that the calling thread could
+    /// not execute itself.
     pub hopped: corering_latency,
-    /// How long they took to execute, into the log's batch and into memory; a sample of them.
+    /// Time to execute a write, into the log buffer and the memtable; sampled.
     pub appended: corering_latency,
-    /// How long those that wait for the disk waited for their flush to begin; a sample of them.
+    /// Time that writes which wait for the disk waited for their log flush to start; sampled.
     pub queued: corering_latency,
-    /// How long flushes took.
+    /// Duration of log flushes.
     pub durable: corering_latency,
-    /// How long those that wait for the disk took from their execution to their answer; a sample of them.
+    /// Time from execution to acknowledgement, for writes that wait for the disk; sampled.
     pub applied: corering_latency,
     /// Transactions of the whole database: begun, committed, and rolled back by the program.
     pub tx_begun: u64,
     pub tx_committed: u64,
     pub tx_rolled_back: u64,
-    /// Aborted: what they read was changed; another one kept a key; an older one took a key; open for too long.
+    /// Aborts by cause: a read was invalidated; another transaction had locked a key; an older
+    /// transaction took a key (wound-wait); timeout.
     pub tx_aborted_changed: u64,
     pub tx_aborted_kept: u64,
     pub tx_aborted_wounded: u64,
     pub tx_aborted_too_old: u64,
     /// Ended with any other error.
     pub tx_failed: u64,
-    /// Waits for a key that another transaction kept.
+    /// Waits for a key that another transaction had locked.
     pub tx_waits: u64,
-    /// Open now, and the milliseconds that the oldest of them is old.
+    /// Transactions open now, and the age of the oldest in milliseconds.
     pub tx_open: u64,
     pub tx_oldest_ms: u64,
-    /// Of the transactions begun, those that ran again what was aborted before.
+    /// Begun transactions that were retries of aborted ones.
     pub tx_retried: u64,
-    /// Milliseconds for which those were open that ended: of all together, and the longest.
+    /// Lifetime of finished transactions in milliseconds: the total and the maximum.
     pub tx_age_ms_total: u64,
     pub tx_age_ms_max: u64,
     /// Sessions of the whole database.
     pub lock_sessions: u64,
-    /// Names of locks that are held or wanted, and how many hold them and wait for them now.
+    /// Locks that are held or waited for now, and their holders and waiters.
     pub lock_names: u64,
     pub lock_holds: u64,
     pub lock_waiters: u64,
-    /// Grants, those included by which a session took once more what it held.
+    /// Grants, including reentrant ones.
     pub lock_grants: u64,
-    /// Tries that were refused because others held the lock, or none is granted yet.
+    /// Attempts rejected because others held the lock, or because locks were not being granted yet.
     pub lock_refused: u64,
-    /// Waits that are over, and their milliseconds: of all together, and the longest.
+    /// Finished waits, and their total and maximum duration in milliseconds.
     pub lock_waits: u64,
     pub lock_wait_ms_total: u64,
     pub lock_wait_ms_max: u64,
-    /// Of these, those that ended with their time, and those that were taken back.
+    /// Of these, the waits that timed out, and those that were cancelled.
     pub lock_timeouts: u64,
     pub lock_cancelled: u64,
-    /// Requests that gave way because sessions waited for each other.
+    /// Requests that failed in order to break a deadlock.
     pub lock_deadlocks: u64,
-    /// Holds whose lease ran out, and those that ended with their session.
+    /// Holds whose lease expired, and those that ended with their session.
     pub lock_expired: u64,
     pub lock_orphaned: u64,
     /// Writes that were refused because a guard had lost its lock.
     pub lock_fenced: u64,
-    /// Key ranges that the last backup lacks, because the database had lost them with damaged blocks. This and the next two are of the
-    /// whole database.
+    /// Key ranges missing from the last backup, because the database had lost them to damaged
+    /// blocks. This field and the next two cover the whole database.
     pub backup_lost_ranges: u64,
     /// 1 while the log archive (`keep_log`) has a gap that no later backup covers.
     pub keep_log_gap: u64,
@@ -124,7 +127,7 @@ pub struct corering_stats {
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct corering_latency {
-    /// How often it was measured; if never, the others are zero.
+    /// The number of samples. If it is 0, so are the other fields.
     pub count: u64,
     pub p50_ns: u64,
     pub p99_ns: u64,
@@ -221,8 +224,8 @@ impl corering_stats {
 /// Owns: the caller keeps the struct.
 /// Writes: as many bytes of `stats` as its `struct_size` says; nothing on failure.
 /// Threads: any.
-/// Status: OK; INVALID_ARGUMENT for null, a struct_size that no version has, or a shard that is not there;
-///   INVALID_HANDLE; CLOSED; FORKED.
+/// Status: OK; INVALID_ARGUMENT for null, a struct_size that no version has, or a shard that does
+///   not exist; INVALID_HANDLE; CLOSED; FORKED.
 /// Safety: `stats` is null or begins with its size.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_get_stats(
@@ -240,7 +243,7 @@ pub unsafe extern "C" fn corering_get_stats(
                 .iter()
                 .find(|counted| u32::from(counted.shard) == one)
                 .map(std::slice::from_ref)
-                .ok_or_else(|| Failure::argument(format!("shard {one} of {}", shards.len())))?,
+                .ok_or_else(|| Failure::argument(format!("shard {one} does not exist; the shard count is {}", shards.len())))?,
         };
         c.fill(stats, &corering_stats::of(counted, snapshots, transactions, db.client.session_count(), &backups))?;
         Ok(CORERING_OK)

@@ -1,9 +1,9 @@
-//! The outcome of a call, as a number that never changes its meaning.
+//! Status codes. A number never changes its meaning.
 
 use crate::engine::{Error, LockError, TxError};
 
-/// The outcome of a call. Zero: done. Above zero: done, with an answer other than the usual one. Below zero: an error.
-/// These numbers are for ever; later versions may add some.
+/// The outcome of a call. Zero: success. Positive: success with a special result. Negative: an
+/// error. These numbers are stable; later versions may add more.
 #[allow(non_camel_case_types)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(i32)]
@@ -18,9 +18,9 @@ pub enum corering_status {
     CORERING_END = 3,
     /// The caller's buffer is too short; the length that it needs was written.
     CORERING_BUFFER_TOO_SMALL = 4,
-    /// An argument makes no sense; nothing was done.
+    /// An argument is invalid; nothing was done.
     CORERING_ERROR_INVALID_ARGUMENT = -1,
-    /// The handle is null, of another kind, or was never given out.
+    /// The handle is null, of another kind, or was never issued.
     CORERING_ERROR_INVALID_HANDLE = -2,
     /// The handle, or the database behind it, was closed.
     CORERING_ERROR_CLOSED = -3,
@@ -28,39 +28,39 @@ pub enum corering_status {
     CORERING_ERROR_FORKED = -4,
     /// The program was compiled for an ABI that this library does not have.
     CORERING_ERROR_ABI_MISMATCH = -5,
-    /// More handles are open than the library can number.
+    /// The limit on open handles is reached.
     CORERING_ERROR_TOO_MANY_HANDLES = -6,
-    /// The library found a mistake of its own; the call may or may not have taken effect.
+    /// The library hit an internal error; the call may or may not have taken effect.
     CORERING_ERROR_PANIC = -7,
     /// The key is longer than CORERING_KEY_LEN_MAX.
     CORERING_ERROR_KEY_TOO_LARGE = -8,
     /// The value is longer than CORERING_VALUE_LEN_MAX.
     CORERING_ERROR_VALUE_TOO_LARGE = -9,
-    /// The atomic batch holds more bytes than the engine takes at once.
+    /// The atomic batch exceeds the engine's size limit.
     CORERING_ERROR_BATCH_TOO_LARGE = -10,
-    /// Not given any more: batches and transactions may have keys of any shards.
+    /// No longer returned: batches and transactions may span any shards.
     CORERING_ERROR_CROSS_SHARD = -11,
-    /// An increment met a value that is no decimal 64-bit integer.
+    /// An increment found a value that is not a decimal 64-bit integer.
     CORERING_ERROR_NOT_AN_INTEGER = -12,
     /// An increment would leave the range of 64-bit integers.
     CORERING_ERROR_OVERFLOW = -13,
     /// A queue is full; nothing was done; the same call may succeed later.
     CORERING_ERROR_BUSY = -14,
-    /// The disk has no room; nothing was done; the same call may succeed once there is room.
+    /// The disk is full; nothing was done; the same call may succeed once space is freed.
     CORERING_ERROR_NO_SPACE = -15,
-    /// A shard stopped for good; the write may or may not be found after the next opening.
+    /// A shard has failed permanently; the write may or may not be present after the next open.
     CORERING_ERROR_POISONED = -16,
     /// The directory is open in another process, or by another handle of this one.
     CORERING_ERROR_LOCKED = -17,
-    /// Bytes on disk are not what was written there; the message names the file and the byte.
+    /// Data on disk is corrupt; the message names the file and the byte offset.
     CORERING_ERROR_CORRUPT = -18,
-    /// The directory was written by something that this version cannot read.
+    /// The directory has a format that this version cannot read.
     CORERING_ERROR_INCOMPATIBLE = -19,
     /// The kernel, the container or a limit does not allow what the engine needs; the message says what to do.
     CORERING_ERROR_UNSUPPORTED = -20,
     /// The operating system refused an operation; the message says which, and on what file.
     CORERING_ERROR_IO = -21,
-    /// Others hold the lock and waiting was not asked for; the same call may succeed later.
+    /// Others hold the lock and the call did not request a wait; the same call may succeed later.
     CORERING_ERROR_LOCK_HELD = -22,
     /// The lock was not granted in the time given; the same call may succeed later.
     CORERING_ERROR_LOCK_TIMEOUT = -23,
@@ -68,7 +68,7 @@ pub enum corering_status {
     CORERING_ERROR_NOT_HELD = -24,
     /// The token is not the one by which the session holds the lock.
     CORERING_ERROR_WRONG_TOKEN = -25,
-    /// The lease has run out; the lock must be taken anew.
+    /// The lease has expired; the lock must be acquired again.
     CORERING_ERROR_LEASE_EXPIRED = -26,
     /// A guard of the write has lost its lock; nothing was written.
     CORERING_ERROR_FENCED = -27,
@@ -76,26 +76,32 @@ pub enum corering_status {
     CORERING_ERROR_NO_SESSION = -28,
     /// The secret is not the session's.
     CORERING_ERROR_WRONG_SECRET = -29,
-    /// Sessions wait for each other, and this request gave way; the message names them; the same call may succeed later.
+    /// This request failed in order to break a deadlock; the message names the sessions; the same
+    /// call may succeed later.
     CORERING_ERROR_DEADLOCK = -30,
     /// The semaphore is in use with another number of permits.
     CORERING_ERROR_OTHER_PERMITS = -31,
-    /// Changes so far back are not kept any more; `corering_watch_progress` tells from where there are all.
+    /// The requested changes are no longer retained; `corering_watch_progress` returns the earliest
+    /// version to watch from.
     CORERING_ERROR_COMPACTED = -32,
-    /// The watch was cut off because it was not taken from; `corering_watch_progress` tells from where to go on.
+    /// The watch was dropped because its consumer fell behind; `corering_watch_progress` returns
+    /// the version to resume from.
     CORERING_ERROR_LAGGED = -33,
-    /// No lock is granted yet after the machine was stopped, and waiting was not asked for; the message says for how long; the same call
-    /// may succeed then.
+    /// Locks are not granted yet after a machine crash, and the call did not request a wait; the
+    /// message gives the remaining time; the same call may succeed then.
     CORERING_ERROR_LOCK_NOT_YET = -34,
-    /// Others changed what the transaction read, or kept what it would write; nothing was done; run it again.
+    /// Another transaction changed what this one read, or locked a key that it writes; nothing was
+    /// done; retry it.
     CORERING_ERROR_CONFLICT = -40,
-    /// The transaction was committed, rolled back or ended before.
+    /// The transaction has already been committed, rolled back or ended.
     CORERING_ERROR_TRANSACTION_ENDED = -41,
     /// The transaction was open for longer than its timeout; nothing was done.
     CORERING_ERROR_TRANSACTION_TOO_OLD = -42,
-    /// More than a transaction may hold; it is still open, without this call.
+    /// The call would exceed the transaction's size limit and had no effect; the transaction is
+    /// still open.
     CORERING_ERROR_TRANSACTION_TOO_LARGE = -43,
-    /// The savepoint is not in this transaction, or was rolled back beyond; it is still open.
+    /// The savepoint is not in this transaction, or was removed by a rollback to an earlier one;
+    /// the transaction is still open.
     CORERING_ERROR_NO_SAVEPOINT = -44,
     /// A write in a read-only transaction, which is still open; or a write, session or compaction in a database that was opened with
     /// CORERING_OPEN_READ_ONLY.
@@ -233,7 +239,7 @@ impl corering_status {
         matches!(self, CORERING_ERROR_CONFLICT | CORERING_ERROR_BUSY)
     }
 
-    /// The write was not acknowledged, yet may be found later.
+    /// Whether the write may have committed although it was not acknowledged.
     pub fn may_have_committed(self) -> bool {
         matches!(self, CORERING_ERROR_POISONED | CORERING_ERROR_PANIC)
     }

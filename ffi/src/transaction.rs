@@ -1,8 +1,10 @@
-//! Transactions: begun, ended, and what concerns the whole of one. `transaction_keys.rs` has what they read and write.
+//! Transactions: begin, commit, rollback, savepoints and retries. `transaction_keys.rs` has their
+//! reads and writes.
 //!
-//! Guards: a call that waits (for a key, for a commit) does not hold the transaction meanwhile, so that it can be ended.
+//! Guards: a call that blocks (on a key lock or a commit) does not hold the transaction's mutex
+//! meanwhile, so another thread can end the transaction.
 
-#![allow(unsafe_code)] // exports only; pointers are raw.rs's
+#![allow(unsafe_code)] // exports only; raw.rs handles the pointers
 
 use std::ffi::c_void;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -30,20 +32,23 @@ use crate::status::corering_status::{self, *};
 #[allow(non_camel_case_types)]
 pub struct corering_tx(());
 
-/// What a transaction must look as if it had run alone among.
+/// The isolation level of a transaction.
 #[allow(non_camel_case_types, dead_code)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u32)]
 pub enum corering_isolation {
-    /// All others, in an order that agrees with real time.
+    /// Strict serializability: transactions appear to run one at a time, in an order consistent
+    /// with real time.
     CORERING_ISOLATION_STRICT = 0,
-    /// It reads one state, and nobody else wrote what it writes since; two that read each other's keys may both commit.
+    /// Snapshot isolation: reads see one snapshot, and write-write conflicts abort. Write skew is
+    /// possible: two transactions that read each other's keys may both commit.
     CORERING_ISOLATION_SNAPSHOT = 1,
 }
 use corering_isolation::*;
 
-/// What `corering_transact` runs: it reads and writes by `tx`, and answers 0 or more to commit, an error's status to give up.
-// "C-unwind": an exception that leaves it is stopped by the guard, which ends the process.
+/// The callback of `corering_transact`. It reads and writes through `tx`, and returns 0 or more to
+/// commit, or an error status to abort.
+// "C-unwind": an exception that escapes the callback stops at the guard, which aborts the process.
 #[allow(non_camel_case_types)]
 pub type corering_tx_function = Option<extern "C-unwind" fn(tx: *mut corering_tx, context: *mut c_void) -> i32>;
 
@@ -54,36 +59,37 @@ pub type corering_tx_function = Option<extern "C-unwind" fn(tx: *mut corering_tx
 pub enum corering_tx_flags {
     /// Writes are refused; it never waits and never aborts.
     CORERING_TX_READ_ONLY = 1,
-    /// Its fate cannot be asked later, which saves a write.
+    /// Do not record the commit outcome for `corering_tx_fate`, which saves a write.
     CORERING_TX_NO_FATE = 2,
 }
 use corering_tx_flags::*;
 
-/// How a transaction is begun.
+/// Options for beginning a transaction.
 #[allow(non_camel_case_types)]
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct corering_tx_options {
-    /// The bytes of this struct that the program knows: sizeof(corering_tx_options).
+    /// The size of this struct as the program was compiled: sizeof(corering_tx_options).
     pub struct_size: usize,
     /// A `corering_isolation`.
     pub isolation: u32,
-    /// A `corering_durability`. Over several shards a commit is always durable when it is answered.
+    /// A `corering_durability`. A cross-shard commit is always durable when it is acknowledged.
     pub durability: u32,
     /// For CORERING_DURABILITY_INTERVAL: 1 to 3600000.
     pub interval_ms: u32,
     /// Any of `corering_tx_flags`.
     pub flags: u32,
-    /// It is ended when it was open for so long; 0: 60000.
+    /// The transaction is aborted after it has been open for this many milliseconds; 0: 60000.
     pub timeout_ms: u64,
-    /// How long its fate can be asked after it committed; 0: 600000.
+    /// How long after the commit `corering_tx_fate` can report it; 0: 600000.
     pub remember_ms: u64,
-    /// For a transaction that is run again: the number of the attempt before, which has ended; so it keeps its age, and the
-    /// oldest wins. 0: a new one.
+    /// For a retry: the `corering_tx_number` of the previous attempt, which must have ended. The
+    /// retry keeps that age, and the oldest transaction wins a conflict. 0: a new transaction.
     pub again: u64,
 }
 
-/// Names a transaction for ever; to be kept before the commit by who wants to ask its fate.
+/// A permanently unique transaction id. Save it before the commit in order to call
+/// `corering_tx_fate` later.
 #[allow(non_camel_case_types)]
 #[repr(C)]
 #[derive(Clone, Copy)]
@@ -91,12 +97,13 @@ pub struct corering_tx_id {
     pub bytes: [u8; 16],
 }
 
-/// How much of what a transaction may have it has.
+/// A transaction's resource usage and limits.
 #[allow(non_camel_case_types)]
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct corering_tx_usage {
-    /// The bytes of this struct that the program knows: sizeof(corering_tx_usage). Set it before the call.
+    /// The size of this struct as the program was compiled: sizeof(corering_tx_usage). Set it
+    /// before the call.
     pub struct_size: usize,
     /// Bytes of its writes.
     pub write_bytes: u64,
@@ -143,7 +150,7 @@ impl corering_tx_options {
                 STRICT => Isolation::StrictSerializable,
                 SNAPSHOT => Isolation::Snapshot,
                 other => {
-                    return Err(Failure::argument(format!("isolation is {other}, which is no corering_isolation")));
+                    return Err(Failure::argument(format!("isolation is {other}, which is not a valid corering_isolation")));
                 }
             },
             durability: options::durability(self.durability, self.interval_ms)?,
@@ -153,18 +160,20 @@ impl corering_tx_options {
                 true => Duration::ZERO,
                 false => span("remember_ms", self.remember_ms, default.remember)?,
             },
-            // Zero is the oldest's number in the engine, and none here.
+            // In the engine, zero is the oldest transaction's number. In the C ABI it means none.
             again: self.again.checked_sub(1).map(TxNumber),
         })
     }
 }
 
-/// What the handle of a transaction stands for; its iterators, and what a queue asked for, know it as long as it is there.
+/// The object behind a transaction handle. Its iterators and queued requests hold weak references
+/// to it.
 pub(crate) struct Txn {
     pub db: Arc<Db>,
     id: TransactionId,
     number: TxNumber,
-    /// It is committed by `corering_transact`, and by nobody else: so that what ran it knows whether it may run again.
+    /// Only `corering_transact` may commit it, so that the retry loop knows whether a retry is
+    /// safe.
     is_transacted: bool,
     inner: Mutex<Transaction>,
 }
@@ -185,13 +194,13 @@ impl Txn {
         Ok(())
     }
 
-    /// For a short step.
+    /// Locks the transaction for a short, non-blocking operation.
     pub(crate) fn lock(&self) -> Result<MutexGuard<'_, Transaction>, Failure> {
         self.db.check_open()?;
         lock(&self.inner)
     }
 
-    /// Waits for the key without holding the transaction.
+    /// Waits for the key lock without holding the transaction's mutex.
     pub(crate) fn get_for_update(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Value>, Failure> {
         let granted = self.lock()?.keep(keyspace, key)?;
         match granted.wait() {
@@ -200,13 +209,13 @@ impl Txn {
         }
     }
 
-    /// Waits for its turn without holding the transaction.
+    /// Waits for the transaction's turn without holding its mutex.
     pub(crate) fn wait_turn(&self) -> Result<(), Failure> {
         let waits = self.lock()?.turn()?;
         waits.into_iter().try_for_each(Pending::wait).map_err(|error| self.why_not_granted(error))
     }
 
-    /// A wait that was given up because the transaction has ended says that.
+    /// Maps the error of a failed wait. If the transaction has ended, reports that instead.
     pub(crate) fn why_not_granted(&self, error: Error) -> Failure {
         match self.lock() {
             Ok(mut inner) if !inner.is_open() => inner.rollback().map_or_else(Failure::from, |()| error.into()),
@@ -215,7 +224,7 @@ impl Txn {
         }
     }
 
-    /// Commits or gives up, as the function of `corering_transact` answered.
+    /// Commits or aborts, according to the return value of the `corering_transact` callback.
     fn do_as_answered(&self, answer: i32) -> Result<Attempt, Failure> {
         if answer >= 0 {
             let pending = self.lock()?.commit();
@@ -229,12 +238,12 @@ impl Txn {
             Some(status) if status.is_lost_race() => Ok(Attempt::Again),
             Some(status) => Ok(Attempt::GaveUp(status)),
             None => Err(Failure::argument(format!(
-                "the function answered {answer}, which is no corering_status; nothing was written"
+                "the function returned {answer}, which is not a valid corering_status; nothing was written"
             ))),
         }
     }
 
-    /// Whoever still waits for a key is told.
+    /// Rolls back, which wakes any call that still waits for a key lock.
     fn end(&self) {
         if let Ok(mut inner) = lock(&self.inner) {
             let _ = inner.rollback();
@@ -242,13 +251,14 @@ impl Txn {
     }
 }
 
-/// Fills `options` with the defaults: strict serializability, the database's durability, one minute, a new age.
+/// Fills `options` with the defaults: strict serializability, the database's durability, a timeout
+/// of one minute, not a retry.
 ///
 /// Owns: the caller keeps the struct.
 /// Writes: `struct_size` bytes at `options`.
 /// Threads: any.
 /// Status: OK; INVALID_ARGUMENT for null, or for a size that no version of the struct has.
-/// Safety: `options` has room for `struct_size` bytes.
+/// Safety: `options` has space for `struct_size` bytes.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_tx_options_init(
     options: *mut corering_tx_options,
@@ -262,11 +272,12 @@ pub unsafe extern "C" fn corering_tx_options_init(
 
 /// Begins a transaction. `options` may be null.
 ///
-/// Owns: the caller owns the transaction; `corering_tx_free` ends it, also after it was committed or rolled back.
+/// Owns: the caller owns the transaction and releases it with `corering_tx_free`, also after a
+///   commit or rollback.
 /// Writes: the handle to `tx`, null on failure.
 /// Threads: any; does not wait.
-/// Status: OK; INVALID_ARGUMENT, also for an `again` that was never given out or is still open; INVALID_HANDLE; CLOSED; FORKED;
-///   TOO_MANY_HANDLES.
+/// Status: OK; INVALID_ARGUMENT, also for an `again` that was never issued or is still open;
+///   INVALID_HANDLE; CLOSED; FORKED; TOO_MANY_HANDLES.
 /// Safety: `options` is null or begins with its size; `tx` is writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_tx_begin(
@@ -284,13 +295,14 @@ pub unsafe extern "C" fn corering_tx_begin(
     })
 }
 
-/// Frees a transaction; one that is open is rolled back. A commit that is under way by a queue goes on.
+/// Frees a transaction, and rolls it back if it is open. A commit already submitted to a queue
+/// continues.
 ///
-/// Owns: the handle ends here.
+/// Owns: the handle becomes invalid.
 /// Writes: nothing.
 /// Threads: any.
-/// Status: OK, also for null; CLOSED if it was freed before; INVALID_HANDLE; FORKED.
-/// Safety: any pointer will do; it is not dereferenced.
+/// Status: OK, also for null; CLOSED if it was already freed; INVALID_HANDLE; FORKED.
+/// Safety: any pointer is allowed; it is not dereferenced.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_tx_free(tx: *mut corering_tx) -> corering_status {
     guarded!(|_c| {
@@ -302,7 +314,7 @@ pub unsafe extern "C" fn corering_tx_free(tx: *mut corering_tx) -> corering_stat
     })
 }
 
-/// The name by which the transaction's fate can be asked (`corering_tx_fate`).
+/// Returns the transaction's id, with which `corering_tx_fate` looks up its commit outcome.
 ///
 /// Owns: the caller keeps the struct.
 /// Writes: `id`, zeroes on failure.
@@ -318,7 +330,8 @@ pub unsafe extern "C" fn corering_tx_get_id(tx: *mut corering_tx, id: *mut corer
     })
 }
 
-/// The transaction's age, for `again` of the one that runs the same once more. Never zero.
+/// Returns the number that represents the transaction's age, to pass as `again` in a retry. Never
+/// zero.
 ///
 /// Owns: nothing.
 /// Writes: `number`, 0 on failure.
@@ -334,11 +347,11 @@ pub unsafe extern "C" fn corering_tx_number(tx: *mut corering_tx, number: *mut u
     })
 }
 
-/// How much of what a transaction may have it has.
+/// Returns a transaction's resource usage and limits.
 ///
 /// Owns: the caller keeps the struct.
 /// Writes: as many bytes of `usage` as its `struct_size` says; nothing on failure.
-/// Threads: one at a time for a transaction.
+/// Threads: one at a time per transaction.
 /// Status: OK, also after its end; INVALID_ARGUMENT for null, or for a size that no version of the struct has; INVALID_HANDLE; CLOSED;
 ///   FORKED.
 /// Safety: `usage` is null or begins with its size.
@@ -360,11 +373,11 @@ pub unsafe extern "C" fn corering_tx_get_usage(tx: *mut corering_tx, usage: *mut
     })
 }
 
-/// Makes a place in the transaction to go back to.
+/// Creates a savepoint.
 ///
 /// Owns: the transaction keeps it.
 /// Writes: its number to `savepoint`, 0 on failure.
-/// Threads: one at a time for a transaction.
+/// Threads: one at a time per transaction.
 /// Status: OK; CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED.
 /// Safety: `savepoint` is writable.
 #[unsafe(no_mangle)]
@@ -376,14 +389,14 @@ pub unsafe extern "C" fn corering_tx_savepoint(tx: *mut corering_tx, savepoint: 
     })
 }
 
-/// Forgets the writes since a savepoint, and the savepoints made since; it stays. What was read stays read, keys that are kept
-/// stay kept.
+/// Discards the writes and savepoints made since a savepoint. The savepoint itself stays. Reads
+/// stay in the read set, and locked keys stay locked.
 ///
 /// Owns: nothing.
 /// Writes: nothing.
-/// Threads: one at a time for a transaction.
+/// Threads: one at a time per transaction.
 /// Status: OK; NO_SAVEPOINT; CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; INVALID_HANDLE; CLOSED; FORKED.
-/// Safety: no pointers but the handle.
+/// Safety: no pointers except the handle.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_tx_rollback_to(tx: *mut corering_tx, savepoint: u64) -> corering_status {
     guarded!(|_c| {
@@ -392,13 +405,13 @@ pub unsafe extern "C" fn corering_tx_rollback_to(tx: *mut corering_tx, savepoint
     })
 }
 
-/// Forgets a savepoint, and those made since; the writes stay.
+/// Releases a savepoint and all later ones. The writes stay.
 ///
 /// Owns: nothing.
 /// Writes: nothing.
-/// Threads: one at a time for a transaction.
+/// Threads: one at a time per transaction.
 /// Status: OK; NO_SAVEPOINT; CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; INVALID_HANDLE; CLOSED; FORKED.
-/// Safety: no pointers but the handle.
+/// Safety: no pointers except the handle.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_tx_release(tx: *mut corering_tx, savepoint: u64) -> corering_status {
     guarded!(|_c| {
@@ -407,11 +420,12 @@ pub unsafe extern "C" fn corering_tx_release(tx: *mut corering_tx, savepoint: u6
     })
 }
 
-/// Has the commit take effect only if all these tokens hold their locks at that moment; else it fails as FENCED.
+/// Makes the commit conditional on fencing tokens. Unless all of them hold their locks at that
+/// moment, the commit fails with FENCED.
 ///
 /// Owns: the caller keeps the guards; they are copied.
 /// Writes: nothing.
-/// Threads: one at a time for a transaction.
+/// Threads: one at a time per transaction.
 /// Status: OK; CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED.
 /// Safety: `guards` has `count` guards, each with its name's bytes.
 #[unsafe(no_mangle)]
@@ -429,14 +443,15 @@ pub unsafe extern "C" fn corering_tx_guard(
     })
 }
 
-/// Commits. It ends the transaction, whatever the status; the handle is still to be freed.
+/// Commits the transaction. It ends whatever the status; the handle must still be freed.
 ///
 /// Owns: the caller keeps the handle.
-/// Writes: the commit to `version`, if given; 0 if it wrote nothing.
-/// Threads: one at a time for a transaction; blocks until the commit is durable and seen everywhere.
-/// Status: OK; CONFLICT: nothing was done, run it again; FENCED; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; INVALID_HANDLE; CLOSED;
-///   FORKED; BUSY; NO_SPACE; POISONED: ask `corering_tx_fate` after the next opening; INVALID_ARGUMENT, and it is still open, for the
-///   transaction of a function that `corering_transact` runs.
+/// Writes: the commit version to `version`, if not null; 0 if it wrote nothing.
+/// Threads: one at a time per transaction; blocks until the commit is durable and visible on all
+///   shards.
+/// Status: OK; CONFLICT: nothing was done, retry; FENCED; TRANSACTION_ENDED; TRANSACTION_TOO_OLD;
+///   INVALID_HANDLE; CLOSED; FORKED; BUSY; NO_SPACE; POISONED: call `corering_tx_fate` after the
+///   next open; INVALID_ARGUMENT for a transaction of `corering_transact`, which stays open.
 /// Safety: `version` is null or writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_tx_commit(tx: *mut corering_tx, version: *mut u64) -> corering_status {
@@ -451,13 +466,14 @@ pub unsafe extern "C" fn corering_tx_commit(tx: *mut corering_tx, version: *mut 
     })
 }
 
-/// Rolls back: the transaction ends, and nothing was done. The handle is still to be freed.
+/// Rolls the transaction back. The handle must still be freed.
 ///
 /// Owns: the caller keeps the handle.
 /// Writes: nothing.
-/// Threads: any; whoever waits for a key of this transaction in another thread is answered TRANSACTION_ENDED.
+/// Threads: any; a call on another thread that waits for a key in this transaction returns
+///   TRANSACTION_ENDED.
 /// Status: OK; TRANSACTION_ENDED; INVALID_HANDLE; CLOSED; FORKED.
-/// Safety: no pointers but the handle.
+/// Safety: no pointers except the handle.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_tx_rollback(tx: *mut corering_tx) -> corering_status {
     guarded!(|_c| {
@@ -466,13 +482,15 @@ pub unsafe extern "C" fn corering_tx_rollback(tx: *mut corering_tx) -> corering_
     })
 }
 
-/// What became of a transaction, in this opening of the database or in one before. Only of one that is not under way any more.
+/// Looks up the commit outcome of a transaction, also after the database was reopened. The
+/// transaction must no longer be in progress.
 ///
 /// Owns: nothing.
-/// Writes: the commit to `version`, if given; 0 if it did not happen.
-/// Threads: any; may wait for writes that are under way.
-/// Status: OK if it committed; NOT_FOUND if it did not, or wrote nothing; TRANSACTION_TOO_OLD if that is longer ago than it was to be
-///   remembered, and nobody knows; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; POISONED; CORRUPT; IO.
+/// Writes: the commit version to `version`, if not null; 0 if it did not commit.
+/// Threads: any; may wait for writes in progress.
+/// Status: OK if it committed; NOT_FOUND if it did not, or wrote nothing; TRANSACTION_TOO_OLD if
+///   its retention period has passed and the outcome is unknown; INVALID_ARGUMENT; INVALID_HANDLE;
+///   CLOSED; FORKED; POISONED; CORRUPT; IO.
 /// Safety: `id` is null or an id; `version` is null or writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_tx_fate(
@@ -498,13 +516,14 @@ pub unsafe extern "C" fn corering_tx_fate(
 /// How an attempt of `corering_transact` ended.
 enum Attempt {
     Committed(CommitTs),
-    /// Nothing was done, and others' work is why.
+    /// The attempt lost to concurrent work and had no effect.
     Again,
-    /// The function says so; the text is that of the call that failed in it.
+    /// The callback returned this error. The thread's message is that of the call that failed in
+    /// the callback.
     GaveUp(corering_status),
 }
 
-/// Runs the function once, and does what it answers.
+/// Runs the callback once, then commits or aborts according to its return value.
 fn attempt(txn: &Arc<Txn>, function: impl FnOnce(*mut corering_tx) -> i32) -> Result<Attempt, Failure> {
     if let Err(failure) = txn.wait_turn() {
         txn.end();
@@ -512,32 +531,39 @@ fn attempt(txn: &Arc<Txn>, function: impl FnOnce(*mut corering_tx) -> i32) -> Re
     }
     let tx = object::publish::<corering_tx>(Object::Tx(Arc::clone(txn)))?;
     let answer = function(tx);
-    // From here on nobody finds it by its handle; the function may have freed that.
+    // Invalidate the handle. The callback may already have freed it.
     let retired = object::retire(tx, HandleKind::Tx).ok().flatten();
     let attempt = txn.do_as_answered(answer);
-    // Whoever waits for a key is told, and then no call uses it.
+    // Wake any call that waits for a key lock, so that no call uses the transaction any more.
     txn.end();
     drop(retired.map(Retired::finish));
     attempt
 }
 
-/// Runs `function` in a transaction and commits it: again and again, in new transactions of the same age, each when it is its turn
-/// (`corering_tx_wait_turn`) and with pauses between them (`corering_tx_pause_ns`), until that succeeds or fails for another reason than others' work. `options` may be null.
+/// Runs `function` in a transaction and commits it, retrying until it succeeds or fails for a
+/// reason other than contention. Each retry is a new transaction of the same age. It backs off
+/// (`corering_tx_pause_ns`) and waits for its turn (`corering_tx_wait_turn`). `options` may be
+/// null.
 ///
-/// `function` is given the transaction and `context`, and may be run any number of times: what it does besides reading and writing by
-/// the transaction must bear that. If it answers 0 or more, the transaction is committed; if it answers CONFLICT or BUSY, as a call
-/// with the transaction may, it is run again; any other error gives up: nothing was written, and that error is the answer here. It must
-/// not commit. If it rolls back or frees the transaction, the answer is TRANSACTION_ENDED, unless it gives up.
+/// `function` receives the transaction and `context`. It may run any number of times, so its side
+/// effects outside the transaction must be safe to repeat. If it returns 0 or more, the transaction
+/// is committed. If it returns CONFLICT or BUSY, as calls on the transaction may, it is retried.
+/// Any other error aborts: nothing is written, and this call returns that error. `function` must
+/// not commit. If it rolls back or frees the transaction, this call returns TRANSACTION_ENDED,
+/// unless `function` aborts with an error.
 ///
-/// A commit whose outcome is not known, or a full disk, ends it: nothing is run again that may have been done. To ask
-/// `corering_tx_fate` then, have the function keep `corering_tx_get_id`.
+/// A commit with an unknown outcome, or a full disk, ends the loop: work that may have committed is
+/// never retried. To call `corering_tx_fate` in that case, have `function` save the result of
+/// `corering_tx_get_id`.
 ///
-/// Owns: the library owns the transaction; `function` must not keep it. Iterators that it made are still to be freed.
-/// Writes: the commit to `version`, if given; 0 if it wrote nothing.
-/// Threads: any; `function` runs in the calling thread only, with no lock of the library held, and may call whatever it likes.
-///   Blocks until the commit is durable and seen everywhere.
-/// Status: OK; what `function` gave up with; what `corering_tx_begin` and `corering_tx_commit` give, but no CONFLICT and no BUSY;
-///   INVALID_ARGUMENT for null, or if `function` answers with a number below 0 that is no status.
+/// Owns: the library owns the transaction; `function` must not keep it. Iterators that it created
+///   must still be freed.
+/// Writes: the commit version to `version`, if not null; 0 if it wrote nothing.
+/// Threads: any; `function` runs only in the calling thread, with no library lock held, and may
+///   call any function. Blocks until the commit is durable and visible on all shards.
+/// Status: OK; the error that `function` aborted with; those of `corering_tx_begin` and
+///   `corering_tx_commit`, except CONFLICT and BUSY; INVALID_ARGUMENT for null, or if `function`
+///   returns a negative number that is not a status.
 /// Safety: `options` is null or begins with its size; `version` is null or writable; `function` is a function of this type that can be
 ///   called with `context`, and returns: no `longjmp` may leave it, and an exception that does ends the process.
 #[unsafe(no_mangle)]
@@ -550,7 +576,7 @@ pub unsafe extern "C" fn corering_transact(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(version);
-        // The handle is let go of: the function may close the database.
+        // Unpin the handle, because the callback may close the database.
         let db = Arc::clone(&*using::<Arc<Db>, _>(db)?);
         let mut options = c.options(options, corering_tx_options::NEW)?.to_engine()?;
         let function = function.ok_or_else(|| Failure::argument("function is null"))?;
@@ -572,9 +598,10 @@ pub unsafe extern "C" fn corering_transact(
     })
 }
 
-/// How long to wait before a transaction that failed `attempt` times before is run again: drawn at random below 50 us,
-/// doubled with each attempt up to 5 ms. `again` is its age, as in `corering_tx_options`: 0 if it is known where that lost, since it will
-/// wait for its turn then (`corering_tx_wait_turn`).
+/// Returns the backoff before retrying a transaction that has already failed `attempt` times. It is
+/// random, below a limit that starts at 50 us and doubles with each attempt up to 5 ms. `again` is
+/// as in `corering_tx_options`. The backoff is 0 if the conflicting keys are known, because the
+/// retry then waits for its turn (`corering_tx_wait_turn`).
 ///
 /// Owns: nothing.
 /// Writes: `nanoseconds`, 0 on failure.
@@ -598,16 +625,18 @@ pub unsafe extern "C" fn corering_tx_pause_ns(
     })
 }
 
-/// Waits for the turn of a transaction that is run again, before anything else is done with it: it keeps the keys at which the attempts
-/// before it lost, as by `corering_tx_get_for_update`, each once all older ones that want the key have had it. Without it, the same
-/// may be lost again. One that is not run again has its turn at once.
+/// Waits for the turn of a retried transaction; call it before anything else on the transaction. It
+/// locks the keys on which earlier attempts conflicted, like `corering_tx_get_for_update`, each
+/// after all older transactions that want the key have had it. Without this call, the retry may
+/// lose the same conflict again. It returns at once for a transaction that is not a retry.
 ///
 /// Owns: the caller keeps the handle.
 /// Writes: nothing.
-/// Threads: one at a time for a transaction; blocks. Rolling the transaction back in another thread ends the wait.
-/// Status: OK; CONFLICT: an older one needed a key, run it again; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; INVALID_HANDLE; CLOSED;
-///   FORKED; POISONED.
-/// Safety: no pointers but the handle.
+/// Threads: one at a time per transaction; blocks. Rolling the transaction back in another thread
+///   ends the wait.
+/// Status: OK; CONFLICT: an older transaction needed a key, retry; TRANSACTION_ENDED;
+///   TRANSACTION_TOO_OLD; INVALID_HANDLE; CLOSED; FORKED; POISONED.
+/// Safety: no pointers except the handle.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_tx_wait_turn(tx: *mut corering_tx) -> corering_status {
     guarded!(|_c| {
@@ -616,14 +645,14 @@ pub unsafe extern "C" fn corering_tx_wait_turn(tx: *mut corering_tx) -> corering
     })
 }
 
-/// As `corering_tx_wait_turn`, without waiting: its turn is a completion of the queue, of the kind CORERING_OP_TURN.
+/// Asynchronous `corering_tx_wait_turn`: the turn arrives as a completion of kind CORERING_OP_TURN.
 ///
 /// Owns: the caller keeps the handle.
 /// Writes: nothing.
-/// Threads: one at a time for a transaction; does not wait.
+/// Threads: one at a time per transaction; does not wait.
 /// Status: OK; BUSY if the queue has too many waits; CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; INVALID_ARGUMENT for the transaction
 ///   of another database; INVALID_HANDLE; CLOSED; FORKED.
-/// Safety: no pointers but the handles.
+/// Safety: no pointers except the handles.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_queue_wait_turn(
     queue: *mut corering_queue,
@@ -650,15 +679,15 @@ pub unsafe extern "C" fn corering_queue_wait_turn(
     })
 }
 
-/// As `corering_tx_commit`, without waiting: the outcome is a completion of the queue, of the kind CORERING_OP_COMMIT. The handle
-/// may be freed at once.
+/// Asynchronous `corering_tx_commit`: the outcome arrives as a completion of kind
+/// CORERING_OP_COMMIT. The handle may be freed at once.
 ///
 /// Owns: the caller keeps the handle.
 /// Writes: nothing.
-/// Threads: one at a time for a transaction; does not wait for the disk.
-/// Status: OK; BUSY if the queue is full: the transaction is still open; INVALID_ARGUMENT, also for the transaction of another database,
-///   and for that of a function that `corering_transact` runs; INVALID_HANDLE; CLOSED; FORKED.
-/// Safety: no pointers but the handles.
+/// Threads: one at a time per transaction; does not wait for the disk.
+/// Status: OK; BUSY if the queue is full: the transaction is still open; INVALID_ARGUMENT, also for
+///   a transaction of another database or of `corering_transact`; INVALID_HANDLE; CLOSED; FORKED.
+/// Safety: no pointers except the handles.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_queue_commit(
     queue: *mut corering_queue,
@@ -676,8 +705,8 @@ pub unsafe extern "C" fn corering_queue_commit(
     })
 }
 
-/// A transaction of the queue's database.
+/// Looks up a transaction, and checks that it belongs to the queue's database.
 pub(crate) fn of_queue(queue: &Queue, tx: *mut corering_tx) -> Result<object::Using<Arc<Txn>>, Failure> {
     let txn = using::<Arc<Txn>, _>(tx)?;
-    if txn.db.is(queue.db()) { Ok(txn) } else { Err(Failure::argument("the transaction is one of another database")) }
+    if txn.db.is(queue.db()) { Ok(txn) } else { Err(Failure::argument("the transaction belongs to another database")) }
 }

@@ -1,6 +1,6 @@
-//! What a transaction reads and writes. Its writes stay with it until the commit.
+//! Reads and writes in a transaction. Writes are buffered until the commit.
 
-#![allow(unsafe_code)] // exports only; pointers are raw.rs's
+#![allow(unsafe_code)] // exports only; raw.rs handles the pointers
 
 use std::ffi::c_void;
 use std::sync::{Arc, Mutex};
@@ -19,21 +19,22 @@ use crate::transaction::{Txn, corering_tx, of_queue};
 use crate::value::corering_value;
 use crate::write::Write;
 
-/// A transaction reads its own state.
+/// Returns the keyspace of a read. Rejects a snapshot: a transaction reads from its own view.
 fn keyspace(caller: &Caller, given: *const corering_read_options, txn: &Txn) -> Result<Keyspace, Failure> {
     let read = options::read(caller, given, &txn.db)?;
     match read.snapshot {
         None => Ok(read.keyspace),
-        Some(_) => Err(Failure::argument("a transaction reads its own state; it takes no snapshot")),
+        Some(_) => Err(Failure::argument("a transaction reads from its own view; do not pass a snapshot")),
     }
 }
 
-/// Durability and guards belong to the whole transaction.
+/// Converts the options of a write. Rejects durability and guards, which are set for the whole
+/// transaction.
 fn write(caller: &Caller, given: *const corering_write_options, txn: &Txn) -> Result<Write, Failure> {
     let write = options::write(caller, given, &txn.db)?.without_guards()?;
     match write.options.durability {
         None => Ok(write),
-        Some(_) => Err(Failure::argument("the durability belongs to corering_tx_options")),
+        Some(_) => Err(Failure::argument("durability cannot be set per write in a transaction; set it in corering_tx_options")),
     }
 }
 
@@ -50,12 +51,12 @@ fn deliver(out: Out<'_, corering_value>, found: Option<Value>) -> Result<corerin
     Ok(CORERING_OK)
 }
 
-/// The value of a key as the transaction sees it: one state of the database, and its own writes, whose `version` is UINT64_MAX.
-/// `options` may be null.
+/// Gets the value of a key from the transaction's snapshot or from its own writes, whose `version`
+/// is UINT64_MAX. `options` may be null.
 ///
-/// Owns: the caller owns the value; `corering_value_free` ends it.
+/// Owns: the caller owns the value and releases it with `corering_value_free`.
 /// Writes: `value`, zeroes if there is none.
-/// Threads: one at a time for a transaction; does not wait.
+/// Threads: one at a time per transaction; does not wait.
 /// Status: OK; NOT_FOUND; CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; TRANSACTION_TOO_LARGE; INVALID_ARGUMENT; INVALID_HANDLE;
 ///   CLOSED; FORKED; KEY_TOO_LARGE; TOO_MANY_HANDLES; CORRUPT; IO.
 /// Safety: `key` has `key_len` bytes; `options` is null or begins with its size; `value` is writable.
@@ -77,15 +78,16 @@ pub unsafe extern "C" fn corering_tx_get(
     })
 }
 
-/// The latest value of a key, which the transaction keeps: no other one changes or keeps it before this one has ended. Waits for an
-/// older transaction that keeps it, and takes it from a younger one. `options` may be null.
+/// Locks a key and gets its latest value. No other transaction can change or lock the key until
+/// this one ends. Conflicts follow wound-wait: the call waits for an older holder, and takes the
+/// lock from a younger one. `options` may be null.
 ///
-/// Owns: the caller owns the value; `corering_value_free` ends it.
+/// Owns: the caller owns the value and releases it with `corering_value_free`.
 /// Writes: `value`, zeroes if there is none.
-/// Threads: one at a time for a transaction; blocks as long as an older transaction keeps the key.
-/// Status: OK; NOT_FOUND: there is no such key, and it is kept; CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD;
-///   TRANSACTION_TOO_LARGE; READ_ONLY; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; TOO_MANY_HANDLES;
-///   POISONED; CORRUPT; IO.
+/// Threads: one at a time per transaction; blocks while an older transaction holds the key lock.
+/// Status: OK; NOT_FOUND: the key does not exist, but is locked; CONFLICT; TRANSACTION_ENDED;
+///   TRANSACTION_TOO_OLD; TRANSACTION_TOO_LARGE; READ_ONLY; INVALID_ARGUMENT; INVALID_HANDLE;
+///   CLOSED; FORKED; KEY_TOO_LARGE; TOO_MANY_HANDLES; POISONED; CORRUPT; IO.
 /// Safety: `key` has `key_len` bytes; `options` is null or begins with its size; `value` is writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_tx_get_for_update(
@@ -104,12 +106,12 @@ pub unsafe extern "C" fn corering_tx_get_for_update(
     })
 }
 
-/// Stores a value under a key when the transaction commits. Of `options`, which may be null, it heeds the keyspace, the expiry and the
-/// session. If that session has ended, this call or the commit answers NO_SESSION.
+/// Stores a value under a key when the transaction commits. `options` may be null; its keyspace,
+/// expiry and session apply. If that session has ended, this call or the commit returns NO_SESSION.
 ///
 /// Owns: the caller keeps key and value; they are copied.
 /// Writes: nothing.
-/// Threads: one at a time for a transaction; does not wait.
+/// Threads: one at a time per transaction; does not wait.
 /// Status: OK; CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; TRANSACTION_TOO_LARGE; READ_ONLY; INVALID_ARGUMENT; INVALID_HANDLE;
 ///   CLOSED; FORKED; KEY_TOO_LARGE; VALUE_TOO_LARGE.
 /// Safety: `key` has `key_len` bytes, `value` has `value_len`; `options` is null or begins with its size.
@@ -131,12 +133,12 @@ pub unsafe extern "C" fn corering_tx_put(
     })
 }
 
-/// Removes a key when the transaction commits. It does not say whether the key was there: that would be a read. Of `options`, which
-/// may be null, it heeds the keyspace.
+/// Removes a key when the transaction commits. It does not report whether the key existed, since
+/// that would be a read. `options` may be null; its keyspace applies.
 ///
 /// Owns: the caller keeps the key; it is copied.
 /// Writes: nothing.
-/// Threads: one at a time for a transaction; does not wait.
+/// Threads: one at a time per transaction; does not wait.
 /// Status: OK; CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; TRANSACTION_TOO_LARGE; READ_ONLY; INVALID_ARGUMENT; INVALID_HANDLE;
 ///   CLOSED; FORKED; KEY_TOO_LARGE.
 /// Safety: `key` has `key_len` bytes; `options` is null or begins with its size.
@@ -156,16 +158,17 @@ pub unsafe extern "C" fn corering_tx_delete(
     })
 }
 
-/// Stores a value under a key when the transaction commits, if `condition` holds for what the transaction sees there; that is then a
-/// part of what must still hold at the commit. Of `options`, which may be null, it heeds what `corering_tx_put` does.
+/// Stores a value under a key when the transaction commits, if `condition` holds for the value that
+/// the transaction sees. The check is a read, and is validated at the commit. `options` may be
+/// null, and applies as in `corering_tx_put`.
 ///
 /// Owns: the caller keeps key, value and condition; they are copied.
 /// Writes: nothing.
-/// Threads: one at a time for a transaction; does not wait.
+/// Threads: one at a time per transaction; does not wait.
 /// Status: OK; REFUSED: the condition does not hold, the transaction is still open; CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD;
 ///   TRANSACTION_TOO_LARGE; READ_ONLY; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; VALUE_TOO_LARGE; CORRUPT; IO.
-/// Safety: `key` has `key_len` bytes, `value` has `value_len`, the condition's `expected` as many as it says; `options` is null or
-///   begins with its size.
+/// Safety: `key` has `key_len` bytes, `value` has `value_len`, the condition's `expected` has
+///   `expected_len`; `options` is null or begins with its size.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_tx_put_if(
     tx: *mut corering_tx,
@@ -190,17 +193,20 @@ pub unsafe extern "C" fn corering_tx_put_if(
     })
 }
 
-/// Begins to walk over a range of keys as the transaction sees it, with its own writes in their places. It is read a page at a time:
-/// what lies beyond the page that was reached is not read yet, so that others may change it, and later writes of the transaction show
-/// there. `options` may be null for all keys of keyspace 0; it takes no snapshot.
+/// Creates an iterator over a range of keys as the transaction sees it, merged with its own writes.
+/// The range is read one page at a time. Keys beyond the current page have not been read yet, so
+/// others may change them, and later writes of the transaction appear there. `options` may be null
+/// for all keys of keyspace 0; it must not name a snapshot.
 ///
-/// Owns: the caller owns the iterator; `corering_iterator_free` ends it. It answers TRANSACTION_ENDED once the transaction has
-///   ended, CLOSED once that was freed.
+/// Owns: the caller owns the iterator and releases it with `corering_iterator_free`. It returns
+///   TRANSACTION_ENDED once the transaction has ended, and CLOSED once that was freed.
 /// Writes: the handle to `iterator`, null on failure.
-/// Threads: one at a time for a transaction, also of its iterators; does not wait.
-/// Status: OK, also if the range is empty; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; TRANSACTION_ENDED;
-///   TOO_MANY_HANDLES. The iterator's calls may answer CONFLICT, TRANSACTION_ENDED, TRANSACTION_TOO_OLD and TRANSACTION_TOO_LARGE, too.
-/// Safety: `options` is null or begins with its size, its bounds have as many bytes as they say; `iterator` is writable.
+/// Threads: one at a time per transaction, including its iterators; does not wait.
+/// Status: OK, also if the range is empty; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED;
+///   KEY_TOO_LARGE; TRANSACTION_ENDED; TOO_MANY_HANDLES. Calls on the iterator may also return
+///   CONFLICT, TRANSACTION_ENDED, TRANSACTION_TOO_OLD and TRANSACTION_TOO_LARGE.
+/// Safety: `options` is null or begins with its size, its bounds have the stated lengths;
+///   `iterator` is writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_tx_scan(
     tx: *mut corering_tx,
@@ -216,12 +222,13 @@ pub unsafe extern "C" fn corering_tx_scan(
     })
 }
 
-/// As `corering_tx_get_for_update`, without waiting: the grant is a completion of the queue, of the kind CORERING_OP_GET_FOR_UPDATE,
-/// with the value, which is read when it is reaped. Rolling the transaction back ends the wait.
+/// Asynchronous `corering_tx_get_for_update`: the grant arrives as a completion of kind
+/// CORERING_OP_GET_FOR_UPDATE. Its value is read when the completion is reaped. Rolling the
+/// transaction back ends the wait.
 ///
 /// Owns: the caller keeps the key; it is copied.
 /// Writes: nothing.
-/// Threads: one at a time for a transaction; does not wait.
+/// Threads: one at a time per transaction; does not wait.
 /// Status: OK; BUSY if the queue has too many waits; CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; READ_ONLY; INVALID_ARGUMENT, also for
 ///   the transaction of another database; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE.
 /// Safety: `key` has `key_len` bytes; `options` is null or begins with its size.
@@ -244,13 +251,15 @@ pub unsafe extern "C" fn corering_queue_get_for_update(
         let key = key.to_vec();
         let kind = corering_op_kind::CORERING_OP_GET_FOR_UPDATE as u32;
         inner.check_open()?;
-        // A key that it has is granted at once, however busy the shard is.
+        // A key that the transaction has already locked is granted at once, however busy the shard
+        // is.
         let is_kept = inner.is_keeping(keyspace, &key);
         let keep = |_: &_| Ok(if is_kept { Pending::ready(Ok(())) } else { inner.keep(keyspace, &key)? });
         queue.submit_later(user_data, kind, keep, {
             let key = key.clone();
             move |granted| {
-                // In the thread that reaps: a shard's thread must not wait for one that uses the transaction.
+                // Runs on the reaping thread: a shard's thread must not wait for a thread that uses
+                // the transaction.
                 let Some(txn) = of.upgrade() else {
                     return Err(Failure::Handle(HandleFault::Closed { kind: HandleKind::Tx }));
                 };

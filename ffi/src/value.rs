@@ -1,6 +1,6 @@
 //! Values that the library owns until the program frees them.
 
-#![allow(unsafe_code)] // exports only; pointers are raw.rs's
+#![allow(unsafe_code)] // exports only; raw.rs handles the pointers
 
 use crate::engine::Value;
 use crate::failure::Failure;
@@ -10,8 +10,8 @@ use crate::raw::c_struct;
 use crate::registry;
 use crate::status::corering_status::{self, *};
 
-/// Bytes in memory of the library. Free it with `corering_value_free`; a value of zeroes (no `data`) is none, and needs
-/// no freeing.
+/// Bytes allocated by the library. Free them with `corering_value_free`. An all-zero value (null
+/// `data`) means no value, and needs no freeing.
 #[allow(non_camel_case_types)]
 #[repr(C)]
 #[derive(Clone, Copy)]
@@ -21,9 +21,9 @@ pub struct corering_value {
     pub len: usize,
     /// The commit that wrote it, for CORERING_IF_VERSION.
     pub version: u64,
-    /// Milliseconds since 1970 at which it ceases to exist; 0: never.
+    /// Expiry time in milliseconds since 1970; 0: never.
     pub expires_at_ms: u64,
-    /// The library's own; do not change it.
+    /// Internal to the library; do not change it.
     pub owner: u64,
 }
 
@@ -49,14 +49,14 @@ impl corering_value {
     }
 }
 
-/// Frees a value that the library gave out, and zeroes it.
+/// Frees a value that the library returned, and zeroes it.
 ///
-/// Owns: the value ends here.
+/// Owns: the value becomes invalid.
 /// Writes: zeroes to `value`.
 /// Threads: any.
-/// Status: OK, also for null and for a value of zeroes; CLOSED if a copy of it was freed before; INVALID_HANDLE if it
-///   is not one of the library's; FORKED.
-/// Safety: `value` is null or leads to a `corering_value`.
+/// Status: OK, also for null and for a value of zeroes; CLOSED if a copy of it was already freed;
+///   INVALID_HANDLE if it is not one of the library's; FORKED.
+/// Safety: `value` is null or points to a `corering_value`.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_value_free(value: *mut corering_value) -> corering_status {
     guarded!(|c| {

@@ -54,7 +54,7 @@ mod tests {
     fn a_program_of_the_same_major_and_no_later_minor_is_accepted() {
         assert!(accepts(CORERING_ABI_VERSION));
         assert!(accepts(CORERING_ABI_MAJOR << 16));
-        assert!(accepts(1), "programs compiled for the first release go on working");
+        assert!(accepts(1), "programs compiled for the first release keep working");
         assert!(!accepts(CORERING_ABI_VERSION + 1));
         assert!(!accepts((CORERING_ABI_MAJOR + 1) << 16));
         assert!(!accepts(u32::MAX));

@@ -1,7 +1,8 @@
-//! The waits for locks that a queue has under way, so that one of them can be ended by its tag.
+//! A queue's pending lock waits, indexed by tag so that they can be cancelled.
 //!
-//! Guards: a wait is found from when its request was sent until its completion is there; a request to end it is sent behind its own.
-//! Does not: complete anything. A wait that was ended is answered by the engine, as every other.
+//! Guards: a wait can be found from when its request is sent until it completes. A cancellation is
+//! always sent after the request that it cancels.
+//! Does not: complete anything. The engine completes a cancelled wait like any other.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
@@ -15,9 +16,11 @@ struct Wait {
 
 #[derive(Default)]
 pub(crate) struct Waits {
-    /// By tag and number. Completions take this: it is held for moments, and never while the engine is called.
+    /// Keyed by tag and request id. Completions take this mutex, so it is held only briefly, and
+    /// never across a call into the engine.
     open: Mutex<BTreeMap<(u64, u64), Wait>>,
-    /// Held shared while a request is sent, and alone to end one: nobody looks for a wait whose request is not with its shard yet.
+    /// Held shared to send a request, and exclusively to cancel, so that a cancellation never finds
+    /// a wait whose request has not reached its shard.
     sending: RwLock<()>,
 }
 
@@ -26,7 +29,7 @@ impl Waits {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Enters a wait and sends its request.
+    /// Registers a wait and sends its request.
     pub(crate) fn send<T>(
         &self,
         user_data: u64,
@@ -40,12 +43,13 @@ impl Waits {
         send()
     }
 
-    /// It is answered.
+    /// Removes a completed wait.
     pub(crate) fn remove(&self, user_data: u64, id: AskId) {
         self.open().remove(&(user_data, id.0));
     }
 
-    /// Asks for the end of all waits with this tag; false if there are none. What is refused may be asked for again.
+    /// Cancels all waits with this tag. Returns false if there are none. A rejected cancellation
+    /// may be retried.
     pub(crate) fn cancel(&self, client: &Client, user_data: u64) -> Result<bool, Error> {
         let _alone = self.sending.write().unwrap_or_else(PoisonError::into_inner);
         let of_tag = (user_data, 0)..=(user_data, u64::MAX);
@@ -53,7 +57,8 @@ impl Waits {
             self.open().range(of_tag).map(|((_, id), wait)| (AskId(*id), wait.name.clone(), wait.session)).collect();
         for (id, name, session) in &found {
             let ended = client.cancel(*id, name, *session);
-            // What is known at once is that the shard did not take the request, or has done it.
+            // An immediate result means that the shard rejected the cancellation, or has already
+            // executed it.
             if ended.is_ready() {
                 ended.wait()?;
             }

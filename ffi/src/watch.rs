@@ -1,6 +1,7 @@
-//! Watches: every change of a key, or of the keys with a prefix, in the order of commits. And keys with a number of their own.
+//! Watches: every change of a key or prefix, in commit order. Also sequential keys, and the owners
+//! of ephemeral keys.
 
-#![allow(unsafe_code)] // exports only; pointers are raw.rs's
+#![allow(unsafe_code)] // exports only; raw.rs handles the pointers
 
 use std::ffi::c_void;
 use std::sync::Arc;
@@ -30,9 +31,9 @@ pub struct corering_watch(());
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u32)]
 pub enum corering_watch_flags {
-    /// All keys that begin with `key`; with none, all keys of the keyspace.
+    /// Watch all keys that start with `key`; with an empty `key`, the whole keyspace.
     CORERING_WATCH_PREFIX = 1,
-    /// Everything after the commit `from`, rather than from now on.
+    /// Deliver all changes after the commit `from`, instead of starting now.
     CORERING_WATCH_FROM = 2,
 }
 use corering_watch_flags::*;
@@ -42,9 +43,9 @@ use corering_watch_flags::*;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u32)]
 pub enum corering_change_flags {
-    /// The key is gone; else it has the value now.
+    /// The key was deleted. Without this flag, it was set to the value.
     CORERING_CHANGE_DELETED = 1,
-    /// Another change of the same commit comes next, and waits already.
+    /// Another change of the same commit follows, and is already available.
     CORERING_CHANGE_MORE = 2,
 }
 use corering_change_flags::*;
@@ -55,23 +56,24 @@ use corering_change_flags::*;
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct corering_watch_options {
-    /// The bytes of this struct that the program knows: sizeof(corering_watch_options).
+    /// The size of this struct as the program was compiled: sizeof(corering_watch_options).
     pub struct_size: usize,
-    /// The name space of the keys: 0 to 65279.
+    /// The namespace of the keys: 0 to 65279.
     pub keyspace: u32,
     /// Any of `corering_watch_flags`.
     pub flags: u32,
-    /// One key; with CORERING_WATCH_PREFIX, what keys begin with. `corering_watch_options_init` sets that flag, so "user:1" then also
-    /// matches "user:12": clear the flag to watch one key.
+    /// The key, or with CORERING_WATCH_PREFIX the prefix. `corering_watch_options_init` sets that
+    /// flag, so "user:1" then also matches "user:12": clear the flag to watch one key.
     pub key: *const c_void,
     pub key_len: usize,
-    /// With CORERING_WATCH_FROM: a version, or what `corering_watch_progress` told; 0: from the first commit on.
+    /// With CORERING_WATCH_FROM: a version, or a result of `corering_watch_progress`; 0: from the
+    /// first commit.
     pub from: u64,
-    /// Bytes of changes that may wait before the watch is cut off; 0: 32 MiB.
+    /// Bytes of unread changes that may queue before the watch fails with LAGGED; 0: 32 MiB.
     pub limit_bytes: u64,
 }
 
-/// A change of a key, in memory of the watch that gave it.
+/// A change of a key, in memory owned by the watch.
 #[allow(non_camel_case_types)]
 #[repr(C)]
 #[derive(Clone, Copy)]
@@ -82,7 +84,8 @@ pub struct corering_change {
     pub value_len: usize,
     /// The commit that made the change.
     pub version: u64,
-    /// Milliseconds since 1970 at which the value ceases to exist, of which a change tells then; 0: never.
+    /// Expiry time in milliseconds since 1970; 0: never. The expiry is reported as a further
+    /// change.
     pub expires_at_ms: u64,
     pub keyspace: u32,
     /// Any of `corering_change_flags`.
@@ -120,14 +123,14 @@ impl corering_watch_options {
     }
 }
 
-/// A watch and what of its last event is still to be taken.
+/// A watch and the unread rest of its last event.
 pub(crate) struct Watcher {
     db: Arc<Db>,
     watch: Watch,
     taken: Mutex<Taken>,
-    /// The commit of which some changes are still to be taken; 0: none.
+    /// The commit that still has unread changes; 0: none.
     under_way: AtomicU64,
-    /// The earliest place that there is, once the watch was told so; 0 before.
+    /// The earliest retained version, once the watch has failed with COMPACTED; 0 before.
     oldest: AtomicU64,
 }
 
@@ -148,7 +151,7 @@ impl Watcher {
         }
     }
 
-    /// The next change; none came in time.
+    /// Returns the next change, or `None` on timeout.
     fn next(&self, taken: &mut Taken, wait: Option<Duration>) -> Result<Option<corering_change>, Failure> {
         if taken.event.as_ref().is_none_or(|event| taken.next >= event.changes.len()) {
             *taken = Taken { event: self.wait(wait)?, next: 0 };
@@ -205,7 +208,7 @@ fn shown(at: CommitTs, change: &Change, more: bool) -> corering_change {
 /// Writes: `struct_size` bytes at `options`.
 /// Threads: any.
 /// Status: OK; INVALID_ARGUMENT for null, or for a size that no version of the struct has.
-/// Safety: `options` has room for `struct_size` bytes.
+/// Safety: `options` has space for `struct_size` bytes.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_watch_options_init(
     options: *mut corering_watch_options,
@@ -217,15 +220,15 @@ pub unsafe extern "C" fn corering_watch_options_init(
     })
 }
 
-/// Begins to watch keys: each change after the start is delivered once, in the order of commits, when a reader could see it.
-/// `options` may be null for all keys of keyspace 0, from now on. Whether everything after `from` is still there
-/// `corering_watch_next` says.
+/// Creates a watch. Each change after the start is delivered once, in commit order, when it becomes
+/// visible to readers. `options` may be null for all keys of keyspace 0, starting now.
+/// `corering_watch_next` reports if the changes after `from` are no longer retained.
 ///
-/// Owns: the caller owns the watch; `corering_watch_free` ends it. The key is copied.
+/// Owns: the caller owns the watch and releases it with `corering_watch_free`. The key is copied.
 /// Writes: the handle to `watch`, null on failure.
 /// Threads: any; does not wait for the disk.
-/// Status: OK; INVALID_ARGUMENT, also for a `from` that is no commit yet; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE;
-///   TOO_MANY_HANDLES; POISONED.
+/// Status: OK; INVALID_ARGUMENT, also for a `from` beyond the latest commit; INVALID_HANDLE;
+///   CLOSED; FORKED; KEY_TOO_LARGE; TOO_MANY_HANDLES; POISONED.
 /// Safety: `options` is null or begins with its size, and its `key` has `key_len` bytes; `watch` is writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_watch_new(
@@ -242,14 +245,17 @@ pub unsafe extern "C" fn corering_watch_new(
     })
 }
 
-/// The next change, waited for up to `wait_ms`; 0 only looks, CORERING_WAIT_FOREVER has no end.
+/// Returns the next change, waiting up to `wait_ms`; 0 does not wait, and CORERING_WAIT_FOREVER has
+/// no timeout.
 ///
-/// Owns: the watch owns the bytes; they are valid until the next call of this function with this watch, or its end.
+/// Owns: the watch owns the bytes; they are valid until the next call of this function on this
+///   watch, or until the watch is freed.
 /// Writes: `change`, zeroes if there is none.
-/// Threads: one at a time for a watch.
-/// Status: OK; END if none came in time; LAGGED if the watch was cut off because it was not taken from, COMPACTED if changes
-///   so far back are not kept: `corering_watch_progress` tells from where to watch again; CLOSED, also if the database was
-///   closed, or the watch freed meanwhile, behind what waits; INVALID_ARGUMENT; INVALID_HANDLE; FORKED; POISONED; CORRUPT; IO.
+/// Threads: one at a time per watch.
+/// Status: OK; END on timeout; LAGGED if the consumer fell behind, or COMPACTED if the changes are
+///   no longer retained: `corering_watch_progress` returns the version to watch from; CLOSED, after
+///   the queued changes, also if the database was closed or the watch was freed during the call;
+///   INVALID_ARGUMENT; INVALID_HANDLE; FORKED; POISONED; CORRUPT; IO.
 /// Safety: `change` is writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_watch_next(
@@ -267,12 +273,13 @@ pub unsafe extern "C" fn corering_watch_next(
     })
 }
 
-/// The version up to which everything was taken, also when nothing has changed for long: a watch from there loses nothing. After
-/// COMPACTED: the earliest version from which there can be one.
+/// Returns the version up to which all changes were read. It advances even if the watched keys do
+/// not change. A new watch from this version misses nothing. After COMPACTED, it is the earliest
+/// version that a watch can start from.
 ///
 /// Owns: nothing.
 /// Writes: `version`, 0 on failure.
-/// Threads: the one that takes.
+/// Threads: the thread that reads the changes.
 /// Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED if the watch was freed; FORKED.
 /// Safety: `version` is writable.
 #[unsafe(no_mangle)]
@@ -284,15 +291,15 @@ pub unsafe extern "C" fn corering_watch_progress(watch: *mut corering_watch, ver
     })
 }
 
-/// Has a completion of the kind CORERING_OP_WATCH arrive in the queue, once, when something can be taken from the watch or it has
-/// ended. Take with a `wait_ms` of 0 until END, then ask again. Asking again before, or freeing the watch, completes what
-/// was asked first as CLOSED.
+/// Requests one completion of kind CORERING_OP_WATCH for when the watch has a change or has ended.
+/// After it arrives, call `corering_watch_next` with a `wait_ms` of 0 until END, then request the
+/// next. A second request, or freeing the watch, completes a pending request with CLOSED.
 ///
 /// Owns: the caller keeps queue and watch.
 /// Writes: nothing.
 /// Threads: any; does not wait.
 /// Status: OK; BUSY if the queue has too many waits; INVALID_ARGUMENT for a watch of another database; INVALID_HANDLE; CLOSED; FORKED.
-/// Safety: no pointers but the handles.
+/// Safety: no pointers except the handles.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_queue_watch(
     queue: *mut corering_queue,
@@ -303,7 +310,7 @@ pub unsafe extern "C" fn corering_queue_watch(
         let queue = using::<Queue, _>(queue)?;
         let watcher = using::<Watcher, _>(watch)?;
         if !watcher.db.is(queue.db()) {
-            return Err(Failure::argument("the watch is one of another database"));
+            return Err(Failure::argument("the watch belongs to another database"));
         }
         let slot = queue.begin_wait(user_data, corering_op_kind::CORERING_OP_WATCH as u32)?;
         watcher.watch.on_ready(notify_once(slot));
@@ -321,13 +328,13 @@ fn notify_once(slot: Slot) -> impl Fn() + Send + Sync + 'static {
     }
 }
 
-/// Ends a watch. Who waits in `corering_watch_next` is told CLOSED.
+/// Frees a watch. A thread blocked in `corering_watch_next` returns CLOSED.
 ///
-/// Owns: the handle and the bytes of its last change end here.
+/// Owns: the handle and the bytes of its last change become invalid.
 /// Writes: nothing.
 /// Threads: any.
-/// Status: OK, also for null; CLOSED if it was freed before; INVALID_HANDLE; FORKED.
-/// Safety: any pointer will do; it is not dereferenced.
+/// Status: OK, also for null; CLOSED if it was already freed; INVALID_HANDLE; FORKED.
+/// Safety: any pointer is allowed; it is not dereferenced.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_watch_free(watch: *mut corering_watch) -> corering_status {
     guarded!(|_c| {
@@ -341,17 +348,19 @@ pub unsafe extern "C" fn corering_watch_free(watch: *mut corering_watch) -> core
     })
 }
 
-/// Stores a value under a new key: `prefix` and 20 decimal digits, a number larger than that of any key made so before. No
-/// number comes twice, also after deletes and restarts. `options` may be null; with a session, the key is ephemeral. Guards
-/// are refused.
+/// Stores a value under a new sequential key: `prefix` followed by 20 decimal digits. The number is
+/// larger than that of any earlier sequential key, and is never reused, even after deletes and
+/// restarts. `options` may be null; with a session, the key is ephemeral. Guards are rejected.
 ///
 /// Owns: the caller keeps prefix and value.
-/// Writes: the key to `key`; its length to `key_len`, also if the buffer is too small; the commit to `version`, if given.
-/// Threads: any; blocks until the write is as durable as asked for.
+/// Writes: the key to `key`; its length to `key_len`, also if the buffer is too small; the commit
+///   version to `version`, if not null.
+/// Threads: any; blocks until the write is as durable as requested.
 /// Status: OK; BUFFER_TOO_SMALL if `capacity` is less than `prefix_len` + 20: nothing was written; NO_SESSION; WRONG_SECRET;
 ///   INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; VALUE_TOO_LARGE; BUSY; NO_SPACE; POISONED.
-/// Safety: `prefix` has `prefix_len` bytes, `value` has `value_len`; `options` is null or begins with its size; `key` has room
-///   for `capacity` bytes; `key_len` is writable; `version` is null or writable.
+/// Safety: `prefix` has `prefix_len` bytes, `value` has `value_len`; `options` is null or begins
+///   with its size; `key` has space for `capacity` bytes; `key_len` is writable; `version` is null
+///   or writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_put_sequential(
     db: *mut corering_db,
@@ -391,13 +400,14 @@ pub unsafe extern "C" fn corering_put_sequential(
 
 const SEQUENCE_DIGITS: usize = 20;
 
-/// The session that an ephemeral key is of: `id`, without its secret. Of `options`, which may be null, it heeds the keyspace.
+/// Returns the id of the session that owns an ephemeral key. `options` may be null; its keyspace
+/// applies.
 ///
 /// Owns: the caller keeps the key.
-/// Writes: `session_id`, 0 if the key is none's.
-/// Threads: any; asks the key's shard.
-/// Status: OK; NOT_FOUND if the key is not there or not ephemeral; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED;
-///   KEY_TOO_LARGE; BUSY; POISONED.
+/// Writes: `session_id`, 0 if no session owns the key.
+/// Threads: any; sends a request to the key's shard.
+/// Status: OK; NOT_FOUND if the key does not exist or is not ephemeral; INVALID_ARGUMENT;
+///   INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; BUSY; POISONED.
 /// Safety: `key` has `key_len` bytes; `options` is null or begins with its size; `session_id` is writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_key_session(
@@ -413,7 +423,7 @@ pub unsafe extern "C" fn corering_key_session(
         let key = c.key(key, key_len)?;
         let read = options::read(c, options, &db)?;
         if read.snapshot.is_some() {
-            return Err(Failure::argument("whose a key is can be asked of the latest state only"));
+            return Err(Failure::argument("the session of a key cannot be read from a snapshot"));
         }
         let Some(id) = db.client.ephemeral_owner(read.keyspace, key).wait()? else { return Ok(CORERING_NOT_FOUND) };
         out.set(id.0);

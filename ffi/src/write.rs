@@ -1,4 +1,4 @@
-//! How one call writes: where, at which level, and under which guards.
+//! The parameters of a write call: keyspace, durability level and guards.
 
 use crate::db::Db;
 use crate::engine::{Guard, Keys, Keyspace, Pending, Tx, WriteOptions};
@@ -6,7 +6,7 @@ use crate::failure::Failure;
 use crate::op::corering_op_kind::*;
 use crate::op::{Action, Answer, Op, corering_op};
 
-/// A call's `corering_write_options`, understood.
+/// A call's parsed `corering_write_options`.
 pub(crate) struct Write {
     pub keyspace: Keyspace,
     pub options: WriteOptions,
@@ -18,16 +18,17 @@ impl Write {
         Write { keyspace: Keyspace::DEFAULT, options: WriteOptions::default(), guards: Vec::new() }
     }
 
-    /// For calls that take effect only later: a guard is given where they do.
+    /// Rejects guards, for calls whose writes are buffered. Guards belong on the commit.
     pub(crate) fn without_guards(self) -> Result<Write, Failure> {
         if self.guards.is_empty() {
             return Ok(self);
         }
-        Err(Failure::argument("guards belong to what commits: corering_batch_commit, corering_tx_guard"))
+        Err(Failure::argument("guards apply to a commit; pass them to corering_batch_commit or corering_tx_guard"))
     }
 
-    /// For calls whose writes each have their own keyspace and expiry. Programs may use one struct for the writes and for the call, so
-    /// the call's keyspace or expiry is refused only if it reaches no write: it would be dropped without a word.
+    /// Checks a call whose writes each have their own keyspace and expiry. Programs may use one
+    /// struct for both the writes and the call. So the call's keyspace or expiry is rejected only
+    /// if no write has it, in which case it would be silently ignored.
     pub(crate) fn check_applied(
         &self,
         lacks_keyspace: impl FnOnce(Keyspace) -> bool,
@@ -47,7 +48,7 @@ impl Write {
         Ok(())
     }
 
-    /// As [`Write::check_applied`], for these operations.
+    /// Like [`WriteParams::check_applied`], for an array of operations.
     #[inline]
     pub(crate) fn check_applied_to(&self, ops: &[corering_op]) -> Result<(), Failure> {
         let storing = [CORERING_OP_PUT as u32, CORERING_OP_PUT_IF as u32, CORERING_OP_INCR as u32];
@@ -63,18 +64,18 @@ impl Write {
         !self.guards.is_empty()
     }
 
-    /// Does one guarded operation, of which only the outcome is wanted.
+    /// Runs one guarded operation and waits for its outcome.
     pub(crate) fn guarded(self, db: &Db, key: &[u8], action: Action) -> Result<Answer, Failure> {
         let op = Op { keyspace: self.keyspace, key: key.to_vec(), action };
         match start(db, vec![op], self.guards, self.options).wait()?.pop() {
             Some(Answer::Failed(failure)) => Err(failure),
             Some(answer) => Ok(answer),
-            None => Err(Failure::Panic("an operation was left out".into())),
+            None => Err(Failure::Panic("an operation has no outcome".into())),
         }
     }
 }
 
-/// Executes operations of one shard in one step, under guards if there are some.
+/// Executes operations on one shard in a single commit, under the guards, if any.
 pub(crate) fn start(db: &Db, ops: Vec<Op>, guards: Vec<Guard>, options: WriteOptions) -> Pending<Vec<Answer>> {
     let key = ops.first().map(|op| op.key.clone()).unwrap_or_default();
     let owner = options.owner();

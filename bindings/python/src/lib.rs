@@ -1,6 +1,7 @@
-//! The shared object behind `import corering`: the C that cffi writes from corering.h, linked with the C ABI.
+//! The shared object behind `import corering`: the C code that cffi generates from corering.h,
+//! linked with the C ABI.
 //!
-//! Does not: have any code of its own but the module's entry point.
+//! Does not: contain any code except the module's entry point.
 
 #![cfg(feature = "extension")]
 #![allow(unsafe_code)]
@@ -14,12 +15,13 @@ unsafe extern "C" {
     fn corering_python_init() -> *mut c_void;
 }
 
-/// What Python's import calls.
+/// The entry point that Python's import calls.
 ///
 /// # Safety
 /// Called by Python with its interpreter lock held.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn PyInit__native() -> *mut c_void {
-    // SAFETY: the function that cffi writes for just this; our caller is its caller.
+    // SAFETY: cffi generates this function as the module's entry point, so it has the same contract
+    // as this one.
     unsafe { corering_python_init() }
 }

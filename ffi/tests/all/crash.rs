@@ -1,5 +1,5 @@
-//! Programs in C and C++ that are killed with SIGKILL while they write: all that was acknowledged is there afterwards, and
-//! no batch is there in part. At every level of durability, a killed process loses nothing that was answered.
+//! Crash tests: C and C++ writers are killed with SIGKILL. Every acknowledged write must survive,
+//! at every durability level, and no batch may be partly applied.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use crate::support::{compile, expect_success, workplace};
 
-/// Kills and restarts on the same directory, for each level. `CORERING_TEST_CRASH_ROUNDS` makes it more.
+/// The number of kills and restarts on one directory, per level. `CORERING_TEST_CRASH_ROUNDS`
+/// overrides it.
 fn rounds() -> u32 {
     std::env::var("CORERING_TEST_CRASH_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(4)
 }
@@ -22,19 +23,21 @@ fn write_and_kill(program: &Path, dir: &Path, level: &str, round: u32) -> Vec<u8
         .expect("the writer can be started");
     let mut out = BufReader::new(child.stdout.take().expect("it is piped"));
     let mut acknowledged = Vec::new();
-    // The first answer says that it is open; then it may live for a time that is different in each round.
+    // The first line shows that the database is open. The writer then runs for a time that differs
+    // in each round.
     out.read_until(b'\n', &mut acknowledged).expect("the pipe can be read");
     let end = Instant::now() + Duration::from_millis(40 + u64::from(round) * 97 % 400);
     while Instant::now() < end && out.read_until(b'\n', &mut acknowledged).expect("the pipe can be read") > 0 {}
-    assert!(child.try_wait().expect("it can be asked").is_none(), "the writer ended by itself");
+    assert!(child.try_wait().expect("the child can be polled").is_none(), "the writer ended by itself");
     child.kill().expect("SIGKILL");
     child.wait().expect("it has ended");
-    // What it had said before it died is still in the pipe.
+    // Output written before the kill is still in the pipe.
     while out.read_until(b'\n', &mut acknowledged).expect("the pipe can be read") > 0 {}
     acknowledged
 }
 
-/// Starts the writer and kills it while it opens, recovers or has just begun to write; what it may have acknowledged is not asked for.
+/// Starts the writer and kills it while it opens, recovers or has just started to write. Its
+/// acknowledgements are ignored.
 fn die_while_opening(program: &Path, dir: &Path, level: &str, round: u32) {
     let mut child = Command::new(program)
         .args(["write".as_ref(), dir.as_os_str(), level.as_ref(), format!("opening{round}").as_ref()])
@@ -42,7 +45,7 @@ fn die_while_opening(program: &Path, dir: &Path, level: &str, round: u32) {
         .spawn()
         .expect("the writer can be started");
     std::thread::sleep(Duration::from_millis(u64::from(round) * 7 % 40));
-    assert!(child.try_wait().expect("it can be asked").is_none(), "the writer ended by itself");
+    assert!(child.try_wait().expect("the child can be polled").is_none(), "the writer ended by itself");
     child.kill().expect("SIGKILL");
     child.wait().expect("it has ended");
 }
@@ -57,7 +60,7 @@ fn check(program: &Path, dir: &Path, acknowledged: &[u8], what: &str) {
         .spawn()
         .expect("the checker can be started");
     let mut input = child.stdin.take().expect("it is piped");
-    // A checker that ends early says why on its standard error.
+    // A checker that exits early prints the reason to stderr.
     let _ = input.write_all(acknowledged);
     drop(input);
     expect_success(what, &child.wait_with_output().expect("the checker ends"));
@@ -72,7 +75,7 @@ fn kill_in_a_loop(source: &str, level: &str) {
         let now = write_and_kill(&program, &data, level, round);
         assert!(now.iter().filter(|byte| **byte == b'\n').count() > 1, "round {round}: nothing was written");
         acknowledged.extend(now);
-        // A line that the kill cut would swallow the next round's first.
+        // A line truncated by the kill would merge with the first line of the next round.
         while acknowledged.last().is_some_and(|byte| *byte != b'\n') {
             acknowledged.pop();
         }

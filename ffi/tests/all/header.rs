@@ -1,11 +1,12 @@
-//! include/corering.h is what the crate says: generated again and compared; and it is C11 and C++17 without a warning.
+//! Checks that include/corering.h matches what cbindgen generates, and compiles as C11 and C++17
+//! without warnings.
 
 use std::path::Path;
 use std::process::Command;
 
 use crate::support::root;
 
-/// The files in the order in which a reader wants the header.
+/// The source files, in the order of the header.
 const FILES: [&str; 21] = [
     "version",
     "status",
@@ -50,12 +51,12 @@ fn the_committed_header_is_the_crates() {
     let old = std::fs::read_to_string(&path).unwrap_or_default();
     assert!(
         old == new,
-        "{} is not what ffi/ says; bring it up to date with CORERING_BLESS=1 cargo test -p corering-ffi --test all header",
+        "{} is out of date; regenerate it with CORERING_BLESS=1 cargo test -p corering-ffi --test all header",
         path.display()
     );
 }
 
-/// Every file with exported functions is among those that the header is made of.
+/// Every file with exported functions contributes to the header.
 #[test]
 fn no_exporting_file_is_left_out_of_the_header() {
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
@@ -70,7 +71,7 @@ fn no_exporting_file_is_left_out_of_the_header() {
     }
 }
 
-/// Compiles `file` for its syntax alone; a compiler that is not there says nothing.
+/// Checks the syntax of `file`. Skips clang if it is not installed.
 fn compile(compiler: &str, args: &[&str], file: &Path) {
     let mut command = Command::new(compiler);
     command.args(args).args(["-Wall", "-Wextra", "-Wpedantic", "-Wshadow", "-Werror", "-fsyntax-only", "-I"]);
@@ -105,7 +106,7 @@ fn the_headers_are_c11_and_cpp17_without_a_warning() {
     }
 }
 
-/// One line says what is wrong, not a page of errors from inside the header.
+/// One line states the problem, instead of a page of errors from inside the header.
 #[test]
 fn cpp14_is_told_what_is_needed() {
     let dir = tempfile::tempdir().expect("a place for a file");

@@ -1,7 +1,7 @@
-//! Histories recorded by a C program through the C ABI, some calls waited for and some through a completion queue, while the
-//! program is killed, started again and paused: they are what one register per key could have answered.
+//! Linearizability tests. A C program records a history of blocking and queued calls while it is
+//! killed, restarted and paused. The history must be linearizable with one register per key.
 //!
-//! `CORERING_TEST_HISTORY_ROUNDS` sets how many lives the program has (default 4 for each level).
+//! `CORERING_TEST_HISTORY_ROUNDS` sets the number of runs of the program (default 4 per level).
 
 use std::io::Read;
 use std::path::Path;
@@ -22,7 +22,7 @@ fn signal(child: &Child, name: &str) {
     assert!(status.is_ok_and(|status| status.success()), "SIG{name} could not be sent");
 }
 
-/// What one life of the program told.
+/// Runs the program once, and returns the history that it printed.
 fn live(program: &Path, dir: &Path, level: &str, round: u64) -> String {
     let mut child = Command::new(program)
         .args([dir.as_os_str(), level.as_ref(), round.to_string().as_ref()])
@@ -37,17 +37,17 @@ fn live(program: &Path, dir: &Path, level: &str, round: u64) -> String {
         let _ = begins.send(());
         out.read_to_end(&mut told).map(|_| String::from_utf8(told).expect("the program writes text"))
     });
-    // On a busy machine it may be a while before it has opened the database.
-    began.recv_timeout(BEGINS_WITHIN).expect("the program tells of its first call");
+    // On a busy machine, opening the database may take a while.
+    began.recv_timeout(BEGINS_WITHIN).expect("the program reports its first call");
     std::thread::sleep(Duration::from_millis(150 + round * 97 % 250));
     signal(&child, "STOP");
     std::thread::sleep(Duration::from_millis(30));
     signal(&child, "CONT");
     std::thread::sleep(Duration::from_millis(20 + round * 53 % 100));
-    assert!(child.try_wait().expect("it can be asked").is_none(), "the program ended by itself");
+    assert!(child.try_wait().expect("the child can be polled").is_none(), "the program ended by itself");
     child.kill().expect("SIGKILL");
     child.wait().expect("it has ended");
-    reader.join().expect("the reader does not panic").expect("what the program tells can be read")
+    reader.join().expect("the reader does not panic").expect("the program's output can be read")
 }
 
 fn record_and_check(level: &str) {

@@ -1,5 +1,6 @@
-//! The C ABI: the header, the symbols, and programs in C and C++. One program, because linking the engine for each module costs
-//! more than the tests; what must be alone in a process is a program that these start.
+//! Tests of the C ABI: the header, the symbols, and C and C++ programs. They form one binary,
+//! because linking the engine per module would cost more than the tests. Tests that need their own
+//! process start a program.
 
 mod crash;
 mod header;

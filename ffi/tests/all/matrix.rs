@@ -1,5 +1,6 @@
-//! The matrix of bindings/c/tests/matrix.c: each function of the header with each misuse, in a C program, plain, under
-//! AddressSanitizer and under valgrind. The rows it must have are read off the header, so that a new function or parameter cannot be left out.
+//! Runs the misuse matrix of bindings/c/tests/matrix.c (each function with each misuse): plain,
+//! under AddressSanitizer and under valgrind. The required rows are derived from the header, so
+//! that a new function or parameter cannot be omitted.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -18,7 +19,7 @@ fn functions(header: &str) -> Vec<(String, Vec<String>)> {
         .collect::<Vec<_>>()
         .join(" ");
     let declared = code.split(';').filter_map(|declaration| {
-        // A type of functions is no function.
+        // Skip function pointer typedefs.
         let declaration = declaration.trim();
         if declaration.starts_with("typedef") {
             return None;
@@ -31,7 +32,7 @@ fn functions(header: &str) -> Vec<(String, Vec<String>)> {
     declared.collect()
 }
 
-/// The kind of the handle that a parameter is, if it is one.
+/// Whether a parameter is a handle.
 fn is_handle(parameter: &str) -> bool {
     HANDLES.iter().any(|kind| parameter.starts_with(&format!("struct corering_{kind} *")) && !parameter.contains("**"))
 }
@@ -80,7 +81,7 @@ fn expect_every_row(what: &str, output: &Output) {
     let missing: Vec<_> = wanted.difference(&found).collect();
     let unknown: Vec<_> = found.difference(&wanted).collect();
     assert!(missing.is_empty(), "bindings/c/tests/matrix.h has no row for {missing:#?}");
-    assert!(unknown.is_empty(), "{unknown:#?} is in no header");
+    assert!(unknown.is_empty(), "the header has no function or parameter for {unknown:#?}");
 }
 
 fn run(dir: &Path) -> Command {
@@ -110,7 +111,7 @@ fn every_function_answers_every_misuse_under_valgrind() {
     expect_every_row("the matrix under valgrind", &output);
 }
 
-/// Without threads valgrind finds leaks too, of the library's own code as well.
+/// Without threads, valgrind can also check for leaks, including in the library's own code.
 #[test]
 fn what_needs_no_database_leaks_nothing_under_valgrind() {
     let dir = workplace("matrix-leaks");
@@ -132,7 +133,7 @@ fn what_needs_no_database_leaks_nothing_under_valgrind() {
     assert_eq!(functions(&String::from_utf8_lossy(&output.stdout)), wanted);
 }
 
-/// A function that the matrix does not have yet is seen, and so are all of its parameters.
+/// A function missing from the matrix is detected, with all of its parameters.
 #[test]
 fn a_new_function_needs_its_rows() {
     let header = "/** A comment (with brackets); */\n\

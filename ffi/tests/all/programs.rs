@@ -23,7 +23,7 @@ fn options_take_effect_or_are_refused() {
     run(&compile("c/tests/options.c", &[], dir.path()), dir.path());
 }
 
-/// Programs cannot make collections, so the engine writes values of their kinds first.
+/// Programs cannot create collections, so the test writes them through the engine first.
 #[test]
 fn collections_are_told_from_strings() {
     use corering_engine::{Engine, Error, Keyspace, Kind, Options, WriteOptions};
@@ -57,7 +57,7 @@ fn accidents_in_cpp_are_harmless_refused_or_do_not_compile() {
     run(&compile("cpp/tests/accidents.cpp", &[], dir.path()), dir.path());
 }
 
-/// The family of functions that do not throw is there without exceptions.
+/// The non-throwing API is available with exceptions disabled.
 #[test]
 fn cpp_without_exceptions_compiles() {
     let dir = workplace("noexcept-cpp");
@@ -83,7 +83,8 @@ fn every_misuse_gets_a_status() {
     run(&compile("c/tests/misuse.c", &[], dir.path()), dir.path());
 }
 
-/// The program's own memory and what it passes are watched; the library's code is not instrumented, its allocations are.
+/// Checks the program's own memory and what it passes. The library's code is not instrumented, but
+/// its allocations are.
 #[test]
 fn every_misuse_gets_a_status_under_address_sanitizer() {
     let dir = workplace("misuse-asan");
@@ -91,7 +92,7 @@ fn every_misuse_gets_a_status_under_address_sanitizer() {
     expect_success("misuse under AddressSanitizer", &output);
 }
 
-/// The library's code too, which AddressSanitizer leaves alone.
+/// Also checks the library's code, which AddressSanitizer does not instrument.
 #[test]
 fn every_misuse_gets_a_status_under_valgrind() {
     let dir = workplace("misuse-valgrind");

@@ -1,4 +1,5 @@
-//! Keeps the crate's own rules: where `unsafe` may be, and what the comment of an exported function says.
+//! Enforces the crate's own rules: where `unsafe` is allowed, and the comment headings of exported
+//! functions.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,7 +15,8 @@ fn sources() -> Vec<(PathBuf, String)> {
     files
 }
 
-/// C's pointers, the handles' slots, the page that fork wipes; and the one block in the guard's macro.
+/// The modules that may use `unsafe`: for C pointers, handle slots, the wipe-on-fork page, and the
+/// one block in the guard macro.
 const ROOMS: [&str; 4] = ["raw.rs", "registry.rs", "process.rs", "guard.rs"];
 
 #[test]
@@ -55,8 +57,8 @@ fn every_exported_function_has_the_five_headings_in_order() {
                 ["Owns: ", "Writes: ", "Threads: ", "Status: ", "Safety: "].map(|heading| comment.find(heading)).into();
             assert!(places.iter().all(Option::is_some), "{place}: a heading is missing");
             assert!(places.is_sorted(), "{place}: the headings are out of order");
-            assert!(lines[number + 1].contains("extern \"C\" fn corering_"), "{place}: not in the family's name");
+            assert!(lines[number + 1].contains("extern \"C\" fn corering_"), "{place}: the name lacks the corering_ prefix");
         }
     }
-    assert!(functions > 30, "only {functions} exported functions were found: has the way to find them become blind?");
+    assert!(functions > 30, "only {functions} exported functions were found: is the search pattern out of date?");
 }

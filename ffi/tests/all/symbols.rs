@@ -116,8 +116,8 @@ const EXPORTED: [&str; 99] = [
     "corering_write_options_init",
 ];
 
-/// What came after the first minor version, by the minor version that came with it: a program that calls these is refused by a library
-/// that lacks them. A field that options have gained counts as well.
+/// Additions since the first minor version, by the minor version that introduced them. A library
+/// that lacks them rejects a program that calls them. A new field in an options struct also counts.
 const ADDED: [(u32, &[&str]); 2] = [
     // corering_options::memory_bytes and ::keep_log
     (2, &["corering_backup", "corering_restore"]),
@@ -132,7 +132,7 @@ fn all_exported() -> BTreeSet<&'static str> {
 #[test]
 fn the_minor_version_counts_up_with_additions() {
     let newest = ADDED.iter().map(|(minor, _)| *minor).max().unwrap_or(1);
-    assert_eq!(newest, CORERING_ABI_MINOR, "a name, status, flag or field that is new comes with a new minor version");
+    assert_eq!(newest, CORERING_ABI_MINOR, "a new name, status, flag or field needs a new minor version");
 }
 
 #[test]
@@ -145,12 +145,13 @@ fn exactly_these_names_are_exported() {
     let wanted: BTreeSet<String> = all_exported().into_iter().map(str::to_owned).collect();
     let missing: Vec<_> = wanted.difference(&found).collect();
     let added: Vec<_> = found.difference(&wanted).collect();
-    assert!(missing.is_empty(), "programs link against {missing:?}: a name that was exported stays for ever");
+    assert!(missing.is_empty(), "programs link against {missing:?}: an exported name must never be removed");
     assert!(added.is_empty(), "{added:?} became visible: add it to ADDED under a new minor version, or hide it");
 }
 
-/// What `make install` installs: a program may have an io_uring, or another Rust library, of its own. It links by what compilers add
-/// anyway and the C library's parts, also where everything is static.
+/// Checks the static library that `make install` installs. It must hide all other symbols, because
+/// a program may link its own io_uring or Rust library. It needs only the compiler's default
+/// libraries and parts of the C library, also in a fully static link.
 #[test]
 fn the_static_library_shows_these_names_alone_and_links() {
     let dir = workplace("static");
@@ -168,7 +169,7 @@ fn the_static_library_shows_these_names_alone_and_links() {
     let found: BTreeSet<&str> =
         shown.lines().filter(|line| line.contains(" T ")).filter_map(|line| line.split_whitespace().last()).collect();
     assert_eq!(found, all_exported());
-    // Beside these lines nm writes an empty one and the name of the one object.
+    // Besides these lines, nm prints an empty line and the name of the single object file.
     assert_eq!(shown.lines().count(), found.len() + 2, "{shown}");
 
     for how in ["-no-pie", "-static"] {
@@ -306,7 +307,8 @@ fn the_other_numbers_are_for_ever() {
     assert_eq!(CORERING_WAIT_FOREVER, u64::MAX);
 }
 
-/// Sizes and places as a C compiler sees them on a 64-bit machine. Options may grow at the end; the rest may not.
+/// Sizes and offsets as a C compiler sees them on a 64-bit machine. Option structs may grow at the
+/// end; the others may not.
 #[test]
 fn structs_are_laid_out_for_ever() {
     assert_eq!(size_of::<corering_value>(), 40);

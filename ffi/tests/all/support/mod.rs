@@ -12,7 +12,7 @@ pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate is in the workspace").to_path_buf()
 }
 
-/// Beside the test's own program: where cargo leaves the shared library of the same build.
+/// The shared library of this build, which cargo puts next to the test binary.
 pub fn library() -> PathBuf {
     let library = std::env::current_exe().expect("the test has a path").with_file_name("libcorering.so");
     assert!(library.exists(), "{} is not there: cargo builds the cdylib for a test of the crate", library.display());
@@ -37,18 +37,18 @@ fn link_dir() -> &'static Path {
     .path()
 }
 
-/// How to compile: a C or C++ source by its extension.
+/// A C or C++ program to compile. The source's extension selects the language.
 pub struct Program<'a> {
     pub source: &'a Path,
     pub flags: &'a [&'a str],
-    /// In which directory, under which name.
+    /// The path of the executable.
     pub output: PathBuf,
 }
 
 impl Program<'_> {
     pub fn compile(&self) -> PathBuf {
         let cpp = self.source.extension().is_some_and(|extension| extension == "cpp");
-        // To optimise C++ takes longer than all that its programs do.
+        // Optimising C++ takes longer than running the programs.
         let (compiler, standard, level) = if cpp { ("c++", "-std=c++17", "-O0") } else { ("cc", "-std=c11", "-O1") };
         let output = Command::new(compiler)
             .args([standard, "-D_GNU_SOURCE", "-Wall", "-Wextra", "-Wpedantic", "-Werror", "-g1", level, "-pthread"])
@@ -69,7 +69,8 @@ impl Program<'_> {
     }
 }
 
-/// Compiles a source of the bindings, such as "c/tests/basic.c": once, for all tests that ask for it with these flags.
+/// Compiles a source of the bindings, such as "c/tests/basic.c". Tests that use the same flags
+/// share one compilation.
 pub fn compile(source: &str, flags: &[&str], dir: &Path) -> PathBuf {
     static COMPILED: Mutex<BTreeMap<String, Arc<OnceLock<PathBuf>>>> = Mutex::new(BTreeMap::new());
     let name = [source, &flags.concat()].concat().replace('/', "-");
@@ -77,11 +78,11 @@ pub fn compile(source: &str, flags: &[&str], dir: &Path) -> PathBuf {
     let source = root().join("bindings").join(source);
     let compiled = once.get_or_init(|| Program { source: &source, flags, output: link_dir().join(name) }.compile());
     let program = dir.join(source.with_extension("program").file_name().expect("a source has a name"));
-    std::fs::hard_link(compiled, &program).expect("a second name");
+    std::fs::hard_link(compiled, &program).expect("the hard link can be created");
     program
 }
 
-/// Fails with all that the program said.
+/// Asserts success, and prints the program's output on failure.
 pub fn expect_success(what: &str, output: &Output) {
     assert!(
         output.status.success(),
@@ -97,7 +98,8 @@ pub fn expect_success(what: &str, output: &Output) {
 pub fn address_sanitizer(source: &str, dir: &Path) -> Command {
     let flags = ["-fsanitize=address,undefined", "-fno-sanitize-recover=all", "-fno-omit-frame-pointer"];
     let mut command = Command::new(compile(source, &flags, dir));
-    // The C library itself loses what is registered with it at the very end of a thread, where one test makes calls.
+    // The C library leaks destructors that are registered at the very end of a thread, where one
+    // test makes calls.
     let suppressions = dir.join("suppressions");
     std::fs::write(&suppressions, "leak:__cxa_thread_atexit_impl\n").expect("the file can be written");
     command
@@ -107,11 +109,12 @@ pub fn address_sanitizer(source: &str, dir: &Path) -> Command {
     command
 }
 
-/// The command that runs a program of the bindings in `dir` under valgrind, which looks at every access to memory. Not for leaks: a
-/// child after fork ends with what the threads had that it has not. AddressSanitizer looks for those.
+/// The command that runs a program of the bindings in `dir` under valgrind, which checks every
+/// memory access. Leak checks are off, because a forked child exits with the memory of threads that
+/// it does not have. AddressSanitizer checks for leaks.
 pub fn valgrind(program: &Path, dir: &Path) -> Command {
     let mut command = Command::new("valgrind");
-    // Else a thread that turns round may keep all others from running.
+    // Without fair scheduling, a spinning thread may starve all others.
     command.args(["-q", "--fair-sched=yes", "--error-exitcode=9", "--leak-check=no"]).arg(program).arg(dir);
     command
 }
