@@ -1,4 +1,4 @@
-//! The engine as its users call it, on the real machine.
+//! Basic tests of the public API on the real disk, clock and threads.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -237,7 +237,8 @@ fn the_log_is_hardly_longer_than_what_memory_may_hold() {
     }
     let shard = &engine.stats().shards[0];
     assert!(shard.appended_lsn > 20 * SEGMENT, "{} bytes of log", shard.appended_lsn);
-    // Four segments full, one more while they are written as a table, the active one, and the next. As many as a checkpoint gives back are kept.
+    // Four full segments, one more during their flush, the active one and the next. As many as a
+    // flush frees are kept for reuse.
     assert!(longest <= 13 * SEGMENT, "{} segments of log", longest / SEGMENT);
     assert!(shard.counters.checkpoints >= 3, "{:?}", shard.counters);
     engine.close().unwrap();
@@ -245,7 +246,7 @@ fn the_log_is_hardly_longer_than_what_memory_may_hold() {
     assert!((0..1500).all(|i| bytes(&engine.client(), &key(i)).as_deref() == Some(&[7; 4000])));
 }
 
-/// Whoever gives it much wants it to be used: nothing is written as a table, though the log has many segments.
+/// A large memtable budget is used: nothing is flushed, although the log has many segments.
 #[test]
 fn memory_is_filled_as_far_as_it_may_be() {
     const SEGMENT: u64 = 256 << 10;
@@ -285,7 +286,7 @@ fn one_thread_asks_for_many_answers_and_brings_them() {
         } else {
             client.kick();
         }
-        // The shards' own threads may have been at some of it.
+        // The shard threads may still be completing some of the writes.
         while !is_ready() {
             std::thread::sleep(Duration::from_millis(1));
         }

@@ -1,5 +1,5 @@
-//! A check of a closed database: clean ones are clean, one flipped bit is named with its file and byte, and nothing is
-//! changed on disk.
+//! Offline integrity check of a closed database. An intact database is reported clean, a flipped
+//! bit is reported with its file and offset, and the disk is not modified.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ fn disk_of(sim: &Sim) -> Disk {
     sim.disk(|disk| disk.clone())
 }
 
-/// Tables and an empty log.
+/// A cleanly closed database: tables and an empty log.
 fn closed() -> Disk {
     let sim = machine(Disk::new());
     let host = sim.host();
@@ -47,14 +47,14 @@ fn closed() -> Disk {
     disk
 }
 
-/// Tables, and behind them a log that is to be replayed.
+/// A killed database: tables, and a log that needs replay.
 fn killed() -> Disk {
     let sim = machine(closed());
     let host = sim.host();
     sim.block_on(async move {
         let engine = Engine::open_on(host, options()).await.unwrap();
         put(&engine, 60..90).await;
-        // The last handle must not go while its shards run.
+        // The last handle must not be dropped while its shards run.
         std::mem::forget(engine);
     })
     .unwrap();
@@ -64,7 +64,7 @@ fn killed() -> Disk {
     disk
 }
 
-/// The report, and the disk is as it was.
+/// Runs the check and asserts that it left the disk unchanged.
 fn report(disk: Disk) -> CheckReport {
     let before = disk.fingerprint();
     let sim = machine(disk);
@@ -72,7 +72,7 @@ fn report(disk: Disk) -> CheckReport {
     let mut bytes = 0;
     let report = sim.block_on(check_on(host, &mut |progress| bytes = progress.bytes_read)).unwrap().unwrap();
     assert!(bytes >= report.bytes_read());
-    assert_eq!(disk_of(&sim).fingerprint(), before, "a check changes nothing");
+    assert_eq!(disk_of(&sim).fingerprint(), before, "the check modified the disk");
     sim.power_off();
     report
 }
@@ -83,12 +83,13 @@ fn flipped(disk: &Disk, path: &str, byte: u64) -> CheckReport {
     report(disk)
 }
 
-/// The one damage, in the file and within the block that starts at `offset`.
+/// Asserts that exactly one corruption is reported: in `path`, in the block that starts at
+/// `offset`.
 fn assert_names(report: &CheckReport, path: &str, offset: u64) {
     let named = |d: &&corering_engine::check::Damage| d.path.ends_with(path) && d.offset == offset;
     assert!(report.damages.iter().any(|d| named(&d)), "{path} at {offset}: {report}");
-    assert_eq!(report.damages.len(), 1, "one bit is one damage: {report}");
-    assert_eq!(report.shards.len(), 2, "it goes on after damage: {report}");
+    assert_eq!(report.damages.len(), 1, "one flipped bit must give one finding: {report}");
+    assert_eq!(report.shards.len(), 2, "the check must continue after corruption: {report}");
 }
 
 fn files(disk: &Disk, end: &str) -> Vec<(String, u64)> {
@@ -135,7 +136,7 @@ fn a_flipped_bit_anywhere_in_a_table_is_named() {
             let report = flipped(&disk, &path, byte);
             let [damage] = &report.damages[..] else { panic!("byte {byte} of {path}: {report}") };
             assert!(damage.path.ends_with(&path), "{report}");
-            // A block, the index, the filter and the footer each check themselves as a whole.
+            // Each block, the index, the filter and the footer have one checksum each.
             assert!(damage.offset <= len, "{report}");
             assert!(damage.offset.abs_diff(byte) <= 4 * BLOCK, "byte {byte} of {path}: {report}");
         }
@@ -150,8 +151,9 @@ fn a_flipped_bit_in_the_log_below_the_durable_mark_is_named() {
         let bytes = disk.read(&path).unwrap();
         let blocks = (1..len / BLOCK).filter(|block| bytes[(block * BLOCK) as usize..].starts_with(b"CRba"));
         let blocks: Vec<u64> = blocks.collect();
-        // The last batch has nobody behind it who knew it to be durable, nor has the one before it (its sync may not have
-        // returned when the last header was made); before replay starts nothing is read.
+        // No later batch records the last batch as durable, or the one before it (its sync may not
+        // have returned when the last header was built). Batches before the start of replay are not
+        // read.
         for block in &blocks {
             for byte in [3, 20, 34, 50, 70] {
                 let report = flipped(&disk, &path, block * BLOCK + byte);
@@ -174,7 +176,8 @@ fn a_flipped_bit_in_a_needed_record_of_the_journal_is_named() {
     for block in (0..bytes.len() as u64 / BLOCK).filter(|at| bytes[(at * BLOCK) as usize..].starts_with(b"CRjourn1")) {
         for byte in [3, 10, 13, 18, 26, 36, 60, 80] {
             let report = flipped(&disk, "journal", block * BLOCK + byte);
-            // The last record has nobody behind it who needs it, and what the logs have is needed no more.
+            // No later record depends on the last one, and records that the logs already contain
+            // are no longer needed.
             if !report.is_clean() {
                 assert_names(&report, "journal", block * BLOCK);
                 named += 1;
@@ -219,7 +222,7 @@ fn strange_files_are_noted_and_missing_ones_are_damage() {
     assert!(found.damages[0].path.ends_with(&table), "{found}");
 }
 
-/// Put a simulated disk's files into a directory of this machine.
+/// Copies the files of a simulated disk into a real directory.
 fn copy_out(disk: &Disk) -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     for (path, _) in disk.files() {
@@ -255,7 +258,7 @@ fn a_directory_of_this_machine_is_checked_and_told_of() {
 fn an_open_database_and_an_empty_directory_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     assert!(matches!(check(dir.path(), &mut |_| ()), Err(Error::InvalidArgument { .. })));
-    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "a directory that is none of ours stays as it is");
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "a directory without a database must stay unchanged");
     let sim = machine(closed());
     let host: Arc<dyn Host> = sim.host();
     let lock = host.fs().lock(Path::new("LOCK")).unwrap();

@@ -1,4 +1,4 @@
-//! Compressed tables: what they save, and the memory that reading them takes.
+//! Compressed SSTables: the space that they save and the memory needed to read them.
 
 use std::time::{Duration, Instant};
 
@@ -50,7 +50,7 @@ fn unpacked_blocks_stay_within_the_memory_and_rows_outlive_them() {
     let (client, unpacked) = (engine.client(), || engine.stats().sum(|shard| shard.unpacked_bytes));
     let scan = || client.scan(&client.view().unwrap(), ScanRange::all(KS)).unwrap();
     assert_eq!(scan().count(), KEYS as usize);
-    assert!(unpacked() < 256 << 10, "one scan leaves no blocks: {}", unpacked());
+    assert!(unpacked() < 256 << 10, "a single scan must not fill the block cache: {}", unpacked());
 
     read(&engine, 0..100);
     let before = scan();
@@ -61,7 +61,7 @@ fn unpacked_blocks_stay_within_the_memory_and_rows_outlive_them() {
     read(&engine, 0..KEYS);
     let began = Instant::now();
     while unpacked() > MEMORY / 8 {
-        assert!(began.elapsed() < Duration::from_secs(30), "{} bytes stay unpacked", unpacked());
+        assert!(began.elapsed() < Duration::from_secs(30), "{} bytes remain in the block cache", unpacked());
         std::thread::sleep(Duration::from_millis(5));
     }
     assert!(before.map(|entry| entry.unwrap().value.bytes).eq((0..KEYS).map(value)));

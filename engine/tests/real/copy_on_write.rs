@@ -1,5 +1,6 @@
-//! File systems that take new blocks for what is written again, once they are full and once they have shut down: an answer for each
-//! write, and no signal that ends the process. Needs root, loop devices and the tools of each file system, or says that it was skipped.
+//! Copy-on-write file systems, when full and after a shutdown: every write returns a result, and no
+//! signal kills the process. Needs root, loop devices and each file system's tools; otherwise it
+//! reports a skip.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -43,7 +44,7 @@ fn put(engine: &Engine, key: u32, durability: Durability) -> Result<(), Error> {
     engine.client().put(Keyspace::DEFAULT, &key.to_le_bytes(), &[7; 3_000], options).wait().map(drop)
 }
 
-/// All that is left, in ever smaller files.
+/// Allocates all remaining space, in files of decreasing size.
 fn fill(disk: &Path) {
     for (number, kib) in [65_536, 4_096, 256, 16, 4].into_iter().enumerate() {
         for file in 0.. {
@@ -61,7 +62,7 @@ fn stores_end_no_process_where_blocks_are_written_elsewhere() {
         let disk = match mount(kind) {
             Ok(disk) => disk,
             Err(why) => {
-                say_skipped("stores_end_no_process_where_blocks_are_written_elsewhere", &format!("{kind}: {why}"));
+                say_skipped("writes_on_a_copy_on_write_file_system_never_kill_the_process", &format!("{kind}: {why}"));
                 continue;
             }
         };
@@ -69,7 +70,7 @@ fn stores_end_no_process_where_blocks_are_written_elsewhere() {
         let engine = open(&dir);
         (0..50).for_each(|key| put(&engine, key, Durability::None).unwrap());
         engine.close().unwrap();
-        // From now on the copy has the same blocks.
+        // The copy now shares its blocks with the database.
         run("cp", &["-a", &dir.to_string_lossy(), &disk.at.join("copy").to_string_lossy()]).unwrap();
         let engine = open(&dir);
         fill(&disk.at);

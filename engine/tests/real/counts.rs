@@ -1,4 +1,4 @@
-//! How many keys there are is known without a look at all of them, and any one of them is found by chance.
+//! Key counts are available without a full scan, and `random_key` can return any key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -15,20 +15,21 @@ fn known(client: &Client) -> Option<Vec<KeyCount>> {
     block_on(client.key_counts()).unwrap()
 }
 
-/// Has all keys counted.
+/// Runs the initial count of all keys.
 fn count(client: &Client) {
-    let mut counting = client.count_keys(SPACES).unwrap().expect("nobody else counts");
-    assert!(client.count_keys(SPACES).unwrap().is_none(), "one at a time");
+    let mut counting = client.count_keys(SPACES).unwrap().expect("no other count is running");
+    assert!(client.count_keys(SPACES).unwrap().is_none(), "only one count may run at a time");
     while counting.pass(100).unwrap() {}
 }
 
-/// What a scan of all keys counts.
+/// The number of keys that a full scan finds.
 fn scanned(client: &Client, keyspace: Keyspace) -> u64 {
     let snapshot = client.snapshot().unwrap();
     client.scan(&snapshot, ScanRange::all(keyspace)).unwrap().map(Result::unwrap).count() as u64
 }
 
-/// The next acts of a course that is made of a seed: puts, deletes, batches, moves from one keyspace to another.
+/// Runs the next operation of a seeded workload: a put, a delete, a batch, or a move to another
+/// keyspace.
 fn act(client: &Client, random: &mut Rng) {
     let options = WriteOptions { durability: Some(Durability::None), ..WriteOptions::default() };
     let keyspace = Keyspace(random.below(u64::from(SPACES) + 1) as u16);
@@ -58,7 +59,7 @@ fn act(client: &Client, random: &mut Rng) {
                 tx.key_count(into)
             });
             let (counted, known) = (moved.wait().unwrap(), known(client));
-            assert_eq!(counted, known.map(|known| known[usize::from(into.0)].keys), "a step counts what it writes");
+            assert_eq!(counted, known.map(|known| known[usize::from(into.0)].keys), "an atomic operation counts its own writes");
         }
     }
 }
@@ -71,7 +72,7 @@ fn keys_are_counted_as_they_are_written() {
     for shards in [2, 3] {
         let engine = Engine::open(dir.path(), Options { shards: Some(shards), ..options.clone() }).unwrap();
         let client = engine.client();
-        assert_eq!(known(&client), None, "nobody has asked yet");
+        assert_eq!(known(&client), None, "no count has been requested yet");
         (0..500).for_each(|_| act(&client, &mut random));
         count(&client);
         for round in 0..12 {
@@ -79,7 +80,7 @@ fn keys_are_counted_as_they_are_written() {
             if round % 4 == 3 {
                 engine.compact().unwrap();
             }
-            let known = known(&client).expect("all is in memory");
+            let known = known(&client).expect("all data is in memory");
             for (keyspace, count) in known.iter().enumerate() {
                 assert_eq!(count.keys, scanned(&client, Keyspace(keyspace as u16)), "database {keyspace}, {round}");
             }
@@ -124,7 +125,7 @@ fn each_key_is_drawn_about_as_often() {
     let options = WriteOptions { durability: Some(Durability::None), ..WriteOptions::default() };
     let mut random = Rng::new(3);
     assert_eq!(client.random_key(Keyspace(0), |end| random.below(end)).unwrap(), None);
-    // Some in tables, some in memory, some in both, and others that are gone.
+    // Some keys are in tables, some in the memtable, some in both, and some are deleted.
     for half in 0..2 {
         for at in (half * 200)..(half * 200 + 400) {
             client.put(Keyspace(0), format!("key{at}").as_bytes(), &[1; 64], options).wait().unwrap();
@@ -140,11 +141,11 @@ fn each_key_is_drawn_about_as_often() {
     }
     let mut drawn: BTreeMap<String, u32> = BTreeMap::new();
     for _ in 0..30_000 {
-        let key = client.random_key(Keyspace(0), |end| random.below(end)).unwrap().expect("there are some");
+        let key = client.random_key(Keyspace(0), |end| random.below(end)).unwrap().expect("the keyspace is not empty");
         *drawn.entry(String::from_utf8(key).unwrap()).or_default() += 1;
     }
-    assert_eq!(drawn.len(), 300, "all that are there");
+    assert_eq!(drawn.len(), 300, "every live key is drawn");
     assert!(drawn.keys().all(|key| !gone.contains(key)));
-    // A hundred each, but for chance and for blocks with more entries than others.
+    // About a hundred each, apart from random variation and blocks with more entries than others.
     assert!(drawn.values().all(|times| (50..200).contains(times)), "{drawn:?}");
 }

@@ -1,4 +1,5 @@
-//! Scans pass over what was deleted without a look at each key, and miss nothing that is put there again.
+//! Scans skip runs of tombstones without visiting each key, and miss no key that is later put into
+//! a deleted range.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -26,14 +27,15 @@ fn delete(client: &Client, key: u64) {
     client.delete(KS, &key.to_be_bytes(), quick()).wait().unwrap();
 }
 
-/// The first entries from a key on.
+/// The first `limit` entries starting at `from`.
 fn found(client: &Client, view: &Snapshot, from: u64, most: usize) -> Vec<(u64, u8)> {
     let range = ScanRange { lower: Bound::Included(from.to_be_bytes().to_vec()), ..ScanRange::all(KS) };
     let scan = client.scan(view, range).unwrap().take(most).map(Result::unwrap);
     scan.map(|entry| (u64::from_be_bytes(entry.key.try_into().unwrap()), entry.value.bytes[0])).collect()
 }
 
-/// Long rows of deleted keys, with some that are put again, in memory and in tables, seen now and as they were.
+/// Long runs of deleted keys, some put again, in memtables and tables, read at the latest and at
+/// older snapshots.
 #[test]
 fn scans_find_what_a_map_has() {
     let dir = tempfile::tempdir().unwrap();
@@ -74,7 +76,8 @@ fn scans_find_what_a_map_has() {
     engine.close().unwrap();
 }
 
-/// Two look for the first key all the time, while others put keys among the deleted ones and look for them.
+/// Two threads keep seeking the first key, while others put keys among the tombstones and scan for
+/// them.
 #[test]
 fn what_was_put_among_deleted_keys_is_found_by_the_next_scan() {
     let dir = tempfile::tempdir().unwrap();
@@ -88,7 +91,7 @@ fn what_was_put_among_deleted_keys_is_found_by_the_next_scan() {
         for _ in 0..2 {
             scope.spawn(|| {
                 while !ended.load(Ordering::Relaxed) {
-                    assert!(!found(&client, &client.snapshot().unwrap(), 0, 1).is_empty(), "the last one stays");
+                    assert!(!found(&client, &client.snapshot().unwrap(), 0, 1).is_empty(), "the last key is never deleted");
                 }
             });
         }

@@ -1,6 +1,6 @@
-//! The engine within a program on a disk that fills up or fails, for real: errors say what happened, nothing is acknowledged that is
-//! not there afterwards, reads and deletes go on as far as they can. Needs root and loop devices, or says that it was skipped; the
-//! same scenarios are in `tests/sim/faults/`.
+//! The embedded engine on a real disk that fills up or fails. Errors state the cause, no
+//! acknowledged write is lost, and reads and deletes continue as far as possible. Needs root and
+//! loop devices; otherwise it reports a skip. `tests/sim/faults/` simulates the same scenarios.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,14 +11,14 @@ use corering_proof::disk::{Shape, SmallDisk};
 
 const KS: Keyspace = Keyspace::DEFAULT;
 
-/// With segments and memtables that a small disk has room for.
+/// Opens with segments and memtables that fit on a small disk.
 pub(super) fn open(dir: &Path, shards: u16) -> Result<Engine, Error> {
     let options =
         Options { shards: Some(shards), segment_bytes: 1 << 20, memtable_bytes: 1 << 20, ..Options::default() };
     Engine::open(dir, options)
 }
 
-/// What was answered; and what may be there instead, where a write was left open.
+/// The acknowledged value of each key, and the alternative where a write's outcome is unknown.
 #[derive(Default)]
 struct Known {
     answered: BTreeMap<u64, Option<u64>>,
@@ -51,11 +51,11 @@ impl Known {
             let found = engine.client().get(KS, &key.to_be_bytes()).unwrap();
             let found = found.map(|value| u64::from_le_bytes(value.bytes[..8].try_into().unwrap()));
             let may_be = self.open.get(key) == Some(&found);
-            assert!(found == *expected || may_be, "{place}: key {key} has {found:?}, answered was {expected:?}");
+            assert!(found == *expected || may_be, "{place}: key {key} has {found:?}, but {expected:?} was acknowledged");
         }
     }
 
-    /// The error that ends it.
+    /// Returns the first error.
     fn put_until_it_fails(&mut self, engine: &Engine) -> Error {
         let began = Instant::now();
         for n in 1_000.. {
@@ -64,13 +64,13 @@ impl Known {
             }
             assert!(began.elapsed() < Duration::from_secs(60), "the disk was never full");
         }
-        unreachable!("there are numbers enough")
+        unreachable!("the range is unbounded")
     }
 
     fn put_until_it_works(&mut self, engine: &Engine) {
         let began = Instant::now();
         while let Err(error) = self.write(engine, 5_000, Some(1)) {
-            assert!(began.elapsed() < Duration::from_secs(20), "no puts although there is room: {error}");
+            assert!(began.elapsed() < Duration::from_secs(20), "puts still fail although there is free space: {error}");
             std::thread::sleep(Duration::from_millis(50));
         }
     }
@@ -79,7 +79,7 @@ impl Known {
 #[test]
 fn a_full_file_system_refuses_puts_and_goes_on_when_there_is_room() {
     let shape = Shape { tmpfs_mib: 60, ext4_mib: 32, mkfs: &[] };
-    let name = "a_full_file_system_refuses_puts_and_goes_on_when_there_is_room";
+    let name = "a_full_file_system_rejects_puts_and_recovers_when_space_is_freed";
     let Some(disk) = SmallDisk::make(name, &shape) else { return };
     let mut known = Known::default();
     let engine = open(&disk.path().join("data"), 1).unwrap();
@@ -97,12 +97,12 @@ fn a_full_file_system_refuses_puts_and_goes_on_when_there_is_room() {
     engine.close().unwrap();
 }
 
-/// Blocks that were written before can be written again, new ones fail: the log goes on in the segments that there are, and no
-/// segment or table can be made.
+/// Allocated blocks can be overwritten, but writes to new blocks fail. The log continues in its
+/// existing segments, and no segment or table can be created.
 #[test]
 fn a_disk_that_fails_at_new_blocks_refuses_puts_by_name_and_loses_nothing() {
     let shape = Shape { tmpfs_mib: 40, ext4_mib: 120, mkfs: &["-E", "lazy_journal_init=0,lazy_itable_init=0"] };
-    let name = "a_disk_that_fails_at_new_blocks_refuses_puts_by_name_and_loses_nothing";
+    let name = "a_disk_that_fails_on_new_blocks_rejects_puts_naming_the_file_and_loses_nothing";
     let Some(mut disk) = SmallDisk::make(name, &shape) else { return };
     let mut known = Known::default();
     let engine = open(&disk.path().join("data"), 1).unwrap();
@@ -112,7 +112,7 @@ fn a_disk_that_fails_at_new_blocks_refuses_puts_by_name_and_loses_nothing() {
     assert!(matches!(error, Error::NoSpace { .. } | Error::Io { .. } | Error::Poisoned(_)), "{error}");
     assert!(error.to_string().contains(&disk.path().display().to_string()), "the error names no file: {error}");
     known.verify(&engine, "failing");
-    // The file system itself may give up at any time; then so does the log, for good.
+    // The file system itself may fail at any time. The log is then poisoned permanently.
     let mut poisoned = error.may_have_committed();
     for n in 0..200 {
         match known.write(&engine, n, if n < 20 { None } else { Some(n) }) {
@@ -122,9 +122,9 @@ fn a_disk_that_fails_at_new_blocks_refuses_puts_by_name_and_loses_nothing() {
         }
     }
     known.verify(&engine, "failing, after deletes");
-    // What was answered is in the log, whatever the close says.
+    // Acknowledged writes are in the log, whatever `close` returns.
     let closed = engine.close();
-    assert!(!poisoned || closed.is_err(), "a log that stopped was closed in order");
+    assert!(!poisoned || closed.is_err(), "a poisoned log was closed without an error");
     drop(engine);
     disk.repair();
     let engine = open(&disk.path().join("data"), 1).unwrap();

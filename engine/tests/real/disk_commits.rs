@@ -1,6 +1,7 @@
-//! Commits over two shards on a disk that fills up or fails, and with the disk of one of the two shards failing alone, for real: each
-//! is there as a whole or not at all, at every moment and after what follows. Needs root and loop devices, or says that it was
-//! skipped; the same in the simulation: `tests/sim/txn_history.rs`, `sim/`.
+//! Cross-shard commits on a real disk that fills up or fails, including the failure of only one
+//! shard's disk. Each commit is atomic, both during the fault and afterwards. Needs root and loop
+//! devices; otherwise it reports a skip. `tests/sim/txn_history.rs` and `sim/` simulate the same
+//! scenarios.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -13,7 +14,7 @@ use corering_proof::disk::{Shape, SmallDisk, say_skipped};
 
 const KS: Keyspace = Keyspace::DEFAULT;
 const PAIRS: usize = 64;
-/// Commits under way at once.
+/// Number of concurrent commits.
 const WAVE: usize = 8;
 
 fn open(dir: &Path) -> Engine {
@@ -23,9 +24,9 @@ fn open(dir: &Path) -> Engine {
 /// Keys on different shards that every commit writes together.
 struct Pairs {
     keys: Vec<[Vec<u8>; 2]>,
-    /// What each pair has; `None` where it was deleted.
+    /// The acknowledged value of each pair; `None` if it was deleted.
     answered: BTreeMap<usize, Option<u64>>,
-    /// What it may have instead, since the answer did not say.
+    /// Values that it may have instead, from commits with an unknown outcome.
     unknown: BTreeMap<usize, BTreeSet<Option<u64>>>,
     number: u64,
 }
@@ -40,7 +41,8 @@ impl Pairs {
         Pairs { keys, answered: BTreeMap::new(), unknown: BTreeMap::new(), number: 0 }
     }
 
-    /// By a transaction or a batch; a small value or one of several blocks; `None` deletes.
+    /// Starts a transaction or a batch, with a small value or one of several blocks. `None`
+    /// deletes.
     fn start(&self, client: &Client, pair: usize, number: Option<u64>) -> Pending<CommitTs> {
         let n = number.unwrap_or(pair as u64);
         let value = n.to_le_bytes().repeat(if n.is_multiple_of(2) { 2_500 } else { 4 });
@@ -80,7 +82,7 @@ impl Pairs {
         }
     }
 
-    /// A wave of commits; the errors among their outcomes.
+    /// Runs a wave of commits and returns their errors.
     fn put_wave(&mut self, client: &Client) -> Vec<Error> {
         let first = self.number as usize;
         self.number += WAVE as u64;
@@ -109,12 +111,13 @@ impl Pairs {
     fn put_until_it_works(&mut self, client: &Client) {
         let began = Instant::now();
         while let Some(error) = self.put_wave(client).pop() {
-            assert!(began.elapsed() < Duration::from_secs(20), "no commits although there is room: {error}");
+            assert!(began.elapsed() < Duration::from_secs(20), "commits still fail although there is free space: {error}");
             std::thread::sleep(Duration::from_millis(50));
         }
     }
 
-    /// Each pair in one view: both of its keys say the same, and that is what was answered, or was left open.
+    /// Reads each pair at one snapshot. Both keys must have the same value, which is either
+    /// acknowledged or in doubt.
     fn verify(&self, client: &Client, place: &str) {
         let options = TransactionOptions { isolation: Isolation::Snapshot, ..TransactionOptions::default() };
         for (pair, keys) in self.keys.iter().enumerate() {
@@ -128,7 +131,7 @@ impl Pairs {
             let found = one.map(|(_, number)| number);
             let expected = self.answered.get(&pair).copied().flatten();
             let may_be = self.unknown.get(&pair).is_some_and(|open| open.contains(&found));
-            assert!(found == expected || may_be, "{place}: pair {pair} has {found:?}, answered was {expected:?}");
+            assert!(found == expected || may_be, "{place}: pair {pair} has {found:?}, but {expected:?} was acknowledged");
         }
     }
 }
@@ -136,7 +139,7 @@ impl Pairs {
 #[test]
 fn commits_over_shards_on_a_full_file_system_are_whole_or_absent() {
     let shape = Shape { tmpfs_mib: 80, ext4_mib: 48, mkfs: &[] };
-    let name = "commits_over_shards_on_a_full_file_system_are_whole_or_absent";
+    let name = "cross_shard_commits_are_atomic_on_a_full_file_system";
     let Some(disk) = SmallDisk::make(name, &shape) else { return };
     let dir = disk.path().join("data");
     let engine = open(&dir);
@@ -152,7 +155,7 @@ fn commits_over_shards_on_a_full_file_system_are_whole_or_absent() {
     pairs.verify(&client, "full, after deletes");
     disk.empty();
     pairs.put_until_it_works(&client);
-    pairs.verify(&client, "with room again");
+    pairs.verify(&client, "after freeing space");
     engine.close().unwrap();
     let engine = open(&dir);
     client = engine.client();
@@ -160,8 +163,8 @@ fn commits_over_shards_on_a_full_file_system_are_whole_or_absent() {
     engine.close().unwrap();
 }
 
-/// What happens from the failure of one shard's log on, or of both: nothing is acknowledged that needs it, and after the repair
-/// each commit is whole or absent.
+/// Fails the log of one shard or of both. No commit that needs a failed log is acknowledged, and
+/// after the repair every commit is atomic.
 fn fails(name: &str, disk: &mut SmallDisk, dir: &Path) {
     let engine = open(dir);
     let client = engine.client();
@@ -172,19 +175,19 @@ fn fails(name: &str, disk: &mut SmallDisk, dir: &Path) {
     }
     let error = pairs.put_until_it_fails(&client);
     assert!(matches!(error, Error::Io { .. } | Error::Poisoned(_) | Error::NoSpace { .. }), "{error}");
-    // Nothing that is acknowledged later may rest on the log that failed.
+    // No later acknowledgement may depend on the failed log.
     for _ in 0..20 {
         pairs.put_wave(&client);
     }
-    assert!(engine.close().is_err(), "a log that stopped was closed in order");
-    // They have its files open.
+    assert!(engine.close().is_err(), "a poisoned log was closed without an error");
+    // They hold files on the disk open.
     drop((client, engine));
     disk.repair();
     let engine = open(dir);
     let client = engine.client();
     pairs.verify(&client, "after the repair");
     assert!(pairs.put_wave(&client).is_empty());
-    pairs.verify(&client, "going on");
+    pairs.verify(&client, "after further commits");
     engine.close().unwrap();
 }
 
@@ -192,16 +195,16 @@ const ENDS_AT_AN_ERROR: Shape = Shape { tmpfs_mib: 80, ext4_mib: 64, mkfs: &["-e
 
 #[test]
 fn commits_over_shards_on_a_file_system_that_stops_are_whole_or_absent() {
-    let name = "commits_over_shards_on_a_file_system_that_stops_are_whole_or_absent";
+    let name = "cross_shard_commits_are_atomic_when_the_file_system_fails";
     let Some(mut disk) = SmallDisk::make(name, &ENDS_AT_AN_ERROR) else { return };
     let dir = disk.path().join("data");
     fails(name, &mut disk, &dir);
 }
 
-/// The other shard's log works on, and has parts of both.
+/// The other shard's log keeps working and holds its parts of the cross-shard commits.
 #[test]
 fn commits_over_shards_of_which_one_loses_its_disk_are_whole_or_absent() {
-    let name = "commits_over_shards_of_which_one_loses_its_disk_are_whole_or_absent";
+    let name = "cross_shard_commits_are_atomic_when_one_shard_loses_its_disk";
     for shard in ["shard-0000", "shard-0001"] {
         let Some(mut disk) = SmallDisk::make(name, &ENDS_AT_AN_ERROR) else { return };
         let dir = disk.beside().join("data");

@@ -1,4 +1,4 @@
-//! Behaviour of the engine that programs which link it rely on.
+//! Behaviour that programs embedding the engine rely on.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -17,7 +17,7 @@ fn small() -> Options {
     Options { shards: Some(2), segment_bytes: 1 << 20, memtable_bytes: 1 << 20, ..Options::default() }
 }
 
-/// Runs `test` on the database of a simulated machine, whose clock the test moves.
+/// Runs `test` against a database on a simulated machine, whose clock the test controls.
 fn simulated<T: 'static>(sim: &Rc<Sim>, test: impl AsyncFnOnce(&Sim, Engine) -> T + 'static) -> T {
     let inner = Rc::clone(sim);
     let ran = sim.block_on(async move { test(&inner, Engine::open_on(inner.host(), small()).await.unwrap()).await });
@@ -68,7 +68,7 @@ fn a_view_keeps_what_expires_while_it_is_open_also_through_compactions() {
             }
             drop((snapshot, tx));
             engine.compact_async().await.unwrap();
-            assert!(engine.stats().shards.iter().all(|shard| shard.tables == 0), "the space comes back afterwards");
+            assert!(engine.stats().shards.iter().all(|shard| shard.tables == 0), "the space is reclaimed afterwards");
             engine.close_async().await.unwrap();
         });
         sim.power_off();
@@ -213,7 +213,7 @@ fn a_refused_opening_names_its_cause() {
     let (path, backup) = (dir.path().join("db"), dir.path().join("backup"));
     let to_read = || Options { read_only: true, ..Options::default() };
     let refusal =
-        |path: &std::path::Path, options| Engine::open(path, options).err().expect("it is refused").to_string();
+        |path: &std::path::Path, options| Engine::open(path, options).err().expect("the open fails").to_string();
     let text = refusal(dir.path(), Options { create_if_missing: false, ..small() });
     assert!(text.contains("must_exist"), "{text}");
 

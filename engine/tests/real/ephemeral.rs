@@ -1,4 +1,5 @@
-//! Ephemeral and sequential keys on a real engine: the tables of docs/internals/locks-and-watches.md, row by row.
+//! Ephemeral and sequential keys on a real engine. Covers each row of the tables in
+//! docs/internals/locks-and-watches.md.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -11,7 +12,7 @@ use tempfile::TempDir;
 
 const KS: Keyspace = Keyspace(0);
 const DAY: Duration = Duration::from_secs(86400);
-/// Keys that are hard to place beside something: none, braces of every sort, and long ones.
+/// Keys that are hard to co-locate with another key: empty, with every kind of braces, and long.
 const KEYS: [&[u8]; 9] = [b"", b"plain", b"{tag}k", b"a}b", b"{}x", b"}", b"{open", &[0xff; 3], &[b'k'; 65534]];
 
 struct Db {
@@ -170,7 +171,8 @@ fn a_session_that_is_not_live_makes_nothing() {
     assert_eq!(refused(stranger), LockError::WrongSecret { id: a.id });
     client.end_session(a).wait().unwrap();
     assert_eq!(refused(a), LockError::NoSession { id: a.id });
-    // Judged again in the step: whoever passed the first look cannot slip in behind the end.
+    // The atomic operation checks again, so a write that passed the first check cannot commit after
+    // the session ends.
     let late = client.run(b"k", of(None), move |tx| {
         tx.put(KS, b"other", b"v", Kind::BYTES, Expiry::NEVER).ok();
         tx.put_as(KS, b"k", b"v", Kind::BYTES, Expiry::NEVER, Some(a.id))
@@ -197,7 +199,7 @@ fn keys_of_a_session_that_runs_out_go_by_themselves() {
     (0..300u32).for_each(|n| db.put(&n.to_le_bytes(), b"v", Some(a)));
     let begun = Instant::now();
     while (0..300u32).any(|n| db.get(&n.to_le_bytes()).is_some()) {
-        assert!(begun.elapsed() < Duration::from_secs(20), "still there");
+        assert!(begun.elapsed() < Duration::from_secs(20), "the keys still exist");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -234,7 +236,8 @@ fn sessions_and_their_keys_outlive_restarts_and_another_shard_count() {
     assert!((0..100).filter(|n| *n != 50).all(|n| db.get(&key(n)).is_none()));
 }
 
-/// The end was logged and the process died before the removals: the session's key is gone, the entries stand.
+/// Models a crash after the session's end was logged but before its keys were deleted: the session
+/// record is gone, and the entries remain.
 #[test]
 fn what_a_dead_session_left_is_gone_before_the_first_read() {
     let mut db = Db::new(2);
@@ -278,7 +281,7 @@ fn sequential_keys_grow_and_none_comes_twice() {
                 let digits = std::str::from_utf8(&made.key[prefix.len()..]).unwrap();
                 let number: u64 = digits.parse().unwrap();
                 assert!(CommitTs(number) < made.version);
-                assert!(seen.insert(number), "{number} came twice");
+                assert!(seen.insert(number), "{number} was assigned twice");
                 assert!(made.key > *last);
                 let found = client.get(KS, &made.key).unwrap().unwrap();
                 assert_eq!((found.bytes.as_slice(), found.version), (b"v".as_slice(), made.version));
@@ -288,7 +291,7 @@ fn sequential_keys_grow_and_none_comes_twice() {
                 *last = made.key;
             }
         }
-        // Another shard count moves prefixes; the numbers go on.
+        // Resharding moves the prefixes, and the numbers keep increasing.
         db.open([3, 2, 5, 1][round]);
     }
     let long = vec![b'x'; 65517];

@@ -1,5 +1,5 @@
-//! A program that opens a database, forks, and is killed: its child, which lives on, keeps nobody from the database. The program is this test,
-//! told so by its environment.
+//! A program opens a database, forks and is killed. Its surviving child must not keep the database
+//! locked. The program is this test binary, selected by an environment variable.
 
 #![allow(unsafe_code)]
 
@@ -14,16 +14,16 @@ fn options() -> Options {
     Options { shards: Some(1), ..Options::default() }
 }
 
-/// The program's side; does nothing in an ordinary run.
+/// The helper process. Does nothing in a normal run.
 #[test]
 fn the_program_that_forks() {
     let Ok(dir) = std::env::var(DIR) else { return };
     let engine = Engine::open(&dir, options()).unwrap();
     engine.client().put(Keyspace::DEFAULT, b"key", b"value", WriteOptions::default()).wait().unwrap();
-    // SAFETY: the child calls nothing but `pause` and `_exit`, which any child may.
+    // SAFETY: the child calls only `alarm`, `pause` and `_exit`, which are safe after a fork.
     let child = unsafe { libc::fork() };
     if child == 0 {
-        // SAFETY: as above. It ends at the latest when it is told to.
+        // SAFETY: as above. The alarm ends the child if nothing kills it first.
         unsafe {
             libc::alarm(60);
             libc::pause();
@@ -46,7 +46,7 @@ fn a_lock_ends_with_its_process_whatever_that_has_forked() {
         .unwrap();
     let said = BufReader::new(program.stdout.take().unwrap()).lines();
     let child = said.map_while(Result::ok).find_map(|line| line.strip_prefix("child ").map(str::to_owned));
-    let child: i32 = child.expect("it forks").parse().unwrap();
+    let child: i32 = child.expect("the program prints its child's pid").parse().unwrap();
     match Engine::open(dir.path(), options()) {
         Err(Error::Locked { holder_pid, .. }) => assert_eq!(holder_pid, Some(program.id())),
         other => panic!("opened twice: {:?}", other.map(drop)),
@@ -55,9 +55,9 @@ fn a_lock_ends_with_its_process_whatever_that_has_forked() {
     program.kill().unwrap();
     program.wait().unwrap();
     let opened = Engine::open(dir.path(), options());
-    // SAFETY: the process that was made for this test and lives until now.
+    // SAFETY: the pid is that of the child forked for this test, which is still alive.
     let lived = unsafe { libc::kill(child, libc::SIGKILL) } == 0;
-    assert!(lived, "the child had ended before");
+    assert!(lived, "the child had already exited");
     let engine = opened.unwrap();
     assert!(engine.client().get(Keyspace::DEFAULT, b"key").unwrap().is_some());
     match Engine::open(dir.path(), options()) {

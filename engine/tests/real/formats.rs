@@ -1,5 +1,5 @@
-//! For every layout that is read back: what was encoded is what is decoded. The fuzz targets (`fuzz/`) say the other half: what is decoded is
-//! what would be encoded.
+//! Round-trip property tests of every on-disk format: decoding returns what was encoded. The fuzz
+//! targets (`fuzz/`) check the converse: whatever decodes would be encoded to the same bytes.
 
 use corering_engine::format::batch::{BATCH_HEADER_LEN, BatchHeader, Frames, HeaderAt, body_is_right, decode_header};
 use corering_engine::format::block::{BlockBuilder, BlockId, BlockRef, EntryRef, Op, cmp_versions};
@@ -39,7 +39,7 @@ fn mode() -> impl Strategy<Value = Mode> {
     prop_oneof![Just(Mode::Exclusive), Just(Mode::Shared), semaphore]
 }
 
-/// Keyspace, key, and what a version says.
+/// Keyspace, key, and the version's value, kind and expiry (`None` for a delete).
 type Written = (u16, Vec<u8>, Option<(Vec<u8>, u8, u64)>);
 
 fn written() -> impl Strategy<Value = Written> {
@@ -53,7 +53,7 @@ fn op(put: &Option<(Vec<u8>, u8, u64)>) -> Op<'_> {
     }
 }
 
-/// Frames one behind the other from `lsn` on.
+/// Consecutive frames starting at `lsn`.
 fn frames(payloads: &[Vec<u8>], mut lsn: Lsn, life: Life) -> Vec<u8> {
     let mut out = Vec::new();
     for payload in payloads {
@@ -120,7 +120,7 @@ proptest! {
         let mut bytes = vec![0xff; SEGMENT_HEADER_LEN];
         header.encode(&mut bytes);
         prop_assert_eq!(segment::decode(&bytes), SegmentAt::Valid(header));
-        // A name has sixteen digits.
+        // A file name has sixteen digits.
         let sequence = sequence % 10_000_000_000_000_000;
         prop_assert_eq!(segment::parse_name(&segment::file_name(sequence)), Some(sequence));
     }
@@ -189,7 +189,7 @@ proptest! {
 
     #[test]
     fn manifest(keys in btree_set(bytes(300), 0..12), numbers: [u64; 8], db_id: u64, lsn in lsn(), shard: u16) {
-        // Each table ends where it begins, so that any set of keys makes a run.
+        // Each table has a single key, so any set of keys forms a valid run.
         let run: Vec<TableMeta> = keys.iter().map(|key| table((key.clone(), key.clone()), numbers)).collect();
         let [ring_version, next_file, max_ts, ..] = numbers;
         let manifest = Manifest {
@@ -271,7 +271,7 @@ proptest! {
     #[test]
     fn hold_of_a_lock(name in bytes(60), session: u64, mode in mode(), count in 1..=u32::MAX, numbers: [u64; 3]) {
         let [token, lease, since_unix_ms] = numbers;
-        // Zero says that there is none.
+        // Zero encodes `None`.
         let (token, lease_ms) = (Some(token).filter(|n| n % 2 > 0).map(FencingToken), Some(lease).filter(|n| n % 2 > 0));
         let hold = StoredHold { mode, count, token, lease_ms, since_unix_ms };
         prop_assert_eq!(StoredHold::decode(&hold.encode()), Ok(hold));

@@ -1,4 +1,5 @@
-//! The anomalies of the Hermitage list, by their names, each tried with keys on different shards: none of them commits.
+//! The isolation anomalies of the Hermitage test suite, under their usual names, with keys on
+//! different shards. None of them can commit.
 
 use corering_engine::{
     Client, CommitTs, Engine, Error, Isolation, Keyspace, Options, ScanRange, Transaction, TransactionOptions,
@@ -48,7 +49,7 @@ impl Table {
         tx.put(KS, &self.rows[row], &value.to_le_bytes()).unwrap();
     }
 
-    /// The values that stand, in the order of keys.
+    /// All visible values, in key order.
     fn all(&self, tx: &mut Transaction) -> Vec<u64> {
         let rows = tx.scan(ScanRange::prefix(KS, b"row"), 100).unwrap();
         rows.iter().map(|row| u64::from_le_bytes(row.value.bytes[..].try_into().unwrap())).collect()
@@ -133,7 +134,7 @@ fn otv_observed_transaction_vanishes() {
     assert_eq!(t.get(&mut three, 0), 11);
     t.set(&mut two, 1, 18);
     t.commits(two);
-    // It saw the first; nothing of the second, and nothing of the first has gone.
+    // It saw the first commit, so it must see all of that one and nothing of the second.
     assert_eq!((t.get(&mut three, 1), t.get(&mut three, 0)), (19, 11));
     t.commits(three);
 }
@@ -154,7 +155,7 @@ fn pmp_predicate_many_preceders() {
 fn pmp_for_writes() {
     let t = Table::new();
     let (mut one, mut two) = (t.begin(), t.begin());
-    // The first adds ten to every row; the second deletes those that have twenty.
+    // The first adds ten to every row; the second deletes the rows whose value is twenty.
     for (row, value) in [(0, 20), (1, 30)] {
         t.get(&mut one, row);
         t.set(&mut one, row, value);
@@ -205,7 +206,8 @@ fn g_single_read_skew_with_a_write() {
     assert_eq!(t.now(1), 18);
 }
 
-/// Rows that a search would find once another has changed them are not found, and a transaction that writes does not commit on that.
+/// A predicate read does not see rows that match only after a concurrent commit. A transaction that
+/// writes after such a read aborts.
 #[test]
 fn g_single_using_predicate_dependencies() {
     for writes in [false, true] {
@@ -215,7 +217,7 @@ fn g_single_using_predicate_dependencies() {
         assert_eq!(t.get(&mut two, 0), 10);
         t.set(&mut two, 0, 12);
         t.commits(two);
-        assert!(t.all(&mut one).iter().all(|value| value % 3 != 0), "12 is of the other");
+        assert!(t.all(&mut one).iter().all(|value| value % 3 != 0), "12 was written by the other transaction");
         if writes {
             one.put(KS, b"counted", b"0").unwrap();
             t.aborts(one);
@@ -252,7 +254,8 @@ fn g2_anti_dependency_cycles() {
     t.aborts(two);
 }
 
-/// The example of Fekete and others: a transaction that only reads makes a circle of two that would else be in order.
+/// The example of Fekete et al.: a read-only transaction creates a cycle between two that would
+/// otherwise be serializable.
 #[test]
 fn g2_two_anti_dependencies_with_a_reader() {
     let t = Table::new();
@@ -269,7 +272,8 @@ fn g2_two_anti_dependencies_with_a_reader() {
     t.aborts(one);
 }
 
-/// What snapshot isolation is known to let through, so that the others are known to test something.
+/// Snapshot isolation allows write skew. This control shows that the other tests can detect an
+/// anomaly.
 #[test]
 fn write_skew_is_there_where_it_was_asked_for() {
     let t = Table::new();

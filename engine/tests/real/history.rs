@@ -1,7 +1,8 @@
-//! Histories recorded from threads of one process, across reopenings with other shard counts: some wait for their answers and
-//! flush the log themselves, some are tasks; checkpoints, scans and snapshots go on beside them.
+//! Linearizability of histories recorded from threads of one process, across reopens with different
+//! shard counts. Some clients block on their results and flush the log themselves; others are async
+//! tasks. Memtable flushes, scans and snapshots run concurrently.
 //!
-//! `CORERING_TEST_HISTORY_CALLS` sets how many calls each client makes in each life (default 600).
+//! `CORERING_TEST_HISTORY_CALLS` sets the number of calls per client and epoch (default 600).
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -34,7 +35,7 @@ fn run_client(engine: &Engine, clock: Monotonic, number: u32, calls: u32) -> His
             Told::Answer(Ret::Value(value)) => load.saw(value),
             Told::Answer(_) => {}
             Told::Refused => refused += 1,
-            Told::Nothing => panic!("a call was left open by a healthy engine"),
+            Told::Nothing => panic!("a healthy engine left a call's outcome unknown"),
         }
         recorder.told(told);
     }
@@ -42,7 +43,7 @@ fn run_client(engine: &Engine, clock: Monotonic, number: u32, calls: u32) -> His
     recorder.into_calls()
 }
 
-/// Makes memtables and segments change while the others work.
+/// Rotates memtables and segments while the clients run.
 fn disturb(engine: &Engine, over: &AtomicBool) {
     let client = engine.client();
     let options = WriteOptions { durability: Some(Durability::None), ..WriteOptions::default() };
@@ -88,7 +89,7 @@ fn what_threads_see_is_linearizable() {
                     scope.spawn(move || run_client(engine, clock, number, calls_each()))
                 })
                 .collect();
-            // All of them before any failure is shown, so that the scope ends.
+            // Join all clients before propagating a failure, so that the scope can end.
             let ended: Vec<_> = clients.into_iter().map(|client| client.join()).collect();
             over.store(true, Ordering::Relaxed);
             ended.into_iter().for_each(|calls| history.extend(calls.unwrap()));

@@ -1,7 +1,9 @@
-//! Locks raced for by real threads: leases that run out while their holders write, and histories of takes and releases judged as
-//! those of a register. `CORERING_TEST_WAITERS` is how many stand in one line (default 100,000).
+//! Lock races between real threads: leases that expire while their holders write, and
+//! acquire/release histories checked as a linearizable register. `CORERING_TEST_WAITERS` sets the
+//! length of one wait queue (default 100,000).
 //!
-//! `CORERING_TEST_FENCE_RACES` sets how many leases run out (default 4000); a million take some minutes:
+//! `CORERING_TEST_FENCE_RACES` sets the number of lease expiries (default 4000). A million take a
+//! few minutes:
 //! `CORERING_TEST_FENCE_RACES=1000000 cargo test --release -p corering-engine --test real lock_races -- --nocapture`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +19,7 @@ use corering_proof::{Client as Recorder, End, History, Monotonic, Op, Ret, Told,
 const KS: Keyspace = Keyspace::DEFAULT;
 const DAY: Duration = Duration::from_secs(86_400);
 const THREADS: u64 = 3;
-/// Names whose leases run out together.
+/// Number of locks whose leases expire together.
 const NAMES: u64 = 500;
 
 fn asked(variable: &str, default: u64) -> u64 {
@@ -32,7 +34,7 @@ fn open(dir: &tempfile::TempDir) -> Engine {
     Engine::open(dir.path(), Options { shards: Some(2), ..Options::default() }).unwrap()
 }
 
-/// One name, its holder whose lease runs out, and the rival behind it.
+/// One lock, with a holder whose lease expires and a rival that waits for it.
 struct Race {
     name: Vec<u8>,
     key: Vec<u8>,
@@ -40,7 +42,7 @@ struct Race {
     rival: Option<Pending<Grant>>,
 }
 
-/// Lehmer's generator, to spread the moments of writes.
+/// A linear congruential generator, to vary the timing of writes.
 fn draw(state: &mut u64) -> u64 {
     *state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
     *state >> 33
@@ -53,7 +55,8 @@ struct Counts {
     fenced: AtomicU64,
 }
 
-/// Write `token` under its guard; what was there before, or nothing if it was fenced.
+/// Writes `token`, guarded by that token. Yields the previous value, or fails if the write was
+/// fenced.
 fn write(client: &Client, race: &Race, token: u64) -> Pending<u64> {
     let guards = vec![Guard { name: race.name.clone(), token: FencingToken(token) }];
     let own = race.key.clone();
@@ -68,8 +71,8 @@ fn write(client: &Client, race: &Race, token: u64) -> Pending<u64> {
 fn judge(counts: &Counts, token: u64, written: Result<u64, Error>, may_be_in: bool) {
     match written {
         Ok(before) => {
-            assert!(before <= token, "a write of {token} came behind that of {before}");
-            assert!(may_be_in, "a write of {token} got in behind the next grant");
+            assert!(before <= token, "a write with token {token} committed after one with {before}");
+            assert!(may_be_in, "a write with token {token} committed after the next grant");
             counts.in_time.fetch_add(1, Ordering::Relaxed);
         }
         Err(Error::Lock(LockError::Fenced { .. })) => {
@@ -79,7 +82,8 @@ fn judge(counts: &Counts, token: u64, written: Result<u64, Error>, may_be_in: bo
     }
 }
 
-/// Leases of a millisecond or a few on many names, run out together, while writes are aimed at their ends and at the grants behind.
+/// Lets leases of a few milliseconds expire together on many locks, and times writes to hit the
+/// expiries and the following grants.
 fn rounds(client: &Client, thread: u64, rounds: u64, counts: &Counts) {
     let (holder, rival) = (session(client, DAY), session(client, DAY));
     let mut random = thread + 1;
@@ -101,7 +105,8 @@ fn rounds(client: &Client, thread: u64, rounds: u64, counts: &Counts) {
             })
             .collect();
         counts.races.fetch_add(NAMES, Ordering::Relaxed);
-        // Around the ends of the leases, then around the next grants, until all of those have come.
+        // Write around the lease expiries, then around the next grants, until all grants have
+        // arrived.
         let began = Instant::now();
         while races.iter().any(|race| race.rival.is_some()) {
             let near = began.elapsed() < Duration::from_millis(8) || began.elapsed() > Duration::from_millis(48);
@@ -110,7 +115,7 @@ fn rounds(client: &Client, thread: u64, rounds: u64, counts: &Counts) {
             }
             for race in &mut races {
                 if draw(&mut random).is_multiple_of(2) {
-                    // Whether the next grant had been heard of before this write was asked for.
+                    // Whether the next grant was observed before this write was submitted.
                     let heard = race.rival.as_ref().is_none_or(Pending::is_ready);
                     judge(counts, race.token, write(client, race, race.token).wait(), !heard);
                 }
@@ -143,15 +148,16 @@ fn no_write_of_a_stale_holder_gets_in() {
         }
     });
     let [done, in_time, fenced] = [&counts.races, &counts.in_time, &counts.fenced].map(|n| n.load(Ordering::Relaxed));
-    println!("{done} leases ran out; {in_time} writes in time, {fenced} fenced, no stale one in");
+    println!("{done} leases expired; {in_time} writes in time, {fenced} fenced, no stale write committed");
     assert!(done >= races && in_time > 0 && fenced > done);
     engine.close().unwrap();
 }
 
-/// The value of a lock that nobody holds; a holder's is its number.
+/// The register value of a free lock. A held lock has its holder's number.
 const FREE: i64 = -1;
 
-/// Takes and releases of a few locks, as conditional puts: from free to the own number, and back.
+/// Records acquires and releases of a few locks as conditional puts: from `FREE` to the client's
+/// number, and back.
 fn takes(engine: &Engine, clock: Monotonic, number: u32, calls: u32) -> History<Op, Ret> {
     let client = engine.client();
     let mut recorder = Recorder::new(clock, number);
@@ -166,7 +172,7 @@ fn takes(engine: &Engine, clock: Monotonic, number: u32, calls: u32) -> History<
         let lock = |token| LockHandle { name: &name, session: own, token: Some(token) };
         match held[key] {
             None => {
-                // A wait that ends with its time has not taken it; neither has a try.
+                // Neither a timed-out wait nor a failed try has acquired the lock.
                 let wait = if draw(&mut random).is_multiple_of(2) { Wait::No } else { Wait::Ms(1) };
                 let ask = Acquire { session: own, mode: Mode::Exclusive, wait, lease: None, durability: Some(level) };
                 recorder.ask(key as u64, Op::PutIf(Condition::Equal(FREE), mine));
@@ -175,7 +181,8 @@ fn takes(engine: &Engine, clock: Monotonic, number: u32, calls: u32) -> History<
                         held[key] = Some(grant.token);
                         recorder.told(Told::Answer(Ret::Taken(true)));
                     }
-                    // Somebody stood in line though the lock was free for a moment: such a refusal says nothing of the register.
+                    // The lock may have been free for a moment while a waiter was queued, so this
+                    // refusal says nothing about the register.
                     Err(Error::Lock(LockError::Held | LockError::TimedOut | LockError::Deadlock { .. })) => {
                         recorder.told(Told::Refused)
                     }
@@ -186,7 +193,7 @@ fn takes(engine: &Engine, clock: Monotonic, number: u32, calls: u32) -> History<
                 held[key] = None;
                 recorder.ask(key as u64, Op::PutIf(Condition::Equal(mine), FREE));
                 if draw(&mut random).is_multiple_of(16) && held.iter().all(Option::is_none) {
-                    // Its session ends, and with it the hold.
+                    // Ending the session releases the hold.
                     client.kill_session(own.id).wait().unwrap();
                     own = session(&client, DAY);
                 } else {
@@ -196,7 +203,7 @@ fn takes(engine: &Engine, clock: Monotonic, number: u32, calls: u32) -> History<
             }
         }
     }
-    // Whatever is held still is let go, so that the next life begins with free locks.
+    // Release the remaining holds, so that the next epoch starts with free locks.
     for (key, token) in held.iter().enumerate().filter_map(|(key, token)| token.map(|token| (key, token))) {
         recorder.ask(key as u64, Op::PutIf(Condition::Equal(mine), FREE));
         let name = format!("register {key}").into_bytes();
@@ -233,19 +240,20 @@ fn takes_and_releases_are_linearizable() {
     }
     let taken = history.iter().filter(|call| matches!(call.end, End::Answered { ret: Ret::Taken(true), .. })).count();
     let accepted = linear::check(history).unwrap_or_else(|refusal| panic!("{refusal}"));
-    println!("{accepted:?}, {taken} takes and releases");
+    println!("{accepted:?}, {taken} acquires and releases");
     assert!(taken > calls as usize, "{taken}");
 }
 
-/// One who stands in line, and why it may leave it without a grant.
+/// A queued request, and whether it was cancelled.
 struct Place {
     session: SessionKey,
     answer: Pending<Grant>,
     cancelled: bool,
 }
 
-/// Lines of shared and exclusive waiters, some cancelled, some of sessions that are killed by another thread meanwhile: those who are left
-/// are granted in the order in which they asked, those who are gone never, and nothing remains of them.
+/// Queues of shared and exclusive waiters. Some are cancelled, and another thread kills the
+/// sessions of others. The remaining waiters are granted in request order, the removed ones never,
+/// and no state is left behind.
 #[test]
 fn grants_come_in_the_order_of_asking_and_the_dead_get_none() {
     const LINE: usize = 60;
@@ -260,7 +268,7 @@ fn grants_come_in_the_order_of_asking_and_the_dead_get_none() {
         let ask =
             |session, mode, wait| Acquire { session, mode, wait, lease: None, durability: Some(Durability::None) };
         let mut last = client.acquire(&name, ask(first, Mode::Exclusive, Wait::No)).wait().unwrap().token;
-        // Whoever would be passed over is told so by this time.
+        // The timeout exposes a waiter that was skipped.
         let mut line: Vec<Place> = (0..LINE)
             .map(|at| {
                 let mode = if draw(&mut random).is_multiple_of(3) { Mode::Exclusive } else { Mode::Shared };
@@ -272,7 +280,7 @@ fn grants_come_in_the_order_of_asking_and_the_dead_get_none() {
         for (at, place) in line.iter_mut().enumerate().filter(|(at, _)| at % 7 == 3) {
             let id = AskId(at as u64);
             place.cancelled = client.cancel(id, &name, place.session.id).wait().unwrap();
-            assert!(place.cancelled, "it stood in line");
+            assert!(place.cancelled, "the request was queued");
         }
         let killed: Vec<usize> = (0..LINE).filter(|at| at % 7 != 3 && draw(&mut random).is_multiple_of(5)).collect();
         let doomed: Vec<_> = killed.iter().map(|at| sessions[*at].id).collect();
@@ -284,7 +292,7 @@ fn grants_come_in_the_order_of_asking_and_the_dead_get_none() {
         for (at, Place { session, answer, cancelled }) in line.into_iter().enumerate() {
             match answer.wait() {
                 Ok(grant) => {
-                    assert!(!cancelled && grant.token > last, "place {at}: {grant:?} behind {last:?}");
+                    assert!(!cancelled && grant.token > last, "waiter {at}: {grant:?} after {last:?}");
                     last = grant.token;
                     granted += 1;
                     let lock = LockHandle { name: &name, session, token: Some(grant.token) };
@@ -293,25 +301,25 @@ fn grants_come_in_the_order_of_asking_and_the_dead_get_none() {
                         released => assert!(!released.unwrap().expired),
                     }
                 }
-                Err(Error::Lock(LockError::TimedOut)) => assert!(cancelled, "place {at} was passed over"),
+                Err(Error::Lock(LockError::TimedOut)) => assert!(cancelled, "waiter {at} was skipped"),
                 Err(Error::Lock(LockError::NoSession { .. })) => {
-                    assert!(killed.contains(&at), "place {at} is alive");
+                    assert!(killed.contains(&at), "the session of waiter {at} is alive");
                     dead += 1;
                 }
-                Err(error) => panic!("place {at}: {error}"),
+                Err(error) => panic!("waiter {at}: {error}"),
             }
         }
         killer.join().unwrap();
-        assert!(client.lock_info(&name).wait().unwrap().is_none(), "nobody is left");
+        assert!(client.lock_info(&name).wait().unwrap().is_none(), "no holder or waiter remains");
         killed.iter().for_each(|at| sessions[*at] = session(&client, DAY));
     }
-    println!("{granted} granted in their order, {dead} died in line");
+    println!("{granted} granted in order, {dead} killed while waiting");
     assert!(granted > 0 && dead > 0);
     engine.close().unwrap();
 }
 
-/// A line as long as one likes: whoever stands in front is served in its turn, one in the middle may leave, other locks are served
-/// meanwhile, and once the sessions end nothing is left.
+/// A very long wait queue. The head is granted in turn, a waiter in the middle can cancel, other
+/// locks are served meanwhile, and nothing remains once the sessions end.
 #[test]
 fn a_line_of_many_waiters_moves_and_leaves_nothing() {
     const SESSIONS: usize = 100;
@@ -332,7 +340,7 @@ fn a_line_of_many_waiters_moves_and_leaves_nothing() {
     let mut line: std::collections::VecDeque<_> = (0..waiters)
         .map(|at| {
             let session = sessions[at % SESSIONS];
-            // The shard is asked for more than it takes at once: whoever finds it full comes again.
+            // The requests exceed what the shard accepts at once, so retry on `Busy`.
             loop {
                 let answer = client.acquire_as(AskId(at as u64), b"line", ask(session, Wait::AsLongAsTheSession));
                 if !answer.is_ready() {
@@ -368,6 +376,6 @@ fn a_line_of_many_waiters_moves_and_leaves_nothing() {
         let ended = answer.wait();
         assert!(matches!(ended, Err(Error::Lock(LockError::NoSession { .. }))), "{ended:?}");
     }
-    assert!(client.lock_info(b"line").wait().unwrap().is_none(), "nobody is left");
+    assert!(client.lock_info(b"line").wait().unwrap().is_none(), "no holder or waiter remains");
     engine.close().unwrap();
 }

@@ -1,4 +1,4 @@
-//! Locks on a real engine, as threads use them.
+//! Locks on a real engine, used from threads.
 
 use std::time::{Duration, Instant};
 
@@ -53,7 +53,7 @@ fn held(name: &[u8], session: SessionKey) -> LockHandle<'_> {
 fn lock_error<T: std::fmt::Debug>(result: Result<T, Error>) -> LockError {
     match result {
         Err(Error::Lock(error)) => error,
-        other => panic!("{other:?} is no refusal of a lock"),
+        other => panic!("{other:?} is not a lock error"),
     }
 }
 
@@ -77,7 +77,7 @@ fn one_holder_at_a_time_with_ever_larger_tokens() {
         assert!(second.token > first.token);
         client.release(LockHandle { token: Some(second.token), ..held(name, b) }, None).wait().unwrap();
         last = second.token.0;
-        assert!(client.lock_info(name).wait().unwrap().is_none(), "nothing is left of it");
+        assert!(client.lock_info(name).wait().unwrap().is_none(), "no state remains for the lock");
     }
 }
 
@@ -129,10 +129,10 @@ fn a_cancelled_wait_leaves_the_line_and_no_other_wait_does() {
     let behind = client.acquire_as(AskId(1), b"l", Acquire { mode: Mode::Shared, ..long(c) });
     assert!(!client.cancel(AskId(3), b"l", b.id).wait().unwrap());
     assert!(client.cancel(AskId(1), b"l", b.id).wait().unwrap());
-    assert!(!client.cancel(AskId(1), b"l", b.id).wait().unwrap(), "once");
+    assert!(!client.cancel(AskId(1), b"l", b.id).wait().unwrap(), "already cancelled");
     assert_eq!(lock_error(first.wait()), LockError::TimedOut);
     assert_eq!(client.lock_info(b"l").wait().unwrap().unwrap().waiting.len(), 2);
-    // Who stands behind a cancelled wait is served as if it had never been there.
+    // A waiter behind a cancelled one is granted as if that one had never been queued.
     client.downgrade(held(b"l", a), None).wait().unwrap();
     assert!(client.cancel(AskId(2), b"l", b.id).wait().unwrap());
     assert_eq!(lock_error(second.wait()), LockError::TimedOut);
@@ -162,7 +162,7 @@ fn all_that_happens_is_counted() {
     assert_eq!((counts(), holds()), (wanted, 2));
 
     let first = client.acquire(b"b", long(a));
-    // The younger one gives way, by the millisecond.
+    // The younger wait is the deadlock victim. Ages are compared in milliseconds.
     std::thread::sleep(Duration::from_millis(5));
     let second = client.acquire(b"a", long(b));
     assert!(matches!(lock_error(second.wait()), LockError::Deadlock { .. }));
@@ -174,7 +174,8 @@ fn all_that_happens_is_counted() {
     let guard = Guard { name: b"a".to_vec(), token: FencingToken(1) };
     let write = |guard| client.run_over(Keys::Of(&[b"k"]), vec![guard], WriteOptions::default(), |_| Ok(()));
     lock_error(write(guard).wait());
-    // Renewed by nobody: once it is found by the shard, once by its own release.
+    // The lease is not renewed. Its expiry is detected once by its own release and once by the
+    // shard.
     let leased = Acquire { lease: Some(Duration::from_millis(1)), ..ask(b) };
     client.acquire(b"c", leased).wait().unwrap();
     std::thread::sleep(Duration::from_millis(5));
@@ -200,7 +201,7 @@ fn lost_holds_are_told_and_released_ones_are_not() {
     let lease = client.acquire(b"lease", Acquire { lease: Some(Duration::from_millis(500)), ..ask(a) }).wait().unwrap();
     let session = client.acquire(b"session", ask(b)).wait().unwrap();
     let mut lost: Vec<LockLost> =
-        (0..2).map(|_| heard.recv_timeout(Duration::from_secs(10)).expect("two are lost")).collect();
+        (0..2).map(|_| heard.recv_timeout(Duration::from_secs(10)).expect("two holds are lost")).collect();
     lost.sort_by(|x, y| x.name.cmp(&y.name));
     let expected =
         |name: &[u8], session: SessionKey, token| LockLost { name: name.to_vec(), session: session.id, token };
@@ -220,10 +221,10 @@ fn a_session_that_asks_is_told_of_its_own_losses_and_of_its_end() {
     client.acquire(b"given", leased(a)).wait().unwrap();
     client.release(held(b"given", a), None).wait().unwrap();
     ready.wait().unwrap();
-    let lost = client.take_loss(a, Some(Duration::ZERO)).unwrap().expect("it is ready");
+    let lost = client.take_loss(a, Some(Duration::ZERO)).unwrap().expect("a loss is ready");
     assert_eq!((lost.name.as_slice(), lost.session, lost.token), (&b"lease"[..], a.id, lease.token));
-    assert_eq!(client.take_loss(a, Some(Duration::from_millis(50))).unwrap(), None, "what was given back is not lost");
-    // Dropping a question takes nothing away, and whoever asks later takes its place.
+    assert_eq!(client.take_loss(a, Some(Duration::from_millis(50))).unwrap(), None, "a released hold is not lost");
+    // Dropping the future consumes no loss, and a later call replaces an earlier one.
     let (dropped, replaced) = (client.loss_ready(a), client.loss_ready(a));
     drop(dropped);
     let ready = client.loss_ready(a);
@@ -231,18 +232,19 @@ fn a_session_that_asks_is_told_of_its_own_losses_and_of_its_end() {
     let second = client.acquire(b"second", leased(a)).wait().unwrap();
     ready.wait().unwrap();
     assert_eq!(client.take_loss(a, soon).unwrap().map(|lost| lost.token), Some(second.token));
-    // A session that runs out: its holds first, if they are asked for in time, then its end.
+    // An expiring session reports its lost holds first, if they are polled in time, and then its
+    // end.
     client.acquire(b"of b", ask(b)).wait().unwrap();
     let end = loop {
         match client.take_loss(b, soon) {
-            Ok(lost) => assert_eq!(lost.expect("it runs out").name, b"of b"),
+            Ok(lost) => assert_eq!(lost.expect("the session expires").name, b"of b"),
             Err(error) => break error,
         }
     };
     assert!(matches!(end, Error::Lock(LockError::NoSession { id }) if id == b.id), "{end}");
     let wrong = SessionKey { secret: a.secret ^ 1, ..a };
     assert_eq!(lock_error(client.take_loss(wrong, soon)), LockError::WrongSecret { id: a.id });
-    // Closing answers who waits.
+    // Closing the engine wakes the waiter.
     let waiting = {
         let client = client.clone();
         std::thread::spawn(move || client.take_loss(a, None))
@@ -374,7 +376,7 @@ fn a_circle_of_waits_over_shards_is_broken() {
         other => panic!("{other:?}"),
     }
     assert!(began.elapsed() < Duration::from_secs(1), "{:?}", began.elapsed());
-    // The one that gave way lets go, and the others get what they wanted.
+    // The victim releases its lock, and the others are granted.
     client.release(held(&names[2], sessions[2]), None).wait().unwrap();
     second.wait().unwrap();
     client.release(held(&names[1], sessions[1]), None).wait().unwrap();
@@ -415,7 +417,7 @@ fn locks_and_sessions_outlive_a_restart_with_another_shard_count() {
     }
 }
 
-/// As if the machine had been stopped while a lock was held for up to `lease_ms` of which nothing was on disk.
+/// Fakes a machine crash while a lease of up to `lease_ms` was held but not yet on disk.
 fn stop_the_machine(db: &mut Db, lease_ms: u64) {
     db.engine = None;
     let path = db.dir.path().join(SUPERBLOCK_FILE);
@@ -447,7 +449,7 @@ fn until_lost_leases_are_over_a_try_is_told_how_long_it_takes_and_a_wait_goes_on
         }
     }
     assert!(client.lock_info(b"l").wait().unwrap().is_none());
-    assert_eq!(lock_error(client.acquire(b"kept", ask(session)).wait()), LockError::Held, "that one has a holder");
+    assert_eq!(lock_error(client.acquire(b"kept", ask(session)).wait()), LockError::Held, "this lock has a holder");
     client.acquire(b"l", Acquire { wait: Wait::Ms(20_000), ..ask(session) }).wait().unwrap();
     assert!(opened.elapsed() >= Duration::from_millis(1300), "{:?}", opened.elapsed());
     client.acquire(b"m", ask(session)).wait().unwrap();

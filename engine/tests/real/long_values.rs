@@ -1,4 +1,5 @@
-//! Values that are changed in part: every reader gets them whole, and a change writes little.
+//! Partial updates of long values: every read path returns the complete value, and an update writes
+//! few bytes.
 
 use std::time::Duration;
 
@@ -72,7 +73,7 @@ fn every_reader_gets_the_bytes_over_merges_snapshots_and_other_shard_counts() {
     let engine = open(&dir, 2, 0);
     engine.client().delete(KS, KEY, WriteOptions::default()).wait().unwrap();
     engine.compact().unwrap();
-    assert_eq!(engine.stats().sum(|shard| shard.table_bytes), 0, "its pieces go with it");
+    assert_eq!(engine.stats().sum(|shard| shard.table_bytes), 0, "the pieces are deleted with the value");
 }
 
 #[test]

@@ -1,5 +1,6 @@
-//! The engine on this machine's disk, clock and threads, and its formats. One program, because linking the engine for each
-//! module costs more than the tests; each test has a directory of its own, and none changes what the process has.
+//! Tests of the engine on the real disk, clock and threads, and of its formats. They form one
+//! binary, because linking the engine per module costs more than the tests. Each test has its own
+//! directory, and none changes process-wide state.
 
 mod basics;
 mod check;

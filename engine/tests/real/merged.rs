@@ -1,4 +1,4 @@
-//! What becomes of tables that were merged while somebody reads them.
+//! Compaction of SSTables that a reader is still using.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -39,13 +39,14 @@ fn wait_until(engine: &Engine, dir: &Path, is_so: impl Fn(usize, usize) -> bool)
     }
 }
 
-/// A merge is done, and what it merged is still there.
+/// Waits until a compaction has finished while its input files still exist.
 fn wait_for_a_merge(engine: &Engine, dir: &Path) {
-    // So few runs are left alone.
+    // Six runs or fewer do not trigger a compaction.
     wait_until(engine, dir, |files, tables| tables <= 6 && files > tables);
 }
 
-/// No merge is under way, whose unfinished tables the next opening would remove: none ended for longer than one takes.
+/// Waits until no compaction has finished for longer than one takes. A running compaction would
+/// leave unfinished tables, which only the next open removes.
 fn wait_for_rest(engine: &Engine) {
     let merges = || engine.stats().sum(|shard| shard.counters.merges);
     let mut before = u64::MAX;
@@ -71,7 +72,7 @@ fn a_scan_reads_on_in_tables_that_were_merged_and_their_files_go_after_it() {
     }
     wait_for_a_merge(&engine, dir.path());
     assert!(engine.stats().sum(|shard| shard.counters.merges) > before);
-    // Long enough for those who look whether they may be removed.
+    // Long enough for the periodic check for removable tables to run.
     std::thread::sleep(Duration::from_millis(1500));
     let rest: Vec<_> = scan.by_ref().map(Result::unwrap).collect();
     assert_eq!(rest.len(), KEYS as usize - 1);
@@ -79,7 +80,7 @@ fn a_scan_reads_on_in_tables_that_were_merged_and_their_files_go_after_it() {
     assert!(files(dir.path()) > tables(&engine));
     drop(scan);
     wait_until(&engine, dir.path(), |files, tables| files == tables);
-    // Of those that somebody still reads at the end, the files go with the engine.
+    // Files that are still being read are removed when the engine closes.
     let scan = engine.client().scan(&snapshot, ScanRange::all(KS)).unwrap();
     for fill in 12..20 {
         put_all(&engine, fill);
@@ -114,7 +115,7 @@ fn a_compaction_leaves_one_run_without_what_nobody_can_see() {
     let get = |key: u32| client.get(KS, &key.to_be_bytes()).unwrap().map(|value| value.bytes);
     assert_eq!((get(KEYS / 2 - 1), get(KEYS / 2)), (None, Some(vec![2; VALUE_LEN])));
 
-    // What has expired goes also when there is one run alone.
+    // Expired values are dropped even when there is only one run.
     let soon = WriteOptions { expiry: Expiry::at_ms(client.clock().wall_ms() + 1), ..WriteOptions::default() };
     for key in KEYS / 2..KEYS * 3 / 4 {
         client.put(KS, &key.to_be_bytes(), &[4; VALUE_LEN], soon).wait().unwrap();

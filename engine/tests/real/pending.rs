@@ -1,4 +1,5 @@
-//! Answers to writes, on real threads. (On all interleavings: the crate corering-models.)
+//! `Pending` results of writes, on real threads. The crate corering-models checks all
+//! interleavings.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

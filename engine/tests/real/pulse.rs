@@ -1,4 +1,4 @@
-//! The pulse, by which a copy of an open database is recognised.
+//! The copy detector, which recognises a copy that was made of an open database.
 
 use std::sync::mpsc;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! A database that is opened to be read only: nothing in its directory changes.
+//! A database opened read-only: nothing in its directory changes.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -27,7 +27,7 @@ fn is_refused<T>(answer: Result<T, Error>) -> bool {
     matches!(answer, Err(Error::InvalidArgument { what }) if what.contains("read only"))
 }
 
-/// Reads all of it, by several at the same time, and tries to write.
+/// Reads everything through two engines that are open at once, and tries to write.
 fn look(dir: &Path, keys: u32) {
     let mut before = BTreeMap::new();
     files(dir, &mut before);
@@ -44,7 +44,7 @@ fn look(dir: &Path, keys: u32) {
         ));
         assert!(is_refused(engine.compact()));
     }
-    assert!(matches!(Engine::open(dir, Options::default()), Err(Error::Locked { .. })), "others may not write");
+    assert!(matches!(Engine::open(dir, Options::default()), Err(Error::Locked { .. })), "a writer must be locked out");
     for engine in engines {
         engine.close().unwrap();
     }
@@ -66,8 +66,8 @@ fn a_database_that_is_only_read_does_not_change() {
     put(0..300);
     engine.checkpoint().unwrap();
     put(300..400);
-    assert!(matches!(Engine::open(&live, to_read()), Err(Error::Locked { .. })), "somebody writes there");
-    // As a kill leaves it once nothing is written, with keys that the log alone has.
+    assert!(matches!(Engine::open(&live, to_read()), Err(Error::Locked { .. })), "a writer has the database open");
+    // The state that a kill leaves when no write is in flight. Some keys are only in the log.
     corering_proof::files::copy_as_killed(&live, &killed);
     engine.close().unwrap();
     look(&live, 400);

@@ -1,4 +1,5 @@
-//! What is salvaged of a database with one flipped byte, or one lost file: everything outside the damage, and no value that was never written.
+//! Salvage of a database with one flipped byte or one lost file. It recovers everything outside the
+//! corruption, and never a value that was not written.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,12 +13,12 @@ use corering_proof::files;
 
 const KS: Keyspace = Keyspace(3);
 const KEYS: u32 = 600;
-/// So many keys may share a block with a damaged byte.
+/// Maximum number of keys that share a block with a corrupt byte.
 const LOST_MAX: usize = 40;
 
 type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// The key had this value once.
+/// Whether the key ever had this value.
 fn was_written(key: &[u8], value: &[u8]) -> bool {
     let number = u32::from_be_bytes(key.try_into().unwrap());
     (0..4).any(|round| value == content(number, round))
@@ -43,7 +44,7 @@ fn write(engine: &Engine, rows: &mut Rows, key: u32, round: u8) {
     }
 }
 
-/// Tables of several ages, and behind them a log; as a kill leaves them.
+/// Creates tables of several ages followed by a log, as a kill leaves them.
 fn made(dir: &Path) -> Rows {
     let mut rows = Rows::new();
     let engine = Engine::open(dir.join("live"), options()).unwrap();
@@ -58,7 +59,8 @@ fn made(dir: &Path) -> Rows {
     rows
 }
 
-/// Salvage the database in `dir/damaged`. How many places were named, and what came back.
+/// Salvages the database in `dir/damaged`. Returns the number of reported losses and the recovered
+/// rows.
 fn salvaged(dir: &Path) -> (usize, Rows) {
     let new = dir.join("new");
     let _ = fs::remove_dir_all(&new);
@@ -85,13 +87,13 @@ fn one_flipped_byte_costs_what_lies_beside_it() {
     let dir = tempfile::tempdir().unwrap();
     let rows = made(dir.path());
     let whole = damaged(dir.path());
-    assert_eq!(salvaged(dir.path()), (0, rows.clone()), "an undamaged one");
+    assert_eq!(salvaged(dir.path()), (0, rows.clone()), "an undamaged database");
     let names: Vec<PathBuf> = files::names(&whole);
     let mut lossy = 0;
     for (nth, name) in names.iter().enumerate().filter(|(_, name)| !name.ends_with("LOCK")) {
         let damaged = damaged(dir.path()).join(name);
         let mut bytes = fs::read(&damaged).unwrap();
-        // Where something was written, each time elsewhere.
+        // Pick a written byte, at a position that varies by file.
         let used: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
         let Some(at) = used.get(used.len() * (1 + nth % 5) / 6) else { continue };
         bytes[*at] ^= 0x10;
@@ -101,11 +103,12 @@ fn one_flipped_byte_costs_what_lies_beside_it() {
         let other: Vec<_> = found.iter().filter(|(key, value)| rows.get(*key) != Some(value)).collect();
         let lost = other.len() + rows.keys().filter(|key| !found.contains_key(*key)).count();
         let is_log = name.extension().is_some_and(|extension| extension == "seg");
-        // The last write of a log can have all since the last checkpoint. Damaged, it looks like one that a crash cut off.
+        // The last write of a log can hold everything since the last flush. When corrupt, it looks
+        // like a write torn by a crash.
         let max = if is_log { KEYS as usize / 4 } else { LOST_MAX };
-        assert!(lost <= max && (lost == 0 || losses > 0 || is_log), "{place}: {lost} keys lost, {losses} places named");
-        // Of what the log lacks nobody knows the keys: they have what was written before that.
-        assert!(other.is_empty() || is_log, "{place}: {} keys are as they were before", other.len());
+        assert!(lost <= max && (lost == 0 || losses > 0 || is_log), "{place}: {lost} keys lost, {losses} losses reported");
+        // The keys of lost log records are unknown, so they keep their earlier values.
+        assert!(other.is_empty() || is_log, "{place}: {} keys have stale values", other.len());
         assert!(other.iter().all(|(key, value)| was_written(key, value)), "{place}: a value that was never written");
         lossy += usize::from(losses > 0);
     }
@@ -150,7 +153,7 @@ fn a_collection_that_lacks_an_edit_is_as_it_was_before_that() {
             tx.edit::<_, Error>(KS, b"list", Kind::FIRST_COLLECTION, 1, |list| list.insert_at(0, n, &element(n)))
         };
         engine.client().run(b"list", WriteOptions::default(), push).wait().unwrap();
-        // Too long for the journal: the log takes all so far, in a write of its own.
+        // Too long for the journal, so the log writes everything so far in a separate batch.
         engine.client().put(KS, b"other", &vec![1; 200 << 10], WriteOptions::default()).wait().unwrap();
     }
     let damaged = dir.path().join("damaged");

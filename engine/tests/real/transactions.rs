@@ -1,4 +1,4 @@
-//! Transactions as their users call them, on the real machine.
+//! Transactions through the public API, on the real disk, clock and threads.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -78,7 +78,7 @@ fn a_commit_over_all_shards_is_there_as_a_whole_and_after_a_reopening() {
             assert_eq!(read(&mut tx, key), None);
             tx.put(KS, key, b"new").unwrap();
             assert_eq!(read(&mut tx, key), Some(b"new".to_vec()));
-            assert_eq!(bytes(&client, key), None, "nobody else sees it before the commit");
+            assert_eq!(bytes(&client, key), None, "uncommitted writes are invisible to others");
         }
         let commit = tx.commit().wait().unwrap();
         for key in &keys {
@@ -118,7 +118,7 @@ fn what_was_read_must_still_hold_at_the_commit() {
     let error = tx.commit().wait().unwrap_err();
     assert!(error.is_retryable() && !error.may_have_committed(), "{error}");
     assert_eq!(bytes(&client, &keys[1]), None);
-    // One that only reads keeps its view and never aborts.
+    // A transaction that only reads keeps its snapshot and never aborts.
     let mut reader = begin(&client);
     assert_eq!(read(&mut reader, &keys[0]), Some(b"2".to_vec()));
     put(&client, &keys[0], b"3");
@@ -135,7 +135,7 @@ fn a_scan_that_would_answer_otherwise_aborts_the_commit() {
         put(&client, format!("row{i:02}").as_bytes(), b"x");
     }
     let range = || ScanRange::prefix(KS, b"row");
-    // Nothing changed in it, though beside it.
+    // A write next to the range does not conflict.
     let mut tx = begin(&client);
     assert_eq!(scanned(&mut tx, range(), 100).len(), 20);
     tx.put(KS, b"sum", b"20").unwrap();
@@ -152,14 +152,14 @@ fn a_scan_that_would_answer_otherwise_aborts_the_commit() {
         }
         refused(tx.commit().wait(), |r| *r == TxError::RangeChanged);
     }
-    // Only what was looked at counts.
+    // Only the part of the range that was read is validated.
     let mut tx = begin(&client);
     assert_eq!(scanned(&mut tx, range(), 3).last().unwrap().0, b"row02");
     tx.put(KS, b"sum", b"3").unwrap();
     put(&client, b"row03", b"behind");
     tx.commit().wait().unwrap();
     assert_eq!(bytes(&client, b"sum"), Some(b"3".to_vec()));
-    // A checkpoint in between makes tables of what was changed.
+    // The conflict is found even if a flush has moved the change into a table.
     let mut tx = begin(&client);
     scanned(&mut tx, range(), 100);
     tx.put(KS, b"sum", b"?").unwrap();
@@ -211,7 +211,8 @@ fn savepoints_take_writes_back() {
     tx.delete(KS, b"a").unwrap();
     tx.rollback_to(second).unwrap();
     assert_eq!(read(&mut tx, b"a"), Some(b"2".to_vec()));
-    // Two of "a" and two of "b"; and what was before the first savepoint: "a" with its key, and "b", which was not there.
+    // Two bytes each for "a" and "b", plus the state before the first savepoint: "a" with its key,
+    // and the key "b", which was absent.
     assert_eq!(tx.usage().write_bytes, 2 + 2 + 3 + 1);
     tx.rollback_to(first).unwrap();
     refused(tx.rollback_to(second), |r| *r == TxError::NoSavepoint { number: second.0 });
@@ -256,7 +257,7 @@ fn write_skew_is_refused_but_under_snapshot_isolation() {
         one.commit().wait().unwrap();
         assert_eq!(other.commit().wait().is_ok(), both, "{isolation:?}");
     }
-    // Also there the first to write a key wins.
+    // Under snapshot isolation, too, the first committer of a key wins.
     let mut one = with(&client, |options| options.isolation = Isolation::Snapshot);
     let mut other = with(&client, |options| options.isolation = Isolation::Snapshot);
     for tx in [&mut one, &mut other] {
@@ -319,7 +320,7 @@ fn of_two_that_want_each_others_keys_the_younger_is_told() {
     let mut young = begin(&client);
     old.get_for_update(KS, &keys[0]).unwrap();
     young.get_for_update(KS, &keys[1]).unwrap();
-    // The older one takes it, without waiting for the client of the younger.
+    // The older transaction takes the key without waiting for the younger one's client.
     old.get_for_update(KS, &keys[1]).unwrap();
     refused(young.get(KS, b"anything"), |r| *r == TxError::Wounded);
     refused(young.commit().wait(), |r| matches!(r, TxError::Ended { .. }));
@@ -354,13 +355,13 @@ fn a_commit_that_is_refused_lets_go_of_its_keys() {
     fenced.put(KS, b"k", b"fenced").unwrap();
     fenced.guard(Guard { name: b"nobody holds it".to_vec(), token: FencingToken(7) }).unwrap();
     assert!(matches!(fenced.commit().wait(), Err(Error::Lock(_))));
-    // Its handle is still there, and it is the older one.
+    // The fenced transaction's handle still exists, and it is the older one.
     let began = Instant::now();
     let mut next = begin(&client);
     next.get_for_update(KS, b"k").unwrap();
     next.put(KS, b"k", b"next").unwrap();
     next.commit().wait().unwrap();
-    assert!(began.elapsed() < Duration::from_secs(20), "it waited for the time of the one before");
+    assert!(began.elapsed() < Duration::from_secs(20), "it waited for the previous transaction's timeout");
 }
 
 #[test]
@@ -378,7 +379,7 @@ fn limits_and_wrong_calls_have_clear_errors() {
     large.put(KS, b"b", &value).unwrap();
     refused(large.put(KS, b"c", &value), |r| matches!(r, TxError::TooLarge { .. }));
     assert!(large.is_open());
-    // The same key again counts once.
+    // A key that is written again counts once.
     large.put(KS, b"b", &value).unwrap();
     large.rollback().unwrap();
     assert!(client.begin(TransactionOptions { timeout: Duration::ZERO, ..Default::default() }).is_err());
@@ -388,7 +389,8 @@ fn limits_and_wrong_calls_have_clear_errors() {
     assert!(matches!(open.commit().wait(), Err(Error::Closed)));
 }
 
-/// It is still open then, without the read that was one too many; a transaction that only reads has no such limit.
+/// The read that exceeds the limit fails, and the transaction stays open. A read-only transaction
+/// has no such limit.
 #[test]
 fn reads_have_a_limit() {
     let dir = tempfile::tempdir().unwrap();
@@ -404,7 +406,7 @@ fn reads_have_a_limit() {
         |r: &TxError| matches!(r, TxError::TooLarge { what: "reads", used, max: of } if *used == max + 1 && *of == max);
     refused(many.get(KS, &key(max)), full);
     refused(many.scan(ScanRange::prefix(KS, b"none"), 1), full);
-    assert!(many.get(KS, &key(0)).unwrap().is_none(), "it was read before");
+    assert!(many.get(KS, &key(0)).unwrap().is_none(), "a repeated read does not count");
     assert!(many.is_open());
     assert_eq!(many.usage().reads, max);
     many.put(KS, b"k", b"v").unwrap();
@@ -533,10 +535,10 @@ fn a_batch_over_idle_shards_is_durable_at_every_level_and_with_one_flush() {
         let options = WriteOptions { durability: Some(Durability::None), ..WriteOptions::default() };
         client.write_batch(batch, options).wait().unwrap();
         let made = sum(&flushes()) - sum(&before);
-        assert!(made >= 1, "it was answered before anything was durable");
+        assert!(made >= 1, "the batch was acknowledged before anything was durable");
         one_by_one += u64::from(made == 1);
     }
-    // Now and then a log takes over from the journal.
+    // Occasionally a log writes out what the journal holds, which adds flushes.
     assert!(one_by_one >= 3, "{one_by_one} of 50 were durable with one flush");
 }
 
@@ -591,7 +593,7 @@ fn one_that_lost_has_its_turn_when_it_is_run_again() {
     assert_eq!(client.pause(Some(older), 40), Duration::ZERO);
     let mut second = again(younger);
     second.wait_turn().unwrap();
-    // The older one comes first, whoever asks first.
+    // The older transaction goes first, regardless of request order.
     let mut first = again(older);
     first.wait_turn().unwrap();
     refused(second.commit().wait(), |why| *why == TxError::Wounded);
@@ -599,7 +601,7 @@ fn one_that_lost_has_its_turn_when_it_is_run_again() {
     let mut second = again(younger);
     let turn = second.turn().unwrap();
     assert!(turn.iter().any(|kept| !kept.is_ready()));
-    // Nobody comes between any more.
+    // No other transaction can commit in between now.
     let mut third = begin(&client);
     third.put(KS, b"k", b"third").unwrap();
     refused(third.commit().wait(), |why| matches!(why, TxError::Kept { .. }));
@@ -610,7 +612,7 @@ fn one_that_lost_has_its_turn_when_it_is_run_again() {
     assert_eq!(read(&mut second, b"k").unwrap(), b"first");
     second.put(KS, b"k", b"second").unwrap();
     second.commit().wait().unwrap();
-    // What committed lost nowhere, and one that only reads waits for nobody.
+    // A committed transaction has no conflicts to wait on, and a read-only one never waits.
     assert!(again(older).turn().unwrap().is_empty());
     let reads = TransactionOptions { again: Some(third.number()), read_only: true, ..TransactionOptions::default() };
     assert!(client.begin(reads).unwrap().turn().unwrap().is_empty());
@@ -625,13 +627,13 @@ fn the_weaker_isolation_refuses_whose_key_was_changed_whatever_it_read_elsewhere
     let client = engine.client();
     let keys = spread(&client);
     let snapshot = || with(&client, |options| options.isolation = Isolation::Snapshot);
-    // What it read lies on a shard that its commit does not take.
+    // The read is on a shard that the commit does not involve.
     let mut tx = snapshot();
     read(&mut tx, &keys[0]);
     tx.put(KS, &keys[1], b"lost").unwrap();
     put(&client, &keys[1], b"between");
     refused(tx.commit().wait(), |why| matches!(why, TxError::Changed { .. }));
-    // A key that is kept after it was written, and changed before.
+    // The key is written, changed by another client, and only then locked.
     let mut tx = snapshot();
     read(&mut tx, &keys[0]);
     tx.put(KS, &keys[1], b"lost").unwrap();
@@ -673,7 +675,7 @@ fn those_who_lose_do_not_lose_again_and_again() {
 
 type Writes = BTreeMap<u64, Option<Vec<u8>>>;
 
-/// Beside a model that copies all writes at each savepoint.
+/// Compares with a model that copies all writes at each savepoint.
 #[test]
 fn savepoints_of_any_order_are_those_of_a_copy_and_leave_nothing() {
     let dir = tempfile::tempdir().unwrap();
@@ -719,7 +721,7 @@ fn savepoints_of_any_order_are_those_of_a_copy_and_leave_nothing() {
             tx.release(*first).unwrap();
         }
         let bytes: usize = model.values().map(|value| 8 + value.as_ref().map_or(0, Vec::len)).sum();
-        assert_eq!(tx.usage().write_bytes, bytes as u64, "seed {seed}: something is counted that is not there");
+        assert_eq!(tx.usage().write_bytes, bytes as u64, "seed {seed}: the usage counts bytes that are no longer held");
         tx.rollback().unwrap();
     }
 }
@@ -736,15 +738,15 @@ fn what_savepoints_remember_counts_and_is_kept_once() {
     (0..300).for_each(|_| tx.put(KS, b"k", &value).unwrap());
     let used = tx.usage().write_bytes;
     assert!((2 << 20..3 << 20).contains(&used), "{used}");
-    // Each savepoint remembers one more.
+    // Each savepoint retains one more copy of the value.
     let refusal = (0..1000).find_map(|_| {
         tx.savepoint().unwrap();
         tx.put(KS, b"k", &value).err()
     });
-    let refusal = refusal.expect("it grows without end");
+    let refusal = refusal.expect("the undo data is bounded");
     assert!(matches!(refusal, Error::Tx(TxError::TooLarge { what: "bytes of writes", .. })), "{refusal}");
     assert!(tx.is_open());
-    let more = (0..20_000).find_map(|_| tx.savepoint().err()).expect("savepoints without end");
+    let more = (0..20_000).find_map(|_| tx.savepoint().err()).expect("the number of savepoints is bounded");
     assert!(matches!(more, Error::Tx(TxError::TooLarge { what: "savepoints", .. })), "{more}");
     tx.rollback().unwrap();
 }

@@ -1,8 +1,11 @@
-//! What threads see of transactions over shards is strictly serializable, by two checkers that know nothing of each other.
+//! Cross-shard transactions from real threads are strictly serializable, according to two
+//! independent checkers.
 //!
-//! Clients append to lists, write registers, move money and add to a set, of a few keys on different shards: in optimistic transactions,
-//! with kept keys, in programs of one step, by single calls and by scans, while checkpoints run. Keys are new in each course, so that lists
-//! stay short and each course is judged by itself. `CORERING_TEST_TXNS` says how many transactions in all.
+//! Clients append to lists, write registers, transfer money and add to a set, on a few keys on
+//! different shards. They use optimistic transactions, key locks, single atomic operations, plain
+//! calls and scans, while memtable flushes run. Each workload has fresh keys, so lists stay short
+//! and each workload is checked separately. `CORERING_TEST_TXNS` sets the total number of
+//! transactions.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -15,10 +18,10 @@ use corering_proof::txn::second_opinion::{Opinion, strictly_serializable};
 use corering_proof::txn::{Action, Outcome, Txn, check};
 
 const CLIENTS: u32 = 6;
-/// Of each client in one course.
+/// Transactions per client and workload.
 const EACH: u64 = 40;
 
-/// A generator that needs no crate: the seeds are what counts.
+/// A xorshift generator, which needs no crate. Only the seeds matter.
 struct Draw(u64);
 
 impl Draw {
@@ -44,10 +47,10 @@ fn played(client: &Client, course: Course) -> Vec<Txn> {
                 let record = RefCell::new(Record::default());
                 for _ in 0..EACH {
                     let goes_on = futures_lite::future::block_on(player.one(&mut |n| draw.below(n), &record));
-                    assert!(goes_on, "course {}: the engine failed", course.number);
+                    assert!(goes_on, "workload {}: the engine failed", course.number);
                 }
                 let Record { done, wrong, .. } = record.into_inner();
-                assert_eq!(wrong, None, "course {}", course.number);
+                assert_eq!(wrong, None, "workload {}", course.number);
                 done
             })
         };
@@ -85,7 +88,7 @@ fn transactions_of_many_threads_are_strictly_serializable() {
     assert!(total.committed * 2 > total.transactions, "{total}");
 }
 
-/// One answer set back, and both checkers say so.
+/// Canary: one read is made stale, and both checkers must report it.
 #[test]
 fn a_stale_read_among_them_is_found() {
     let dir = tempfile::tempdir().unwrap();

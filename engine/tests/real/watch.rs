@@ -1,4 +1,4 @@
-//! Watches on a real engine: the tables of docs/internals/locks-and-watches.md, row by row.
+//! Watches on a real engine. Covers each row of the tables in docs/internals/locks-and-watches.md.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -60,10 +60,10 @@ fn all() -> WatchKeys {
 }
 
 fn next(watch: &Watch) -> WatchEvent {
-    watch.wait(SOON).unwrap().expect("nothing came")
+    watch.wait(SOON).unwrap().expect("an event arrives before the timeout")
 }
 
-/// Key, and value or `None` for a delete, of each change.
+/// The key and value of each change; `None` for a delete.
 fn shown(event: &WatchEvent) -> Vec<(Vec<u8>, Option<Vec<u8>>)> {
     let value = |what: &What| match what {
         What::Put { value, .. } => Some(value.clone()),
@@ -110,7 +110,7 @@ fn changes_come_once_in_order_and_only_those_that_were_asked_for() {
             assert_eq!((event.at, shown(&event)), (*at, vec![change.clone()]));
         }
         assert_eq!(shown(&next(watch)), [(b"a".to_vec(), None)]);
-        assert!(watch.wait(BRIEF).unwrap().is_none(), "nothing else");
+        assert!(watch.wait(BRIEF).unwrap().is_none(), "no further event is expected");
     }
 }
 
@@ -141,7 +141,8 @@ fn the_end_of_a_session_is_one_event() {
     assert_eq!(shown(&next(&watch)), [(b"m-1".to_vec(), None), (b"m-2".to_vec(), None)]);
 }
 
-/// Several writers on several shards at both levels, while watches come and go from every place reached so far.
+/// Several writers on several shards, at both durability levels, while new watches resume from
+/// positions reached so far.
 #[test]
 fn every_watch_sees_the_same_history_from_its_place_on() {
     let db = Db::new(shards(4));
@@ -177,11 +178,11 @@ fn every_watch_sees_the_same_history_from_its_place_on() {
             assert_eq!(next(watch), *event);
         }
     }
-    // From the log, after a restart that replays, and after one that has nothing to replay.
+    // A watch from the start reads the same history back from the log.
     let from = db.watch(all(), Some(start));
     events.iter().for_each(|event| assert_eq!(next(&from), *event));
     assert!(from.wait(BRIEF).unwrap().is_none());
-    // The last change of each key is what stands there.
+    // The last change of each key matches its stored value.
     let mut last = BTreeMap::new();
     events.iter().flat_map(shown).for_each(|(key, value)| drop(last.insert(key, value)));
     let view = db.client().snapshot().unwrap();
@@ -251,7 +252,7 @@ fn what_is_no_longer_kept_is_said_and_the_oldest_place_works() {
         }
     }
     assert!(seen > 0 && seen < 600);
-    // Another ring: what came before it is gone for watches.
+    // After resharding, earlier history is unavailable to watches.
     db.reopen(Options { segment_bytes: 64 << 10, memtable_bytes: 64 << 10, ..shards(3) });
     let watch = db.watch(all(), Some(oldest));
     assert!(matches!(watch.wait(SOON), Err(Error::Compacted { oldest }) if oldest >= last));
@@ -296,7 +297,7 @@ fn progress_goes_on_without_changes_and_never_ahead_of_them() {
     let rare = db.put(b"rare", b"");
     let after = db.put(b"other", b"");
     std::thread::sleep(Duration::from_millis(20));
-    assert!(watch.progress() < rare, "it was not taken");
+    assert!(watch.progress() < rare, "the event has not been consumed");
     assert_eq!(next(&watch).at, rare);
     while watch.progress() < after {
         std::thread::sleep(Duration::from_millis(1));

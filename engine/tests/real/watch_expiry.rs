@@ -1,4 +1,4 @@
-//! Keys that end by their time, as watches tell of them: docs/watch.md, promise 5.
+//! Key expiry as watches report it: docs/watch.md, promise 5.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -62,10 +62,10 @@ fn below(prefix: &[u8]) -> WatchKeys {
 }
 
 fn next(watch: &Watch) -> WatchEvent {
-    watch.wait(SOON).unwrap().expect("nothing came")
+    watch.wait(SOON).unwrap().expect("an event arrives before the timeout")
 }
 
-/// The event is the end of this key alone.
+/// Asserts that the event deletes exactly this key.
 fn assert_ends(event: &WatchEvent, key: &[u8]) {
     assert_eq!(event.changes.len(), 1, "{event:?}");
     assert_eq!((event.changes[0].key.as_slice(), &event.changes[0].what), (key, &What::Deleted));
@@ -80,13 +80,13 @@ fn the_end_of_a_key_is_told_in_its_place_and_once() {
     for watch in [&of_key, &of_all] {
         assert_eq!(next(watch).at, put);
         let end = next(watch);
-        assert!(now_ms() >= until, "told before its time");
+        assert!(now_ms() >= until, "reported before the expiry time");
         assert_ends(&end, b"k");
         assert!(end.at > put);
-        assert!(watch.wait(BRIEF).unwrap().is_none(), "once");
+        assert!(watch.wait(BRIEF).unwrap().is_none(), "the expiry is reported once");
     }
     assert!(db.client().get(KS, b"k").unwrap().is_none());
-    // Whoever resumes behind it is not told again, whoever resumes before it is.
+    // A watch that resumes before the expiry receives it; one that resumes after it does not.
     let (before, behind) = (db.watch(one(b"k"), Some(put)), db.watch(one(b"k"), Some(of_key.progress())));
     assert_ends(&next(&before), b"k");
     assert!(before.wait(BRIEF).unwrap().is_none() && behind.wait(BRIEF).unwrap().is_none());
@@ -131,10 +131,11 @@ fn a_key_that_was_written_again_ends_by_its_last_time() {
     assert!(db.client().get(KS, b"stays").unwrap().is_some());
 }
 
-/// Nobody watched when it ended, and the engine was closed meanwhile: whoever goes on from before is told.
+/// The keys expire after a reopen, with no watch open. A watch that resumes from before that
+/// receives the expiries.
 #[test]
 fn what_ended_while_nobody_watched_is_told_to_whoever_goes_on_and_to_nobody_else() {
-    // Tables must get the keys before they expire, however slow the machine is.
+    // The keys must reach tables before they expire, however slow the machine is.
     let written = [50, 500, 5_000, 50_000].into_iter().find_map(|life| {
         let (mut db, until) = (Db::new(), now_ms() + life);
         db.put(b"k1", ms(life));
@@ -143,17 +144,17 @@ fn what_ended_while_nobody_watched_is_told_to_whoever_goes_on_and_to_nobody_else
         db.reopen();
         (now_ms() < until).then_some((db, last, life))
     });
-    let (mut db, last, life) = written.expect("the machine stands still");
+    let (mut db, last, life) = written.expect("the setup finishes within the longest TTL");
     std::thread::sleep(Duration::from_millis(life + 1));
     let fresh = db.watch(below(b"k"), None);
-    assert!(fresh.wait(BRIEF).unwrap().is_none(), "it was over before");
+    assert!(fresh.wait(BRIEF).unwrap().is_none(), "the keys expired before this watch started");
     let resumed = db.watch(below(b"k"), Some(last));
     let mut ended = [next(&resumed), next(&resumed)];
     ended.sort_by_key(|event| event.changes[0].key.clone());
     assert_ends(&ended[0], b"k1");
     assert_ends(&ended[1], b"k2");
     assert!(resumed.wait(BRIEF).unwrap().is_none());
-    // The deletes are commits like others: they are read back by whoever goes on from before them.
+    // The deletes are ordinary commits, so a watch that resumes from before them reads them back.
     db.reopen();
     let again = db.watch(below(b"k"), Some(last));
     assert_eq!([next(&again).at, next(&again).at].iter().max(), ended.iter().map(|event| &event.at).max());
@@ -184,7 +185,7 @@ fn thousands_of_keys_that_end_at_once_are_all_told() {
                 What::Put { .. } => assert!(alive.insert(change.key.clone())),
                 What::Deleted => {
                     told += 1;
-                    assert!(alive.remove(&change.key), "{:?} ended twice, or before it was put", change.key);
+                    assert!(alive.remove(&change.key), "{:?} expired twice, or before it was put", change.key);
                 }
             }
         }

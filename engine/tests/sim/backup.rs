@@ -1,8 +1,10 @@
-//! Backups and restores in the simulation, died at everywhere: an image is of one moment, and there is always a whole one once there was one.
+//! Backup and restore in the simulation, with a crash at every point. A backup is a consistent
+//! point in time, and once a complete backup has existed, one always does.
 //!
-//! Each round writes one number under all keys, which lie on several shards, in one batch. So a state in which they differ never was. While rounds go on, two
-//! images are made in one place, and a database is restored from them. After each death the image that is there is restored, over what an
-//! interrupted restore left.
+//! Each round writes one number to all keys, which span several shards, in one batch. A state in
+//! which they differ therefore never existed. While rounds continue, two backups are made to the
+//! same directory and a database is restored from them. After each crash the current backup is
+//! restored, over whatever an interrupted restore left.
 
 use std::cell::{Cell, RefCell};
 use std::path::Path;
@@ -19,17 +21,17 @@ use corering_simulator::harness::{Life, Plan, SEEDS_VARIABLE, Summary, enumerate
 const KEYS: u32 = 6;
 const KS: Keyspace = Keyspace::DEFAULT;
 const IMAGE: &str = "image";
-/// Between two rounds beside a backup.
+/// Pause between bursts of rounds during a backup.
 const PAUSE: Duration = Duration::from_millis(1);
 const BURST: usize = 8;
 
-/// What the world outside knows.
+/// What clients know, independent of crashes.
 #[derive(Clone, Default, Debug)]
 struct Model {
-    /// The last round that was begun, and the last that was answered.
+    /// The last round that was started, and the last that was acknowledged.
     begun: u64,
     answered: u64,
-    /// The image has at least this round; none before the first backup was answered.
+    /// The backup has at least this round. `None` until the first backup is acknowledged.
     image: Option<u64>,
 }
 
@@ -57,7 +59,7 @@ async fn write_round(engine: &Engine, model: &Rc<RefCell<Model>>) -> Result<(), 
     Ok(())
 }
 
-/// The round that all keys have; zero if there are none.
+/// The round that all keys hold; zero if there are no keys.
 fn round_of(engine: &Engine) -> Result<u64, String> {
     let client = engine.client();
     let mut rounds = Vec::new();
@@ -68,11 +70,11 @@ fn round_of(engine: &Engine) -> Result<u64, String> {
     if rounds.iter().all(|round| *round == rounds[0]) {
         Ok(rounds[0])
     } else {
-        Err(format!("this state never was: {rounds:?}"))
+        Err(format!("inconsistent state: {rounds:?}"))
     }
 }
 
-/// Make an image while rounds go on beside it.
+/// Makes a backup while rounds continue concurrently.
 async fn back_up(life: &Life<Model>, engine: &Engine) -> Result<(), String> {
     let before = life.model.borrow().answered;
     let ended = Rc::new(Cell::new(false));
@@ -81,7 +83,7 @@ async fn back_up(life: &Life<Model>, engine: &Engine) -> Result<(), String> {
         let executor = Rc::clone(&life.executor);
         life.sim.spawn("writer", async move {
             while !ended.get() {
-                // In bursts, so that commits come as close to each other as they can.
+                // Write in bursts, so that commits are as close together as possible.
                 for _ in 0..BURST {
                     write_round(&engine, &model).await?;
                 }
@@ -101,7 +103,7 @@ async fn back_up(life: &Life<Model>, engine: &Engine) -> Result<(), String> {
     Ok(())
 }
 
-/// Open what a restore made, and say which round it has.
+/// Opens a restored database and returns its round.
 async fn look_at(host: &Arc<dyn Host>, shards: u16) -> Result<u64, Error> {
     let engine = Engine::open_on(Arc::clone(host), options(shards)).await?;
     let round = round_of(&engine);
@@ -110,7 +112,8 @@ async fn look_at(host: &Arc<dyn Host>, shards: u16) -> Result<u64, Error> {
     round.map_err(|what| Error::InvalidArgument { what })
 }
 
-/// Restore the image into the first directory without a whole database, and say which round that has.
+/// Restores the backup into the first directory that has no complete database, and returns its
+/// round.
 async fn restore_somewhere(life: &Life<Model>, shards: u16) -> Result<u64, String> {
     let image = life.host.fs_at(Path::new(IMAGE)).map_err(text)?;
     let executor: &Rc<dyn Executor> = &life.executor;
@@ -121,16 +124,16 @@ async fn restore_somewhere(life: &Life<Model>, shards: u16) -> Result<u64, Strin
         let host = life.sim.host_at(&dir);
         if is_there && at.list(Path::new("")).map_err(text)?.iter().any(|name| name != "LOCK") {
             match look_at(&host, shards).await {
-                Ok(0) => return Err(format!("{dir} was not restored whole, and opened")),
+                Ok(0) => return Err(format!("{dir} opened although its restore was incomplete")),
                 Ok(_) => continue,
                 Err(Error::Incompatible { .. }) => {}
-                Err(error) => return Err(format!("{dir}, which a death left: {error}")),
+                Err(error) => return Err(format!("{dir}, left by a crash: {error}")),
             }
         }
         restore_on(executor, &image, None, &host, &RestoreOptions::default()).await.map_err(text)?;
         return look_at(&host, shards).await.map_err(text);
     }
-    unreachable!("there is always another place")
+    unreachable!("the range is unbounded")
 }
 
 async fn scenario(life: Life<Model>) -> Result<(), String> {
@@ -141,7 +144,7 @@ async fn scenario(life: Life<Model>) -> Result<(), String> {
         write_round(&engine, &life.model).await?;
         back_up(&life, &engine).await?;
         let (round, model) = (restore_somewhere(&life, 3).await?, life.model.borrow().clone());
-        if Some(round) < model.image { Err(format!("round {round} was restored of {model:?}")) } else { Ok(()) }
+        if Some(round) < model.image { Err(format!("round {round} was restored; model: {model:?}")) } else { Ok(()) }
     };
     let outcome = outcome.await;
     let closed = engine.close_async().await.map_err(text);
@@ -154,10 +157,10 @@ async fn check(life: Life<Model>) -> Result<(), String> {
     if has_image {
         let round = restore_somewhere(&life, 1).await?;
         if !(model.image.unwrap_or(1)..=model.begun).contains(&round) {
-            return Err(format!("the image has round {round}, {model:?}"));
+            return Err(format!("the backup has round {round}, {model:?}"));
         }
     } else if model.image.is_some() {
-        return Err(format!("the image is gone: {model:?}"));
+        return Err(format!("the backup has disappeared: {model:?}"));
     }
     let engine = Engine::open_on(Arc::clone(&life.host), options(2)).await.map_err(text)?;
     let outcome = async {
@@ -166,7 +169,7 @@ async fn check(life: Life<Model>) -> Result<(), String> {
             return Err(format!("the database has round {found}, {model:?}"));
         }
         life.model.borrow_mut().answered = found;
-        // The next backup goes on where the one before died.
+        // The next backup resumes where the crashed one stopped.
         back_up(&life, &engine).await
     };
     let outcome = outcome.await;
@@ -177,7 +180,7 @@ async fn check(life: Life<Model>) -> Result<(), String> {
 pub fn run(seed: u64) -> Result<Summary, String> {
     let mut plan = Plan::new("an_image_is_of_one_moment_after_every_death", seed);
     plan.config = SimConfig { step_budget: 1_000_000, ..plan.config };
-    // All of them when seeds were asked for.
+    // Use all crash points when seeds are set explicitly.
     plan.points_max = std::env::var(SEEDS_VARIABLE).is_err().then_some(8);
     plan.damages = 1;
     plan.recovery_deaths = 1;

@@ -1,5 +1,6 @@
-//! Collections in the simulation, died at everywhere: each is whole, as it was after the last step that was answered, or as the one under way left it;
-//! merges take the pages of those that are gone and of no others, whoever still reads them.
+//! Collections in the simulation, with a crash at every point. Each collection is intact, and
+//! reflects the last acknowledged operation or the one in flight. Compaction drops the pages of
+//! deleted collections only, and keeps those that a snapshot still reads.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -21,14 +22,14 @@ const LIST: Kind = Kind::FIRST_COLLECTION;
 const NAMES: u64 = 4;
 
 type List = Vec<Vec<u8>>;
-/// The model is copied at every point at which the machine may die.
+/// Shared, because the model is cloned at every crash point.
 type Lists = BTreeMap<u64, Rc<List>>;
 
-/// What the world outside knows.
+/// What clients know, independent of crashes.
 #[derive(Clone, Default, Debug)]
 struct Model {
     lists: Lists,
-    /// What a step that was not answered would make of one.
+    /// The result that the unacknowledged operation would give one list.
     pending: Option<(u64, Rc<List>)>,
     steps: u64,
     openings: u64,
@@ -39,7 +40,7 @@ fn text(e: impl std::fmt::Display) -> String {
 }
 
 fn name(n: u64) -> Vec<u8> {
-    // One whose name has no tag, and one whose name has half of one.
+    // Includes a name without a hash tag, and names with half of one.
     format!("{}list:{n}", ["", "{}", "{", "}"][(n % 4) as usize]).into_bytes()
 }
 
@@ -74,13 +75,14 @@ fn verify(engine: &Engine, model: &Rc<RefCell<Model>>) -> Result<(), String> {
     for n in 0..NAMES {
         let (found, expected) = (get(n)?, model.borrow().lists.get(&n).cloned().unwrap_or_default());
         if found != *expected {
-            return Err(format!("list {n} has {} elements, {} are right", found.len(), expected.len()));
+            return Err(format!("list {n} has {} elements, expected {}", found.len(), expected.len()));
         }
     }
     Ok(())
 }
 
-/// One step on one list: it grows at an end or within, loses elements, or goes.
+/// One atomic operation on one list: insert at an end or in the middle, remove elements, or empty
+/// it.
 async fn change(engine: &Engine, model: &Rc<RefCell<Model>>) -> Result<(), String> {
     let (n, step, mut list) = {
         let mut model = model.borrow_mut();
@@ -105,7 +107,7 @@ async fn change(engine: &Engine, model: &Rc<RefCell<Model>>) -> Result<(), Strin
     model.borrow_mut().pending = Some((n, Rc::clone(&list)));
     let options = WriteOptions { durability: Some(Durability::Sync), ..WriteOptions::default() };
     let changed = engine.client().run(&name(n), options, move |tx| {
-        // As commands of a pipeline do, it changes the list again and again; one of them is refused, half done.
+        // Edits the list repeatedly, as pipelined commands do. Some edits fail halfway.
         let edit = |tx: &mut Tx<'_>, f: &dyn Fn(&mut Edit<'_>) -> Result<(), Error>| {
             tx.edit::<_, Error>(KS, &name(n), LIST, 1, |edit| f(edit)).map(drop)
         };
@@ -202,7 +204,7 @@ fn what_is_gone_leaves_nothing_behind() {
         let full = bytes();
         assert!(model.borrow().lists.values().all(|list| !list.is_empty()) && full > 10_000);
         for n in 0..NAMES {
-            // As any program would, that knows nothing of collections.
+            // A plain delete, as from a program that is unaware of collections.
             engine.client().delete(KS, &name(n), WriteOptions::default()).await.unwrap();
         }
         engine.compact_async().await.unwrap();
@@ -226,7 +228,7 @@ fn a_change_that_cannot_be_written_as_a_whole_leaves_nothing() {
                 edit.remove_range(0, 0..30)?;
                 edit.insert_at(0, 0, &vec![1; VALUE_LEN_MAX + 1])
             });
-            // The step itself goes on.
+            // The enclosing operation continues.
             Ok(matches!(edited, Err(Error::ValueTooLarge { .. })))
         });
         assert!(refused.await.unwrap());

@@ -1,5 +1,6 @@
-//! Large collections whose changes are logged as edits: whole after any row of crashes, with other shard counts, and in a restore that does
-//! all edits since its image again. The log takes about what was changed.
+//! Large collections whose changes are logged as edits. They are intact after any sequence of
+//! crashes, after resharding, and after a restore that replays all edits since the backup. The log
+//! grows roughly by the size of the change.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -19,7 +20,7 @@ const KS: Keyspace = Keyspace::DEFAULT;
 const NAMES: [&[u8]; 3] = [b"one", b"two{", b"three"];
 const LIVES: u64 = 9;
 
-/// A tree by keys, and one by places.
+/// One tree ordered by key, and one by position.
 type Trees = (BTreeMap<Vec<u8>, Vec<u8>>, Vec<Vec<u8>>);
 type Model = [Trees; NAMES.len()];
 
@@ -47,13 +48,13 @@ fn read(view: &dyn View, name: &[u8]) -> Result<Trees, Error> {
 fn verify(client: &Client, model: &Model) -> Result<(), String> {
     for (name, expected) in NAMES.iter().zip(model) {
         if client.look(name, |look| read(look, name)).flatten().map_err(text)? != *expected {
-            return Err(format!("{} is not as it was answered", name.escape_ascii()));
+            return Err(format!("{} differs from its acknowledged state", name.escape_ascii()));
         }
     }
     Ok(())
 }
 
-/// Some acts of every sort, on the collection and on its model.
+/// Applies random edits of every kind to the collection and to its model.
 fn act(edit: &mut Edit<'_>, (keyed, placed): &mut Trees, rng: &mut Rng) -> Result<(), Error> {
     for _ in 0..1 + rng.below(12) {
         let key = format!("{}-member", rng.below(300)).into_bytes();
@@ -75,7 +76,7 @@ fn act(edit: &mut Edit<'_>, (keyed, placed): &mut Trees, rng: &mut Rng) -> Resul
             390..399 => edit
                 .remove_range(1, at..at + 20)
                 .map(|()| drop(placed.drain(at as usize..len.min(at + 20) as usize)))?,
-            // It becomes small, and may grow again in the same step.
+            // The collection becomes small, and may grow again in the same operation.
             _ => {
                 edit.remove_range(0, 1..u64::MAX)?;
                 edit.remove_range(1, 0..u64::MAX)?;
@@ -87,7 +88,7 @@ fn act(edit: &mut Edit<'_>, (keyed, placed): &mut Trees, rng: &mut Rng) -> Resul
     Ok(())
 }
 
-/// What commands of one pipeline or script do.
+/// One atomic operation, like the commands of a pipeline or script.
 fn step(tx: &mut Tx<'_>, model: &mut Model, rng: &mut Rng) -> Result<(), Error> {
     let mut n = rng.below(3) as usize;
     for _ in 0..1 + rng.below(8) {
@@ -99,7 +100,7 @@ fn step(tx: &mut Tx<'_>, model: &mut Model, rng: &mut Rng) -> Result<(), Error> 
                     |edit: &mut Edit<'_>| act(edit, &mut model[n].clone(), rng).and(Err::<(), _>(Error::Closed));
                 assert!(matches!(tx.edit(KS, name, Kind::FIRST_COLLECTION, 1, half_done), Err(Error::Closed)));
             }
-            41..46 => assert_eq!(read(tx, name)?, model[n], "a step reads its own changes"),
+            41..46 => assert_eq!(read(tx, name)?, model[n], "an operation reads its own changes"),
             46..49 => {
                 if let Some(value) = tx.stored(KS, name)?.map(|value| value.to_value()) {
                     tx.update(KS, name, &value.bytes, value.kind, Expiry::at_ms(tx.now_ms() + 1_000_000_000))?;
@@ -124,7 +125,7 @@ fn step(tx: &mut Tx<'_>, model: &mut Model, rng: &mut Rng) -> Result<(), Error> 
 async fn change(client: &Client, model: &mut Model, seed: u64) -> Result<(), String> {
     let (options, before) =
         (WriteOptions { durability: Some(Durability::Sync), ..WriteOptions::default() }, model.clone());
-    // One step in eight is undone as a whole.
+    // One operation in eight is rolled back entirely.
     let is_undone = seed.is_multiple_of(8);
     let program = move |tx: &mut Tx<'_>| {
         let mut model = before.clone();
@@ -140,9 +141,9 @@ async fn change(client: &Client, model: &mut Model, seed: u64) -> Result<(), Str
 
 pub fn run(seed: u64) -> Result<(), String> {
     let (sim, mut rng, mut model) = (Sim::new(seed), Rng::new(seed), Model::default());
-    // With the larger memory no table is written between most crashes.
+    // With the larger memtable, no table is written between most crashes.
     let (memtable_bytes, mut shards) = (if seed.is_multiple_of(2) { 4 << 20 } else { 64 << 10 }, 2);
-    // Another shard count after a crash leaves a gap in the kept log.
+    // Resharding after a crash leaves a gap in the log archive.
     let is_restored = seed % 4 < 2;
     for life in 0..LIVES {
         if !is_restored && rng.below(3) == 0 {
@@ -159,7 +160,7 @@ pub fn run(seed: u64) -> Result<(), String> {
                     change(&engine.client(), &mut model, rng.below(u64::MAX)).await?;
                 }
                 if life == 0 {
-                    // The kept log begins with its first seal.
+                    // The log archive starts at its first seal.
                     sim.executor("user").sleep(Duration::from_secs(2)).await;
                     engine.backup_async("image").await.map_err(text)?;
                 }
@@ -169,11 +170,11 @@ pub fn run(seed: u64) -> Result<(), String> {
             if life + 1 == LIVES || outcome.is_err() {
                 return outcome.and(engine.close_async().await.map_err(text));
             }
-            // Its last handle must not go while its shards run.
+            // The last handle must not be dropped while its shards run.
             std::mem::forget(engine);
             Ok(())
         });
-        lived.map_err(text).flatten().map_err(|error| format!("life {life}: {error}"))?;
+        lived.map_err(text).flatten().map_err(|error| format!("epoch {life}: {error}"))?;
         sim.crash(if rng.below(2) == 0 { CrashKind::Process } else { CrashKind::Machine });
     }
     let restored = sim.block_on(async {

@@ -1,7 +1,9 @@
-//! The whole engine in the simulation, died at everywhere: every answered write is there, and nothing that was not tried.
+//! Crash recovery of the whole engine in the simulation, with a crash at every point. Every
+//! acknowledged write survives, and nothing appears that was not attempted.
 //!
-//! Two clients write numbers that only grow, each to its own keys, some answered once durable and some at once; a
-//! checkpoint runs in between. A killed process may lose no answered write, a stopped machine none answered as durable.
+//! Two clients write increasing numbers, each to its own keys. Some writes are acknowledged once
+//! durable, others immediately. A memtable flush runs in between. A process crash must lose no
+//! acknowledged write, and a machine crash none that was acknowledged as durable.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,19 +17,19 @@ use corering_simulator::{CrashKind, Rng, SimConfig};
 
 use crate::support::recovers_for_each_seed;
 
-/// How clients write.
+/// The value sizes and durability levels that clients use.
 #[derive(Clone, Copy)]
 struct Habit {
     lens: &'static [usize],
-    /// One in so many writes is answered at once.
+    /// One in this many writes is acknowledged without a sync.
     weak: u64,
 }
 
 const MIXED: Habit = Habit { lens: &[8, 200, 3_000, 9_000], weak: 2 };
-/// The journal takes most of it, and has no room for more than some dozen writes.
+/// Most of these writes go to the journal, which holds only a few dozen.
 const SHORT: Habit = Habit { lens: &[8, 8, 200, 200, 200, 3_000], weak: 12 };
 
-/// What the world outside knows of one key.
+/// What clients know about one key.
 #[derive(Clone, Copy, Default, Debug)]
 struct Known {
     tried: u64,
@@ -55,7 +57,7 @@ async fn open(host: &Arc<dyn Host>) -> Result<Engine, String> {
     Engine::open_on(Arc::clone(host), options).await.map_err(text)
 }
 
-/// Puts the next number under a key of its own, `rounds` times.
+/// Puts the next number to one of its own keys, `rounds` times.
 async fn client(
     engine: Engine,
     model: Rc<RefCell<Model>>,
@@ -119,7 +121,7 @@ async fn short_writes(life: Life<Model>, seed: u64) -> Result<(), String> {
 
 async fn check(life: Life<Model>, seed: u64) -> Result<(), String> {
     if life.died_of == Some(CrashKind::Machine) {
-        // Noted at once: the next death may come before this recovery ends, and be of the milder kind.
+        // Record this immediately: a process crash may interrupt this recovery.
         life.model.borrow_mut().0.values_mut().for_each(|known| known.answered = known.durable);
     }
     crate::support::check_what_a_crash_left(&life.host).await?;
@@ -136,13 +138,14 @@ async fn check(life: Life<Model>, seed: u64) -> Result<(), String> {
             if !(known.answered..=known.tried).contains(&found) {
                 return Err(format!("key {key} has {found}; {known:?}"));
             }
-            // What was read once is there for good.
+            // A value that was read once must never be lost.
             life.model.borrow_mut().0.insert(key, Known { tried: found, answered: found, durable: found });
         }
         work(&life, &engine, (MIXED, 1), seed + 2_000_000).await
     };
     let outcome = outcome.await;
-    // Also after a failure: the last handle must not be dropped inside a task while the shards run.
+    // Close after a failure too: the last handle must not be dropped inside a task while the shards
+    // run.
     let closed = engine.close_async().await.map_err(text);
     outcome.and(closed)?;
     crate::support::check_closed(&life.host).await

@@ -1,4 +1,4 @@
-//! Keys that expire while the wall clock is set back or ahead.
+//! Key expiry while the wall clock jumps backward or forward.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ impl World {
         World { sim: Rc::clone(sim), engine, timer: sim.executor("timer") }
     }
 
-    /// To be gone so long after now.
+    /// Puts a key that expires `ttl_ms` from now.
     async fn put(&self, key: &str, left_ms: i64) {
         let now_ms = self.sim.host().clock().wall_ms();
         let options =
@@ -36,7 +36,7 @@ impl World {
         self.timer.sleep(Duration::from_millis(ms)).await;
     }
 
-    /// What is there, by every way of reading.
+    /// The visible keys, cross-checked through every read path.
     async fn keys(&self) -> Vec<String> {
         let client = self.engine.client();
         let view = client.view().unwrap();
@@ -46,7 +46,7 @@ impl World {
             let is_there = found.iter().any(|found| found == key.as_bytes());
             assert_eq!(client.get(KS, key.as_bytes()).unwrap().is_some(), is_there, "{key} by get");
             let in_step = client.run(key.as_bytes(), WriteOptions::default(), move |tx| tx.has(KS, key.as_bytes()));
-            assert_eq!(in_step.await.unwrap(), is_there, "{key} in a step");
+            assert_eq!(in_step.await.unwrap(), is_there, "{key} in an atomic operation");
         }
         found.into_iter().map(|key| String::from_utf8(key).unwrap()).collect()
     }
@@ -64,12 +64,12 @@ fn what_had_expired_stays_gone_when_the_clock_is_set_back() {
             world.pass(1_500).await;
             assert_eq!(world.keys().await, ["long"]);
             inner.jump_wall_ms(-HOUR_MS);
-            // Nobody has asked for the time since.
+            // The engine has not read the clock since the jump.
             world.put("later", 1_000).await;
             assert_eq!(world.keys().await, ["later", "long"]);
             world.pass(1_500).await;
-            assert_eq!(world.keys().await, ["long"], "the clock goes on");
-            // The note of it takes a moment.
+            assert_eq!(world.keys().await, ["long"], "time keeps advancing");
+            // Persisting the clock jump takes a moment.
             if seed % 2 == 0 {
                 world.engine.compact_async().await.unwrap();
                 assert_eq!(world.keys().await, ["long"]);

@@ -1,5 +1,5 @@
-//! A new database is small. Its segments, journal and stage grow while they are written, and a death
-//! at any point of that loses nothing that was promised.
+//! File growth in a new database, which starts small. Its segments, journal and log buffer grow as
+//! they are written, and a crash at any point loses nothing that its durability level guarantees.
 
 use std::sync::Arc;
 
@@ -11,17 +11,17 @@ use corering_simulator::{CrashKind, Sim, SimConfig};
 use crate::support::{check_what_a_crash_left, recovers_for_each_seed};
 
 const KS: Keyspace = Keyspace::DEFAULT;
-/// Enough to come to a segment of 4 MiB, and to go on in it.
+/// Enough to reach a 4 MiB segment and continue in it.
 const WRITES: u32 = 330;
 
-/// So many keys were answered, and so many of these are durable.
+/// The number of acknowledged keys, and how many of them are durable.
 #[derive(Clone, Default, Debug)]
 struct Model {
     answered: u32,
     durable: u32,
 }
 
-/// Most fit the first journal, some the first stage, and some neither.
+/// Most values fit the initial journal, some the initial log buffer, and some neither.
 fn value(n: u32) -> Vec<u8> {
     vec![n as u8; [100, 3000, 20_000, 500, 40_000][n as usize % 5]]
 }
@@ -65,7 +65,7 @@ async fn scenario(life: Life<Model>) -> Result<(), String> {
     visit(&life, WRITES).await?;
     let grown = ["stage", "journal"].map(|name| bytes_of(&life.sim, name));
     if small > 1_000_000 || grown.iter().any(|bytes| *bytes < 4 << 20) {
-        return Err(format!("{small} bytes at first; stage and journal have grown to {grown:?}"));
+        return Err(format!("{small} bytes initially; the log buffer and journal grew to {grown:?}"));
     }
     Ok(())
 }

@@ -1,8 +1,9 @@
-//! Histories recorded in the simulation: concurrent clients on slow, stalling and dying machines, life after life, see what one
-//! register per key could have answered.
+//! Linearizability of histories recorded in the simulation. Concurrent clients run on slow,
+//! stalling and crashing machines over several epochs, and each key must behave as a register.
 //!
-//! A call that was under way when its life ended may have been done or not; the search of `corering-proof` tries both. A killed
-//! process keeps what was answered at every level of durability; a stopped machine is asked only about `Sync`.
+//! A call in flight at the end of an epoch may or may not have taken effect; the checker in
+//! `corering-proof` tries both. A process crash preserves acknowledged writes at every durability
+//! level. Runs with machine crashes use only `Sync`.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -27,7 +28,7 @@ fn text(e: impl std::fmt::Display) -> String {
     e.to_string()
 }
 
-/// What a seed decides about its world.
+/// The parameters that a seed determines.
 #[derive(Clone, Copy)]
 struct World {
     seed: u64,
@@ -60,7 +61,7 @@ async fn open(host: &Arc<dyn Host>, shards: u16) -> Result<Engine, String> {
     Engine::open_on(Arc::clone(host), options).await.map_err(text)
 }
 
-/// One client until its life ends.
+/// Runs one client until its epoch ends.
 async fn run_client(engine: Engine, pause: Rc<dyn Executor>, recorder: Recorder, world: World, number: u32) {
     let mut rng = Rng::stream(world.seed, &format!("levels of client {number}"));
     let mut load = Load::new(world.seed, number, KEYS);
@@ -79,12 +80,14 @@ async fn run_client(engine: Engine, pause: Rc<dyn Executor>, recorder: Recorder,
             // The engine was closed.
             return;
         }
-        // A read may take no time at all: without this a client would never let time pass.
+        // A read may take no simulated time. Without this sleep, a client could keep time from
+        // advancing.
         pause.sleep(Duration::from_nanos(rng.between(1_000, 300_000))).await;
     }
 }
 
-/// Fills memtables and segments, so that checkpoints, merges and new segments happen while the others work.
+/// Fills memtables and segments, so that flushes, compactions and segment rotation happen while the
+/// clients run.
 async fn run_ballast(engine: Engine, pause: Rc<dyn Executor>, seed: u64) {
     let mut rng = Rng::stream(seed, "ballast");
     let client = engine.client();
@@ -102,8 +105,8 @@ async fn run_ballast(engine: Engine, pause: Rc<dyn Executor>, seed: u64) {
     }
 }
 
-/// One life; the recorders are kept by the caller, because the tasks end in the middle of what they do. So is the engine, which must
-/// not be closed by its last handle before the crash.
+/// Runs one epoch. The caller keeps the recorders, because the tasks are stopped mid-call. It also
+/// keeps the engine, so that dropping the last handle does not close it before the crash.
 async fn live(sim: Sim, world: World, life: u64, recorders: Vec<Recorder>) -> Result<Engine, String> {
     let mut rng = Rng::stream(world.seed, &format!("life {life}"));
     let engine = open(&sim.host(), *rng.pick(&[1, 2, 3])).await?;
@@ -115,7 +118,7 @@ async fn live(sim: Sim, world: World, life: u64, recorders: Vec<Recorder>) -> Re
     drop(sim.spawn("ballast", run_ballast(engine.clone(), sim.executor("ballast"), world.seed + life)));
     let executor = sim.executor("life");
     executor.sleep(Duration::from_micros(rng.between(200, 40_000))).await;
-    // Killed, or closed while calls are under way.
+    // The engine is either killed, or closed with calls in flight.
     if life + 1 == LIVES || rng.one_in(3) {
         engine.close_async().await.map_err(text)?;
     }
@@ -153,16 +156,16 @@ fn what_clients_see_in_the_simulation_is_linearizable() {
     let accepted = for_each_seed(0..48, run);
     let (calls, unanswered, sets) =
         accepted.values().fold((0, 0, 0), |sum, one| (sum.0 + one.calls, sum.1 + one.unanswered, sum.2 + one.sets));
-    println!("{} seeds: {calls} calls, {unanswered} of them without an answer, {sets} sets looked at", accepted.len());
-    assert!(unanswered > 0, "no life ended while a call was under way");
+    println!("{} seeds: {calls} calls, {unanswered} without a reply, {sets} sets examined", accepted.len());
+    assert!(unanswered > 0, "no epoch ended with a call in flight");
 }
 
-/// The check must be able to fail on what is recorded here: one answer set back, and it does.
+/// Canary: the checker must reject a recorded history in which one read is made stale.
 #[test]
 fn a_recorded_history_with_one_stale_read_is_refused() {
     let mut history = record(1).unwrap();
     history.sort_by_key(|call| call.asked);
-    // A value that was read long after another, set back to that one.
+    // Replace the value of the last read with that of the first.
     let reads: Vec<usize> = (0..history.len())
         .filter(|n| matches!(&history[*n].end, corering_proof::End::Answered { ret: Ret::Value(Some(_)), .. }))
         .filter(|n| history[*n].key == 0)
@@ -172,7 +175,7 @@ fn a_recorded_history_with_one_stale_read_is_refused() {
     let (corering_proof::End::Answered { ret: stale, .. }, corering_proof::End::Answered { ret, .. }) =
         (old, &mut history[last].end)
     else {
-        unreachable!("both were answered")
+        unreachable!("both calls have a reply")
     };
     assert_ne!(*ret, stale, "the key never changed");
     *ret = stale;

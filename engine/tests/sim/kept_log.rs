@@ -1,5 +1,6 @@
-//! Restores to a second in between, in the simulation: each has what was answered before that second, and nothing that came later, also where the server
-//! was killed, the machine crashed or the shard count changed meanwhile.
+//! Point-in-time recovery from the log archive, in the simulation. A restore to a given second has
+//! the writes acknowledged before it and none made later, even across process crashes, machine
+//! crashes and resharding.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use corering_simulator::{CrashKind, Sim};
 const KS: Keyspace = Keyspace::DEFAULT;
 const KEYS: u64 = 5;
 
-/// A number that was written, and the moments before and after.
+/// A written number, with the wall times before and after its write.
 type Written = (u64, u64, u64);
 
 fn options(shards: u16) -> Options {
@@ -35,12 +36,12 @@ async fn write(host: &Arc<dyn Host>, engine: &Engine, sim: &Sim, numbers: std::o
     written
 }
 
-/// The highest number in a database that was restored to this moment.
+/// The highest number in a database restored to `until_ms`.
 async fn newest_at(sim: &Sim, until_ms: Option<u64>, place: u64) -> u64 {
     try_newest_at(sim, until_ms, place).await.unwrap()
 }
 
-/// The same, or why the restore was refused.
+/// Like `newest_at`, but returns the error of a failed restore.
 async fn try_newest_at(sim: &Sim, until_ms: Option<u64>, place: u64) -> Result<u64, Error> {
     let host = sim.host();
     let (image, kept) = (host.fs_at(Path::new("image")).unwrap(), host.fs_at(Path::new("kept")).unwrap());
@@ -63,7 +64,8 @@ fn run(seed: u64) {
     let sim = Sim::new(seed);
     let (mut written, mut kills) = (Vec::new(), Vec::new());
     let mut next = 1;
-    // Closed, killed, crashed, closed; with another shard count from the second opening on.
+    // The epochs end by close, process crash, machine crash and close. The shard count changes at
+    // the second open.
     for (life, end) in [None, Some(CrashKind::Process), Some(CrashKind::Machine), None].into_iter().enumerate() {
         let host = sim.host();
         let count = if life == 0 { 2 } else { 3 };
@@ -78,7 +80,7 @@ fn run(seed: u64) {
             next += 20;
             match end {
                 None => engine.close_async().await.unwrap(),
-                // Its last handle must not go while its shards run.
+                // The last handle must not be dropped while its shards run.
                 Some(_) => std::mem::forget(engine),
             }
         });
@@ -90,19 +92,20 @@ fn run(seed: u64) {
     }
     let ended = sim.block_on(async {
         let newest = newest_at(&sim, None, 0).await;
-        assert_eq!(newest, next - 1, "seed {seed}: all that was answered before the last close");
+        assert_eq!(newest, next - 1, "seed {seed}: every write acknowledged before the last close is restored");
         let seconds = written[4].2 / 1000 + 1..=written.last().unwrap().2 / 1000;
         for (place, second) in seconds.step_by(2).enumerate() {
             let until_ms = second * 1000;
             let newest = newest_at(&sim, Some(until_ms), place as u64 + 1).await;
-            // A seal comes at most so long before a second, when the shards have time; and none before the second in which they are killed is over.
+            // The last seal precedes a second's start by at most this margin, if the shards keep
+            // up. The second in which they crash gets no seal before it ends.
             let was_killed = kills.iter().any(|at| (until_ms - 1000..until_ms).contains(at));
             let sealed_ms = until_ms - if was_killed { 1050 } else { 50 };
             let least = written.iter().filter(|(_, _, after)| *after < sealed_ms).map(|(number, ..)| *number).max();
             let most = written.iter().filter(|(_, before, _)| *before <= until_ms).map(|(number, ..)| *number).max();
             assert!(
                 (least..=most).contains(&Some(newest)),
-                "seed {seed}: at {until_ms} number {newest} was the last, not {least:?} to {most:?}"
+                "seed {seed}: at {until_ms} the last number was {newest}, expected {least:?} to {most:?}"
             );
         }
     });
@@ -157,7 +160,7 @@ fn a_restore_reaches_idle_times_and_refuses_those_that_the_archive_does_not_know
     let sim = Sim::new(2);
     let ended = sim.block_on(async {
         let host = sim.host();
-        // Lets ten seconds pass, and returns the moment in their middle.
+        // Sleeps ten seconds and returns their midpoint.
         let pause = async || {
             sim.executor("pause").sleep(Duration::from_secs(10)).await;
             host.clock().wall_ms() - 5000

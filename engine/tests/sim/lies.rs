@@ -1,5 +1,5 @@
-//! Disks that lose a write of a table, or put it elsewhere, and say that it was done: the table is read back before anything rests on
-//! it, and made again.
+//! Silent disk faults: a write to an SSTable is lost or misdirected, but reported as successful.
+//! The table is read back before anything depends on it, and is rewritten.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use corering_simulator::{CrashKind, Disk, Fault, FaultRule, Faults, Sim, SimConf
 
 const KS: Keyspace = Keyspace::DEFAULT;
 const VALUE_LEN: usize = 40_000;
-/// So that a shard's table takes several writes.
+/// Enough for a shard's table to need several writes.
 const KEYS: u64 = 90;
 
 type Model = Rc<RefCell<BTreeMap<u64, u8>>>;
@@ -22,7 +22,7 @@ fn text(e: impl std::fmt::Display) -> String {
     e.to_string()
 }
 
-/// Packed, these values would make a table of one write.
+/// Without compression, which would shrink each table to a single write.
 fn options(shards: u16) -> Options {
     Options {
         shards: Some(shards),
@@ -34,7 +34,7 @@ fn options(shards: u16) -> Options {
 }
 
 async fn put_all(engine: &Engine, model: &Model, fill: u8) -> Result<(), String> {
-    // The checkpoint, or the close, makes them durable.
+    // The flush or the close makes them durable.
     let options = WriteOptions { durability: Some(Durability::None), ..WriteOptions::default() };
     for key in 0..KEYS {
         let value = vec![fill; VALUE_LEN];
@@ -69,10 +69,10 @@ fn is_of_a_table(error: &Error) -> bool {
 
 type Course = Pin<Box<dyn Future<Output = Result<(), String>>>>;
 
-/// Take a course on a machine that begins to lie as soon as the course says so, lose the power, and look what is left. Says whether
-/// there was a lie.
+/// Runs a workload on a machine whose silent fault the workload arms, then crashes the machine and
+/// verifies the data. Returns whether the fault was injected.
 fn on_a_liar(nth: u64, fault: Fault, course: fn(Liar) -> Course) -> Result<bool, String> {
-    // The machine stops only at the end.
+    // The machine crashes only at the end.
     let sim = Sim::with(
         nth,
         SimConfig { step_budget: 4_000_000, region_points: false, ..SimConfig::of_seed(nth) },
@@ -82,7 +82,7 @@ fn on_a_liar(nth: u64, fault: Fault, course: fn(Liar) -> Course) -> Result<bool,
     let lie = FaultRule::new("*.table", fault, When::Nth(nth));
     sim.block_on(course(Liar { sim: sim.clone(), model: Rc::clone(&model), lie })).map_err(text)??;
     let lied = !sim.lies(0).is_empty();
-    // The log was trimmed behind what the tables hold.
+    // The log has been trimmed up to what the tables hold.
     sim.crash(CrashKind::Machine);
     sim.set_faults(Faults::default());
     sim.block_on(verify_reopened(sim.host(), 2, model)).map_err(text)??;
@@ -102,17 +102,17 @@ impl Liar {
     }
 }
 
-/// The write is one of a checkpoint's, or of a merge's, and the engine is killed at the end.
+/// The faulty write belongs to a flush or a compaction. The engine is killed at the end.
 async fn checkpoints_and_merges(liar: Liar) -> Result<(), String> {
     let engine = Engine::open_on(liar.sim.host(), options(2)).await.map_err(text)?;
     liar.begin();
     for fill in 1..=5 {
         put_all(&engine, &liar.model, fill).await?;
-        // It is told of what was found, and made again.
+        // The flush reports the corruption, and a retry rewrites the table.
         match engine.checkpoint_async().await {
             Ok(()) => {}
             Err(error) if is_of_a_table(&error) => {
-                engine.checkpoint_async().await.map_err(|e| format!("made again: {e}"))?;
+                engine.checkpoint_async().await.map_err(|e| format!("the retried flush: {e}"))?;
             }
             Err(error) => return Err(error.to_string()),
         }
@@ -120,7 +120,8 @@ async fn checkpoints_and_merges(liar: Liar) -> Result<(), String> {
     verify(&engine, &liar.model)
 }
 
-/// The write is one of an opening that copies what moves to another shard: it is refused, and can be tried again.
+/// The faulty write belongs to a resharding open, which copies keys to another shard. That open
+/// fails and can be retried.
 async fn a_move(liar: Liar) -> Result<(), String> {
     let engine = Engine::open_on(liar.sim.host(), options(1)).await.map_err(text)?;
     put_all(&engine, &liar.model, 1).await?;
@@ -134,11 +135,11 @@ async fn a_move(liar: Liar) -> Result<(), String> {
     }
 }
 
-/// Each of at least so many writes of tables, one after another, is lost or goes astray.
+/// Loses or misdirects each table write in turn. There must be `at_least` such writes.
 fn each_write(at_least: u64, course: fn(Liar) -> Course) {
     for fault in [Fault::LostWrite, Fault::MisdirectedWrite] {
         let struck = |nth| on_a_liar(nth, fault, course).unwrap_or_else(|why| panic!("write {nth}, {fault:?}: {why}"));
-        let writes = (0..).find(|nth| !struck(*nth)).expect("a course ends");
+        let writes = (0..).find(|nth| !struck(*nth)).expect("a workload is finite");
         println!("{writes} writes, each {fault:?}");
         assert!(writes >= at_least, "{writes} writes");
     }

@@ -1,8 +1,10 @@
-//! Takes and releases of locks recorded in the simulation, life after life, on slow, stalling and dying machines: linearizable, as those
-//! of a register that is free or somebody's, and granted in the order in which they were asked for.
+//! Histories of lock acquires and releases, recorded in the simulation over several epochs on slow,
+//! stalling and crashing machines. They must be linearizable as a register that is free or names
+//! its holder, and grants must follow request order.
 //!
-//! Sessions outlive the lives: their clients go on with them, and with what they held. A take or a release that was under way when its
-//! life ended may have been done or not; what the lock then is, is read, and has to fit.
+//! Sessions survive restarts: clients continue with their sessions and holds. An acquire or release
+//! in flight at the end of an epoch may or may not have taken effect. The lock's state is read
+//! afterwards and must fit the history.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -25,23 +27,23 @@ use crate::support::for_each_seed;
 const CLIENTS: u32 = 4;
 const NAMES: [&[u8]; 3] = [b"one", b"two", b"three"];
 const LIVES: u64 = 4;
-/// Takes and releases of one client in one life, at most.
+/// Maximum number of acquires and releases per client and epoch.
 const EACH: u32 = 25;
-/// The value of a lock that nobody holds; a holder's is the number of its session.
+/// The register value of a free lock. A held lock has its session's number.
 const FREE: i64 = -1;
-/// No session ends by itself here.
+/// Long enough that no session expires.
 const DAY: Duration = Duration::from_secs(86_400);
 
 type Recorder = Rc<RefCell<Recording<Rc<Ticks>, Op, Ret>>>;
 
-/// A grant as its holder knows it: when it was asked for, and its token.
+/// A grant as its holder sees it: the request time and the token.
 type Granted = (u64, FencingToken);
 
 fn text(e: impl std::fmt::Display) -> String {
     e.to_string()
 }
 
-/// What clients know, whatever becomes of the machine.
+/// What clients know, independent of crashes.
 struct World {
     seed: u64,
     kind: CrashKind,
@@ -49,14 +51,14 @@ struct World {
     /// The session of each client, and its number.
     sessions: RefCell<BTreeMap<u32, SessionKey>>,
     numbers: RefCell<BTreeMap<SessionId, i64>>,
-    /// One that is to be killed, its number, and the lock that it is at.
+    /// The session that is about to be killed, its number, and the lock that it requested.
     doomed: Cell<Option<(SessionKey, i64, usize)>>,
-    /// Whose each lock was when this life began.
+    /// The holder of each lock at the start of this epoch.
     whose: RefCell<BTreeMap<usize, Hold>>,
-    /// Of this life, of each name.
+    /// The grants of this epoch, by lock.
     granted: RefCell<BTreeMap<usize, Vec<Granted>>>,
     recorders: RefCell<Vec<Recorder>>,
-    /// Waits that ended with their session.
+    /// Number of waits that ended because their session was killed.
     dead: Cell<u64>,
     over: Cell<bool>,
 }
@@ -79,7 +81,7 @@ impl World {
         }
     }
 
-    /// What a killed process leaves is whole at every level.
+    /// A process crash loses nothing at any durability level.
     fn level(&self, rng: &mut Rng) -> Durability {
         match self.kind {
             CrashKind::Machine => Durability::Sync,
@@ -94,7 +96,7 @@ impl World {
         recorder
     }
 
-    /// A session with a number that no other has had.
+    /// Creates a session with a unique number.
     async fn new_session(&self, client: &Client) -> Option<(SessionKey, i64)> {
         let session = client.create_session(NewSession { ttl: DAY, label: Vec::new() }).await.ok()?;
         let number = corering_proof::Clock::now(&self.ticks) as i64;
@@ -127,7 +129,7 @@ fn ask_release(recorder: &Recorder, name: usize, mine: i64) {
     recorder.borrow_mut().ask(name as u64, Op::PutIf(Condition::Equal(mine), FREE));
 }
 
-/// Whether an error says that the lock was not taken, and that the client goes on.
+/// Whether the error means that the lock was not acquired and the client can continue.
 fn goes_on(error: &Error) -> bool {
     matches!(
         error,
@@ -135,7 +137,8 @@ fn goes_on(error: &Error) -> bool {
     )
 }
 
-/// Whose each lock is when a life begins. Later that is no answer of a register: it shows grants that are not durable yet.
+/// Reads the holder of each lock at the start of an epoch. Later this would not be a register read,
+/// because it shows grants that are not yet durable.
 async fn look(client: &Client, world: &World) -> Result<(), String> {
     let recorder = world.recorder();
     world.whose.borrow_mut().clear();
@@ -144,7 +147,7 @@ async fn look(client: &Client, world: &World) -> Result<(), String> {
         let hold = client.lock_info(bytes).await.map_err(text)?.and_then(|info| info.holds.first().copied());
         let number = hold.map_or(Ok(FREE), |hold| {
             let numbers = world.numbers.borrow();
-            numbers.get(&hold.session).copied().ok_or_else(|| format!("nobody knows session {}", hold.session))
+            numbers.get(&hold.session).copied().ok_or_else(|| format!("unknown session {}", hold.session))
         })?;
         recorder.borrow_mut().told(Told::Answer(Ret::Value(Some(number))));
         hold.and_then(|hold| world.whose.borrow_mut().insert(name, hold));
@@ -152,7 +155,7 @@ async fn look(client: &Client, world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// One client until its life ends, with the session that it had before.
+/// Runs one client until its epoch ends, reusing its earlier session.
 async fn run_client(engine: Engine, pause: Rc<dyn Executor>, world: Rc<World>, number: u32, life: u64) {
     let mut rng = Rng::stream(world.seed, &format!("client {number} of life {life}"));
     let client = engine.client();
@@ -223,7 +226,7 @@ async fn run_client(engine: Engine, pause: Rc<dyn Executor>, world: Rc<World>, n
     }
 }
 
-/// Kill a session, again and again if a shard has no room for the question.
+/// Kills a session, retrying while a shard is busy.
 async fn kill(client: &Client, pause: &Rc<dyn Executor>, session: SessionId) -> Result<(), Error> {
     loop {
         match client.kill_session(session).await {
@@ -233,11 +236,11 @@ async fn kill(client: &Client, pause: &Rc<dyn Executor>, session: SessionId) -> 
     }
 }
 
-/// Sessions that are killed while they wait, or as soon as they have the lock.
+/// Runs sessions that are killed while they wait, or as soon as they hold the lock.
 async fn run_doomed(engine: Engine, pause: Rc<dyn Executor>, world: Rc<World>, life: u64) {
     let mut rng = Rng::stream(world.seed, &format!("the doomed of life {life}"));
     let client = engine.client();
-    // Of an earlier life: it may hold the lock.
+    // A session from an earlier epoch may still hold the lock.
     if let Some((session, mine, name)) = world.doomed.get() {
         let ending = world.recorder();
         ask_release(&ending, name, mine);
@@ -300,7 +303,8 @@ async fn run_doomed(engine: Engine, pause: Rc<dyn Executor>, world: Rc<World>, l
     }
 }
 
-/// One life. The engine is kept by the caller: it must not be closed by its last handle before the crash.
+/// Runs one epoch. The caller keeps the engine, so that dropping the last handle does not close it
+/// before the crash.
 async fn live(sim: Sim, world: Rc<World>, life: u64) -> Result<Engine, String> {
     let mut rng = Rng::stream(world.seed, &format!("life {life}"));
     let engine = open(&sim.host(), *rng.pick(&[1, 2, 3])).await?;
@@ -316,7 +320,7 @@ async fn live(sim: Sim, world: Rc<World>, life: u64) -> Result<Engine, String> {
     let executor = sim.executor("life");
     if life + 1 < LIVES {
         executor.sleep(Duration::from_micros(rng.between(200, 40_000))).await;
-        // Killed, or closed while calls are under way.
+        // The engine is either killed, or closed with calls in flight.
         if rng.one_in(3) {
             engine.close_async().await.map_err(text)?;
         }
@@ -333,14 +337,14 @@ async fn live(sim: Sim, world: Rc<World>, life: u64) -> Result<Engine, String> {
     }
     for name in NAMES {
         if let Some(info) = engine.client().lock_info(name).await.map_err(text)? {
-            return Err(format!("all sessions are gone, and at the lock {} there is {info:?}", name.escape_ascii()));
+            return Err(format!("all sessions have ended, but lock {} still has {info:?}", name.escape_ascii()));
         }
     }
     engine.close_async().await.map_err(text)?;
     Ok(engine)
 }
 
-/// Whoever asked first has the smaller token.
+/// Checks that an earlier request has a smaller token.
 fn check_order(world: &World) -> Result<u64, String> {
     let mut count = 0;
     for (name, granted) in &mut *world.granted.borrow_mut() {
@@ -348,7 +352,7 @@ fn check_order(world: &World) -> Result<u64, String> {
         count += granted.len() as u64;
         if let Some(pair) = granted.windows(2).find(|pair| pair[0].1 >= pair[1].1) {
             return Err(format!(
-                "lock {name}: asked at {} and {}, and {:?} and {:?}",
+                "lock {name}: granted out of order: requested at {} and {}, tokens {:?} and {:?}",
                 pair[0].0, pair[1].0, pair[0].1, pair[1].1
             ));
         }
@@ -402,13 +406,14 @@ fn takes_and_releases_are_linearizable_and_in_the_order_of_asking() {
     let (grants, dead) = (sum(|one| one.grants), sum(|one| one.dead));
     let (calls, unanswered) = (sum(|one| one.calls as u64), sum(|one| one.unanswered as u64));
     println!(
-        "{} seeds: {grants} grants, {dead} died in line; {calls} calls, {unanswered} without an answer",
+        "{} seeds: {grants} grants, {dead} killed while waiting; {calls} calls, {unanswered} without a reply",
         counted.len()
     );
     assert!(grants > 0 && dead > 0 && unanswered > 0);
 }
 
-/// The check must be able to fail on what is recorded here: a take that was refused is said to have been granted, and it does.
+/// Canary: the checker must reject a recorded history in which one acquire is duplicated for
+/// another client.
 #[test]
 fn a_recorded_history_with_a_lock_given_twice_is_refused() {
     let (mut history, _) = record(1).unwrap();

@@ -1,10 +1,13 @@
-//! Locks in the simulation, died at everywhere: at no moment do two holders believe in the same lock, tokens grow for ever, and no
-//! write of a stale holder gets in.
+//! Mutual exclusion of locks in the simulation, with a crash at every point. Two clients never
+//! believe at once that they hold conflicting locks, fencing tokens always increase, and no write
+//! of a stale holder commits.
 //!
-//! Clients take two locks, exclusively or shared, at both levels, hold them for a while, sometimes beyond their lease, write to a
-//! register under the guard of their token, and let go, or not. The world outside keeps who was told what. A holder believes in
-//! its lock from the answer until its lease, counted from before it asked, and as long as its session was kept alive; over a death, for
-//! as long as was left of both. Some go on with their sessions after a death, if they are told that these still live.
+//! Clients acquire two locks, exclusive or shared, at both durability levels. They hold them for a
+//! while, sometimes beyond the lease, write to a register guarded by their token, and usually
+//! release. The model records what was acknowledged to each client. A client believes that it holds
+//! a lock from the grant until its lease ends, counted from before the request, and only while its
+//! session is kept alive. Across a crash, the remaining time of both carries over. Some clients
+//! resume their sessions after a crash, if these are still alive.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,13 +28,14 @@ use crate::support::for_each_seed;
 const NAMES: [&[u8]; 2] = [b"one", b"other"];
 const REGISTER: &[u8] = b"register";
 
-/// Somebody who was told that it holds a lock.
+/// A client's belief that it holds a lock.
 #[derive(Clone, Copy, Debug)]
 struct Belief {
     token: u64,
     shared: bool,
     session: SessionId,
-    /// When its lease ends, by the clock of this life; `u64::MAX` if only with its session.
+    /// The end of the lease, by this epoch's clock. `u64::MAX` if the hold ends only with its
+    /// session.
     lease_until_ns: u64,
 }
 
@@ -39,29 +43,31 @@ struct Belief {
 struct Known {
     key: SessionKey,
     ttl: Duration,
-    /// Until when it was kept alive, for all that its client knows.
+    /// The time until which the client knows the session to be alive.
     until_ns: u64,
 }
 
-/// Times that are over stay so, and those without an end too.
+/// Moves a deadline to the new epoch's clock. Past deadlines stay past, and `u64::MAX` stays
+/// unbounded.
 fn moved(at_ns: u64, noted_ns: u64, now_ns: u64) -> u64 {
     if at_ns == u64::MAX { at_ns } else { now_ns + at_ns.saturating_sub(noted_ns) }
 }
 
 #[derive(Clone, Default, Debug)]
 struct Model {
-    /// When the model was last changed, by the clock of the life before.
+    /// When the model was last updated, by the previous epoch's clock.
     noted_ns: u64,
     beliefs: BTreeMap<usize, Vec<Belief>>,
-    /// The sessions whose clients go on with them after a death: their time to live, and until when each was kept alive.
+    /// The sessions that clients may resume after a crash, each with its TTL and keep-alive
+    /// deadline.
     sessions: BTreeMap<SessionId, Known>,
-    /// The largest token told for each name.
+    /// The largest token granted for each lock.
     tokens: BTreeMap<usize, u64>,
-    /// For each name: the largest token under whose guard a write was answered, and tried.
+    /// For each lock, the largest token of an acknowledged guarded write, and of an attempted one.
     written: BTreeMap<usize, (u64, u64)>,
     refused: u64,
     grants: u64,
-    /// Sessions that somebody went on with after a death, and that were not there any more.
+    /// Number of sessions that were resumed after a crash, and that no longer existed.
     taken_up: u64,
     gone: u64,
 }
@@ -76,11 +82,12 @@ struct World {
     model: Rc<RefCell<Model>>,
     clock: Arc<dyn Clock>,
     over: Cell<bool>,
-    /// Sessions of clients of this life.
+    /// Sessions used by clients of this epoch.
     in_use: RefCell<BTreeSet<SessionId>>,
 }
 
-/// How late the moment of a death may be known; less than the margin that the server adds to a lease.
+/// The precision to which the time of a crash is known. Less than the margin that the server adds
+/// to a lease.
 const TICK: Duration = Duration::from_millis(10);
 
 fn text(e: impl std::fmt::Display) -> String {
@@ -92,7 +99,7 @@ impl World {
         self.clock.monotonic_ns()
     }
 
-    /// A new life: what was left of each belief when it was last looked at begins now.
+    /// Starts an epoch. The time that remained of each belief at the last update counts from now.
     fn begin(life: &Life<Model>) -> World {
         let (clock, in_use) = (life.host.clock(), RefCell::default());
         let world = World { model: Rc::clone(&life.model), clock, over: Cell::new(false), in_use };
@@ -117,7 +124,8 @@ impl World {
         self.model.borrow().tokens.get(&name).copied().unwrap_or_default()
     }
 
-    /// `before` is the last token that anybody had been told of when this grant was asked for; none if the session had the lock already.
+    /// Records and checks a grant. `before` is the largest token granted when it was requested;
+    /// `None` if the session already held the lock.
     fn granted(&self, name: usize, mut belief: Belief, before: Option<u64>) -> Result<(), String> {
         self.note();
         let now = self.now();
@@ -125,13 +133,13 @@ impl World {
         model.grants += 1;
         let last = model.tokens.entry(name).or_default();
         if let Some(before) = before.filter(|before| belief.token <= *before) {
-            return Err(format!("lock {name}: token {} was given after {before}", belief.token));
+            return Err(format!("lock {name}: token {} was granted after {before}", belief.token));
         }
         *last = belief.token.max(*last);
         let mut beliefs = model.beliefs.remove(&name).unwrap_or_default();
         beliefs.retain(|other| model.until_ns(other) > now);
         if let Some(own) = beliefs.iter().position(|other| other.session == belief.session) {
-            // Taken again: the longer lease, the stronger mode.
+            // A reentrant acquire keeps the longer lease and the stronger mode.
             let own = beliefs.swap_remove(own);
             belief.lease_until_ns = belief.lease_until_ns.max(own.lease_until_ns);
             belief.shared &= own.shared;
@@ -142,20 +150,20 @@ impl World {
             return Ok(());
         }
         if let Some(other) = beliefs.iter().find(|other| !(other.shared && belief.shared)) {
-            return Err(format!("lock {name} at {now}: {belief:?} was granted while another believes in {other:?}"));
+            return Err(format!("lock {name} at {now}: {belief:?} was granted while {other:?} is still held"));
         }
         beliefs.push(belief);
         Ok(())
     }
 
-    /// A session was kept alive, asked for at `asked_ns`.
+    /// Records a keep-alive that was requested at `requested_ns`.
     fn lives(&self, session: SessionKey, ttl: Duration, asked_ns: u64) {
         self.note();
         let until_ns = asked_ns + ttl.as_nanos() as u64;
         self.model.borrow_mut().sessions.insert(session.id, Known { key: session, ttl, until_ns });
     }
 
-    /// Its client does not count on a session any more.
+    /// Records that the client no longer relies on the session.
     fn forget(&self, session: SessionId) {
         self.note();
         let model = &mut *self.model.borrow_mut();
@@ -163,10 +171,11 @@ impl World {
         model.beliefs.values_mut().for_each(|beliefs| beliefs.retain(|belief| belief.session != session));
     }
 
-    /// Somebody else's session of an earlier life, to go on with.
+    /// May resume a session that another client had in an earlier epoch.
     fn take_up(&self, engine: &Engine, rng: &mut Rng) -> Option<(SessionKey, Duration)> {
         let known: Vec<Known> = self.model.borrow().sessions.values().copied().collect();
-        // Of one whose time is over the number may have been given to another: the randomness of a life begins anew.
+        // The id of an expired session may have been reused, because random streams restart in each
+        // epoch.
         let now = self.now();
         let in_use = self.in_use.borrow();
         let free: Vec<Known> =
@@ -188,7 +197,8 @@ impl World {
         Some((session, ttl))
     }
 
-    /// Before the release is asked for: from then on its holder does not believe in it.
+    /// Called before the release is requested. From then on the client no longer believes that it
+    /// holds the lock.
     fn let_go(&self, name: usize, token: u64) {
         self.note();
         self.model.borrow_mut().beliefs.entry(name).or_default().retain(|belief| belief.token != token);
@@ -206,7 +216,7 @@ async fn open(host: &Arc<dyn Host>) -> Result<Engine, String> {
     Engine::open_on(Arc::clone(host), options).await.map_err(text)
 }
 
-/// One client's life: a session, a few locks.
+/// Runs one client: a session and a few lock acquisitions.
 async fn client(engine: Engine, life: Rc<Life<Model>>, world: Rc<World>, rounds: u64, seed: u64) -> Result<(), String> {
     let mut rng = Rng::stream(seed, "locker");
     let client = engine.client();
@@ -220,7 +230,7 @@ async fn client(engine: Engine, life: Rc<Life<Model>>, world: Rc<World>, rounds:
             let new = NewSession { ttl, label: Vec::new() };
             let asked_ns = world.now();
             let session = client.create_session(new).await.map_err(text)?;
-            // The randomness of a life begins anew: it may have been given before, to a session that has ended.
+            // Random streams restart in each epoch, so an ended session may have had this id.
             world.forget(session.id);
             world.in_use.borrow_mut().insert(session.id);
             world.lives(session, ttl, asked_ns);
@@ -269,7 +279,7 @@ async fn client(engine: Engine, life: Rc<Life<Model>>, world: Rc<World>, rounds:
         if pause > 0 {
             life.executor.sleep(Duration::from_millis(pause)).await;
         }
-        // Who shares a lock does not change what it protects.
+        // A shared holder does not modify the protected data.
         if !shared {
             guarded_write(&engine, &world, name, grant.token.0).await?;
         }
@@ -283,14 +293,15 @@ async fn client(engine: Engine, life: Rc<Life<Model>>, world: Rc<World>, rounds:
         }
     }
     if rng.coin() {
-        // Whoever ends its session believes in nothing any more.
+        // A client that ends its session gives up all its holds.
         world.forget(session.id);
         return end(&engine, session).await;
     }
     Ok(())
 }
 
-/// Who is told that its session lives has what it was told of; a stronger mode, if it had asked for that and died before the answer.
+/// A session that is still alive must have every hold that was granted to it. The mode may be
+/// stronger if a crash interrupted an upgrade.
 async fn still_holds(engine: &Engine, world: &World, session: SessionId) -> Result<(), String> {
     let believed = || {
         let (model, now) = (world.model.borrow(), world.now());
@@ -305,7 +316,7 @@ async fn still_holds(engine: &Engine, world: &World, session: SessionId) -> Resu
         let holds =
             info.is_some_and(|info| info.holds.iter().any(|hold| hold.session == session && hold.token.0 >= token));
         if !holds && believed().get(&name) == Some(&token) {
-            return Err(format!("session {session} lives on, and lock {name} with token {token} is gone"));
+            return Err(format!("session {session} is alive, but its lock {name} with token {token} is gone"));
         }
     }
     Ok(())
@@ -318,7 +329,7 @@ async fn end(engine: &Engine, session: SessionKey) -> Result<(), String> {
     }
 }
 
-/// Writes the token to the register of the lock; what stands there never falls.
+/// Writes the token to the lock's register, whose value must never decrease.
 async fn guarded_write(engine: &Engine, world: &World, name: usize, token: u64) -> Result<(), String> {
     world.note();
     {
@@ -336,7 +347,7 @@ async fn guarded_write(engine: &Engine, world: &World, name: usize, token: u64) 
     });
     match write.await {
         Ok(before) if before > token => {
-            Err(format!("lock {name}: the write of token {token} came behind that of {before}"))
+            Err(format!("lock {name}: the write with token {token} committed after the one with {before}"))
         }
         Ok(_) => {
             let mut model = world.model.borrow_mut();
@@ -353,7 +364,7 @@ fn number(bytes: &[u8]) -> u64 {
     bytes.try_into().map_or(u64::MAX, u64::from_le_bytes)
 }
 
-/// Notes the time as long as the world goes on.
+/// Records the time periodically until the run stops.
 fn ticker(life: &Rc<Life<Model>>, world: &Rc<World>) -> JoinHandle<Result<(), String>> {
     let (ticking, executor) = (Rc::clone(world), Rc::clone(&life.executor));
     life.sim.spawn("ticker", async move {
@@ -406,7 +417,7 @@ async fn check(life: Life<Model>, seed: u64) -> Result<(), String> {
             let key = [REGISTER, NAMES[name]].concat();
             let found = engine.client().get(Keyspace(0), &key).map_err(text)?.map_or(0, |value| number(&value.bytes));
             if !(answered..=tried).contains(&found) {
-                return Err(format!("the register of lock {name} has {found}; {answered} was answered, {tried} tried"));
+                return Err(format!("the register of lock {name} has {found}; {answered} was acknowledged, {tried} attempted"));
             }
         }
         work(&life, &world, &engine, 2, seed + 1_000_000).await
@@ -417,7 +428,7 @@ async fn check(life: Life<Model>, seed: u64) -> Result<(), String> {
     crate::support::check_closed(&life.host).await
 }
 
-/// Take a lock and write under it, as one step of [`script`].
+/// Acquires a lock and writes under it, as one step of [`script`].
 async fn take(
     engine: &Engine,
     world: &World,
@@ -441,8 +452,9 @@ async fn take(
 
 const SCRIPT_TTL: Duration = Duration::from_secs(5);
 
-/// A grant and its release, a grant that runs out while another waits, the end of a session that holds: each at both levels, alone,
-/// so that all their steps can be died at.
+/// A grant and its release, a lease that expires while another session waits, and the end of a
+/// session with a hold. They run alone and at both durability levels, so that every crash point can
+/// be tried.
 async fn script(life: Life<Model>) -> Result<(), String> {
     let life = Rc::new(life);
     let world = Rc::new(World::begin(&life));
@@ -513,7 +525,7 @@ fn every_step_of_grant_release_and_expiry_is_died_at() {
     }
 }
 
-/// Grants, refusals, sessions taken up after a death, and those that were gone then.
+/// Grants, refusals, sessions resumed after a crash, and sessions lost in one.
 type Counts = [u64; 4];
 
 fn run(seed: u64) -> Result<(Summary, Counts), String> {
@@ -554,7 +566,7 @@ fn no_two_believe_in_a_lock_after_any_death() {
     }
     let [grants, refused, taken_up, gone] = counts;
     println!(
-        "{} seeds: {total}; {grants} grants, {refused} refusals, {taken_up} sessions taken up, {gone} gone",
+        "{} seeds: {total}; {grants} grants, {refused} refusals, {taken_up} sessions resumed, {gone} lost",
         summaries.len()
     );
     assert!(total.recoveries[0] > 0 && counts.iter().all(|count| *count > 0), "{total}; {counts:?}");

@@ -1,5 +1,6 @@
-//! After each death the segment in which the log went on last is removed, as a copy that broke off leaves it: the opening names it, or has all
-//! that was answered without it.
+//! A missing log segment. After each crash the last active segment is removed, as an interrupted
+//! copy would leave it. The open must either report corruption or still have every acknowledged
+//! write.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,7 +17,7 @@ const WAL: &str = "shard-0000/wal";
 
 #[derive(Clone, Default, Debug)]
 struct Model {
-    /// Keys up to this one were answered as durable.
+    /// Keys up to this one were acknowledged as durable.
     answered: u32,
     removed: Option<PathBuf>,
 }
@@ -31,7 +32,7 @@ async fn scenario(life: Life<Model>, seed: u64) -> Result<(), String> {
     let engine = open(&life.host).await.map_err(|e| e.to_string())?;
     let options = WriteOptions { durability: Some(Durability::Sync), ..WriteOptions::default() };
     for number in 1..=24_u32 {
-        // The long ones go to the log at once, the short ones by way of the journal.
+        // Long values go straight to the log, and short ones through the journal.
         let value = vec![number as u8; *rng.pick(&[100, 7_000, 9_000])];
         let put = engine.client().put(Keyspace::DEFAULT, &number.to_le_bytes(), &value, options);
         put.await.map_err(|e| e.to_string())?;
@@ -40,7 +41,7 @@ async fn scenario(life: Life<Model>, seed: u64) -> Result<(), String> {
     engine.close_async().await.map_err(|e| e.to_string())
 }
 
-/// The last segment whose header says that it was begun.
+/// The last segment with a valid header.
 fn last_begun(fs: &Arc<dyn Fs>) -> Option<PathBuf> {
     let names = fs.list(Path::new(WAL)).ok()?;
     let is_begun = |name: &&String| {
@@ -58,7 +59,7 @@ async fn check(life: Life<Model>) -> Result<(), String> {
     if removed.is_none()
         && let Some(last) = last_begun(&fs)
     {
-        // Noted at once: the next death may come before the name is gone.
+        // Record this first: the next crash may come before the removal is durable.
         life.model.borrow_mut().removed = Some(last.clone());
         fs.remove_file(&last).map_err(|e| e.to_string())?;
         fs.sync_dir(Path::new(WAL)).map_err(|e| e.to_string())?;
@@ -81,7 +82,7 @@ async fn check(life: Life<Model>) -> Result<(), String> {
 pub fn run(seed: u64) -> Result<Summary, String> {
     let plan = Plan::new("a_lost_segment_is_missed", seed);
     let config = SimConfig { step_budget: 200_000, ..plan.config.clone() };
-    // What an opening does to a log without a hole has tests of its own.
+    // Recovery of a log without a missing segment has its own tests.
     let plan = Plan { config, damages: 1, points_max: Some(150), recovery_deaths: 0, ..plan };
     let scenario = move |life: Life<Model>| -> LocalFuture<'static, _> { Box::pin(scenario(life, seed)) };
     let check = |life: Life<Model>| -> LocalFuture<'static, _> { Box::pin(check(life)) };

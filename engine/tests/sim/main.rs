@@ -1,5 +1,5 @@
-//! The whole engine in the seeded simulation. One program, because linking the engine ten times costs more than the tests;
-//! the modules share nothing but `support`.
+//! Tests of the whole engine in the deterministic simulation. They form one binary, because linking
+//! the engine ten times costs more than the tests. The modules share only `support`.
 
 mod backup;
 mod collections;
@@ -40,6 +40,7 @@ mod wal;
 mod warden;
 mod watch;
 
-/// The simulation copies disks and models at each point, which is a third of the time with glibc's allocator.
+/// The simulation clones disks and models at each crash point, which takes a third of the run time
+/// with glibc's allocator.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

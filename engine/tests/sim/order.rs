@@ -1,10 +1,10 @@
-//! Pipelines over several shards in the simulation, died at everywhere: what one client asks for
-//! without waiting for answers is seen by others in that order, and no crash keeps a later write
-//! without an earlier one.
+//! Ordering of pipelined writes across shards, in the simulation with a crash at every point. Other
+//! clients see the writes in submission order, and no crash keeps a later write without an earlier
+//! one.
 //!
-//! Each client numbers its writes. Each goes to a shard that its number says, under the client's
-//! key there, so that the numbers that are found tell which writes were seen. A write that has
-//! others of its client under way on other shards is a step over those, too (`Keys::On`).
+//! Each client numbers its writes. The number selects a shard, and the write goes to the client's
+//! key there, so the stored numbers show which writes are visible. A write with earlier writes in
+//! flight on other shards runs as an atomic operation over those shards too (`Keys::On`).
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -22,10 +22,10 @@ use crate::support::recovers_for_each_seed;
 const KS: Keyspace = Keyspace::DEFAULT;
 const SHARDS: u16 = 3;
 const CLIENTS: usize = 2;
-/// Writes that a client asks for before it waits for all their answers.
+/// Maximum number of writes that a client submits before it waits for their results.
 const IN_A_ROW: u64 = 5;
 
-/// What the world outside knows of each client.
+/// The submitted and acknowledged writes of each client.
 #[derive(Clone, Default, Debug)]
 struct Model {
     asked: [u64; CLIENTS],
@@ -47,13 +47,13 @@ async fn open(host: &Arc<dyn Host>) -> Result<Engine, String> {
     Engine::open_on(Arc::clone(host), options).await.map_err(text)
 }
 
-/// Where a client's write of this number goes.
+/// The shard of a client's write with this number.
 fn place(client: usize, number: u64) -> ShardId {
     let mixed = (number * 31 + client as u64 * 7).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40;
     ShardId((mixed % u64::from(SHARDS)) as u16)
 }
 
-/// The client's last write on `shard` up to a number.
+/// The client's last write on `shard` with a number of at most `upto`.
 fn last_on(client: usize, shard: ShardId, upto: u64) -> u64 {
     (1..=upto).rev().find(|number| place(client, *number) == shard).unwrap_or(0)
 }
@@ -62,7 +62,7 @@ fn last_on(client: usize, shard: ShardId, upto: u64) -> u64 {
 fn keys(engine: &Client, client: usize) -> Vec<Vec<u8>> {
     let on = |shard| {
         let mut names = (0..).map(|i: u32| format!("client{client}.{i}").into_bytes());
-        names.find(|name| engine.shard_of(name).0 == shard).expect("some name is its own")
+        names.find(|name| engine.shard_of(name).0 == shard).expect("some name maps to the shard")
     };
     (0..SHARDS).map(on).collect()
 }
@@ -93,7 +93,8 @@ async fn pipeline(
             };
             let shard = place(client, number);
             let key = own[shard.index()].clone();
-            // A long one goes to its shard's own log, and may be there later than a short one behind it.
+            // A long value goes to its shard's own log, and may become durable after a later short
+            // one.
             let value = [&number.to_le_bytes()[..], &vec![0; *rng.pick(&[0, 0, 9000])]].concat();
             under_way.insert(shard);
             if under_way.len() == 1 {
@@ -106,7 +107,7 @@ async fn pipeline(
                 let comes_again = !put.has_place();
                 answers.push(put.then(|()| Ok(corering_engine::CommitTs::ZERO)));
                 if comes_again {
-                    // What is asked for now might overtake it.
+                    // A write submitted now might overtake the retry.
                     break;
                 }
             }
@@ -120,17 +121,17 @@ async fn pipeline(
     Ok(())
 }
 
-/// Look at the client's keys one after the other: a write that was seen has all before it there.
+/// Reads the client's keys one by one. If a write is visible, all earlier ones must be too.
 fn look(engine: &Client, client: usize) -> Result<u64, String> {
     let own = keys(engine, client);
     let mut newest = 0;
-    // Twice, so that each is looked at behind each.
+    // Two passes, so that each key is read after every other.
     for (key, shard) in own.iter().chain(&own).zip((0..SHARDS).chain(0..SHARDS).map(ShardId)) {
         let there = found(engine, key)?;
         let needed = last_on(client, shard, newest);
         if there < needed {
             return Err(format!(
-                "write {newest} of client {client} was seen, and {needed} before it was not, but {there}"
+                "write {newest} of client {client} is visible, but the earlier write {needed} is not; found {there}"
             ));
         }
         newest = newest.max(there);
@@ -144,7 +145,7 @@ async fn reader(engine: Engine, over: Rc<Cell<bool>>, pause: Rc<dyn Executor>) -
         for client in 0..CLIENTS {
             look(&engine, client)?;
         }
-        // Reads take no time: without this it would never let any pass.
+        // Reads take no simulated time. Without this sleep, time would never advance.
         pause.sleep(Duration::from_micros(20)).await;
     }
     Ok(())
@@ -184,9 +185,9 @@ async fn check(life: Life<Model>, seed: u64) -> Result<(), String> {
             let mut model = life.model.borrow_mut();
             let (asked, answered) = (model.asked[client], model.answered[client]);
             if !(answered..=asked).contains(&newest) {
-                return Err(format!("client {client} had {answered} answers to {asked} writes, and {newest} is there"));
+                return Err(format!("client {client}: {answered} of {asked} writes were acknowledged, but the last visible is {newest}"));
             }
-            // What was read once is there for good.
+            // A value that was read once must never be lost.
             (model.asked[client], model.answered[client]) = (newest, newest);
         }
         work(&life, &engine, 1, seed + 2_000_000).await

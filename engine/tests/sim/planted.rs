@@ -1,7 +1,9 @@
-//! Proof that the simulations of the log, of backups, of watches, of pipelines, of lines at locks, of collections, of copies and of their consensus
-//! can fail: a log that takes frames of an earlier life, a watch that does not wait for what other shards have under way, a commit that outlives what
-//! it came behind, a line that is served from its end, a merge that takes too much, a leader that answers alone, a vote that is forgotten. Each within
-//! the seeds of `make test`.
+//! Canaries: planted bugs that prove that the simulation tests can fail. They cover the log,
+//! backups, watches, pipelines, lock queues, collections, replication and Raft. Examples are a log
+//! that accepts frames of an earlier epoch, a watch that ignores commits in flight on other shards,
+//! a commit that survives without its predecessor, a queue served from its tail, a compaction that
+//! drops live pages, a leader that acknowledges without a quorum, and a forgotten vote. Each is
+//! found within the seeds of `make test`.
 
 use corering_engine::canary::{Canary, plant};
 use corering_simulator::harness::{run_seeds, seeds_asked};
@@ -11,7 +13,8 @@ use crate::{
     backup, collections, consensus, copies, edits, faults, joining, lock_history, lost_segment, order, wal, watch,
 };
 
-/// With the mistake planted, a seed fails with a message that contains one of `expected`. Without it, that seed passes.
+/// Asserts that with the bug planted, some seed fails with a message that contains one of
+/// `expected`, and that this seed passes without it.
 ///
 /// `seeds` is the number of seeds, from 0, that the scenario's own test runs.
 fn find<T: Send>(canary: Canary, seeds: u64, run: fn(u64) -> Result<T, String>, expected: &[&str]) {
@@ -21,14 +24,14 @@ fn find<T: Send>(canary: Canary, seeds: u64, run: fn(u64) -> Result<T, String>, 
             plant(canary);
             run(seed)
         };
-        // The seed gets a thread of its own, which ends with what is planted in it.
+        // The seed runs in its own thread, so the planted bug ends with that thread.
         run_seeds(seed..seed + 1, 1, 1, planted, |_, _| ()).1.pop().map(|failure| failure.message)
     };
     let mut others = Vec::new();
     for seed in seeds.clone() {
         match failure_of(seed, Some(canary)) {
             Some(message) if expected.iter().any(|text| message.contains(text)) => {
-                println!("{canary:?} is found by seed {seed}: {message}");
+                println!("{canary:?} is detected by seed {seed}: {message}");
                 return assert_eq!(failure_of(seed, None), None, "seed {seed} also fails without {canary:?}");
             }
             other => others.extend(other.map(|message| (seed, message))),
@@ -44,12 +47,12 @@ fn a_failed_sync_that_is_tried_again_is_found() {
 
 #[test]
 fn watches_that_are_told_early_are_found() {
-    find(Canary::HandOutEarly, 4, watch::run, &["the watcher was told"]);
+    find(Canary::HandOutEarly, 4, watch::run, &["the watcher received"]);
 }
 
 #[test]
 fn a_commit_that_outlives_what_it_came_behind_is_found() {
-    find(Canary::OutliveEarlier, 4, order::run, &["before it was not"]);
+    find(Canary::OutliveEarlier, 4, order::run, &["but the earlier write"]);
 }
 
 #[test]
@@ -64,7 +67,7 @@ fn an_opening_that_forgets_edits_before_tables_have_their_pages_is_found() {
 
 #[test]
 fn a_line_that_is_served_from_its_end_is_found() {
-    find(Canary::ServeOutOfTurn, 48, lock_history::run, &["asked at"]);
+    find(Canary::ServeOutOfTurn, 48, lock_history::run, &["granted out of order"]);
 }
 
 #[test]
@@ -79,27 +82,27 @@ fn an_image_that_is_put_in_force_early_is_found() {
 
 #[test]
 fn an_image_of_several_moments_is_found() {
-    find(Canary::ShardByShard, 4, backup::run, &["this state never was"]);
+    find(Canary::ShardByShard, 4, backup::run, &["inconsistent state"]);
 }
 
 #[test]
 fn an_answer_before_the_group_agreed_is_found() {
-    find(Canary::AnswerBeforeAgreement, 8, copies::run_with_many_failovers, &[" was answered, "]);
+    find(Canary::AnswerBeforeAgreement, 8, copies::run_with_many_failovers, &[" was acknowledged, "]);
 }
 
 #[test]
 fn a_cut_of_several_moments_is_found() {
-    find(Canary::CutAtWork, 8, copies::run_with_many_failovers, &["is there in part"]);
+    find(Canary::CutAtWork, 8, copies::run_with_many_failovers, &["is partially applied"]);
 }
 
 #[test]
 fn reads_of_a_leader_that_leads_no_more_are_found() {
-    find(Canary::AnswerWithoutLease, 8, copies::run_with_many_failovers, &["was answered before"]);
+    find(Canary::AnswerWithoutLease, 8, copies::run_with_many_failovers, &["stale read: "]);
 }
 
 #[test]
 fn a_new_copy_that_goes_on_from_too_late_is_found() {
-    find(Canary::HoldLate, 11, joining::run, &["the collection under", " was answered, "]);
+    find(Canary::HoldLate, 11, joining::run, &["the collection under", " was acknowledged, "]);
 }
 
 #[test]
@@ -109,7 +112,7 @@ fn tables_with_what_was_not_agreed_are_found() {
 
 #[test]
 fn a_leader_that_forgets_what_was_reserved_is_found() {
-    find(Canary::ForgetReserved, 8, copies::run_with_wrong_clocks, &["numbers are given out twice"]);
+    find(Canary::ForgetReserved, 8, copies::run_with_wrong_clocks, &["numbers were assigned twice"]);
 }
 
 #[test]
@@ -119,7 +122,7 @@ fn a_copy_that_was_put_back_and_keeps_its_id_is_found() {
 
 #[test]
 fn a_former_leader_that_keeps_its_memory_is_found() {
-    find(Canary::KeepMemoryOfLead, 8, copies::run_with_wrong_clocks, &["two pushes were told"]);
+    find(Canary::KeepMemoryOfLead, 8, copies::run_with_wrong_clocks, &["two pushes both reported"]);
 }
 
 #[test]
@@ -128,7 +131,7 @@ fn a_leader_that_forgets_the_groups_clock_is_found() {
         Canary::ForgetGroupClock,
         8,
         copies::run_with_wrong_clocks,
-        &["has expired before its time", "had expired, and is there again"],
+        &["expired early", "reappeared after it expired"],
     );
 }
 
@@ -139,7 +142,7 @@ fn a_leader_that_trusts_its_own_clock_is_found() {
 
 #[test]
 fn a_frame_of_an_earlier_life_is_found() {
-    find(Canary::AcceptEarlierLife, 8, wal::run, &["something else in the place of record"]);
+    find(Canary::AcceptEarlierLife, 8, wal::run, &["unexpected payload in record"]);
 }
 
 #[test]

@@ -1,8 +1,10 @@
-//! Another shard count in the simulation, died at everywhere: whatever ring is in force then, every key is there once.
+//! Resharding in the simulation, with a crash at every point. Whichever ring is current afterwards,
+//! every key exists exactly once.
 //!
-//! A database is filled, overwritten, thinned out and checkpointed, opened with another count, written to, and opened
-//! with the first count again, so that keys come back to where older copies of them were. After each death it is opened
-//! with one of the two counts, and after the next death with the other.
+//! A database is filled, flushed, overwritten and partly deleted. It is then opened with another
+//! shard count, written to, and opened with the first count again, so that keys return to shards
+//! that held older versions of them. After each crash it is opened with one of the two counts, and
+//! after the next crash with the other.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -20,17 +22,18 @@ use crate::support::recovers_for_each_seed;
 const KEYS: u64 = 36;
 const KS: Keyspace = Keyspace::DEFAULT;
 
-/// What the world outside knows: each key's number, none once deleted.
+/// What clients know: each key's number. A deleted key is absent.
 #[derive(Clone, Default, Debug)]
 struct Model {
     keys: BTreeMap<u64, u64>,
-    /// A write that was tried and not answered.
+    /// A write that was attempted but not acknowledged.
     pending: Option<(u64, Option<u64>)>,
     next: u64,
     openings: u64,
 }
 
-/// The counts of a seed: what it begins with, what it changes to, and what the first opening after a death asks for.
+/// The shard counts of a seed: the initial one, the new one, and which of them the first open after
+/// a crash uses.
 #[derive(Clone, Copy)]
 struct Counts {
     from: u16,
@@ -64,7 +67,7 @@ async fn open(host: &Arc<dyn Host>, shards: u16) -> Result<Engine, String> {
     if engine.shard_count() == shards { Ok(engine) } else { Err(format!("{} shards", engine.shard_count())) }
 }
 
-/// Put a new number under the key, or delete it.
+/// Puts a new number under the key, or deletes it.
 async fn write(engine: &Engine, model: &Rc<RefCell<Model>>, key: u64, put: bool) -> Result<(), String> {
     let options = WriteOptions { durability: Some(Durability::Sync), ..WriteOptions::default() };
     let number = {
@@ -86,7 +89,7 @@ async fn write(engine: &Engine, model: &Rc<RefCell<Model>>, key: u64, put: bool)
     Ok(())
 }
 
-/// From now on this is what the key must show.
+/// Records the value that the key must have from now on.
 fn settle(model: &Rc<RefCell<Model>>, key: u64, number: Option<u64>) {
     let mut model = model.borrow_mut();
     match number {
@@ -102,7 +105,8 @@ fn number_of(value: &[u8]) -> Result<u64, String> {
     if value[8..].iter().all(|b| *b == number as u8) { Ok(number) } else { Err("a mixed value".into()) }
 }
 
-/// Every key is there once, by its name and in a scan in both directions, and nothing else is.
+/// Checks that every key exists exactly once, by `get` and by scans in both directions, and that no
+/// other key does.
 async fn verify(engine: &Engine, model: &Rc<RefCell<Model>>) -> Result<(), String> {
     let client = engine.client();
     let get = |key: u64| -> Result<Option<u64>, String> {
@@ -122,7 +126,7 @@ async fn verify(engine: &Engine, model: &Rc<RefCell<Model>>) -> Result<(), Strin
     for key in 0..KEYS {
         let found = get(key)?;
         if found != expected.get(&key).copied() {
-            return Err(format!("key {key} has {found:?}, {:?} is right", expected.get(&key)));
+            return Err(format!("key {key} has {found:?}, expected {:?}", expected.get(&key)));
         }
     }
     for reverse in [false, true] {
@@ -138,13 +142,13 @@ async fn verify(engine: &Engine, model: &Rc<RefCell<Model>>) -> Result<(), Strin
             right.reverse();
         }
         if found != right {
-            return Err(format!("a scan (reverse: {reverse}) found {found:?}, {right:?} is right"));
+            return Err(format!("a scan (reverse: {reverse}) found {found:?}, expected {right:?}"));
         }
     }
     Ok(())
 }
 
-/// The move copied the keys whose owner changed, and no others.
+/// Checks that resharding copied only the keys whose owner changed.
 fn moved_only_what_it_must(engine: &Engine, model: &Rc<RefCell<Model>>) -> Result<(), String> {
     let Some(moved) = engine.report().resharded else { return Ok(()) };
     let (before, after) = (Ring::new(moved.from, VNODES), Ring::new(moved.to, VNODES));
@@ -154,7 +158,7 @@ fn moved_only_what_it_must(engine: &Engine, model: &Rc<RefCell<Model>>) -> Resul
     if moved.keys_moved == changed { Ok(()) } else { Err(format!("{moved:?}, but {changed} keys have another owner")) }
 }
 
-/// Open with a count, look at everything, do some writes, close.
+/// Opens with a shard count, verifies all keys, runs `writes`, and closes.
 async fn visit<F>(life: &Life<Model>, shards: u16, writes: impl FnOnce(Engine) -> F) -> Result<(), String>
 where
     F: Future<Output = Result<(), String>>,
@@ -167,7 +171,8 @@ where
         verify(&engine, &life.model).await.map_err(|e| format!("after writing: {e}"))
     };
     let outcome = outcome.await.map_err(|e| format!("{e}; {}", engine.report()));
-    // Also after a failure: the last handle must not be dropped inside a task while the shards run.
+    // Close after a failure too: the last handle must not be dropped inside a task while the shards
+    // run.
     let closed = engine.close_async().await.map_err(text);
     outcome.and(closed)?;
     crate::support::check_closed(&life.host).await
@@ -224,7 +229,7 @@ fn run(seed: u64, points_max: Option<usize>) -> Result<Summary, String> {
 
 #[test]
 fn every_key_is_there_once_after_every_death() {
-    // All of them when seeds were asked for.
+    // Use all crash points when seeds are set explicitly.
     let points_max = std::env::var(SEEDS_VARIABLE).is_err().then_some(10);
     let run = |seed| run(seed, points_max);
     recovers_for_each_seed(0..6, run);

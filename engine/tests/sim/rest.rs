@@ -1,4 +1,4 @@
-//! When nobody writes, the log gives files back. Values that are read from memory stay there.
+//! An idle log releases its files. Values that are served from memory stay there.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,11 +9,11 @@ use corering_simulator::{Disk, Sim, SimConfig};
 const KS: Keyspace = Keyspace::DEFAULT;
 const MB: u64 = 1 << 20;
 const VALUE: usize = 32 << 10;
-/// They fill segments that grow to 32 MB, and a quarter of the last.
+/// These keys fill segments that grow to 32 MB, and a quarter of the last one.
 const KEYS: u64 = 40 * MB / VALUE as u64;
-/// The longest segment that a log keeps at a rest for its own sake.
+/// The largest segment that an idle log keeps for its own use.
 const SHORT: u64 = 16 * MB;
-/// What a shard takes that has two of those, and little else.
+/// The disk usage of a shard with two such segments and little else.
 const SMALL: u64 = 2 * SHORT + 4 * MB;
 
 struct Db {
@@ -43,7 +43,7 @@ impl Db {
         self.write(keys, |batch, key| _ = batch.put(KS, key, &vec![7; VALUE]));
     }
 
-    /// The tables and the bytes on disk, two minutes later.
+    /// The number of tables and the bytes on disk after two idle minutes.
     fn rest(&self) -> (u64, u64) {
         self.sim.block_on(self.sim.executor("timer").sleep(Duration::from_secs(120))).unwrap();
         (self.engine.stats().sum(|shard| shard.tables), self.bytes())
@@ -53,7 +53,7 @@ impl Db {
         self.sim.disk(|disk| disk.bytes_used())
     }
 
-    /// The segment that is written and the spare are short.
+    /// Whether the active segment and the preallocated one are both short.
     fn goes_on_in_short_segments(&self) -> bool {
         let files = self.sim.disk(|disk| disk.files());
         let segments: BTreeMap<_, _> = files.into_iter().filter(|(name, _)| name.contains(".seg")).collect();
@@ -74,7 +74,7 @@ fn values_stay_in_memory_until_they_are_deleted() {
         let loaded = db.bytes();
         let (tables, rested) = db.rest();
         assert_eq!(tables, 0);
-        assert!(rested + 32 * MB < loaded, "the large spare goes: {loaded} bytes, then {rested}");
+        assert!(rested + 32 * MB < loaded, "the large preallocated segment is removed: {loaded} bytes, then {rested}");
         db.put(0..overwrites);
         db.write(0..KEYS, |batch, key| _ = batch.delete(KS, key));
         assert_eq!(db.goes_on_in_short_segments(), overwrites > 0, "{:?}", db.sim.disk(|disk| disk.files()));

@@ -1,5 +1,5 @@
-//! What scans of a shard set going: its memory is kept in order, and its tables are merged further than others', once scans have lost as much
-//! time as that takes.
+//! Work that scans trigger on a shard. Its memtable is kept sorted, and its tables are compacted
+//! further than usual once scans have lost as much time as the compaction costs.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ fn check_rows(rows: Scan, fill: u8) {
     assert!(rows.iter().all(|row| row.value.bytes == [fill; 100]));
 }
 
-/// Memtables that wait to be written, and runs of tables.
+/// The number of sealed memtables and of sorted runs.
 fn sources(engine: &Engine) -> (u64, u64) {
     let stats = engine.stats();
     (stats.sum(|shard| shard.sealed_memtables), stats.sum(|shard| shard.runs))
@@ -46,10 +46,10 @@ fn scans_pay_for_a_merge_of_the_tables() {
         }
         put_all(&client, 4).await;
         executor.sleep(Duration::from_secs(5)).await;
-        assert_eq!(sources(&engine), (0, 4), "nobody scans, and so few runs are left alone");
+        assert_eq!(sources(&engine), (0, 4), "without scans, so few runs are not compacted");
         check(&client, 4).await;
         executor.sleep(Duration::from_secs(5)).await;
-        assert_eq!(sources(&engine), (0, 5), "memory was written; one scan is not worth a merge");
+        assert_eq!(sources(&engine), (0, 5), "the memtable is flushed, but one scan does not justify a compaction");
         for _ in 0..100 {
             check(&client, 4).await;
         }

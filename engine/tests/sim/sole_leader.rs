@@ -1,11 +1,12 @@
-//! What a leader decides by itself, without elections or faults: which changes of members it takes, and when its log loses segments.
+//! Decisions that a Raft leader makes alone, without elections or faults: which membership changes
+//! it accepts, and when it drops log segments.
 
 use corering_engine::raft::{Founding, Group, Member, Node, NodeOptions, Place, Refused};
 use corering_simulator::{Link, World};
 
 use crate::consensus::{CLUSTER, COPIES, MS, id, members, options};
 
-/// A copy that leads a group of its own. The other machines never answer.
+/// A replica that leads a single-member group. The other nodes never reply.
 fn sole_leader(options: NodeOptions) -> (World, Node) {
     let world = World::with(0, Link::CALM);
     let [at, ..] = [(); COPIES].map(|()| world.add_machine());
@@ -17,7 +18,7 @@ fn sole_leader(options: NodeOptions) -> (World, Node) {
     (world, node)
 }
 
-/// Two copies that join at once must not take each other's places.
+/// Two replicas that join concurrently must not displace each other.
 #[test]
 fn members_that_were_chosen_before_another_change_are_refused() {
     let ((world, node), all) = (sole_leader(options()), members());
@@ -31,10 +32,12 @@ fn members_that_were_chosen_before_another_change_are_refused() {
     world.power_off();
 }
 
-/// A copy that was filled just in time must not lose its entries a moment later.
+/// A replica whose snapshot transfer finished just in time must not lose the entries that it needs
+/// a moment later.
 #[test]
 fn a_log_that_is_at_its_limit_loses_one_segment_at_a_time() {
-    // An entry takes a block, so a segment has 15, the files 240, and memory is let go some 60 at a time.
+    // An entry takes one block, so a segment holds 15 entries and the files 240. Memory is
+    // compacted about 60 entries at a time.
     let (world, node) = sole_leader(NodeOptions { kept_bytes: 64 << 10, filed_bytes: 1 << 20, ..options() });
     let (_hold, term) = (node.hold(), node.status().term);
     let mut oldest = node.oldest();

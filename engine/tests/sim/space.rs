@@ -1,5 +1,5 @@
-//! Disks that become full and are emptied again by deletes alone: room comes back without help from outside, at every moment a crash leaves what was
-//! answered.
+//! Full disks that are emptied by deletes alone. Space is reclaimed without outside help, and a
+//! crash preserves every acknowledged write.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -14,12 +14,13 @@ use corering_simulator::{CrashKind, Disk, Rng, Sim, SimConfig};
 const KS: Keyspace = Keyspace::DEFAULT;
 const CAPACITY: u64 = 24 << 20;
 const VALUE: usize = 30_000;
-/// Writes go on at the latest after so many seconds of the simulation's time.
+/// Writes must succeed again within this many simulated seconds.
 const PATIENCE_S: u64 = 60;
-/// A disk is full when writes are refused for so long.
+/// The disk counts as full once writes have failed for this many seconds.
 const FULL_S: u64 = 10;
 
-/// Values are one byte many times. Packed, they would fill no disk.
+/// Without compression: each value repeats one byte, and compressed values would never fill the
+/// disk.
 fn options() -> Options {
     Options {
         shards: Some(2),
@@ -39,7 +40,7 @@ async fn put(engine: &Engine, key: u64, round: u8) -> Result<(), Error> {
     engine.client().put(KS, &key.to_be_bytes(), &vec![round; VALUE], options).await.map(drop)
 }
 
-/// Put new keys until one is refused for want of room, and still is some time later; how many fitted.
+/// Puts new keys until `NoSpace` persists for `FULL_S` seconds. Returns how many fit.
 async fn fill(
     engine: &Engine,
     executor: &Rc<dyn Executor>,
@@ -79,7 +80,7 @@ fn verify(engine: &Engine, known: &BTreeMap<u64, u8>, rounds: u8) -> Result<(), 
     Ok(())
 }
 
-/// Fill, delete most or all, and go on, twice; then a crash.
+/// Runs three rounds of filling the disk and deleting most or all keys, then crashes.
 fn emptied(seed: u64) -> Result<u64, String> {
     let config = SimConfig { step_budget: 20_000_000, capacity: Some(CAPACITY), ..SimConfig::of_seed(seed) };
     let sim = Sim::with(seed, config, Disk::new());
@@ -96,7 +97,7 @@ fn emptied(seed: u64) -> Result<u64, String> {
                 first = fitted;
             }
             if fitted < first / 3 {
-                return Err(format!("round {round}: {fitted} values fitted, at first {first}"));
+                return Err(format!("round {round}: {fitted} values fit, but {first} in the first round"));
             }
             verify(&engine, &known, round + 1)?;
             let gone: Vec<u64> =
@@ -116,7 +117,7 @@ fn emptied(seed: u64) -> Result<u64, String> {
             }
             verify(&engine, &known, round + 1)?;
         }
-        // The last handle must not go while its shards run.
+        // The last handle must not be dropped while its shards run.
         std::mem::forget(engine);
         Ok((known, first))
     });

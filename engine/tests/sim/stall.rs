@@ -1,5 +1,5 @@
-//! Back-pressure in the simulation: a lone writer that fills slots, segments and memtables faster than they are written is made
-//! to wait, and never for ever.
+//! Write stalls in the simulation. A single writer that fills log buffer slots, segments and
+//! memtables faster than they are written out is blocked, but never indefinitely.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,7 +57,7 @@ fn a_write_that_waits_for_room_is_answered_when_the_engine_closes() {
             let engine = Engine::open_on(host, tight()).await.unwrap();
             let client = engine.client();
             let options = WriteOptions { durability: Some(Durability::None), ..WriteOptions::default() };
-            // Nobody waits in between, so the log has no time to take them.
+            // The writes are not awaited, so the log has no time to drain.
             let put = |i: u32| client.put(KS, &i.to_be_bytes(), &[7; 3_000], options);
             let answers: Vec<_> = (0..60).map(put).collect();
             let stalls = engine.stats().sum(|shard| shard.counters.stalls);
@@ -71,13 +71,14 @@ fn a_write_that_waits_for_room_is_answered_when_the_engine_closes() {
             stalls
         });
         match outcome {
-            Ok(stalls) => assert!(stalls > 0, "seed {seed}: nothing waited for room"),
+            Ok(stalls) => assert!(stalls > 0, "seed {seed}: no write stalled"),
             Err(stop) => panic!("seed {seed}: {stop}"),
         }
     }
 }
 
-/// Whoever waits for the disk without having written is overtaken: a sync, and a checkpoint, which makes the log durable first.
+/// Unsynced writes overtake operations that only wait for the disk: a sync, and a memtable flush,
+/// which first makes the log durable.
 #[test]
 fn a_write_that_need_not_be_durable_waits_for_nobody_who_waits_for_the_disk() {
     for seed in 0..8 {
@@ -86,7 +87,7 @@ fn a_write_that_need_not_be_durable_waits_for_nobody_who_waits_for_the_disk() {
         let timer = sim.executor("timer");
         let outcome = sim.block_on(async move {
             let engine = Engine::open_on(host, Options { shards: Some(1), ..Options::default() }).await.unwrap();
-            // Until the second segment is made: the first is small.
+            // Wait for the second segment to be created, because the first is small.
             timer.sleep(Duration::from_secs(1)).await;
             let client = engine.client();
             let options = WriteOptions { durability: Some(Durability::None), ..WriteOptions::default() };
@@ -96,8 +97,8 @@ fn a_write_that_need_not_be_durable_waits_for_nobody_who_waits_for_the_disk() {
             assert!(put(1).is_ready() && !synced.is_ready(), "seed {seed}");
             synced.await.unwrap();
             let mut checkpoint = Box::pin(engine.checkpoint_async());
-            assert!(future::poll_once(&mut checkpoint).await.is_none(), "seed {seed}: it was over at once");
-            // Few enough for the log to take them from memory.
+            assert!(future::poll_once(&mut checkpoint).await.is_none(), "seed {seed}: the flush finished immediately");
+            // Few enough to fit in the log's memory.
             for number in 2..1_000 {
                 assert!(put(number).is_ready(), "seed {seed}, write {number}");
                 future::yield_now().await;
@@ -118,7 +119,7 @@ fn a_record_larger_than_a_segment_gets_one_that_holds_it() {
             let engine = Engine::open_on(host, tight()).await.unwrap();
             let client = engine.client();
             let options = WriteOptions { durability: Some(Durability::None), ..WriteOptions::default() };
-            // The segment that is then made must hold a batch that is half built besides.
+            // The new segment must also hold the partly built batch.
             for (i, len) in [100, 200_000, 777, 300_001].into_iter().enumerate() {
                 client.put(KS, &[i as u8], &vec![i as u8; len], options).await.unwrap();
             }

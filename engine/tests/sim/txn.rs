@@ -1,9 +1,11 @@
-//! Commits over several shards in the simulation, died at everywhere: whole or absent, whatever a crash leaves of their parts, and
-//! nothing is kept that rests on one that is gone.
+//! Atomicity of cross-shard commits in the simulation, with a crash at every point. A commit is
+//! complete or absent, whichever of its parts a crash leaves, and nothing survives that depends on
+//! a lost commit.
 //!
-//! Writers put the same growing number under one key of each shard; movers carry money between accounts of different shards;
-//! shadows copy, in one step on one shard and at a weak level, what they find there, be it durable or not; and readers look
-//! at everything one key after the other, and as one view.
+//! Writers put the same increasing number under one key on each shard. Movers transfer money
+//! between accounts on different shards. Shadows copy the values that they find, durable or not, in
+//! one atomic operation and sometimes without a sync. Readers check all keys, both one by one and
+//! at one snapshot.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -31,9 +33,10 @@ struct Model {
     made: bool,
     tried: u64,
     answered: u64,
-    /// Transactions of which the outcome was heard, and what it was.
+    /// Transactions with a reported outcome, and whether each committed.
     heard: Vec<(TransactionId, bool)>,
-    /// Each life of one seed draws the same numbers: a transaction is asked about only if its name is new.
+    /// Every epoch of a seed draws the same ids, so a transaction's outcome is queried only if its
+    /// id is new.
     names: BTreeSet<TransactionId>,
 }
 
@@ -52,12 +55,12 @@ async fn open(host: &Arc<dyn Host>) -> Result<Engine, String> {
     Engine::open_on(Arc::clone(host), options).await.map_err(text)
 }
 
-/// Of `stem`, a key on each shard.
+/// One key on each shard, with the prefix `stem`.
 fn spread(client: &Client, stem: &str) -> Vec<Vec<u8>> {
     (0..SHARDS)
         .map(|shard| {
             let mut names = (0..).map(|i: u32| format!("{stem}{i}").into_bytes());
-            names.find(|name| client.shard_of(name).0 == shard).expect("some name is its own")
+            names.find(|name| client.shard_of(name).0 == shard).expect("some name maps to the shard")
         })
         .collect()
 }
@@ -74,7 +77,7 @@ fn at(client: &Client, key: &[u8]) -> Result<i64, String> {
     Ok(client.get(KS, key).map_err(text)?.map_or(0, |value| number(&value.bytes)))
 }
 
-/// Puts the next number under a key of each shard that the seed picks, at least two.
+/// Puts the next number under one key on every shard, in one commit.
 async fn writer(engine: Engine, model: Rc<RefCell<Model>>, rounds: u64) -> Result<(), String> {
     let client = engine.client();
     let keys = spread(&client, "pair");
@@ -95,7 +98,7 @@ async fn writer(engine: Engine, model: Rc<RefCell<Model>>, rounds: u64) -> Resul
     Ok(())
 }
 
-/// Copies the numbers of a shard beside them, before they are durable.
+/// Copies a shard's number to another key, possibly before it is durable.
 async fn shadow(engine: Engine, rounds: u64, seed: u64) -> Result<(), String> {
     let mut rng = Rng::stream(seed, "shadow");
     let client = engine.client();
@@ -112,7 +115,7 @@ async fn shadow(engine: Engine, rounds: u64, seed: u64) -> Result<(), String> {
             });
             copied.await.map_err(text)?;
         } else {
-            // What is read on one shard is written to another alone.
+            // Read on one shard and write only to another.
             let from = pairs[shard].clone();
             let to = spread(&client, "far")[(shard + 1) % usize::from(SHARDS)].clone();
             let names = [&from[..], &to[..]];
@@ -175,7 +178,7 @@ fn check_now(client: &Client) -> Result<(), String> {
         let on = if stem == "far" { (pair + 1) % usize::from(SHARDS) } else { pair };
         let (copied, now) = (at(client, &spread(client, stem)[on])?, at(client, &pairs[pair])?);
         if copied > now {
-            return Err(format!("{stem} has {copied} of a commit that is not there: {now}"));
+            return Err(format!("{stem} has {copied}, copied from a lost commit; the source has {now}"));
         }
     }
     Ok(())
@@ -189,7 +192,7 @@ async fn check_view(client: &Client) -> Result<(), String> {
         .map(|key| Ok(tx.get(KS, key).map_err(text)?.map_or(0, |value| number(&value.bytes))))
         .collect::<Result<_, String>>()?;
     if pairs.iter().any(|n| *n != pairs[0]) {
-        return Err(format!("a view has a commit in part: {pairs:?}"));
+        return Err(format!("a snapshot sees a partial commit: {pairs:?}"));
     }
     let rows = tx.scan_async(ScanRange::prefix(KS, b"account"), 100).await.map_err(text)?;
     let sum: i64 = rows.iter().map(|row| number(&row.value.bytes)).sum();
@@ -204,7 +207,7 @@ async fn reader(engine: Engine, over: Rc<Cell<bool>>, pause: Rc<dyn Executor>) -
     while !over.get() {
         check_now(&client)?;
         check_view(&client).await?;
-        // Reads take no time: without this it would never let any pass.
+        // Reads take no simulated time. Without this sleep, time would never advance.
         pause.sleep(Duration::from_micros(30)).await;
     }
     Ok(())
@@ -267,14 +270,14 @@ async fn check(life: Life<Model>, seed: u64) -> Result<(), String> {
         }
         {
             let mut model = life.model.borrow_mut();
-            // What was read once is there for good.
+            // A value that was read once must never be lost.
             (model.tried, model.answered) = (found[0] as u64, found[0] as u64);
         }
         check_now(&client)?;
         for (id, committed) in &known.heard {
             let fate = client.fate(*id).await.map_err(text)?;
             if *committed != matches!(fate, Fate::Committed(_)) {
-                return Err(format!("transaction {id} was heard to be {committed}, and is {fate:?}"));
+                return Err(format!("transaction {id} was reported as committed: {committed}, but its outcome is {fate:?}"));
             }
         }
         life.model.borrow_mut().heard.clear();

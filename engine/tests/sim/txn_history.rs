@@ -1,8 +1,10 @@
-//! Histories of transactions recorded in the simulation, through crashes of the process and of the machine, pauses, slow and full disks and
-//! logs that fail: strictly serializable by two checkers, life after life.
+//! Strict serializability of transaction histories recorded in the simulation, according to two
+//! checkers. The runs span several epochs, with process and machine crashes, pauses, slow and full
+//! disks, and failing logs.
 //!
-//! What was under way when a life ended is asked about by its fate in the next one; only what has no name (a program of one step) stays
-//! unknown. `SIM_SEEDS` says how many; a seed has some 150 transactions.
+//! The outcome of a transaction in flight at the end of an epoch is queried in the next one. Only
+//! single atomic operations, which have no id, stay unknown. `SIM_SEEDS` selects the seeds; each
+//! has about 150 transactions.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -20,7 +22,7 @@ use crate::course::{Player, Record};
 use crate::support::for_each_seed;
 
 const CLIENTS: u32 = 6;
-/// Transactions of one client in one life, at most.
+/// Maximum number of transactions per client and epoch.
 const EACH: u32 = 9;
 const LIVES: u64 = 4;
 
@@ -28,7 +30,7 @@ fn text(e: impl std::fmt::Display) -> String {
     e.to_string()
 }
 
-/// What a seed decides about its world.
+/// The parameters that a seed determines.
 #[derive(Clone)]
 struct World {
     seed: u64,
@@ -50,7 +52,7 @@ impl World {
         self.ticks.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// What a killed process leaves is whole at every level.
+    /// A process crash loses nothing at any durability level.
     fn write(&self, rng: &mut Rng) -> WriteOptions {
         let durability = match self.kind {
             CrashKind::Machine => Durability::Sync,
@@ -59,13 +61,14 @@ impl World {
         WriteOptions { durability: Some(durability), ..WriteOptions::default() }
     }
 
-    /// What is wrong with the disk in one life.
+    /// The disk faults of one epoch.
     fn faults(&self, life: u64) -> Faults {
         let mut rng = Rng::stream(self.seed, &format!("faults of life {life}"));
         let one_log = format!("*shard-000{}/*.seg", rng.below(3));
         let rule = match rng.below(6) {
             0 => FaultRule::new("*", Fault::Slow, When::Chance(20_000)),
-            // The log of one shard fails, the others go on until they hear of it. What was written at a weak level may be lost then.
+            // One shard's log fails, and the others continue until they learn of it. Unsynced
+            // writes may be lost in that case.
             1 | 2 if self.kind == CrashKind::Process => return Faults::default(),
             1 => FaultRule::new(one_log, Fault::SyncError, When::Nth(rng.between(2, 40))),
             2 => FaultRule::new(one_log, Fault::WriteError, When::Nth(rng.between(2, 40))),
@@ -108,7 +111,8 @@ async fn run_client(engine: Engine, pause: Rc<dyn Executor>, record: Rc<RefCell<
     }
 }
 
-/// Fills memtables and segments, so that checkpoints, merges and new segments happen while the others work.
+/// Fills memtables and segments, so that flushes, compactions and segment rotation happen while the
+/// clients run.
 async fn run_ballast(engine: Engine, pause: Rc<dyn Executor>, seed: u64) {
     let mut rng = Rng::stream(seed, "ballast");
     let client = engine.client();
@@ -126,8 +130,8 @@ async fn run_ballast(engine: Engine, pause: Rc<dyn Executor>, seed: u64) {
     }
 }
 
-/// One life; the records are kept by the caller, because the tasks end in the middle of what they do. So is the engine, which must
-/// not be closed by its last handle before the crash.
+/// Runs one epoch. The caller keeps the records, because the tasks are stopped mid-transaction. It
+/// also keeps the engine, so that dropping the last handle does not close it before the crash.
 async fn live(
     sim: Sim,
     world: World,
@@ -164,7 +168,7 @@ async fn live(
         let txn = Txn { client: u32::MAX, actions: doing.actions, asked, outcome };
         records[0].borrow_mut().done.push(txn);
     }
-    // Killed, or closed while transactions are under way.
+    // The engine is either killed, or closed with transactions in flight.
     if life + 1 == LIVES || rng.one_in(4) {
         let closed = engine.close_async().await.map_err(text);
         if life + 1 == LIVES {
@@ -219,11 +223,11 @@ fn transactions_in_the_simulation_are_strictly_serializable() {
     judged.values().for_each(|one| total.add(one));
     println!("{} seeds: {total}", judged.len());
     assert!(total.committed * 2 > total.transactions, "{total}");
-    assert!(total.unknown > 0 || judged.len() < 20, "no life ended while a program was under way: {total}");
+    assert!(total.unknown > 0 || judged.len() < 20, "no epoch ended with an atomic operation in flight: {total}");
 }
 
-/// A commit that fell at an opening which also changed the shard count must not come to life on one of its shards at the next: the number
-/// that the change writes down is above it.
+/// A commit that recovery aborted during a resharding open must not reappear on one of its shards
+/// at the next open. The risk is that resharding records a commit number above it.
 #[test]
 fn what_fell_stays_so_when_the_shard_count_changes() {
     for seed in [126, 254, 382] {
@@ -231,7 +235,7 @@ fn what_fell_stays_so_when_the_shard_count_changes() {
     }
 }
 
-/// One answer set back, and both checkers say so.
+/// Canary: one read is made stale, and both checkers must report it.
 #[test]
 fn a_recorded_history_with_one_stale_read_is_refused() {
     use corering_proof::txn::{Action, check, second_opinion};

@@ -1,8 +1,10 @@
-//! One shard's log in the simulation: died at everywhere, it gives back a prefix that holds every answered record.
+//! One shard's write-ahead log in the simulation, with a crash at every point. Recovery returns a
+//! prefix that contains every acknowledged record.
 //!
-//! Records are numbers in the order of their appends. Some are answered once durable, the others at once: a killed
-//! process may lose neither, a stopped machine only the latter. A checkpoint in the middle trims and recycles. A short durable write
-//! reaches space that was never written only with zeros behind it.
+//! Records are numbered in append order. Some are acknowledged once durable, the others
+//! immediately. A process crash may lose neither kind, and a machine crash only the latter. A
+//! checkpoint in the middle trims and recycles segments. A short durable write into never-written
+//! space must be followed by zero padding.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -22,7 +24,7 @@ use crate::support::recovers_for_each_seed;
 
 const SEGMENT_BYTES: u64 = 64 << 10;
 
-/// What the world outside knows.
+/// What clients know, independent of crashes.
 #[derive(Clone, Default, Debug)]
 struct Model {
     created: bool,
@@ -31,7 +33,8 @@ struct Model {
     answered_durable: u64,
 }
 
-/// What the root says: the life of the last opening, where replay starts, and how many records are before that.
+/// The test's superblock: the epoch of the last open, where replay starts, and the number of
+/// records before that.
 #[derive(Clone, Copy)]
 struct Root {
     life: u64,
@@ -55,11 +58,12 @@ struct Open {
     log: Log,
     mirror: MirrorFile,
     root: Root,
-    /// Records in all.
+    /// Total number of records.
     records: u64,
-    /// Up to here a record lies beside the stage, and those after it wait for its write.
+    /// The end of the last record that bypassed the log buffer. Later records are acknowledged only
+    /// once it is written.
     beside: Lsn,
-    /// Up to where each file was written in this life or, if it is another's again, before.
+    /// How far each file has been written in this epoch, including before it was recycled.
     written: HashMap<PathBuf, u64>,
 }
 
@@ -98,7 +102,7 @@ async fn open(life: &Life<Model>) -> Result<Open, String> {
     };
     let recovered = recover(&life.executor, &dir, known, staged, &mut apply).await.map_err(text)?;
     if let Some(record) = wrong {
-        return Err(format!("something else in the place of record {record}"));
+        return Err(format!("unexpected payload in record {record}"));
     }
     root.life += 1;
     root.save(&mut mirror)?;
@@ -135,7 +139,7 @@ impl Open {
         }
     }
 
-    /// Flush until there is nothing to do; more records arrive while a flush is out.
+    /// Flushes until the log is idle. More records are appended while a flush is in flight.
     async fn flush(&mut self, life: &Life<Model>, rng: &mut Rng) -> Result<(), String> {
         loop {
             match self.log.begin(life.host.clock().monotonic_ns()) {
@@ -163,16 +167,17 @@ impl Open {
         Ok(())
     }
 
-    /// What lies behind a batch must be zeros, and must be there where nothing was written before.
+    /// Checks a planned write. Only zeros may follow the batch, and a short durable write into
+    /// never-written space must have them.
     fn look_at(&mut self, plan: &FlushPlan) -> Result<(), String> {
         let Some(write) = &plan.write else { return Ok(()) };
         let batch = write.batch_len;
         if write.buf[batch..].iter().any(|byte| *byte != 0) {
-            return Err("not only zeros are written behind a batch".to_owned());
+            return Err("the padding after a batch is not all zeros".to_owned());
         }
-        let HeaderAt::Valid(header) = decode_header(&write.buf) else { return Err("no batch is written".to_owned()) };
+        let HeaderAt::Valid(header) = decode_header(&write.buf) else { return Err("the write does not start with a batch header".to_owned()) };
         if header.len() != batch || header.end() != write.end {
-            return Err(format!("what is written is not the batch that ends at {}", write.end));
+            return Err(format!("the write is not the batch that ends at {}", write.end));
         }
         let size = write.file.size().map_err(text)?;
         let [end, whole] = [batch, write.buf.len()].map(|len| write.offset + len as u64);
@@ -206,7 +211,7 @@ impl Open {
         Ok(())
     }
 
-    /// As if tables held everything so far.
+    /// Trims the log as if everything so far had been flushed to tables.
     async fn checkpoint(&mut self, life: &Life<Model>, rng: &mut Rng) -> Result<(), String> {
         let (at, records) = (self.log.seal_building(), self.records);
         self.log.want_durable(at);
@@ -242,7 +247,7 @@ async fn scenario(life: Life<Model>, seed: u64) -> Result<(), String> {
 
 async fn check(life: Life<Model>, seed: u64) -> Result<(), String> {
     if life.died_of == Some(CrashKind::Machine) {
-        // Noted at once: the next death may come before this recovery ends, and be of the milder kind.
+        // Record this immediately: a process crash may interrupt this recovery.
         let mut model = life.model.borrow_mut();
         model.answered = model.answered_durable;
     }
@@ -252,9 +257,9 @@ async fn check(life: Life<Model>, seed: u64) -> Result<(), String> {
     }
     let mut open = open(&life).await.map_err(|e| format!("{e} ({before:?})"))?;
     if !(before.answered..=before.tried).contains(&open.records) {
-        return Err(format!("{} records came back of {before:?}", open.records));
+        return Err(format!("{} records were recovered; model: {before:?}", open.records));
     }
-    // What was read once is there for good.
+    // A record that was read once must never be lost.
     let records = open.records;
     *life.model.borrow_mut() = Model { created: true, tried: records, answered: records, answered_durable: records };
     open.write(&life, &mut Rng::stream(seed, "after"), true).await

@@ -1,4 +1,4 @@
-//! What looks after sessions goes on while shards have no time for it.
+//! The session reaper keeps working while shards are overloaded or have failed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,10 +9,11 @@ use corering_engine::{
 use corering_simulator::{Fault, FaultRule, Sim, When};
 
 const LIVES: Duration = Duration::from_millis(300);
-/// Around the first look at the waits.
+/// The time around the first deadlock check.
 const CROWDED_MS: std::ops::Range<u64> = 195..215;
 
-/// One session holds a lock and is not kept alive; another waits for it, while a writer fills the inboxes around the first look at the waits.
+/// One session holds a lock and is not kept alive, and another waits for it. A writer fills the
+/// inboxes around the first deadlock check.
 async fn wait_for_the_dead(sim: Sim) -> Result<bool, corering_engine::Error> {
     let (segment_bytes, memtable_bytes) = (64 << 10, 64 << 10);
     let options = Options { shards: Some(2), inbox_len: 2, segment_bytes, memtable_bytes, ..Options::default() };
@@ -29,7 +30,7 @@ async fn wait_for_the_dead(sim: Sim) -> Result<bool, corering_engine::Error> {
         let mut refused = 0;
         while clock.monotonic_ms() < CROWDED_MS.end {
             let put = |n: u32| writer.put(Keyspace::DEFAULT, &n.to_be_bytes(), &[7; 3_000], options);
-            // Nobody waits in between, so that the logs have no time to take them.
+            // The writes are not awaited, so the logs have no time to drain.
             let puts: Vec<_> = (0..60).map(put).collect();
             executor.sleep(Duration::from_micros(500)).await;
             for put in puts {
@@ -59,8 +60,8 @@ fn a_session_runs_out_though_a_look_at_the_waits_was_refused() {
     assert!(crowded > 0, "no inbox was ever full");
 }
 
-/// A shard stops, maybe that of the session, which then cannot be erased: its waits at the other shard end with it all the same. Says how many
-/// of them did.
+/// Poisons a shard, possibly the one that stores the session, which then cannot be deleted. Its
+/// waits on the other shard must still end with it. Returns how many did.
 async fn wait_beside_a_stopped_shard(sim: Sim, stopped: u16) -> Result<usize, Error> {
     let options = Options { shards: Some(2), ..Options::default() };
     let engine = Engine::open_on(Arc::clone(&sim.host()), options).await?;

@@ -1,8 +1,10 @@
-//! Watches, ephemeral and sequential keys in the simulation, died at everywhere: a watcher that goes on from where it was sees the
-//! committed history of every key, each change once and in order; no key of a dead session is there; no number comes twice.
+//! Watches, ephemeral keys and sequential keys in the simulation, with a crash at every point. A
+//! watcher that resumes from its position sees the committed history of every key, each change once
+//! and in order. No key of an ended session remains, and no sequence number repeats.
 //!
-//! Clients put growing numbers under a few keys, delete some, make sessions with keys of theirs and end them or do not. A watcher
-//! in the world outside notes what it is told, over all deaths, and watches again from its progress, also when it was cut off.
+//! Clients put increasing numbers under a few keys, delete some, and create sessions with ephemeral
+//! keys, which they may or may not end. A watcher records its events in the model across all
+//! crashes, and resumes from its progress, also after it is cut off for lagging.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,26 +24,26 @@ use crate::support::for_each_seed;
 
 const KS: Keyspace = Keyspace::DEFAULT;
 const KEYS: u64 = 5;
-/// Within this time the end of a key is told.
+/// An expiry must be reported within this time.
 const GRACE_MS: u64 = 3000;
 
 #[derive(Clone, Default, Debug)]
 struct Model {
-    /// The last number tried; they grow over all keys, so that each names one write.
+    /// The last number attempted. Numbers increase across all keys, so each identifies one write.
     tried: u64,
-    /// Writes that were answered: by number, key and commit.
+    /// Acknowledged writes: the key and commit of each number.
     answered: BTreeMap<u64, (Vec<u8>, CommitTs)>,
-    /// What the watcher was told: the last change of each key, and the commits of all numbers.
+    /// The last change of each key that the watcher received.
     last: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
-    /// When what it was told of last will be over, key by key.
+    /// The expiry time of each key's last received value.
     until: BTreeMap<Vec<u8>, u64>,
-    /// Ends by time that it was told of.
+    /// Number of expiries received.
     expired: u64,
     told: BTreeMap<u64, (Vec<u8>, CommitTs)>,
     reached: CommitTs,
-    /// Numbers of sequential keys that were answered.
+    /// The numbers of acknowledged sequential keys.
     sequence: BTreeSet<u64>,
-    /// Sessions whose end was answered.
+    /// Sessions whose end was acknowledged.
     ended: BTreeSet<u64>,
     resumed: u64,
     cut_off: u64,
@@ -90,7 +92,8 @@ impl Model {
                     Some(value.clone())
                 }
                 What::Deleted => {
-                    // Nobody else deletes these. Each life's clock begins anew, so that this one's says nothing of when it was.
+                    // Only expiry deletes these keys. The clock restarts in each epoch, so the time
+                    // of the expiry cannot be checked.
                     self.expired += u64::from(change.key.starts_with(b"t") && until.is_some());
                     None
                 }
@@ -98,10 +101,10 @@ impl Model {
             if let Some(value) = &value {
                 let number = number_of(value);
                 if number == 0 || number > self.tried {
-                    return Err(format!("{:?} was told to have {number}, which nobody tried", change.key));
+                    return Err(format!("{:?} was reported with {number}, which was never written", change.key));
                 }
                 if let Some(before) = self.told.insert(number, (change.key.clone(), event.at)) {
-                    return Err(format!("number {number} was told twice: {before:?}, and now at {}", event.at));
+                    return Err(format!("number {number} was delivered twice: {before:?}, and now at {}", event.at));
                 }
             }
             self.last.insert(change.key.clone(), value);
@@ -110,7 +113,8 @@ impl Model {
     }
 }
 
-/// Takes what comes until the engine closes; sometimes leaves and comes back, sometimes is slow.
+/// Consumes events until the run stops. Sometimes it is slow, and sometimes it drops the watch and
+/// resumes.
 async fn watcher(engine: Engine, life: Rc<Life<Model>>, over: Rc<Cell<bool>>, seed: u64) -> Result<(), String> {
     let mut rng = Rng::stream(seed, "watcher");
     let client = engine.client();
@@ -125,18 +129,18 @@ async fn watcher(engine: Engine, life: Rc<Life<Model>>, over: Rc<Cell<bool>>, se
             match watch.try_next() {
                 Ok(Some(event)) => life.model.borrow_mut().told(&event)?,
                 Ok(None) => {
-                    // A mark of progress counts like an event.
+                    // Progress advances the position just as an event does.
                     let progress = watch.progress();
                     let before = std::mem::replace(&mut life.model.borrow_mut().reached, progress);
                     if progress < before {
-                        return Err(format!("progress fell from {before} to {progress}"));
+                        return Err(format!("progress went back from {before} to {progress}"));
                     }
                     if over.get() && progress >= client.last_commit() {
                         let left = overdue(&life.model.borrow(), client.clock().wall_ms());
                         match left {
                             Over::Nothing => return Ok(()),
                             Over::ToCome => life.executor.sleep(Duration::from_millis(5)).await,
-                            Over::Untold(key) => return Err(format!("nobody told that {key:?} is over")),
+                            Over::Untold(key) => return Err(format!("the expiry of {key:?} was never reported")),
                         }
                     }
                     life.executor.sleep(Duration::from_micros(100)).await;
@@ -159,10 +163,10 @@ async fn watcher(engine: Engine, life: Rc<Life<Model>>, over: Rc<Cell<bool>>, se
     }
 }
 
-/// What the watcher was told to be there, and is over.
+/// The state of the expiries that the watcher still expects.
 enum Over {
     Nothing,
-    /// It will be soon, or was a moment ago.
+    /// A key expires soon, or expired a moment ago.
     ToCome,
     Untold(Vec<u8>),
 }
@@ -182,7 +186,7 @@ async fn client(engine: Engine, life: Rc<Life<Model>>, rounds: u64, seed: u64) -
     let model = &life.model;
     let new = NewSession { ttl: Duration::from_millis(*rng.pick(&[20, 400, 100_000])), label: Vec::new() };
     let session = client.create_session(new).await.map_err(text)?;
-    // Each life of a seed draws the same numbers.
+    // Every epoch of a seed draws the same ids.
     model.borrow_mut().ended.remove(&session.id.0);
     let of_session = WriteOptions { session: Some(session), ..sync };
     for _ in 0..rounds {
@@ -212,7 +216,7 @@ async fn client(engine: Engine, life: Rc<Life<Model>>, rounds: u64, seed: u64) -
                         let in_key: u64 = digits.parse().map_err(text)?;
                         let mut model = model.borrow_mut();
                         if before.is_some_and(|before| in_key <= before) || !model.sequence.insert(in_key) {
-                            return Err(format!("the sequential number {in_key} was given after {before:?}"));
+                            return Err(format!("the sequence number {in_key} was assigned after {before:?}"));
                         }
                         model.answered.insert(number, (made.key, made.version));
                     }
@@ -256,7 +260,7 @@ async fn client(engine: Engine, life: Rc<Life<Model>>, rounds: u64, seed: u64) -
     Ok(())
 }
 
-/// A key of a session that is not there.
+/// Finds an ephemeral key whose session no longer exists.
 async fn orphan(engine: &Engine, model: &Model) -> Result<Option<String>, String> {
     let client = engine.client();
     let view = client.snapshot_async().await.map_err(text)?;
@@ -266,16 +270,16 @@ async fn orphan(engine: &Engine, model: &Model) -> Result<Option<String>, String
         let id = number_of(&entry.value.bytes[8..]);
         let session = client.get_at(&view, Keyspace(0xff01), &id.to_be_bytes()).map_err(text)?;
         if model.ended.contains(&id) {
-            return Err(format!("{:?} is there, the end of its session {id:016x} was answered", entry.key));
+            return Err(format!("{:?} exists, but the end of its session {id:016x} was acknowledged", entry.key));
         }
         if session.is_none() {
-            return Ok(Some(format!("{:?} is there, its session {id:016x} is not", entry.key)));
+            return Ok(Some(format!("{:?} exists, but its session {id:016x} does not", entry.key)));
         }
     }
     Ok(None)
 }
 
-/// No orphan stays for long.
+/// Checks that orphaned ephemeral keys are deleted promptly.
 async fn check_ephemerals(engine: &Engine, life: &Life<Model>) -> Result<(), String> {
     for _ in 0..100 {
         let model = life.model.borrow().clone();
@@ -288,7 +292,8 @@ async fn check_ephemerals(engine: &Engine, life: &Life<Model>) -> Result<(), Str
     orphan(engine, &model).await?.map_or(Ok(()), Err)
 }
 
-/// What the watcher knows is what is stored, and it was told every answered write, as it was answered.
+/// Checks that the watcher's state matches the stored data, and that it received every acknowledged
+/// write with the acknowledged key and commit.
 async fn compare(engine: &Engine, model: &Model) -> Result<(), String> {
     let client = engine.client();
     let view = client.snapshot_async().await.map_err(text)?;
@@ -305,14 +310,14 @@ async fn compare(engine: &Engine, model: &Model) -> Result<(), String> {
     let keys: BTreeSet<_> = stored.keys().chain(told.keys()).collect();
     for key in keys {
         let (there, said) = (stored.get(key).map(|v| number_of(v)), told.get(key).map(|v| number_of(v)));
-        // A session may have ended since, or a time.
+        // The key's session may have ended since, or the key may have expired.
         if there != said && !(key.starts_with(b"e") && there.is_none() || key.starts_with(b"t") && there.is_none()) {
-            return Err(format!("{key:?} has {there:?}, the watcher was told {said:?}"));
+            return Err(format!("{key:?} has {there:?}, but the watcher received {said:?}"));
         }
     }
     for (number, answered) in &model.answered {
         if answered.1 <= model.reached && model.told.get(number) != Some(answered) {
-            return Err(format!("{number}: answered {answered:?}, told {:?}", model.told.get(number)));
+            return Err(format!("{number}: acknowledged {answered:?}, received {:?}", model.told.get(number)));
         }
     }
     Ok(())
@@ -400,7 +405,7 @@ fn a_watcher_sees_the_whole_history_over_any_death() {
     }
     let [events, resumed, cut_off, expired] = sums;
     println!(
-        "{} seeds: {total}; {events} events, {resumed} resumed, {cut_off} cut off, {expired} ended by time",
+        "{} seeds: {total}; {events} events, {resumed} resumed, {cut_off} cut off, {expired} expired",
         summaries.len()
     );
     assert!(total.recoveries[0] > 0 && events > 0 && resumed > 0 && cut_off > 0 && expired > 0, "{total}");

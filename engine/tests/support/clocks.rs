@@ -1,5 +1,5 @@
-//! What has to hold of a group whose machines have wrong wall clocks: no commit number comes twice, and a time that was set back has no
-//! effect on keys that are written afterwards.
+//! Invariants of a cluster whose nodes have wrong wall clocks. No commit number is assigned twice,
+//! and a clock that was set back does not affect keys written afterwards.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -11,19 +11,20 @@ use corering_engine::runtime::Executor;
 use corering_engine::{Client, Expiry, Keyspace, WriteOptions};
 use parking_lot::Mutex;
 
-/// No run takes longer.
+/// Upper bound on the length of a run.
 const RUN_MS: u64 = 15_000;
 
 #[derive(Default)]
 pub struct Clocks {
-    /// The first and the last commit number that the leader of each term was seen at, whether the group agreed on it or not.
+    /// The first and last commit number seen at the leader of each term, whether Raft committed it
+    /// or not.
     numbers: Arc<Mutex<BTreeMap<Term, (u64, u64)>>>,
-    /// Keys that last longer than the run, and whether their write was answered.
+    /// Keys whose TTL outlasts the run, and whether their write was acknowledged.
     lasting: RefCell<BTreeMap<String, bool>>,
 }
 
 impl Clocks {
-    /// For as long as a copy leads. Ends only with what is wrong.
+    /// Runs while a replica is leader. Returns only with a violation.
     pub async fn watch(&self, client: Client, term: Term, executor: &dyn Executor) -> String {
         let lasts = async {
             match self.outlast(&client, term).await {
@@ -34,13 +35,13 @@ impl Clocks {
         futures_lite::future::or(lasts, self.note_numbers(&client, term, executor)).await
     }
 
-    /// Looks for the keys of earlier leads, and writes another.
+    /// Checks the keys of earlier terms, and writes another.
     async fn outlast(&self, client: &Client, term: Term) -> Option<String> {
         let answered = |(key, is_answered): (&String, &bool)| is_answered.then(|| key.clone());
         let keys: Vec<String> = self.lasting.borrow().iter().filter_map(answered).collect();
         client.let_in().await.ok()?;
         if let Some(key) = keys.iter().find(|key| matches!(client.get(Keyspace::DEFAULT, key.as_bytes()), Ok(None))) {
-            return Some(format!("{key} has expired before its time, in term {term}"));
+            return Some(format!("{key} expired early, in term {term}"));
         }
         let (key, until_ms) = (format!("lasting:{term}"), client.clock().wall_ms() + 2 * RUN_MS);
         self.lasting.borrow_mut().insert(key.clone(), false);
@@ -53,7 +54,7 @@ impl Clocks {
     async fn note_numbers(&self, client: &Client, term: Term, executor: &dyn Executor) -> String {
         loop {
             let numbers = Arc::clone(&self.numbers);
-            // The step runs at once; its answer may never come.
+            // The operation runs immediately, but its result may never arrive.
             drop(client.run(b"", WriteOptions::default(), move |tx| {
                 let last = tx.last_commit().0;
                 numbers.lock().entry(term).or_insert((last, last)).1 = last;
@@ -63,11 +64,11 @@ impl Clocks {
         }
     }
 
-    /// In the end.
+    /// Checks, at the end of a run, that the commit numbers of successive terms do not overlap.
     pub fn check_numbers(&self) -> Result<(), String> {
         let numbers = self.numbers.lock();
         match numbers.iter().zip(numbers.iter().skip(1)).find(|((_, (_, last)), (_, (first, _)))| first < last) {
-            Some((before, after)) => Err(format!("numbers are given out twice: {before:?}, then {after:?}")),
+            Some((before, after)) => Err(format!("commit numbers were assigned twice: {before:?}, then {after:?}")),
             None => Ok(()),
         }
     }

@@ -1,6 +1,7 @@
-//! Transactions of `corering_proof::txn::load`, carried out on an engine: by threads, which wait, or by tasks of a simulation.
+//! Runs the transaction workload of `corering_proof::txn::load` on an engine, from blocking threads
+//! or from simulation tasks.
 
-// Each test uses one of the ways.
+// Each test binary uses only one of the two modes.
 #![allow(dead_code)]
 
 use std::cell::RefCell;
@@ -16,29 +17,29 @@ use corering_proof::txn::{Outcome, Txn};
 
 const KS: Keyspace = Keyspace::DEFAULT;
 
-/// A transaction that may have happened, though nobody was told.
+/// A transaction that may have committed, although its client got no result.
 pub struct UnderWay {
     pub txn: Txn,
     pub id: Option<TransactionId>,
 }
 
-/// What one client did.
+/// The history of one client.
 #[derive(Default)]
 pub struct Record {
     pub done: Vec<Txn>,
     pub under_way: Option<UnderWay>,
-    /// What it saw that no history is needed to refuse.
+    /// A violation that the client saw directly, without a history check.
     pub wrong: Option<String>,
 }
 
-/// One client.
+/// One client of the workload.
 pub struct Player<'a> {
     pub client: Client,
     pub number: u32,
     pub course: Course,
     pub values: &'a AtomicI64,
     pub tick: &'a dyn Fn() -> u64,
-    /// It is a thread of its own, and waits.
+    /// Whether the client runs in its own thread and blocks on results.
     pub blocks: bool,
     pub write: WriteOptions,
 }
@@ -48,7 +49,8 @@ impl Player<'_> {
         if self.blocks { pending.wait() } else { pending.await }
     }
 
-    /// One transaction. False: the engine has gone; what was under way is kept in the record.
+    /// Runs one transaction. Returns `false` if the engine is gone; the transaction in flight then
+    /// stays in the record.
     pub async fn one(&self, below: &mut dyn FnMut(u64) -> u64, record: &RefCell<Record>) -> bool {
         let plan = self.course.plan(&mut *below, self.values);
         let asked = (self.tick)();
@@ -121,7 +123,8 @@ impl Player<'_> {
                 Step::LookAtAll => {
                     let all = ScanRange::prefix(KS, &self.course.prefix());
                     let rows = if self.blocks { tx.scan(all, 1000)? } else { tx.scan_async(all, 1000).await? };
-                    // Only what commits has seen one state.
+                    // Only a transaction that commits is guaranteed to have seen a consistent
+                    // state.
                     *wrong = doing.looked_at_all(rows.iter().map(|row| (&row.key[..], &row.value.bytes[..]))).err();
                 }
             }
@@ -136,7 +139,7 @@ impl Player<'_> {
         let actions = Doing::unknown(self.course, plan);
         let txn = Txn { client: self.number, actions: actions.clone(), asked, outcome: Outcome::Unknown };
         record.borrow_mut().under_way = Some(UnderWay { txn, id: None });
-        // What it wanted, should it be refused.
+        // The intended actions, in case the operation is rejected.
         doing.actions = actions;
         let (course, steps) = (self.course, plan.steps.clone());
         let names: BTreeSet<Vec<u8>> = steps.iter().filter_map(key_of).map(|key| course.key(key)).collect();
@@ -171,14 +174,15 @@ fn key_of(step: &Step) -> Option<u64> {
 }
 
 impl Record {
-    /// After another opening: what became of the transaction that was under way, if that can be asked.
+    /// After a reopen, resolves the outcome of the transaction that was in flight, if it has an id.
     pub async fn settle(record: &RefCell<Record>, client: &Client, tick: &dyn Fn() -> u64) -> Result<(), Error> {
         let under_way = record.borrow_mut().under_way.take();
         let Some(UnderWay { mut txn, id }) = under_way else { return Ok(()) };
         if let Some(id) = id {
             txn.outcome = match client.fate(id).await? {
                 Fate::Committed(_) => Outcome::Committed { at: tick() },
-                // One that wrote nothing has no fate to be asked for, and nobody sees a difference.
+                // A transaction without writes has no recorded outcome. Treating it as aborted
+                // makes no observable difference.
                 Fate::NotCommitted => Outcome::Aborted,
             };
         }

@@ -1,6 +1,8 @@
-//! A group of copies whose leader the test sets: the log of entries is on each node's disk, and is sent again until it is there.
+//! A stand-in for Raft in which the test appoints the leader. Each node keeps the replicated log on
+//! its disk, and entries are resent until they arrive.
 //!
-//! Whoever is set to lead has the log that is furthest among two living nodes, as after an election. Everybody hears of it at the same moment.
+//! The appointed leader has the most up-to-date log of a quorum of live nodes, as after an
+//! election. All nodes learn of it at the same moment.
 
 use std::path::Path;
 use std::rc::Rc;
@@ -19,7 +21,7 @@ use parking_lot::Mutex;
 
 pub const NODES: usize = 3;
 const MAJORITY: usize = NODES / 2 + 1;
-/// Entries that are sent ahead of what a follower has, and that wait to be agreed.
+/// Limits on the entries sent ahead of a follower's match index, and on uncommitted entries.
 const AHEAD: u64 = 8;
 const WAITING_MAX: u64 = 32;
 const AGAIN: Duration = Duration::from_millis(2);
@@ -27,25 +29,27 @@ const FILE: &str = "entries";
 const FILE_BYTES: u64 = 64 << 20;
 const HEADER_LEN: usize = 24;
 
-/// What the test decides, and sees of its nodes.
+/// State shared between the test and its nodes: the appointed leader, and each node's log position.
 #[derive(Default)]
 pub struct Board {
     pub term: u64,
     pub leader: Option<usize>,
-    /// The term and index of the last durable entry of each living node.
+    /// The term and index of the last durable entry of each live node.
     pub last: [Option<(u64, u64)>; NODES],
-    /// Entries that each copy has let go.
+    /// The index through which each replica has compacted its log.
     gone: [u64; NODES],
 }
 
 impl Board {
-    /// A leader that comes back leads in another term, if at all: its disk may lack what it told others.
+    /// Marks a node as crashed. A restarted leader can lead only in a new term, because its disk
+    /// may lack entries that it sent.
     pub fn dies(&mut self, at: usize) {
         self.last[at] = None;
         self.leader.take_if(|leader| *leader == at);
     }
 
-    /// Have the node with the furthest log lead, of a majority that lives. The leader that there is goes on if it lives, unless it is `deposed`.
+    /// Appoints the node with the most up-to-date log, if a quorum is live. A live leader stays
+    /// unless `deposed` is set.
     pub fn elect(&mut self, deposed: bool) -> bool {
         let old = self.leader.filter(|at| self.last[*at].is_some());
         let living = (0..NODES).filter_map(|at| Some((self.last[at]?, at)));
@@ -54,7 +58,7 @@ impl Board {
         }
         let furthest = living.clone().map(|(last, _)| last).max();
         let able = living.filter(|(last, _)| Some(*last) == furthest).map(|(_, at)| at);
-        // Another one than before, if there is a choice.
+        // Prefer a node other than the previous leader.
         self.leader = able.max_by_key(|at| (Some(*at) != old, *at));
         self.term += 1;
         true
@@ -64,7 +68,7 @@ impl Board {
 struct Entry {
     term: u64,
     bytes: Arc<[u8]>,
-    /// Where it ends in the file.
+    /// The entry's end offset in the file.
     end: u64,
 }
 
@@ -74,19 +78,20 @@ struct State {
     leads: bool,
     /// The entry with index 1 comes first.
     log: Vec<Entry>,
-    /// The disk has so many.
+    /// Number of entries on disk.
     written: u64,
-    /// How often the end of the log was cut off.
+    /// Number of times that the log's tail was truncated.
     cuts: u64,
-    /// So many are known to be those of this term's leader.
+    /// Number of entries known to match the log of this term's leader.
     matched: u64,
     agreed: u64,
-    /// Up to where the leader's copy was told of that.
+    /// The commit index last reported to the leader's replica.
     told: u64,
-    /// The first entry of the own term; until it is agreed, the copy does not lead.
+    /// The first entry of the leader's own term. The replica does not lead until that entry is
+    /// committed.
     first: Option<u64>,
     lost: Option<u64>,
-    /// What each follower has, and what it is sent next.
+    /// Each follower's match index, and the next index to send to it.
     have: [u64; NODES],
     next: [u64; NODES],
     waiting: Vec<Completer<()>>,
@@ -120,7 +125,7 @@ impl State {
         woken
     }
 
-    /// What a majority has, if one of this term is among it.
+    /// Advances the commit index to what a quorum has, if that entry is of the current term.
     fn count(&mut self) {
         let mut have = self.have;
         have.sort_unstable();
@@ -135,7 +140,7 @@ fn record_len(len: usize) -> usize {
     (HEADER_LEN + len).next_multiple_of(BLOCK)
 }
 
-/// One node's part.
+/// One node of the group.
 pub struct SetGroup {
     this: Weak<SetGroup>,
     me: usize,
@@ -146,7 +151,7 @@ pub struct SetGroup {
 }
 
 impl SetGroup {
-    /// Read the log back, and take part.
+    /// Recovers the log and joins the group.
     pub fn open(
         host: &Arc<dyn Host>,
         me: usize,
@@ -167,14 +172,14 @@ impl SetGroup {
         group
     }
 
-    /// What a vote would go by.
+    /// Publishes the last durable entry, by which a vote would be decided.
     fn show(&self) {
         let state = self.state.lock();
         let written = state.written;
         self.board.lock().last[self.me] = Some((state.term_of(written), written));
     }
 
-    /// Does what the test has decided since.
+    /// Applies the test's latest appointment and returns the locked state.
     fn settle(&self) -> parking_lot::MutexGuard<'_, State> {
         let (term, leader) = {
             let board = self.board.lock();
@@ -232,7 +237,7 @@ impl SetGroup {
         })
     }
 
-    /// A follower tells its leader what it has.
+    /// Reports this follower's match index to the leader.
     fn say_have(&self) {
         let state = self.settle();
         let leader = self.board.lock().leader.filter(|leader| *leader != self.me);
@@ -244,7 +249,7 @@ impl SetGroup {
 
     fn frame(&self, to: usize, head: &[u64], bytes: &[u8]) {
         let frame: Vec<u8> = head.iter().flat_map(|word| word.to_le_bytes()).chain(bytes.iter().copied()).collect();
-        // What does not leave now is sent again.
+        // A frame that cannot be sent now is resent later.
         let _ = self.peers.send(NodeId(to as u16), frame.into());
     }
 
@@ -263,7 +268,7 @@ impl SetGroup {
                             self.frame(to, &head, &entry.bytes);
                             state.next[to] += 1;
                         }
-                        // If any of them is lost, its answer says so.
+                        // If any of these entries is lost, the reply to this heartbeat reveals it.
                         let last = state.next[to] - 1;
                         self.frame(to, &[TOLD, state.term, state.agreed, last, state.term_of(last)], &[]);
                     }
@@ -302,7 +307,7 @@ impl SetGroup {
         })
     }
 
-    /// A follower's answer.
+    /// Handles a follower's reply.
     fn heard(&self, from: usize, kind: u64, index: u64) {
         let mut state = self.state.lock();
         if kind == HAVE {
@@ -315,7 +320,8 @@ impl SetGroup {
         state.wake();
     }
 
-    /// The leader's log has this entry behind `(before, before_term)`.
+    /// Handles an append or a heartbeat. In the leader's log, `entry` follows
+    /// `(prev_index, prev_term)`.
     fn told(&self, from: usize, agreed: u64, before: u64, before_term: u64, entry: Option<(u64, &[u8])>) {
         let mut state = self.state.lock();
         if before > state.last() || state.term_of(before) != before_term {
@@ -328,7 +334,7 @@ impl SetGroup {
             let index = before + 1;
             if state.term_of(index) != term {
                 if index <= state.last() {
-                    assert!(before >= state.agreed, "entry {index} was agreed, and falls");
+                    assert!(before >= state.agreed, "committed entry {index} is overwritten");
                     state.log.truncate(before as usize);
                     (state.written, state.cuts) = (state.written.min(before), state.cuts + 1);
                 }
@@ -339,12 +345,12 @@ impl SetGroup {
         state.agreed = state.agreed.max(agreed.min(state.matched));
         state.wake();
         drop(state);
-        // It may have less than before.
+        // A truncation may have shortened the durable log.
         self.show();
         self.say_have();
     }
 
-    /// What happens next, if it is known.
+    /// The next event for the replica, if there is one.
     fn event(&self, state: &mut State, applied: u64) -> Option<Event> {
         if let Some(term) = state.lost.take() {
             return Some(Event::LeadsNoMore { term: Term(term) });
@@ -374,7 +380,7 @@ const TOLD: u64 = 1;
 const HAVE: u64 = 2;
 const LACKS: u64 = 3;
 
-/// All entries behind `from`, as the file has them.
+/// Encodes all entries after `from` in the file format.
 fn records(state: &State, from: u64) -> AlignedBuf {
     let begin = state.end_of(from);
     let mut buf = AlignedBuf::zeroed((state.end_of(state.last()) - begin) as usize);
@@ -391,18 +397,18 @@ fn records(state: &State, from: u64) -> AlignedBuf {
     buf
 }
 
-/// The file, made if there is none, and what it has.
+/// Opens or creates the log file, and loads its entries into `state`.
 fn open_file(fs: &Arc<dyn Fs>, state: &mut State) -> Arc<dyn File> {
     let path = Path::new(FILE);
     if fs.exists(path).unwrap() {
         let file = fs.open(path, OpenMode::ReadWrite).unwrap();
-        // What a killed process had under way must not come down on what this one writes.
+        // Writes that a killed process had in flight must not land on top of this process's writes.
         file.await_late_writes();
         if file.size().unwrap() == FILE_BYTES {
             while let Some((term, bytes)) = read(&file, state) {
                 state.push(term, bytes.into());
             }
-            // The kernel may have had the last of it alone when the process was killed.
+            // The tail may have been only in the page cache when the process was killed.
             file.sync_data_blocking().unwrap();
             return fs.open(path, OpenMode::Direct).unwrap();
         }
@@ -416,7 +422,7 @@ fn open_file(fs: &Arc<dyn Fs>, state: &mut State) -> Arc<dyn File> {
     file
 }
 
-/// The record behind those that were read.
+/// Reads the record that follows those already loaded.
 fn read(file: &Arc<dyn File>, state: &State) -> Option<(u64, Vec<u8>)> {
     let (last, offset) = (state.last(), state.end_of(state.last()));
     let mut record = vec![0; HEADER_LEN];
@@ -431,7 +437,8 @@ fn read(file: &Arc<dyn File>, state: &State) -> Option<(u64, Vec<u8>)> {
     let index = u64::from_le_bytes(record[16..24].try_into().unwrap());
     let is_next = record[..4] == crc32fast::hash(&record[4..]).to_le_bytes()
         && index == last + 1
-        // Behind what replaced it, the rest of a log that was cut is of an earlier term.
+        // The remains of a truncated tail, behind the entries that replaced it, have an earlier
+        // term.
         && term >= state.term_of(last);
     is_next.then(|| (term, record.split_off(HEADER_LEN)))
 }
@@ -451,7 +458,7 @@ impl Group for SetGroup {
     }
 
     fn turn(&self, term: Term) -> LocalFuture<'static, Result<(), Refused>> {
-        let this = self.this.upgrade().expect("somebody asks");
+        let this = self.this.upgrade().expect("the group is alive");
         Box::pin(async move {
             loop {
                 let woken = {
@@ -470,7 +477,7 @@ impl Group for SetGroup {
     }
 
     fn next(&self, applied: Index) -> LocalFuture<'static, Event> {
-        let this = self.this.upgrade().expect("somebody asks");
+        let this = self.this.upgrade().expect("the group is alive");
         Box::pin(async move {
             loop {
                 let woken = {
@@ -501,7 +508,7 @@ impl Group for SetGroup {
     }
 
     fn hold(&self) -> Hold {
-        // Nothing of this log ever goes.
+        // This log never drops entries.
         Hold { place: Place::default(), members: Vec::new(), from: Arc::new(Index::ZERO) }
     }
 
@@ -529,7 +536,8 @@ impl Group for SetGroup {
     }
 }
 
-/// A copy that is looked at by itself: it takes what its group has agreed on, and is told then that it leads.
+/// Isolates a replica so that it can be inspected. It applies what its group has committed, and is
+/// then made leader.
 pub struct Alone {
     this: Weak<Alone>,
     of: Arc<dyn Group>,
@@ -539,7 +547,7 @@ pub struct Alone {
 #[derive(Default)]
 struct Own {
     is_to_lead: bool,
-    /// The last entry of the group that it took, once it hears nothing of the others.
+    /// The last entry that it applied from the group; set once it is detached from the others.
     last: Option<u64>,
     was_told: bool,
     proposed: Vec<Arc<[u8]>>,
@@ -551,7 +559,7 @@ impl Alone {
         Arc::new_cyclic(|this| Alone { this: Weak::clone(this), of, state: Mutex::default() })
     }
 
-    /// As soon as it has taken all that its node knows to be agreed.
+    /// Makes it leader as soon as it has applied everything that its node knows to be committed.
     pub fn lead(&self) {
         let mut state = self.state.lock();
         state.is_to_lead = true;
@@ -577,7 +585,7 @@ impl Group for Alone {
         let mut state = self.state.lock();
         state.proposed.push(entry);
         state.waiting.drain(..).for_each(|waiting| waiting.complete(Ok(())));
-        Ok(Place { term, index: Index(state.last.expect("it leads") + state.proposed.len() as u64) })
+        Ok(Place { term, index: Index(state.last.expect("the replica is leader") + state.proposed.len() as u64) })
     }
 
     fn turn(&self, _: Term) -> LocalFuture<'static, Result<(), Refused>> {
@@ -585,7 +593,7 @@ impl Group for Alone {
     }
 
     fn next(&self, applied: Index) -> LocalFuture<'static, Event> {
-        let this = self.this.upgrade().expect("somebody asks");
+        let this = self.this.upgrade().expect("the group is alive");
         Box::pin(async move {
             loop {
                 let (woken, is_to_lead, leads) = {

@@ -1,4 +1,5 @@
-//! A connection between two machines of a simulated world, which ends when one of them dies or the network between them is cut.
+//! A connection between two machines of a simulated world. It breaks when one of them crashes or
+//! the network between them is partitioned.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -11,7 +12,7 @@ use corering_engine::runtime::peers::NodeId;
 use corering_engine::runtime::{Executor, LocalFuture};
 use corering_simulator::World;
 
-/// Chunks that may be under way.
+/// Maximum number of chunks in flight.
 const AHEAD: usize = 4;
 const LOOK: Duration = Duration::from_micros(100);
 
@@ -21,7 +22,7 @@ struct Shared {
     is_over: bool,
 }
 
-/// One end.
+/// One end of the connection.
 pub struct Line {
     world: World,
     nodes: [NodeId; 2],
@@ -30,7 +31,7 @@ pub struct Line {
     executor: Rc<dyn Executor>,
 }
 
-/// Both ends, each with an executor of its machine.
+/// Returns both ends, each with an executor on its own machine.
 pub fn connect(world: &World, nodes: [NodeId; 2]) -> [Line; 2] {
     let shared = Rc::default();
     [0, 1].map(|side| Line {

@@ -1,6 +1,7 @@
-//! What the simulations of the whole engine share: a check of every byte before and after each recovery.
+//! Shared helpers of the engine's simulation tests, such as the integrity check before and after
+//! each recovery.
 
-// Each test is a program of its own and uses some of it.
+// Not every helper is used in every build.
 #![allow(dead_code)]
 
 pub mod clocks;
@@ -18,29 +19,31 @@ use corering_engine::check::check_on;
 use corering_engine::runtime::Host;
 use corering_simulator::harness::{SEEDS_VARIABLE, Summary, run_seeds, seeds_asked};
 
-/// What a crash left must be no damage to the check, as it is none to an opening: but for a torn copy of a root record, which
-/// cannot be told from a damaged one.
+/// Checks that the integrity check, like recovery, does not treat a crash state as corruption. The
+/// exception is a torn copy of a superblock or manifest, which cannot be distinguished from a
+/// corrupt one.
 pub async fn check_what_a_crash_left(host: &Arc<dyn Host>) -> Result<(), String> {
     let report = match check_on(Arc::clone(host), &mut |_| ()).await {
         Ok(report) => report,
         // Nothing was created yet.
         Err(Error::InvalidArgument { .. }) => return Ok(()),
-        Err(error) => return Err(format!("checking what a crash left: {error}")),
+        Err(error) => return Err(format!("checking the state after a crash: {error}")),
     };
     let torn = |what: &str| what.starts_with("copy ") && what.ends_with("torn or damaged");
     match report.damages.iter().find(|damage| !torn(&damage.what)) {
         None => Ok(()),
-        Some(damage) => Err(format!("a crash is taken for damage: {damage}\n{report}")),
+        Some(damage) => Err(format!("a crash state is reported as corruption: {damage}\n{report}")),
     }
 }
 
-/// A database that was closed in order is whole.
+/// Checks that a cleanly closed database is intact.
 pub async fn check_closed(host: &Arc<dyn Host>) -> Result<(), String> {
     let report = check_on(Arc::clone(host), &mut |_| ()).await.map_err(|e| format!("checking: {e}"))?;
-    if report.is_clean() { Ok(()) } else { Err(format!("damage after a close in order:\n{report}")) }
+    if report.is_clean() { Ok(()) } else { Err(format!("corruption after a clean close:\n{report}")) }
 }
 
-/// What a test's seeds give, or those that were asked for. Fails with the first that does, and says how to repeat it.
+/// Runs the default seeds, or those set in the environment, and returns their results. Panics at
+/// the first failure, with instructions to reproduce it.
 pub fn for_each_seed<T: Send>(
     usual: Range<u64>,
     run: impl Fn(u64) -> Result<T, String> + Sync + RefUnwindSafe,
@@ -53,7 +56,7 @@ pub fn for_each_seed<T: Send>(
     made
 }
 
-/// As [`for_each_seed`], for a test that dies at every point of a scenario and recovers.
+/// Like [`for_each_seed`], for a test that crashes at every point of a scenario and recovers.
 pub fn recovers_for_each_seed(usual: Range<u64>, run: impl Fn(u64) -> Result<Summary, String> + Sync + RefUnwindSafe) {
     let summaries = for_each_seed(usual, run);
     let mut total = Summary::default();

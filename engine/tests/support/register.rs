@@ -1,6 +1,7 @@
-//! The engine as the register whose histories are checked: calls of `corering-proof` on keys of the default keyspace.
+//! Adapts the engine to the register model of the linearizability checker: runs `corering-proof`
+//! calls on keys of the default keyspace.
 
-// Each test uses one of the ways to wait.
+// Each test binary uses only one way to wait.
 #![allow(dead_code)]
 
 use corering_engine::{Client, Condition, Error, Keyspace, Pending, PutIf, Value, WriteOptions};
@@ -44,7 +45,7 @@ pub fn submit(client: &Client, key: u64, op: Op, options: WriteOptions) -> Call 
 }
 
 impl Call {
-    /// Wait in this thread, which may perform the flush itself.
+    /// Blocks this thread, which may perform the flush itself.
     pub fn wait(self) -> Told<Ret> {
         told(match self {
             Call::Read(found) => found.map(of_value),
@@ -55,7 +56,7 @@ impl Call {
         })
     }
 
-    /// Wait as a task does, for others to perform the flush.
+    /// Waits as an async task, so others perform the flush.
     pub async fn finish(self) -> Told<Ret> {
         told(match self {
             Call::Read(found) => found.map(of_value),
@@ -81,6 +82,6 @@ fn told(result: Result<Ret, Error>) -> Told<Ret> {
         Ok(ret) => Told::Answer(ret),
         Err(error) if error.may_have_committed() || matches!(error, Error::Closed) => Told::Nothing,
         Err(error) if error.is_retryable() => Told::Refused,
-        Err(error) => panic!("no call of this load is wrong: {error}"),
+        Err(error) => panic!("unexpected error for a valid call: {error}"),
     }
 }

@@ -1,4 +1,5 @@
-//! Users of a database that fails over, and what they know: what they were answered is there, whole, whoever leads.
+//! Client workloads for a database that fails over, and their oracle. Every acknowledged write must
+//! be present and atomic, whichever node is leader.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,33 +22,33 @@ const ACCOUNTS: u64 = 5;
 const MONEY: u64 = 1000;
 const MS: Duration = Duration::from_millis(1);
 
-/// A number that grows: the last one that was answered, and the last one tried.
+/// An increasing number: the last value acknowledged, and the last attempted.
 type Grown = (u64, u64);
 
-/// What the world outside knows.
+/// What clients know, independent of crashes and failovers.
 #[derive(Default)]
 pub struct Known {
-    /// Users end.
+    /// Set to stop the users.
     pub over: Cell<bool>,
-    /// Each user that may write holds it.
+    /// Each user that may write holds a clone.
     writers: Rc<()>,
     pub answered: Cell<u64>,
     grown: RefCell<BTreeMap<String, Grown>>,
-    /// The newest version, and the newest token, that anybody was told.
+    /// The newest version and the newest fencing token returned to any client.
     version: Cell<u64>,
     token: Cell<u64>,
-    /// Of the lock that is kept: by whom, with which token.
+    /// The lock that is never released: its name, session and token.
     kept: RefCell<Option<(String, SessionKey, u64)>>,
-    /// Keys that had expired when somebody looked.
+    /// Keys that a read found expired.
     expired: RefCell<BTreeSet<String>>,
     accounts: Cell<bool>,
-    /// Lists, with the lengths that pushes were answered.
+    /// Each list with the lengths that its pushes returned.
     pushed: RefCell<BTreeSet<(u64, u64)>>,
-    /// Writes below `sync` that the leader answered by itself.
+    /// Number of writes below `sync` that the leader acknowledged without a quorum.
     pub answered_alone: Cell<u64>,
-    /// The last version and count that the watcher was told.
+    /// The last version and count that the watcher received.
     watched: Cell<Option<(CommitTs, u64)>>,
-    /// Changes that it was told by a later leader than the one that made them.
+    /// Number of changes that it received from a later leader than the one that committed them.
     pub caught_up: Cell<u64>,
 }
 
@@ -60,12 +61,12 @@ fn number(bytes: &[u8]) -> u64 {
 }
 
 impl Known {
-    /// The last steps have ended.
+    /// Whether the users were stopped and all writers have finished.
     pub fn is_still(&self) -> bool {
         self.over.get() && Rc::strong_count(&self.writers) == 1
     }
 
-    /// The next number of this name.
+    /// Returns the next number for `name` and records it as attempted.
     fn try_next(&self, name: &str) -> u64 {
         let mut grown = self.grown.borrow_mut();
         let (_, tried) = grown.entry(name.to_owned()).or_default();
@@ -80,10 +81,10 @@ impl Known {
         *answered = done.max(*answered);
     }
 
-    /// A version, or a token, that was given out after `before` had been told.
+    /// Checks that a version or token, requested when `before` was known, is newer than it.
     fn newer(told: &Cell<u64>, before: u64, new: u64) -> Result<(), String> {
         if new <= before {
-            return Err(format!("{new} was given out after {before}"));
+            return Err(format!("{new} was assigned after {before}"));
         }
         told.set(new.max(told.get()));
         Ok(())
@@ -93,9 +94,9 @@ impl Known {
         let mut grown = self.grown.borrow_mut();
         let (answered, tried) = grown.entry(name.to_owned()).or_default();
         if !(*answered..=*tried).contains(&there) {
-            return Err(format!("{name} is {there}; {answered} was answered, {tried} was tried"));
+            return Err(format!("{name} is {there}; {answered} was acknowledged, {tried} was attempted"));
         }
-        // Somebody saw it, so it stays.
+        // A value that was read once must never be lost.
         *answered = there;
         Ok(())
     }
@@ -125,7 +126,8 @@ pub fn read_lists(client: &Client) -> Result<Vec<Vec<u64>>, String> {
     (0..LISTS).map(|n| look(n).and_then(|list| list).map_err(text)).collect()
 }
 
-/// All that was answered is there. What was read counts if this copy still led afterwards.
+/// Checks that every acknowledged write is present. The reads count only if this replica is still
+/// leader afterwards.
 pub fn check(client: &Client, known: &Known, leads: impl Fn() -> bool) -> Result<(), String> {
     let names: Vec<String> = known.grown.borrow().keys().cloned().collect();
     let single: Vec<(String, u64)> = names
@@ -143,7 +145,7 @@ pub fn check(client: &Client, known: &Known, leads: impl Fn() -> bool) -> Result
     }
     single.iter().try_for_each(|(name, there)| known.check_grown(name, *there))?;
     if pair.iter().any(|n| *n != pair[0]) {
-        return Err(format!("a batch is there in part: {pair:?}"));
+        return Err(format!("a batch is partially applied: {pair:?}"));
     }
     known.check_grown("pair", pair[0])?;
     for (n, list) in lists.iter().enumerate() {
@@ -156,7 +158,7 @@ pub fn check(client: &Client, known: &Known, leads: impl Fn() -> bool) -> Result
         return Err(format!("the accounts have {accounts}"));
     }
     match again {
-        Some(key) => Err(format!("{key} had expired, and is there again")),
+        Some(key) => Err(format!("{key} reappeared after it expired")),
         None => Ok(()),
     }
 }
@@ -165,7 +167,7 @@ fn account(n: u64) -> String {
     format!("account:{n}")
 }
 
-/// Begin to use a database whose leader runs on that machine.
+/// Starts the users against a database whose leader runs on `sim`.
 pub fn serve(sim: &Sim, engine: &Engine, known: &Rc<Known>) {
     let user = |name: &str| User {
         engine: engine.clone(),
@@ -207,13 +209,14 @@ struct User {
 }
 
 impl User {
-    /// Step after step, until the copy leads no more.
+    /// Repeats `step` until the replica loses leadership.
     async fn go_on(&self, step: impl AsyncFn(&User) -> Result<(), Error>) {
         while !self.known.over.get() {
             match step(self).await {
                 Ok(()) => {}
                 Err(error) if error.is_retryable() => {}
-                // Somebody took the lock whose answer was lost, or a session ended with its leader's memory.
+                // The lock is held by an acquire whose reply was lost, or a session was lost with
+                // its leader's memory.
                 Err(Error::Lock(_)) => {}
                 Err(Error::Closed | Error::Poisoned(_)) => return,
                 Err(error) => panic!("{error}"),
@@ -223,7 +226,8 @@ impl User {
         }
     }
 
-    /// As a server has it for a request that has come. So what a user knows is looked up first.
+    /// Admits the client, as a server does for each request. Callers must therefore read the oracle
+    /// before this call.
     async fn client(&self) -> Result<Client, Error> {
         let client = self.engine.client();
         client.let_in().await.map(|()| client)
@@ -244,7 +248,8 @@ impl User {
         Ok(())
     }
 
-    /// A write below `sync` may go with its leader, unless a later one at `sync` was answered.
+    /// A write below `sync` may be lost with its leader, unless a later `sync` write was
+    /// acknowledged.
     async fn put_weakly(&self) -> Result<(), Error> {
         self.executor.sleep(4 * MS).await;
         let (next, before) = (self.known.try_next("one:weak"), self.known.version.get());
@@ -272,7 +277,8 @@ impl User {
         counted.await.map(drop)
     }
 
-    /// Is told each count once and in order, whoever led when it was made; or that it is gone. This lead began behind `began`.
+    /// Expects each count once and in order, whichever leader committed it, unless the history was
+    /// compacted. This leadership started after `term_start`.
     async fn watch(&self, began: CommitTs) -> Result<(), Error> {
         let mut at = self.known.watched.get();
         let client = self.client().await?;
@@ -294,19 +300,20 @@ impl User {
             at = Some((event.at, number(value)));
             self.known.watched.set(at);
             self.known.caught_up.update(|count| count + u64::from(event.at <= began));
-            // It falls behind, so that a take-over finds it there.
+            // Lag behind, so that a failover happens with events outstanding.
             let pause = self.rng.borrow_mut().below(12);
             self.executor.sleep(MS * pause as u32).await;
             client.let_in().await?;
         }
     }
 
-    /// What was answered is seen, or nothing is: the copy may lead no more without knowing it.
+    /// A read either sees the acknowledged writes or fails: the replica may have lost leadership
+    /// without knowing it.
     async fn read(&self) -> Result<(), Error> {
         let name = format!("one:{}", self.rng.borrow_mut().below(3));
         let answered = self.known.grown.borrow().get(&name).map_or(0, |(answered, _)| *answered);
         let there = self.client().await?.get(KS, name.as_bytes())?.map_or(0, |value| number(&value.bytes));
-        assert!(there >= answered, "{name} is read as {there}, and {answered} was answered before");
+        assert!(there >= answered, "stale read: {name} is {there}, but {answered} was already acknowledged");
         Ok(())
     }
 
@@ -334,7 +341,7 @@ impl User {
             })
         });
         let (len, _) = pushed.await?;
-        assert!(self.known.pushed.borrow_mut().insert((n, len)), "two pushes were told that {name} has {len} elements");
+        assert!(self.known.pushed.borrow_mut().insert((n, len)), "two pushes both reported that {name} has {len} elements");
         self.known.answer(&name, len);
         Ok(())
     }
@@ -375,10 +382,11 @@ impl User {
             assert!(holds, "the lock with token {token} is gone");
         }
         let session = client.create_session(NewSession { ttl: 3_600_000 * MS, label: Vec::new() }).await?;
-        // A copy waits for the others with a lock, whatever the level.
+        // A lock grant waits for a quorum at every durability level.
         let level = if self.rng.borrow_mut().coin() { Durability::None } else { Durability::Sync };
         let ask = Acquire { session, mode: Mode::Exclusive, wait: Wait::No, lease: None, durability: Some(level) };
-        // One is never given back. Each attempt at it has a name of its own: an answer may be lost, and the lock held.
+        // One lock is never released. Each attempt uses a new name, because a reply may be lost
+        // while the lock is held.
         let name =
             if kept.is_none() { format!("kept:{}", self.known.try_next("kept")) } else { "passed on".to_owned() };
         let grant = client.acquire(name.as_bytes(), ask).await?;
@@ -402,7 +410,7 @@ impl User {
         client.put(KS, key.as_bytes(), b"value", WriteOptions { expiry: until, ..WriteOptions::default() }).await?;
         self.executor.sleep(30 * MS).await;
         if client.get(KS, key.as_bytes())?.is_none() {
-            // The group knows how late it was then once it has agreed on something later.
+            // The group knows that this time has passed once it has committed a later write.
             client.put(KS, b"later", b"", WriteOptions::default()).await?;
             self.known.expired.borrow_mut().insert(key);
         }

@@ -1,8 +1,8 @@
-//! A write or a sync fails: of a log, of the journal, or at an opening.
+//! Failed writes and syncs: of a log, of the journal, or during an open.
 
 use super::*;
 
-/// A log that fails stops its shard for good.
+/// A log failure poisons its shard permanently.
 pub fn a_broken_log(seed: u64) -> Result<u64, String> {
     let sim = machine(seed, Disk::new());
     let (host, model) = (sim.host(), Model::default());
@@ -18,7 +18,7 @@ pub fn a_broken_log(seed: u64) -> Result<u64, String> {
             let engine = open(&host).await.map_err(text)?;
             let outcome = async {
                 fill(&engine, &model).await?;
-                // One failure only: the disk works again behind it, and must not be believed.
+                // Only one failure: the disk works again afterwards, but must not be trusted.
                 sim.set_faults(Faults::new([FaultRule::new("*.seg", fault, When::Nth(seed % 3))]));
                 let mut stopped = BTreeMap::new();
                 for n in 0..40 {
@@ -48,7 +48,7 @@ pub fn a_broken_log(seed: u64) -> Result<u64, String> {
             match closed {
                 Err(Error::Poisoned(_)) if stopped > 0 => Ok(stopped),
                 Ok(()) if stopped == 0 => Ok(stopped),
-                other => Err(format!("{stopped} shards stopped, and the close said {other:?}")),
+                other => Err(format!("{stopped} shards stopped, and close returned {other:?}")),
             }
         }
     });
@@ -66,10 +66,10 @@ pub fn a_broken_log(seed: u64) -> Result<u64, String> {
 #[test]
 fn a_failed_write_or_sync_of_the_log_stops_its_shard_and_loses_nothing_answered() {
     let stopped = for_seeds(0..16, a_broken_log);
-    assert!(stopped > 0, "no fault struck the log");
+    assert!(stopped > 0, "no fault was injected into the log");
 }
 
-/// A write through the ring that moves too few bytes says so only in its count.
+/// A short write through io_uring is signalled only by its byte count.
 fn a_short_write(seed: u64) -> Result<u64, String> {
     let config = SimConfig { durable_way: Some(DurableWay::Ring), ..SimConfig::of_seed(seed) };
     let sim = Sim::with(seed, config, Disk::new());
@@ -85,7 +85,7 @@ fn a_short_write(seed: u64) -> Result<u64, String> {
             std::mem::forget(engine);
             match outcome {
                 Err(Error::Poisoned(_)) => Ok(1),
-                other => Err(format!("a short write was answered with {other:?}")),
+                other => Err(format!("a short write returned {other:?}")),
             }
         }
     });
@@ -102,7 +102,8 @@ fn a_short_write_through_the_ring_stops_the_shard() {
     for_seeds(0..8, a_short_write);
 }
 
-/// A journal that fails is not used any more, and nobody notices: the logs have in memory what it should have taken.
+/// A failed journal is no longer used, and clients do not notice: the logs still have its records
+/// in memory.
 fn a_broken_journal(seed: u64) -> Result<u64, String> {
     let sim = machine(seed, Disk::new());
     let model = Model::default();
@@ -134,15 +135,16 @@ fn a_broken_journal(seed: u64) -> Result<u64, String> {
 #[test]
 fn a_failed_write_of_the_journal_harms_nobody() {
     let struck = for_seeds(0..24, a_broken_journal);
-    assert!(struck > 20, "{struck} faults struck the journal");
+    assert!(struck > 20, "{struck} faults were injected into the journal");
 }
 
-/// An opening that a failed sync refused leaves what reads well and may never become durable; the next one must not believe it.
+/// An open that fails on a sync leaves data that is readable but may never become durable. The next
+/// open must not trust it.
 fn an_opening_tried_again(seed: u64) -> Result<u64, String> {
     let sim = machine(seed, Disk::new());
     let model = Model::default();
     let files = ["*.seg", "superblock", "*/manifest", "*"][(seed % 4) as usize];
-    // Half of them while the database is created, the others after a kill.
+    // Half of the seeds fail while the database is created, the others after a process crash.
     if seed.is_multiple_of(2) {
         let (host, model) = (sim.host(), Rc::clone(&model));
         let filled = sim.block_on(async move {
@@ -163,7 +165,7 @@ fn an_opening_tried_again(seed: u64) -> Result<u64, String> {
             let (engine, refused) = match first {
                 Ok(engine) => (engine, 0),
                 Err(Error::Io { op: "sync" | "write" | "clear", .. }) => (open(&host).await.map_err(text)?, 1),
-                Err(error) => return Err(format!("the opening was refused with {error}")),
+                Err(error) => return Err(format!("the open failed with {error}")),
             };
             let mut written = Ok(());
             for key in 0..KEYS {
@@ -185,10 +187,11 @@ fn an_opening_tried_again(seed: u64) -> Result<u64, String> {
 
 #[test]
 fn an_opening_does_not_believe_what_a_failed_sync_left() {
-    assert!(for_seeds(0..112, an_opening_tried_again) > 10, "hardly any opening was refused");
+    assert!(for_seeds(0..112, an_opening_tried_again) > 10, "too few opens failed");
 }
 
-/// A shard that stops while its memory is full refuses at once what waits for room there, and all that comes.
+/// A shard that is poisoned while its memory is full immediately fails the stalled writes and all
+/// later ones.
 fn stopped_when_full(seed: u64) -> Result<u64, String> {
     let sim = machine(seed, Disk::new());
     sim.set_faults(Faults::new([FaultRule::new("*/manifest", Fault::SyncError, When::Nth(5))]));

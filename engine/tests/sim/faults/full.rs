@@ -1,4 +1,4 @@
-//! The disk is full, or what the background needs cannot be made.
+//! A full disk, and background work that cannot create its files.
 
 use super::*;
 
@@ -6,7 +6,7 @@ fn bytes_used(sim: &Sim) -> u64 {
     sim.disk(|disk| disk.bytes_used())
 }
 
-/// A full disk refuses puts and nothing else; with room, work goes on.
+/// A full disk rejects only puts. Once space is freed, writes resume.
 fn a_full_disk(seed: u64) -> Result<u64, String> {
     let sim = machine(seed, Disk::new());
     let (host, model) = (sim.host(), Model::default());
@@ -15,7 +15,7 @@ fn a_full_disk(seed: u64) -> Result<u64, String> {
     let ran = sim.block_on({
         let (sim, model) = (sim.clone(), Rc::clone(&model));
         async move {
-            // Half of the smallest segment holds seven deletes that are synced one by one.
+            // Half of the smallest segment holds seven individually synced deletes.
             let (options, deletes) = if seed.is_multiple_of(3) { (options(), KEYS / 2) } else { (roomy(), KEYS) };
             let engine = Engine::open_on(host, options).await.map_err(text)?;
             let outcome = async {
@@ -43,7 +43,7 @@ fn a_full_disk(seed: u64) -> Result<u64, String> {
                     for key in 0..KEYS {
                         write(&engine, &model, key, Some(5_000 + key), 3_000)
                             .await
-                            .map_err(|e| format!("after room was made: {e}"))?;
+                            .map_err(|e| format!("after freeing space: {e}"))?;
                     }
                     engine.checkpoint_async().await.map_err(text)?;
                 }
@@ -68,7 +68,8 @@ fn a_full_disk_refuses_puts_lets_deletes_pass_and_goes_on_when_there_is_room() {
     assert!(for_seeds(0..12, a_full_disk) > 0);
 }
 
-/// Locks are held when the disk becomes full: they can be let go of, one by one and with their session, and stay so.
+/// Locks that are held when the disk fills up can be released, individually or by ending their
+/// session, and stay released.
 fn unlocks_on_a_full_disk(seed: u64) -> Result<u64, String> {
     const LOCKS: usize = 8;
     let sim = machine(seed, Disk::new());
@@ -107,14 +108,14 @@ fn unlocks_on_a_full_disk(seed: u64) -> Result<u64, String> {
                 let let_go = client.release(lock, Some(Durability::Sync)).await;
                 let_go.map_err(|e| format!("a release on a full disk: {e}"))?;
             }
-            client.end_session(other).await.map_err(|e| format!("a session's end on a full disk: {e}"))?;
+            client.end_session(other).await.map_err(|e| format!("ending a session on a full disk: {e}"))?;
             for name in &names {
                 if client.lock_info(name).await.map_err(text)?.is_some_and(|info| !info.holds.is_empty()) {
                     return Err("a lock is still held".into());
                 }
             }
             if let Ok(grant) = client.acquire(&names[0], ask(one)).await {
-                return Err(format!("a lock was granted without room for it: {grant:?}"));
+                return Err(format!("a lock was granted on a full disk: {grant:?}"));
             }
             std::mem::forget(engine);
             Ok(refused)
@@ -125,11 +126,11 @@ fn unlocks_on_a_full_disk(seed: u64) -> Result<u64, String> {
     let checked = sim.block_on({
         let (sim, host) = (sim.clone(), sim.host());
         async move {
-            // Still full.
+            // The disk is still full.
             let engine = Engine::open_on(Arc::clone(&host), roomy()).await.map_err(|e| format!("opening: {e}"))?;
             for name in &names {
                 if engine.client().lock_info(name).await.map_err(text)?.is_some_and(|info| !info.holds.is_empty()) {
-                    return Err("a lock that was let go of is held after a crash".to_owned());
+                    return Err("a released lock is held again after a crash".to_owned());
                 }
             }
             sim.set_capacity(None);
@@ -147,7 +148,8 @@ fn a_full_disk_lets_locks_go() {
     assert!(for_seeds(0..8, unlocks_on_a_full_disk) > 0);
 }
 
-/// What the background needs and cannot have: puts are refused with the reason, and nothing else waits.
+/// Background work cannot create tables or segments. Puts fail with the cause, and nothing else
+/// blocks.
 fn a_blocked_background(seed: u64) -> Result<u64, String> {
     let sim = machine(seed, Disk::new());
     let (host, model) = (sim.host(), Model::default());
@@ -180,7 +182,7 @@ fn a_blocked_background(seed: u64) -> Result<u64, String> {
                     }
                 }
                 if refused == 0 {
-                    return Err("nothing was refused".into());
+                    return Err("no write was rejected".into());
                 }
                 verify_strictly(&engine, &model)?;
                 for key in 0..KEYS {
@@ -191,7 +193,7 @@ fn a_blocked_background(seed: u64) -> Result<u64, String> {
                 executor.sleep(Duration::from_secs(5)).await;
                 for key in 0..KEYS {
                     let put = write(&engine, &model, key, Some(5_000 + key), 3_000).await;
-                    put.map_err(|e| format!("after it was mended: {e}"))?;
+                    put.map_err(|e| format!("after the fault was cleared: {e}"))?;
                 }
                 engine.checkpoint_async().await.map_err(text)?;
                 verify_strictly(&engine, &model)?;
@@ -214,7 +216,8 @@ fn where_tables_or_segments_cannot_be_made_puts_are_refused_and_deletes_and_read
     assert!(for_seeds(0..16, a_blocked_background) > 0);
 }
 
-/// A value larger than the spare segment, on a full disk, is refused and keeps nobody else waiting.
+/// On a full disk, a value larger than the preallocated segment is rejected and blocks no other
+/// write.
 #[test]
 fn a_value_that_no_segment_can_hold_is_refused_on_a_full_disk() {
     let sim = machine(5, Disk::new());

@@ -1,4 +1,4 @@
-//! Faults of a seed's choice, together.
+//! A combination of faults that the seed chooses.
 
 use super::*;
 
@@ -7,26 +7,26 @@ const fn row(kind: &'static str, files: &'static str, fault: Fault, why_we_survi
 }
 
 const ROWS: [FaultRow; 12] = [
-    row("log segment", "*.seg", Fault::WriteError, "the shard stops; nobody who waits is answered"),
-    row("log segment", "*.seg", Fault::SyncError, "the same; the sync is not tried again"),
-    row("log segment", "*.seg", Fault::Slow, "nobody is answered earlier"),
-    row("log directory", "*/wal", Fault::SyncDirError, "the new segment is removed and made again"),
+    row("log segment", "*.seg", Fault::WriteError, "the shard is poisoned; no pending write is acknowledged"),
+    row("log segment", "*.seg", Fault::SyncError, "the same; the sync is not retried"),
+    row("log segment", "*.seg", Fault::Slow, "no write is acknowledged early"),
+    row("log directory", "*/wal", Fault::SyncDirError, "the new segment is removed and recreated"),
     row(
         "log segment",
         "*.seg",
         Fault::NameError,
-        "a spare is made later, a trimmed segment removed at the next opening",
+        "a segment is preallocated later; a trimmed one is removed at the next open",
     ),
-    row("table", "*.table", Fault::WriteError, "the checkpoint is tried again; the log still has all"),
+    row("table", "*.table", Fault::WriteError, "the flush is retried; the log still has everything"),
     row("table", "*.table", Fault::SyncError, "the same, in another file"),
     row("table", "*.table", Fault::NameError, "the same"),
-    row("table", "*.table", Fault::ReadError, "the same: it was not named yet"),
-    row("table directory", "*/tables", Fault::SyncDirError, "the same: no manifest names them"),
-    row("manifest", "*/manifest", Fault::WriteError, "the other copy stands; the checkpoint is tried again"),
-    row("manifest", "*/manifest", Fault::SyncError, "the shard stops"),
+    row("table", "*.table", Fault::ReadError, "the same: no manifest lists it yet"),
+    row("table directory", "*/tables", Fault::SyncDirError, "the same: no manifest lists them"),
+    row("manifest", "*/manifest", Fault::WriteError, "the other copy is intact; the flush is retried"),
+    row("manifest", "*/manifest", Fault::SyncError, "the shard is poisoned"),
 ];
 
-/// A mix of faults of the seed's choice while it works; then a crash, and no faults any more.
+/// Writes under a mix of faults that the seed chooses, then crashes and reopens without faults.
 fn a_mix(seed: u64) -> Result<u64, String> {
     let sim = machine(seed, Disk::new());
     let model = Model::default();
@@ -45,13 +45,14 @@ fn a_mix(seed: u64) -> Result<u64, String> {
                     match outcome {
                         Ok(()) => {}
                         Err(Error::Poisoned(_) | Error::Busy { .. }) => failed += 1,
-                        // Segments or tables could not be made for long; nothing was done.
+                        // Segments or tables could not be created for a long time. The write had no
+                        // effect.
                         Err(error @ Error::Io { .. }) if !error.may_have_committed() => failed += 1,
                         Err(error) => return Err(format!("write {n}: {error}")),
                     }
                     verify_strictly(&engine, &model)?;
                     if n % 20 == 10 {
-                        // It may fail; the next one is tried all the same.
+                        // A flush may fail. The next one is still attempted.
                         failed += u64::from(engine.checkpoint_async().await.is_err());
                     }
                 }
@@ -76,5 +77,5 @@ fn a_mix(seed: u64) -> Result<u64, String> {
 
 #[test]
 fn whatever_fails_nothing_answered_is_lost() {
-    assert!(for_seeds(0..40, a_mix) > 0, "no fault struck");
+    assert!(for_seeds(0..40, a_mix) > 0, "no fault was injected");
 }

@@ -1,5 +1,6 @@
-//! Disks that fail, fill up, crawl or rot: what was answered is there at the next opening, what was not is refused in
-//! the words that docs/internals/recovery.md promises, and nothing is read that was never written.
+//! Disk fault injection: disks that fail, fill up, slow down or corrupt data. Acknowledged writes
+//! survive the next open, other writes fail with the errors that docs/internals/recovery.md
+//! specifies, and no read returns data that was never written.
 
 pub mod failing;
 mod full;
@@ -24,7 +25,7 @@ use crate::support::for_each_seed;
 const KS: Keyspace = Keyspace::DEFAULT;
 const KEYS: u64 = 12;
 
-/// What the world outside knows of one key: the value answered last, and those tried since.
+/// What clients know about one key: the last acknowledged value, and those attempted since.
 #[derive(Clone, Default, Debug)]
 struct Known {
     answered: Option<u64>,
@@ -41,7 +42,7 @@ fn options() -> Options {
     Options { shards: Some(2), segment_bytes: 64 << 10, memtable_bytes: 1 << 20, ..Options::default() }
 }
 
-/// Segments that hold many of the values written here.
+/// Options with segments that hold many of the values written here.
 fn roomy() -> Options {
     Options { segment_bytes: 1 << 20, memtable_bytes: 8 << 20, ..options() }
 }
@@ -66,7 +67,7 @@ fn number_of(value: &[u8]) -> Result<u64, String> {
     if value[8..].iter().all(|b| *b == number as u8) { Ok(number) } else { Err(format!("a mixed value {number}")) }
 }
 
-/// Put a number, or delete, and note how it went.
+/// Puts a number or deletes the key, and records the outcome in the model.
 async fn write(engine: &Engine, model: &Model, key: u64, number: Option<u64>, len: usize) -> Result<(), Error> {
     let options = WriteOptions { durability: Some(Durability::Sync), ..WriteOptions::default() };
     model.borrow_mut().entry(key).or_default().tried.push(number);
@@ -78,7 +79,7 @@ async fn write(engine: &Engine, model: &Model, key: u64, number: Option<u64>, le
     let known = model.entry(key).or_default();
     match &outcome {
         Ok(()) => *known = Known { answered: number, tried: Vec::new() },
-        // Nothing was done.
+        // The write had no effect.
         Err(error) if !error.may_have_committed() => drop(known.tried.pop()),
         Err(_) => {}
     }
@@ -90,7 +91,7 @@ fn read(engine: &Engine, key: u64) -> Result<Option<u64>, String> {
     value.map(|value| number_of(&value.bytes)).transpose()
 }
 
-/// Each key shows what was answered, or what was tried since and may have committed.
+/// Checks that each key has its acknowledged value, or a later one that may have committed.
 fn verify(engine: &Engine, model: &Model) -> Result<(), String> {
     for (key, known) in &*model.borrow() {
         let found = read(engine, *key)?;
@@ -101,18 +102,19 @@ fn verify(engine: &Engine, model: &Model) -> Result<(), String> {
     Ok(())
 }
 
-/// While the engine runs, a strong read shows exactly what was answered.
+/// Checks that each key has exactly its acknowledged value, as it must while the engine runs.
 fn verify_strictly(engine: &Engine, model: &Model) -> Result<(), String> {
     for (key, known) in &*model.borrow() {
         let found = read(engine, *key)?;
         if found != known.answered {
-            return Err(format!("key {key} reads {found:?} while it runs; {known:?}"));
+            return Err(format!("key {key} reads {found:?} on the running engine; {known:?}"));
         }
     }
     Ok(())
 }
 
-/// Whoever saves what a failed database has may be the first who scans it.
+/// Checks that a scan matches point reads. Rescuing the data of a failed database may be its first
+/// scan.
 async fn scan_agrees_with_gets(engine: &Engine) -> Result<(), String> {
     let client = engine.client();
     let snapshot = client.snapshot_async().await.map_err(|e| format!("a snapshot: {e}"))?;
@@ -127,7 +129,7 @@ async fn scan_agrees_with_gets(engine: &Engine) -> Result<(), String> {
     Ok(())
 }
 
-/// Open without faults, compare, close, check every byte.
+/// Opens without faults, compares with the model, closes, and runs the integrity check.
 async fn verify_reopened(host: &Arc<dyn Host>, model: &Model) -> Result<(), String> {
     let engine = open(host).await.map_err(|e| format!("reopening: {e}"))?;
     let outcome = verify(&engine, model);
@@ -140,7 +142,7 @@ fn machine(seed: u64, disk: Disk) -> Sim {
     Sim::with(seed, SimConfig { step_budget: 1_000_000, ..SimConfig::of_seed(seed) }, disk)
 }
 
-/// Run the scenario of each seed; what it returns is counted.
+/// Runs the scenario for each seed and sums the results.
 fn for_seeds(usual: std::ops::Range<u64>, run: fn(u64) -> Result<u64, String>) -> u64 {
     let counts = for_each_seed(usual, run);
     counts.values().sum()

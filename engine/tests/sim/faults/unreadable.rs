@@ -1,8 +1,8 @@
-//! A file cannot be read, or has a flipped bit.
+//! Unreadable files and flipped bits.
 
 use super::*;
 
-/// What cannot be read keeps the database closed, with the file's name, and nothing is lost by that.
+/// An unreadable file fails the open with an error that names it, and no data is lost as a result.
 fn an_unreadable_file(seed: u64) -> Result<u64, String> {
     let sim = machine(seed, Disk::new());
     let model = Model::default();
@@ -12,7 +12,7 @@ fn an_unreadable_file(seed: u64) -> Result<u64, String> {
         async move {
             let engine = open(&host).await.map_err(text)?;
             let filled = fill(&engine, &model).await;
-            // Killed, so that the log is needed too.
+            // Kill the engine, so that recovery needs the log too.
             std::mem::forget(engine);
             filled
         }
@@ -24,7 +24,7 @@ fn an_unreadable_file(seed: u64) -> Result<u64, String> {
     let part = files.trim_start_matches('*');
     match opened {
         Err(error @ Error::Io { .. }) if error.to_string().contains(part) => {}
-        other => return Err(format!("{files} cannot be read, and the opening said {other:?}")),
+        other => return Err(format!("{files} is unreadable, but the open returned {other:?}")),
     }
     sim.set_faults(Faults::default());
     sim.block_on(verify_reopened(&sim.host(), &model)).map_err(text)??;
@@ -37,7 +37,7 @@ fn a_file_that_cannot_be_read_keeps_the_database_closed_by_its_name() {
     for_seeds(0..10, an_unreadable_file);
 }
 
-/// Two shards with tables, closed in order.
+/// A cleanly closed database of two shards with tables.
 fn closed_database() -> (Disk, BTreeMap<Vec<u8>, u64>) {
     let sim = machine(3, Disk::new());
     let model = Model::default();
@@ -56,7 +56,7 @@ fn closed_database() -> (Disk, BTreeMap<Vec<u8>, u64>) {
     (disk, right)
 }
 
-/// Everything in it, by scan and by key.
+/// Reads all data, by scan and by key.
 async fn read_all(host: Arc<dyn Host>, keys: Vec<Vec<u8>>) -> Result<BTreeMap<Vec<u8>, u64>, Error> {
     let engine = open(&host).await?;
     let reading = async {
@@ -87,7 +87,8 @@ fn a_flipped_bit_gives_the_right_answer_or_an_error_that_names_the_file() {
         let mut rng = Rng::stream(seed, "rot");
         let (path, _) = rng.pick(&files).clone();
         let bytes = disk.read(&path).unwrap();
-        // Where something was written, or close to it: most of a root record's room is zeros.
+        // Pick a byte at or near written data: most of the space of a superblock or manifest is
+        // zeros.
         let written: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
         let near = if written.is_empty() { 0 } else { *rng.pick(&written) as u64 };
         let byte = (near + rng.below(64)).min(bytes.len() as u64 - 1);
@@ -108,5 +109,5 @@ fn a_flipped_bit_gives_the_right_answer_or_an_error_that_names_the_file() {
         sim.power_off();
     }
     println!("{refused} refused");
-    assert!(refused > 0 || seeds_asked(0..240).count() < 100, "no flip was noticed");
+    assert!(refused > 0 || seeds_asked(0..240).count() < 100, "no flipped bit was detected");
 }
