@@ -178,7 +178,7 @@ async fn check(life: Life<Model>) -> Result<(), String> {
 }
 
 pub fn run(seed: u64) -> Result<Summary, String> {
-    let mut plan = Plan::new("an_image_is_of_one_moment_after_every_death", seed);
+    let mut plan = Plan::new("a_backup_is_consistent_after_every_crash", seed);
     plan.config = SimConfig { step_budget: 1_000_000, ..plan.config };
     // Use all crash points when seeds are set explicitly.
     plan.points_max = std::env::var(SEEDS_VARIABLE).is_err().then_some(8);

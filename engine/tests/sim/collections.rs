@@ -176,7 +176,7 @@ async fn check(life: Life<Model>) -> Result<(), String> {
 }
 
 pub fn run(seed: u64) -> Result<Summary, String> {
-    let mut plan = Plan::new("collections_are_whole_after_every_death", seed);
+    let mut plan = Plan::new("collections_are_intact_after_every_crash", seed);
     plan.config = SimConfig { step_budget: 600_000, ..plan.config };
     plan.points_max = std::env::var(SEEDS_VARIABLE).is_err().then_some(16);
     plan.recovery_deaths = 1;

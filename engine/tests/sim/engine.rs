@@ -169,10 +169,10 @@ fn survives(name: &'static str, scenario: Scenario) {
 
 #[test]
 fn the_engine_survives_every_death() {
-    survives("the_engine_survives_every_death", |life, seed| Box::pin(scenario(life, seed)));
+    survives("the_engine_survives_every_crash", |life, seed| Box::pin(scenario(life, seed)));
 }
 
 #[test]
 fn short_writes_survive_every_death() {
-    survives("short_writes_survive_every_death", |life, seed| Box::pin(short_writes(life, seed)));
+    survives("short_writes_survive_every_crash", |life, seed| Box::pin(short_writes(life, seed)));
 }

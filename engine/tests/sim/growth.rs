@@ -80,7 +80,7 @@ async fn check(life: Life<Model>) -> Result<(), String> {
 }
 
 fn run(seed: u64) -> Result<Summary, String> {
-    let mut plan = Plan::new("files_grow_and_lose_nothing_at_any_death", seed);
+    let mut plan = Plan::new("growing_files_lose_nothing_at_any_crash", seed);
     plan.config = SimConfig { step_budget: 2_000_000, region_points: false, ..plan.config };
     plan.points_max = std::env::var(SEEDS_VARIABLE).is_err().then_some(12);
     (plan.damages, plan.recovery_deaths) = (1, 0);

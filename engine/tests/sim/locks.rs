@@ -507,7 +507,7 @@ async fn steps(engine: &Engine, world: &World) -> Result<(), String> {
 }
 
 fn run_script(seed: u64) -> Result<Summary, String> {
-    let mut plan = Plan::new("every_step_of_grant_release_and_expiry_is_died_at", seed);
+    let mut plan = Plan::new("grant_release_and_expiry_survive_a_crash_at_every_point", seed);
     plan.config = SimConfig { step_budget: 300_000, ..plan.config };
     plan.damages = 2;
     plan.recovery_deaths = 0;
@@ -529,7 +529,7 @@ fn every_step_of_grant_release_and_expiry_is_died_at() {
 type Counts = [u64; 4];
 
 fn run(seed: u64) -> Result<(Summary, Counts), String> {
-    let mut plan = Plan::new("no_two_believe_in_a_lock_after_any_death", seed);
+    let mut plan = Plan::new("mutual_exclusion_holds_after_any_crash", seed);
     plan.config = SimConfig { step_budget: 300_000, ..plan.config };
     plan.points_max = Some(12);
     plan.damages = 2;

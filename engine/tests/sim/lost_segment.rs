@@ -80,7 +80,7 @@ async fn check(life: Life<Model>) -> Result<(), String> {
 }
 
 pub fn run(seed: u64) -> Result<Summary, String> {
-    let plan = Plan::new("a_lost_segment_is_missed", seed);
+    let plan = Plan::new("a_lost_segment_is_detected", seed);
     let config = SimConfig { step_budget: 200_000, ..plan.config.clone() };
     // Recovery of a log without a missing segment has its own tests.
     let plan = Plan { config, damages: 1, points_max: Some(150), recovery_deaths: 0, ..plan };

@@ -217,7 +217,7 @@ async fn check(life: Life<Model>, counts: Counts) -> Result<(), String> {
 
 fn run(seed: u64, points_max: Option<usize>) -> Result<Summary, String> {
     let counts = Counts::of(seed);
-    let mut plan = Plan::new("every_key_is_there_once_after_every_death", seed);
+    let mut plan = Plan::new("every_key_exists_once_after_every_crash", seed);
     plan.config = SimConfig { step_budget: 300_000, ..plan.config };
     plan.points_max = points_max;
     plan.damages = 1;

@@ -292,7 +292,7 @@ async fn check(life: Life<Model>, seed: u64) -> Result<(), String> {
 }
 
 fn run(seed: u64) -> Result<Summary, String> {
-    let mut plan = Plan::new("commits_over_shards_are_whole_or_absent", seed);
+    let mut plan = Plan::new("cross_shard_commits_are_atomic_after_every_crash", seed);
     plan.config = SimConfig { step_budget: 600_000, ..plan.config };
     plan.points_max = Some(20);
     plan.damages = 2;

@@ -369,7 +369,7 @@ async fn check(life: Life<Model>, seed: u64) -> Result<(), String> {
 }
 
 pub fn run(seed: u64) -> Result<(Summary, [u64; 4]), String> {
-    let mut plan = Plan::new("a_watcher_sees_the_whole_history_over_any_death", seed);
+    let mut plan = Plan::new("a_watcher_sees_the_complete_history_across_any_crash", seed);
     plan.config = SimConfig { step_budget: 600_000, ..plan.config };
     plan.points_max = Some(12);
     plan.damages = 2;
