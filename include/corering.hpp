@@ -1,19 +1,21 @@
 /*
  * Corering for C++17: RAII over corering.h, header only.
  *
- * Every call comes twice. `try_put(...)` returns a `corering::result<T>` and throws nothing of its own; `put(...)`
- * returns the T or throws `corering::error`. With exceptions switched off (or CORERING_NO_EXCEPTIONS defined) only the
- * first family is there.
+ * Every call has two forms. `try_put(...)` returns a `corering::result<T>` and throws nothing of
+ * its own; `put(...)` returns the T or throws `corering::error`. With exceptions disabled (or
+ * CORERING_NO_EXCEPTIONS defined), only the first form exists.
  *
- * Objects move and do not copy; their destructors free what they hold. A database may go before its batches, snapshots,
- * iterators and queues: they then answer `closed`. Threads are as in corering.h: `db`, `snapshot` and
- * `completion_queue` for any number at once, `batch`, `iterator` and `transaction` for one at a time; `session` for any number, but its end;
- * `lock` for one.
+ * Objects are move-only, and their destructors free what they hold. A database may be destroyed
+ * before its batches, snapshots, iterators and queues, which then return `closed`.
+ *
+ * Thread safety is as in corering.h. Any number of threads may share a `db`, `snapshot` or
+ * `completion_queue`, and a `session` except to end it. A `batch`, `iterator`, `transaction` or
+ * `lock` is for one thread at a time.
  */
 #ifndef CORERING_HPP
 #define CORERING_HPP
 
-/* Visual C++ says its standard by another name. */
+/* Visual C++ reports its standard in _MSVC_LANG. */
 #if __cplusplus < 201703L && (!defined(_MSVC_LANG) || _MSVC_LANG < 201703L)
 #error "corering.hpp needs C++17: compile with -std=c++17 or later"
 #else
@@ -42,7 +44,7 @@
 #include <exception>
 #endif
 
-/* What it stands behind lends memory: clang warns where that is kept for longer than the lender lives. */
+/* Marks a function whose result borrows from the object. clang warns if the result outlives it. */
 #if defined(__clang__) && defined(__has_cpp_attribute)
 #if __has_cpp_attribute(clang::lifetimebound)
 #define CORERING_LENDS [[clang::lifetimebound]]
@@ -59,7 +61,7 @@ using status = corering_status;
 
 /* ---- errors ---- */
 
-/// What went wrong: a status for the program, a text for people.
+/// An error: a status for the program, and a message for people.
 struct failure {
     status code = CORERING_OK;
     std::string message;
@@ -68,12 +70,13 @@ struct failure {
 
     /// Nothing was done, and the same call may succeed later.
     bool retryable() const noexcept { return corering_status_is_retryable(code); }
-    /// Nothing was done, for reasons of others' work; a full disk is retryable, too, but not by trying at once.
+    /// Nothing was done because of contention, so an immediate retry may succeed. A full disk is
+    /// retryable too, but not immediately.
     bool lost_a_race() const noexcept { return code == CORERING_ERROR_CONFLICT || code == CORERING_ERROR_BUSY; }
-    /// The write was not acknowledged, yet may be found later.
+    /// The write was not acknowledged, but may still have committed.
     bool may_have_committed() const noexcept { return corering_status_may_have_committed(code); }
 
-    /// The failure that this thread's last call answered with.
+    /// The failure of this thread's last call.
     static failure last(status code) {
         std::size_t len = 0;
         std::string text(256, '\0');
@@ -87,7 +90,7 @@ struct failure {
 };
 
 #ifndef CORERING_NO_EXCEPTIONS
-/// A failure, thrown.
+/// The exception that carries a `failure`.
 class error : public std::exception {
 public:
     explicit error(failure what) : what_(std::move(what)) {}
@@ -103,7 +106,7 @@ private:
 };
 #endif
 
-/// A value of type T, or why there is none.
+/// A value of type T, or a failure.
 template <class T>
 class [[nodiscard]] result {
 public:
@@ -131,7 +134,7 @@ private:
     std::variant<T, corering::failure> state_;
 };
 
-/// Nothing, or what went wrong.
+/// The value of a `result` that carries no data.
 struct done {};
 
 namespace detail {
@@ -143,7 +146,7 @@ inline result<done> check(status code) {
     return done{};
 }
 
-/// A handle that is freed when it goes.
+/// Owns a handle and frees it on destruction.
 template <class T, corering_status (*Free)(T *)>
 class handle {
 public:
@@ -172,7 +175,7 @@ inline std::uint64_t unix_ms(std::chrono::system_clock::time_point at) {
     return ms > 0 ? static_cast<std::uint64_t>(ms) : 1;
 }
 
-/// A span as C has it; one that is over is none.
+/// Converts a duration for the C ABI. A negative one becomes zero.
 inline std::uint64_t span_ms(std::chrono::milliseconds span) noexcept {
     return span.count() > 0 ? static_cast<std::uint64_t>(span.count()) : 0;
 }
@@ -185,7 +188,8 @@ inline bytes view(const std::uint8_t *data, std::size_t len) noexcept {
     return bytes(reinterpret_cast<const char *>(data), len);
 }
 
-/// Sizes a string that a get is to fill. Growing writes zeroes, so it grows by what the last value suggests, not to all of its capacity.
+/// Sizes a string for a get to fill. Growing a string writes zeroes, so the size is based on the
+/// last value, not on the full capacity.
 inline void make_room(std::string &into) {
     into.resize(std::min(into.capacity(), std::max<std::size_t>(2 * into.size(), 4096)));
 }
@@ -196,21 +200,21 @@ inline void make_room(std::string &into) {
 
 using std::chrono::milliseconds;
 
-/// When a write is answered; see corering_durability.
+/// When a write is acknowledged; see corering_durability.
 struct durability {
     std::uint32_t level = CORERING_DURABILITY_DEFAULT;
     std::uint32_t interval_ms = 0;
 
     static durability sync() noexcept { return {CORERING_DURABILITY_SYNC, 0}; }
     static durability interval(milliseconds within) noexcept {
-        /* Of what does not fit, the library says so. */
+        /* An out-of-range interval becomes a value that the library rejects. */
         const bool fits = within.count() > 0 && within.count() < UINT32_MAX;
         return {CORERING_DURABILITY_INTERVAL, fits ? static_cast<std::uint32_t>(within.count()) : UINT32_MAX};
     }
     static durability none() noexcept { return {CORERING_DURABILITY_NONE, 0}; }
 };
 
-/// How the blocks of new tables are compressed. Tables of every kind are read, whatever is chosen.
+/// The compression of new SSTables. Existing tables are readable whatever is chosen.
 enum class compression : std::uint32_t { lz4 = 0, none = CORERING_OPEN_COMPRESS_NONE, zstd = CORERING_OPEN_COMPRESS_ZSTD };
 
 /// How a database is opened; zero means the engine's default.
@@ -223,33 +227,37 @@ struct open_options {
     std::uint64_t memtable_bytes = 0;
     std::uint64_t segment_bytes = 0;
     std::uint32_t inbox_len = 0;
-    /// Bytes of each shard's log that are kept beyond what recovery needs, for watches from further back.
+    /// Bytes of each shard's log that are retained beyond what recovery needs, for watches that
+    /// start in the past.
     std::uint64_t history_bytes = 0;
-    /// Memory for all shards; 0: half of what the machine or the process's control group grants.
+    /// The memory budget of all shards; 0: half of what the machine or the process's cgroup grants.
     std::uint64_t memory_bytes = 0;
-    /// Keep every commit in this directory, too, so that `restore` can go on from an image to any moment; empty: do not.
+    /// The directory of the log archive, with which `restore` can roll a backup forward to any
+    /// point in time; empty: no archive.
     std::string keep_log{};
-    /// Changes nothing in the directory, which may lie on a read-only file system; writes and locks are refused.
+    /// Changes nothing in the directory, which may be on a read-only file system. Writes and locks
+    /// are rejected.
     bool read_only = false;
     corering::compression compression = corering::compression::lz4;
 };
 
-/// How long something lasts; zero: as long as the option's comment says. A span below zero, such as `deadline - now` behind the deadline,
-/// is refused with CORERING_ERROR_INVALID_ARGUMENT.
+/// A duration in options. Each option documents what zero means. A negative duration, such as
+/// `deadline - now` after the deadline, is rejected with CORERING_ERROR_INVALID_ARGUMENT.
 class lifetime : public milliseconds {
 public:
     constexpr lifetime() noexcept : milliseconds(0) {}
-    /// Rounded away from zero to milliseconds, so that no other span becomes zero.
+    /// Rounds away from zero to milliseconds, so that a non-zero duration never becomes zero.
     template <class Rep, class Period>
     constexpr lifetime(const std::chrono::duration<Rep, Period> &span)
         : milliseconds(span < span.zero() ? std::chrono::floor<milliseconds>(span) : std::chrono::ceil<milliseconds>(span)) {}
 
     constexpr bool given() const noexcept { return count() != 0; }
-    /// As the options of corering.h have it, where 0 is not given and no span is half an eternity.
+    /// The value for the options of corering.h: 0 if unset, and a value that the library rejects if
+    /// negative.
     constexpr std::uint64_t raw() const noexcept { return count() >= 0 ? static_cast<std::uint64_t>(count()) : UINT64_MAX; }
 };
 
-/// Bytes of its own, made of whatever has some.
+/// An owned copy of some bytes.
 class owned_bytes : public std::string {
 public:
     owned_bytes() = default;
@@ -258,7 +266,7 @@ public:
     owned_bytes(const char *from) : std::string(from) {}
     owned_bytes(const char *from, std::size_t len) : std::string(bytes(from, len)) {}
 
-    /// As those of `bytes`.
+    /// Like the functions of `bytes`.
     void remove_prefix(std::size_t len) { erase(0, len); }
     void remove_suffix(std::size_t len) { erase(size() - len); }
 };
@@ -267,18 +275,19 @@ public:
 struct write_options {
     std::uint32_t keyspace = 0;
     corering::durability durability{};
-    /// The value ceases to exist so long from now; zero: never.
+    /// The time to live; zero: no expiry.
     lifetime ttl{};
-    /// The value ceases to exist then. Not together with ttl.
+    /// The expiry time. Cannot be combined with `ttl`.
     std::optional<std::chrono::system_clock::time_point> expires_at{};
-    /// The write takes effect only if all of these hold at that moment, else it fails as fenced; see `guarded_by`.
+    /// The write takes effect only if all these guards hold at that moment, and otherwise fails as
+    /// fenced. See `guarded_by`.
     std::vector<corering_guard> guards{};
-    /// Keys that are put go when this session ends; none: they stay. See `ephemeral`.
+    /// Keys that are put are deleted when this session ends; none: they persist. See `ephemeral`.
     std::optional<corering_session> session{};
-    /// What the names in `guards` point to, if `guarded_by` put them there.
+    /// Keeps alive the names that `guarded_by` put in `guards`.
     std::vector<std::shared_ptr<const std::string>> guard_names{};
 
-    /// It borrows the guards and the session.
+    /// The result borrows the guards and the session.
     corering_write_options raw() const {
         corering_write_options raw{};
         raw.struct_size = sizeof raw;
@@ -305,7 +314,7 @@ struct read_options {
     inline corering_read_options raw() const;
 };
 
-/// What a scan runs over.
+/// The range and options of a scan.
 struct range {
     std::uint32_t keyspace = 0;
     std::optional<owned_bytes> lower{};
@@ -314,7 +323,7 @@ struct range {
     bool lower_exclusive = false;
     bool upper_inclusive = false;
     bool reverse = false;
-    /// At most so many entries; 0: all.
+    /// The maximum number of entries; 0: no limit.
     std::uint64_t limit = 0;
     const corering::snapshot *snapshot = nullptr;
     /// Leaves out the collections of Redis clients; see `db::type`.
@@ -322,11 +331,11 @@ struct range {
     /// Every value is empty.
     bool keys_only = false;
 
-    /// It borrows the bounds.
+    /// The result borrows the bounds.
     inline corering_scan_options raw() const;
 };
 
-/// What a conditional write asks of what is there.
+/// What a conditional write requires of the current value.
 class condition {
 public:
     static condition absent() { return condition(CORERING_IF_ABSENT); }
@@ -348,13 +357,13 @@ public:
 private:
     explicit condition(std::uint32_t kind) { raw_.kind = kind; }
     corering_condition raw_{};
-    /* In its place while there is a copy of the condition. */
+    /* Shared, so that its address is stable while any copy of the condition exists. */
     std::shared_ptr<const std::string> expected_{};
 };
 
-/* ---- what comes back ---- */
+/* ---- results ---- */
 
-/// A value in memory of the library, freed when it goes.
+/// A value in memory allocated by the library, freed on destruction.
 class value {
 public:
     explicit value(corering_value raw) noexcept : raw_(raw) {}
@@ -367,11 +376,11 @@ public:
     value &operator=(const value &) = delete;
     ~value() { (void)corering_value_free(&raw_); }
 
-    /// Memory of this object: it goes when this does. `str` copies.
+    /// Valid as long as this object. `str` copies.
     bytes view() const noexcept CORERING_LENDS { return detail::view(raw_.data, raw_.len); }
     std::string str() const { return std::string(detail::view(raw_.data, raw_.len)); }
     std::uint64_t version() const noexcept { return raw_.version; }
-    /// Milliseconds since 1970 at which it ceases to exist; 0: never.
+    /// Expiry time in milliseconds since 1970; 0: never.
     std::uint64_t expires_at_ms() const noexcept { return raw_.expires_at_ms; }
 
 private:
@@ -389,14 +398,15 @@ enum class key_type : std::uint32_t {
     other = CORERING_TYPE_OTHER,
 };
 
-/// What became of a conditional write: the commit, or what stands in its way (0: nothing is there).
+/// The outcome of a conditional write. `version` is the commit version or, if it was refused, the
+/// version of the current value (0: there is none).
 struct put_if_outcome {
     bool done;
     std::uint64_t version;
     explicit operator bool() const noexcept { return done; }
 };
 
-/// A key and its value, in memory of the iterator, until its next step.
+/// A key and its value, in the iterator's memory. Valid until the iterator advances.
 struct entry {
     bytes key;
     bytes value;
@@ -414,7 +424,7 @@ public:
     bool ok() const noexcept { return raw_.status >= 0; }
     std::uint64_t version() const noexcept { return raw_.version; }
     std::int64_t integer() const noexcept { return raw_.integer; }
-    /// Of a get that found something. Memory of this object.
+    /// The value that a get found. Valid as long as this object.
     bytes value() const noexcept CORERING_LENDS { return ok() ? value_.view() : bytes(); }
     /// Only if not ok().
     failure error() const { return failure{raw_.status, value_.str(), static_cast<int>(raw_.integer)}; }

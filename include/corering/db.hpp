@@ -1,4 +1,4 @@
-/* The database of corering.hpp. Include that, not this. */
+/* The database class. Include <corering.hpp> instead of this file. */
 #ifndef CORERING_DB_HPP
 #define CORERING_DB_HPP
 
@@ -8,7 +8,8 @@
 
 namespace corering {
 
-/// An open database, closed when it goes. `close` says how that went; the destructor cannot.
+/// An open database, closed on destruction. Call `close` to see errors, which the destructor cannot
+/// report.
 class db {
 public:
     explicit db(corering_db *raw) noexcept : raw_(raw) {}
@@ -36,8 +37,9 @@ public:
         return made<db>(
             [&](corering_db **out) { return corering_open(CORERING_ABI_VERSION, path.c_str(), &raw, out); });
     }
-    /// Makes a database in the directory `path`, which is missing or empty, of an image that `backup` made. With `log`, the directory that
-    /// `open_options::keep_log` named, it goes on from there by what was committed since: until a moment, or to the log's end.
+    /// Restores the backup `image` into the directory `path`, which must be missing or empty. With
+    /// `log`, the log archive that `open_options::keep_log` named, it replays later commits up to
+    /// `until`, or to the end of the log.
     static result<done> try_restore(const std::string &image, const std::string &path, const std::string &log = {},
                                     std::optional<std::chrono::system_clock::time_point> until = {}) {
         const auto since_1970 = until.value_or(std::chrono::system_clock::time_point{}).time_since_epoch();
@@ -45,7 +47,8 @@ public:
         return detail::check(corering_restore(image.c_str(), log.empty() ? nullptr : log.c_str(),
                                               static_cast<std::uint64_t>(until_ms), path.c_str()));
     }
-    /// Everything answered becomes durable, the threads end. The object is empty afterwards, whatever the outcome.
+    /// Makes all acknowledged writes durable and stops the threads. The object is empty afterwards,
+    /// whatever the outcome.
     result<done> try_close() { return detail::check(corering_close(raw_.release())); }
 
     result<std::optional<value>> try_get(bytes key, const read_options &options = {}) const {
@@ -57,7 +60,8 @@ public:
         }
         return code == CORERING_NOT_FOUND ? std::optional<value>() : std::optional<value>(value(found));
     }
-    /// Copies the value into `into`, whose memory is used again: the fast way. False if there is no such key.
+    /// Copies the value into `into` and reuses its memory, which is faster. Returns false if the
+    /// key does not exist.
     result<bool> try_get(bytes key, std::string &into, const read_options &options = {}) const {
         const auto raw = options.raw();
         for (detail::make_room(into);;) {
@@ -90,7 +94,7 @@ public:
         }
         return values;
     }
-    /// The values lie in `into`, whose memory is used again: the fast way.
+    /// The returned values point into `into`. Its memory is reused, which is faster.
     result<std::vector<std::optional<bytes>>> try_multi_get(const std::vector<bytes> &keys, std::string &into,
                                                             const read_options &options = {}) const {
         const auto raw = options.raw();
@@ -117,7 +121,7 @@ public:
         }
         return values;
     }
-    /// The commit.
+    /// Returns the commit version.
     result<std::uint64_t> try_put(bytes key, bytes value, const write_options &options = {}) {
         const auto raw = options.raw();
         std::uint64_t version = 0;
@@ -128,7 +132,8 @@ public:
         }
         return version;
     }
-    /// Stores under a new key: `prefix` and 20 digits, a number larger than those of all keys made so before. The key.
+    /// Stores a value under a new sequential key, and returns the key: `prefix` and a 20-digit
+    /// number that is larger than that of any earlier sequential key.
     result<std::string> try_put_sequential(bytes prefix, bytes value, const write_options &options = {}) {
         const auto raw = options.raw();
         std::string key(prefix.size() + 20, '\0');
@@ -140,7 +145,8 @@ public:
         }
         return key;
     }
-    /// What a key holds. Of a collection, gets and scans give internal bytes; a put of these destroys it.
+    /// The type of a key. For a collection, gets and scans return internal bytes; putting those
+    /// back destroys it.
     result<std::optional<key_type>> try_type(bytes key, const read_options &options = {}) const {
         const auto raw = options.raw();
         std::uint32_t found = 0;
@@ -150,9 +156,9 @@ public:
         }
         return code == CORERING_NOT_FOUND ? std::optional<key_type>() : std::optional<key_type>(static_cast<key_type>(found));
     }
-    /// Every change of keys, in the order of commits.
+    /// Watches keys: delivers every change, in commit order.
     result<watch> try_watch_keys(const watch_options &options = {}) const { return watch::try_open(raw_.get(), options); }
-    /// The session that a key goes with.
+    /// The id of the session that owns an ephemeral key.
     result<std::optional<std::uint64_t>> try_key_session(bytes key, const read_options &options = {}) const {
         const auto raw = options.raw();
         std::uint64_t id = 0;
@@ -162,7 +168,7 @@ public:
         }
         return code == CORERING_NOT_FOUND ? std::optional<std::uint64_t>() : std::optional<std::uint64_t>(id);
     }
-    /// Whether the key was there.
+    /// Returns whether the key existed.
     result<bool> try_erase(bytes key, const write_options &options = {}) {
         const auto raw = options.raw();
         bool existed = false;
@@ -183,7 +189,7 @@ public:
         }
         return put_if_outcome{code == CORERING_OK, version};
     }
-    /// The new number.
+    /// Returns the new number.
     result<std::int64_t> try_incr(bytes key, std::int64_t by = 1, const write_options &options = {}) {
         const auto raw = options.raw();
         std::int64_t number = 0;
@@ -193,7 +199,8 @@ public:
         }
         return number;
     }
-    /// Many independent operations, one hop for each shard. The completions are in the order of the operations.
+    /// Executes many independent operations, with one request per shard. The completions are in the
+    /// order of the operations.
     result<std::vector<completion>> try_execute(const std::vector<corering_op> &ops,
                                                 const write_options &options = {}) {
         const auto raw = options.raw();
@@ -222,7 +229,8 @@ public:
         const auto raw = options.raw();
         return made<transaction>([&](corering_tx **out) { return corering_tx_begin(raw_.get(), &raw, out); });
     }
-    /// The commit of a transaction that is over; none if it did not happen or wrote nothing; TRANSACTION_TOO_OLD if nobody knows any more.
+    /// The commit version of a finished transaction; none if it did not commit or wrote nothing.
+    /// Fails with TRANSACTION_TOO_OLD if the outcome is no longer recorded.
     result<std::optional<std::uint64_t>> try_fate(const transaction_id &id) const {
         corering_tx_id raw;
         std::copy(id.begin(), id.end(), std::begin(raw.bytes));
@@ -233,15 +241,17 @@ public:
         }
         return code == CORERING_NOT_FOUND ? std::optional<std::uint64_t>() : std::optional<std::uint64_t>(version);
     }
-    /// Waits before a transaction of this age (0: any) that failed `attempt` times before is run again, unless it will wait for its turn.
+    /// Backs off before retrying a transaction of age `again` (0: any) that has already failed
+    /// `attempt` times. Does not sleep if the retry will wait for its turn.
     result<done> try_pause(std::uint64_t again, std::uint32_t attempt) const {
         std::uint64_t nanoseconds = 0;
         const status code = corering_tx_pause_ns(raw_.get(), again, attempt, &nanoseconds);
         std::this_thread::sleep_for(std::chrono::nanoseconds(nanoseconds));
         return detail::check(code);
     }
-    /// Runs `f(transaction &)`, which returns a `result<done>`, and commits, again and again until that succeeds or fails for another reason
-    /// than others' work. After an outcome that nobody knows, and after `f` committed it by itself, it is not run again.
+    /// Runs `f(transaction &)`, which returns a `result<done>`, and commits. Retries until that
+    /// succeeds or fails for a reason other than contention. Does not retry after an unknown
+    /// outcome, or if `f` itself committed.
     template <class F>
     result<std::uint64_t> try_transact(F f, transaction_options options = {}) {
         for (std::uint32_t attempt = 0;; attempt++) {
@@ -279,11 +289,11 @@ public:
             }
         }
     }
-    /// Who holds locks: `session.acquire("name")`.
+    /// Creates a session, which owns locks: `session.acquire("name")`.
     result<session> try_new_session(const session_options &options = {}) {
         return session::try_open(raw_.get(), options);
     }
-    /// Who holds a lock, then who waits for it, in their order; empty if nobody does.
+    /// The holders of a lock, then its waiters in order; empty if there are none.
     result<std::vector<corering_lock_part>> try_lock_info(bytes name) const {
         std::vector<corering_lock_part> parts(16);
         for (;;) {
@@ -299,7 +309,7 @@ public:
             }
         }
     }
-    /// The locks that are held or waited for, in no order.
+    /// The locks that are held or waited for, in no particular order.
     result<std::vector<lock_entry>> try_locks() const {
         std::vector<lock_entry> locks;
         std::vector<corering_lock_entry> page(64);
@@ -332,12 +342,13 @@ public:
             }
         }
     }
-    /// Ends a session of which only the number is known.
+    /// Ends a session by its id, without its secret.
     result<done> try_kill_session(std::uint64_t id) { return detail::check(corering_session_kill(raw_.get(), id)); }
     result<done> try_sync() { return detail::check(corering_sync(raw_.get())); }
     result<done> try_checkpoint() { return detail::check(corering_checkpoint(raw_.get())); }
     result<done> try_compact() { return detail::check(corering_compact(raw_.get())); }
-    /// Makes an image of this moment in the directory `dest`, while the database serves; `restore` makes a database of it.
+    /// Takes a consistent online backup into the directory `dest`. `restore` creates a database
+    /// from it.
     result<done> try_backup(const std::string &dest) {
         return detail::check(corering_backup(raw_.get(), dest.c_str()));
     }
@@ -404,9 +415,9 @@ public:
         transaction begin(const transaction_options &options = {}) { return try_begin(options).value(); }
         std::optional<std::uint64_t> fate(const transaction_id &id) const { return try_fate(id).value(); }
         void pause(std::uint64_t again, std::uint32_t attempt) const { (void)try_pause(again, attempt).value(); }
-        /// Runs `f(transaction &)` and commits, again and again until that succeeds; what `f` returned is returned. Any exception but
-        /// a `corering::error` that others' work explains ends it, and so does an outcome that nobody knows, and any after `f` committed
-        /// it by itself.
+        /// Runs `f(transaction &)`, commits, and returns the result of `f`. Retries after a
+        /// `corering::error` caused by contention. Any other exception propagates, as does any
+        /// after an unknown outcome or after `f` itself committed.
         template <class F>
         auto transact(F f, transaction_options options = {}) -> decltype(f(std::declval<transaction &>())) {
             for (std::uint32_t attempt = 0;; attempt++) {
@@ -430,7 +441,7 @@ public:
                             throw;
                         }
                     }
-                } // It lets go of its keys before the pause.
+                } // Releases its key locks before the backoff.
                 pause(options.again, attempt);
             }
         }

@@ -1,4 +1,4 @@
-/* Sessions and locks of corering.hpp. Include that, not this. */
+/* Sessions and locks. Include <corering.hpp> instead of this file. */
 #ifndef CORERING_LOCKS_HPP
 #define CORERING_LOCKS_HPP
 
@@ -18,15 +18,16 @@ namespace corering {
 /// How a lock is taken.
 struct lock_options {
     std::uint32_t mode = CORERING_LOCK_EXCLUSIVE;
-    /// Of a semaphore: how many there are in all, and how many to take.
+    /// For a semaphore: the total number of permits, and how many to take.
     std::uint32_t permits = 0;
     std::uint32_t units = 0;
-    /// None: as long as the session lives; zero: not at all.
+    /// How long to wait for the grant. None: as long as the session lives; zero: not at all.
     std::optional<milliseconds> wait{};
-    /// It is lost after so long, unless the program renews it. Zero: as long as the session lives.
+    /// The lock is lost after this time unless the program renews it. Zero: it is held as long as
+    /// the session lives.
     lifetime lease{};
-    /// As `lease`, which it goes before; but the thread that keeps the session alive renews the lock, three times in each ttl, until it
-    /// is given back.
+    /// Like `lease`, which it overrides, but the session's keep-alive thread renews the lock three
+    /// times per ttl until it is released.
     lifetime ttl{};
     corering::durability durability{};
 
@@ -64,12 +65,13 @@ struct lock_options {
 
 namespace detail {
 
-/* What the thread of a session renews besides the session. Its locks know it as well: they may outlive the session's object. */
+/* The locks that a session's keep-alive thread renews. Shared with the locks, which may outlive the
+ * session object. */
 class roster {
 public:
     using clock = std::chrono::steady_clock;
 
-    /* The number by which the lock is known here. */
+    /* Registers a lock and returns its number in the roster. */
     std::uint64_t hold(bytes name, std::uint64_t token, milliseconds ttl) {
         const std::lock_guard<std::mutex> held(mutex_);
         const milliseconds every = std::max(ttl / 3, milliseconds(1));
@@ -81,7 +83,7 @@ public:
         const std::lock_guard<std::mutex> held(mutex_);
         locks_.erase(number);
     }
-    /* While a lock is upgraded the engine may know another token than we do. */
+    /* During an upgrade, the engine may have a newer token than the roster. */
     void upgrading(std::uint64_t number) {
         const std::lock_guard<std::mutex> held(mutex_);
         const auto found = locks_.find(number);
@@ -108,7 +110,7 @@ public:
         stopped_ = true;
         changed_.notify_all();
     }
-    /* Until it is stopped, or the session cannot be kept alive. */
+    /* Runs until it is stopped, or the session cannot be kept alive. */
     void run(corering_db *db, const corering_session &session, milliseconds every) {
         auto due = clock::now() + every;
         std::unique_lock<std::mutex> held(mutex_);
@@ -162,7 +164,8 @@ private:
                 corering_lock_renew(db, &session, then.name.data(), then.name.size(), then.token, nullptr);
             held.lock();
             if (code < 0 && !corering_status_is_retryable(code)) {
-                /* Unless it was given back meanwhile, or an upgrade gave it another token. */
+                /* The lock is lost, unless it was released meanwhile or an upgrade changed its
+                 * token. */
                 const auto found = locks_.find(one.first);
                 if (found != locks_.end() && found->second.token == then.token && !found->second.upgrading) {
                     found->second.lost = code;
@@ -181,18 +184,19 @@ private:
 
 } // namespace detail
 
-/// What remains after a lock was given back.
+/// The result of releasing a lock.
 struct released {
-    /// How often the session still holds it.
+    /// The session's remaining hold count.
     std::uint32_t count;
-    /// The lease had run out before: others may have held the lock since.
+    /// The lease had already expired: others may have held the lock since.
     bool expired;
 };
 
-/// A lock that is held, given back when this goes. Its token can guard writes: `db.put(k, v, guarded_by(lock))`.
+/// A held lock, released on destruction. Its fencing token can guard writes:
+/// `db.put(k, v, guarded_by(lock))`.
 class lock {
 public:
-    /// With a roster, which is a session's own, a lock that has a ttl is renewed.
+    /// With its session's roster, a lock that has a ttl is renewed automatically.
     lock(corering_db *db, corering_session session, bytes name, corering_grant grant, const lock_options &options = {},
          std::shared_ptr<detail::roster> roster = nullptr)
         : db_(db), session_(session), name_(std::make_shared<const std::string>(name)), grant_(grant), options_(options), roster_(std::move(roster)) {
@@ -220,22 +224,25 @@ public:
     lock &operator=(const lock &) = delete;
     ~lock() { give_back(); }
 
-    /// It was neither given back by this object, nor moved from.
+    /// Whether this object has neither released the lock nor been moved from.
     bool owns() const noexcept { return db_ != nullptr; }
     const std::string &name() const noexcept CORERING_LENDS { return *name_; }
-    /// Larger than those of all grants before it.
+    /// The fencing token: larger than that of every earlier grant.
     std::uint64_t token() const noexcept { return grant_.token; }
-    /// How often the session held it when it was granted to this object.
+    /// The session's hold count when the lock was granted to this object.
     std::uint32_t count() const noexcept { return grant_.count; }
-    /// Why it, or its session, could not be kept alive any more; OK while it could. Known only some time after the loss.
+    /// The error with which renewing the lock or its session failed; OK if there was none. A loss
+    /// is detected with a delay.
     status lost() const noexcept { return roster_ ? roster_->lost(number_) : CORERING_OK; }
-    /// For `write_options::guards`. It borrows the name, which stays in its place when the lock moves.
+    /// For `write_options::guards`. It borrows the name, whose address is stable when the lock
+    /// moves.
     corering_guard guard() const noexcept { return corering_guard{name_->data(), name_->size(), grant_.token}; }
     /// What a guard's name points to.
     const std::shared_ptr<const std::string> &shared_name() const noexcept { return name_; }
 
-    /// Gives it back now, as durably as it was taken, and says how that went. Whatever the outcome, it is not tried again. A lease that
-    /// has run out gives `expired` at first, and CORERING_ERROR_NOT_HELD once the engine has removed the hold.
+    /// Releases the lock now, with the durability that it was acquired with. The release is not
+    /// retried, whatever the outcome. An expired lease gives `expired` at first, and
+    /// CORERING_ERROR_NOT_HELD once the engine has removed the hold.
     result<released> try_unlock() {
         released left{};
         let_go();
@@ -247,20 +254,22 @@ public:
         }
         return left;
     }
-    /// The lease begins anew; that of a lock with a ttl does by itself.
+    /// Renews the lease. A lock with a ttl is renewed automatically.
     result<done> try_renew() {
         return detail::check(
             corering_lock_renew(db_, &session_, name_->data(), name_->size(), grant_.token, nullptr));
     }
-    /// From exclusive to shared, without letting go.
+    /// Downgrades from exclusive to shared without releasing the lock.
     result<done> try_downgrade() {
         const auto raw = options_.raw();
         return detail::check(
             corering_lock_downgrade(db_, &session_, name_->data(), name_->size(), grant_.token, &raw, nullptr));
     }
-    /// From shared to exclusive: waits for the other holders, before all who wait, and has a new token then. While it waits it keeps
-    /// its share. Two who upgrade at once are a deadlock; one of them is told so and should let go. CORERING_ERROR_NOT_HELD: the share
-    /// was lost, others may have held the lock since, and it is not held now.
+    /// Upgrades from shared to exclusive, which gives the lock a new token. Waits for the other
+    /// holders, ahead of all other waiters, and keeps the shared hold meanwhile. Two concurrent
+    /// upgrades deadlock: one of them gets that error and should release its lock.
+    /// CORERING_ERROR_NOT_HELD means that the shared hold was lost: others may have held the lock
+    /// since, and it is not held now.
     result<done> try_upgrade(std::optional<milliseconds> wait = std::nullopt) {
         lock_options options = options_;
         options.mode = CORERING_LOCK_EXCLUSIVE;
@@ -277,13 +286,14 @@ public:
                               gone ? status(CORERING_ERROR_NOT_HELD) : status(CORERING_OK));
         }
         if (code >= 0) {
-            // The share and the grant are one hold, taken twice. A grant that is alone is given back whole.
+            // The shared hold and the grant are one hold with a count of two, so release it once.
+            // If the shared hold was lost, this releases the lock.
             grant_.token = upgraded.token;
             code = corering_lock_release(db_, &session_, name_->data(), name_->size(), grant_.token, &raw,
                                          &grant_.count, nullptr);
             if (code >= 0 && upgraded.count < 2) {
                 return failure{CORERING_ERROR_NOT_HELD,
-                               "the share was lost before it could be upgraded, and the lock is not held; take it anew"};
+                               "the shared lock was lost before the upgrade and is not held; acquire it again"};
             }
         }
         return detail::check(code);
@@ -314,14 +324,14 @@ private:
     corering_session session_;
     std::shared_ptr<const std::string> name_;
     corering_grant grant_;
-    /* As it was taken: it is changed and given back alike. */
+    /* The options of the acquire, reused to change and release the lock. */
     lock_options options_;
-    /* None: nobody renews it. */
+    /* Null: the lock is not renewed automatically. */
     std::shared_ptr<detail::roster> roster_;
     std::uint64_t number_ = 0;
 };
 
-/// A write that takes effect only while `held` is.
+/// Options for a write that takes effect only while `held` is held.
 inline write_options guarded_by(const lock &held, write_options options = {}) {
     options.guards.push_back(held.guard());
     options.guard_names.push_back(held.shared_name());
@@ -331,33 +341,36 @@ inline write_options guarded_by(const lock &held, write_options options = {}) {
 /// A lock that is held or waited for.
 struct lock_entry {
     std::string name;
-    /// How many hold it, and how many wait for it.
+    /// The number of holders and of waiters.
     std::uint64_t holders;
     std::uint64_t waiters;
 };
 
-/// A hold that ended without being released: its lease ran out, or its session ended.
+/// A hold that ended without being released: its lease expired, or its session ended.
 struct loss {
     std::string name;
-    /// With which nothing can be written any more.
+    /// The fencing token, which no longer permits writes.
     std::uint64_t token;
 };
 
-/// How a session is made.
+/// Options for creating a session.
 struct session_options {
-    /// It ends when it was not kept alive for so long; zero: ten seconds.
+    /// The session ends after this time without a keep-alive; zero: ten seconds.
     lifetime ttl{milliseconds(10000)};
-    /// For people who look at locks.
+    /// A description for operators who inspect locks.
     std::string label{};
-    /// A thread of the session's own keeps it alive, three times in each ttl, and its locks that have a ttl. Without it nobody does.
+    /// Starts a thread that renews the session, and its locks that have a ttl, three times per ttl.
+    /// Without it, the program must renew them.
     bool keep_alive = true;
-    /// It ends at the next opening of the database, with its locks and keys, unless `persist` or `detach` was called. Otherwise each
-    /// opening begins its ttl and its leases anew, also if its process was killed.
+    /// The session ends at the next open of the database, with its locks and keys, unless `persist`
+    /// or `detach` was called. Otherwise each open restarts its ttl and its leases, even if its
+    /// process was killed.
     bool transient = false;
 };
 
-/// Who holds locks. It ends when this goes, with all that it holds; `detach` lets it live on. After its end, and after it was moved from,
-/// its calls answer CORERING_ERROR_NO_SESSION.
+/// The owner of locks. Destruction ends the session and releases all that it holds; `detach` keeps
+/// it alive instead. After it has ended or was moved from, its calls return
+/// CORERING_ERROR_NO_SESSION.
 class session {
 public:
     static result<session> try_open(corering_db *db, const session_options &options = {}) {
@@ -374,7 +387,8 @@ public:
         }
         return session(db, key, options);
     }
-    /// Goes on with a session that `detach` gave, perhaps in another process. The ttl tells the thread how often.
+    /// Resumes a session that `detach` returned, possibly in another process. `options.ttl` sets
+    /// the keep-alive interval.
     static result<session> try_attach(corering_db *db, corering_session key, const session_options &options = {}) {
         const status code = corering_session_keep_alive(db, &key);
         if (code < 0) {
@@ -395,16 +409,18 @@ public:
     session &operator=(const session &) = delete;
     ~session() { end_quietly(); }
 
-    /// Enough to go on with the session elsewhere; zeroes, which are no session's, once it has ended.
+    /// The credentials for resuming the session elsewhere. All zeroes, which match no session, once
+    /// it has ended.
     const corering_session &key() const noexcept {
         static constexpr corering_session none{};
         return keeper_ ? keeper_->key : none;
     }
-    /// Why its thread could not keep it alive any more; OK while it could.
+    /// The error with which the keep-alive thread failed; OK if there was none.
     status lost() const noexcept { return keeper_ ? keeper_->roster->lost(0) : status(CORERING_ERROR_NO_SESSION); }
-    /// The next hold that the session lost, waited for that long; none: as long as it takes. Nothing: there was none in time. Losses
-    /// are kept from the first call of this, or of `completion_queue::lost`, on. Once the session has ended, all its holds have, and
-    /// the answer is CORERING_ERROR_NO_SESSION.
+    /// Returns the next hold that the session lost, or nothing on timeout. Without `wait` there is
+    /// no timeout. Losses are recorded from the first call of this function or of
+    /// `completion_queue::lost`. Once the session has ended, all its holds are lost and the result
+    /// is CORERING_ERROR_NO_SESSION.
     result<std::optional<loss>> try_next_loss(std::optional<milliseconds> wait = std::nullopt) const {
         if (!keeper_) {
             return ended();
@@ -432,7 +448,8 @@ public:
         }
         return detail::check(corering_session_persist(keeper_->db, &keeper_->key));
     }
-    /// Ends it, with all its holds and waits. The object is empty afterwards, whatever the outcome; a second end does nothing.
+    /// Ends the session, with all its holds and waits. The object is empty afterwards, whatever the
+    /// outcome; a second call does nothing.
     result<done> try_end() {
         if (!keeper_) {
             return done{};
@@ -441,8 +458,9 @@ public:
         last->stop();
         return detail::check(corering_session_end(last->db, &last->key));
     }
-    /// Lets go of it without ending it; it lives on for its ttl, and so do its locks that have one. Zeroes if it has ended. A transient
-    /// session is persisted; call `persist` first to learn of a failure of that.
+    /// Gives up ownership without ending the session, and returns its credentials (zeroes if it has
+    /// ended). The session lives on for its ttl, and its locks for theirs. A transient session is
+    /// persisted; call `persist` first to see errors from that.
     corering_session detach() {
         if (!keeper_) {
             return corering_session{};
@@ -455,7 +473,7 @@ public:
         return last->key;
     }
 
-    /// Takes a lock, or takes it once more.
+    /// Acquires a lock. Locks are reentrant.
     result<lock> try_acquire(bytes name, const lock_options &options = {}) {
         if (!keeper_) {
             return ended();
@@ -469,8 +487,8 @@ public:
         }
         return lock(keeper_->db, keeper_->key, name, grant, options, keeper_->roster);
     }
-    /// The lock whose grant was a completion, with its token in `version()` and its count in `integer()`; the options are those
-    /// that were given to `completion_queue::acquire`.
+    /// Wraps a grant that arrived as a completion, with the token from `version()` and the count
+    /// from `integer()`. Pass the options that were given to `completion_queue::acquire`.
     lock granted(bytes name, std::uint64_t token, std::uint32_t count = 1, const lock_options &options = {}) const {
         return lock(keeper_ ? keeper_->db : nullptr, key(), name, corering_grant{token, count, 0}, options,
                     keeper_ ? keeper_->roster : nullptr);
@@ -491,7 +509,7 @@ public:
         lock acquire(bytes name, const lock_options &options = {}) { return try_acquire(name, options).value(); })
 
 private:
-    /* Stays in its place when the session moves. */
+    /* On the heap, so that its address is stable when the session moves. */
     struct keeper {
         corering_db *db;
         corering_session key;
@@ -530,7 +548,7 @@ private:
     std::unique_ptr<keeper> keeper_;
 };
 
-/// Options of a write whose keys go when the session ends.
+/// Options for a write whose keys are deleted when the session ends.
 inline write_options ephemeral(const session &own, write_options options = {}) {
     options.session = own.key();
     return options;

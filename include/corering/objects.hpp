@@ -1,4 +1,4 @@
-/* The objects of corering.hpp: database, batch, snapshot, iterator, completion queue. Include that, not this. */
+/* Batch, snapshot, iterator and completion queue. Include <corering.hpp> instead of this file. */
 #ifndef CORERING_OBJECTS_HPP
 #define CORERING_OBJECTS_HPP
 
@@ -6,7 +6,7 @@
 #error "include <corering.hpp>"
 #endif
 
-/* The family that throws: each function of it is the other's, with its result taken apart. */
+/* Wraps the throwing API: each function calls its try_ form and unwraps the result. */
 #ifndef CORERING_NO_EXCEPTIONS
 #define CORERING_THROWING(...) __VA_ARGS__
 #else
@@ -17,7 +17,7 @@
 
 namespace corering {
 
-/// One state of the whole database, kept for reading.
+/// A consistent read view of the whole database.
 class snapshot {
 public:
     explicit snapshot(corering_snapshot *raw) noexcept : raw_(raw) {}
@@ -39,7 +39,8 @@ private:
 
 namespace detail {
 
-/* A snapshot that was moved from has a null handle, which in options would mean the latest state. It becomes a handle that is refused. */
+/* A moved-from snapshot has a null handle, which in options would mean the latest state. Pass an
+ * invalid handle instead, which the library rejects. */
 inline corering_snapshot *handle_of(const snapshot *given) noexcept {
     if (given == nullptr) {
         return nullptr;
@@ -76,7 +77,7 @@ inline corering_scan_options range::raw() const {
     return raw;
 }
 
-/// Writes that take effect together or not at all, whatever shards their keys belong to.
+/// An atomic write batch: all of its writes take effect or none, across any shards.
 class batch {
 public:
     explicit batch(corering_batch *raw) noexcept : raw_(raw) {}
@@ -99,8 +100,8 @@ public:
         }
         return count;
     }
-    /// Does all of it. The batch keeps its writes, so that a refused commit can be tried again. Keyspace and expiry are options of each
-    /// write: here they are refused if no write has them.
+    /// Commits all writes atomically. The batch keeps them, so that a rejected commit can be
+    /// retried. Keyspace and expiry are set per write, and are rejected here if no write has them.
     result<std::uint64_t> try_commit(const write_options &options = {}) {
         const auto raw = options.raw();
         std::uint64_t version = 0;
@@ -127,7 +128,7 @@ private:
     detail::handle<corering_batch, corering_batch_free> raw_;
 };
 
-/// Walks over a range of keys in order, in one consistent state.
+/// Iterates over a range of keys in order, on a consistent view.
 class iterator {
 public:
     explicit iterator(corering_iterator *raw) noexcept : raw_(raw) {}
@@ -191,7 +192,7 @@ private:
 
 namespace corering {
 
-/// How many operations were taken, from the first on, and what is done by now.
+/// The number of operations accepted, counted from the first, and the completions reaped.
 struct submitted {
     std::size_t accepted;
     std::vector<completion> reaped;
@@ -203,7 +204,7 @@ public:
     explicit completion_queue(corering_queue *raw) noexcept : raw_(raw) {}
     corering_queue *raw() const noexcept { return raw_.get(); }
 
-    /// Readable whenever something can be reaped. Poll it, and nothing else.
+    /// Readable whenever a completion can be reaped. Poll it; do not read, write or close it.
     result<int> try_fd() const {
         int fd = -1;
         const status code = corering_queue_fd(raw_.get(), &fd);
@@ -212,7 +213,7 @@ public:
         }
         return fd;
     }
-    /// How many were taken, from the first on.
+    /// Returns the number of operations accepted, counted from the first.
     result<std::size_t> try_submit(const corering_op *ops, std::size_t count, const write_options &options = {}) {
         const auto raw = options.raw();
         std::size_t accepted = 0;
@@ -249,15 +250,16 @@ public:
         const auto raw = options.raw();
         return detail::check(corering_queue_submit_batch(raw_.get(), batch.raw(), &raw, user_data));
     }
-    /// The grant is a completion, with the token in `version()`; `session::granted` makes a lock of it.
+    /// The grant arrives as a completion, with the token in `version()`. `session::granted` turns
+    /// it into a lock.
     result<done> try_acquire(std::uint64_t user_data, const session &session, bytes name,
                              const lock_options &options = {}) {
         const auto raw = options.raw();
         return detail::check(
             corering_queue_acquire(raw_.get(), &session.key(), name.data(), name.size(), &raw, user_data));
     }
-    /// Ends the waits with this tag; each has its completion all the same: CORERING_ERROR_LOCK_TIMEOUT, or the grant if that was
-    /// first. False: there is none.
+    /// Cancels the lock waits with this tag, and returns false if there are none. Each still
+    /// completes: with CORERING_ERROR_LOCK_TIMEOUT, or with the grant if that came first.
     result<bool> try_cancel(std::uint64_t user_data) {
         const status code = corering_queue_cancel(raw_.get(), user_data);
         if (code < 0) {
@@ -265,21 +267,21 @@ public:
         }
         return code == CORERING_OK;
     }
-    /// There is a completion when the session has lost a hold or has ended: `session::next_loss` tells which.
+    /// Completes when the session loses a hold or ends. `session::next_loss` reports which.
     result<done> try_lost(std::uint64_t user_data, const session &session) {
         return detail::check(corering_queue_lost(raw_.get(), &session.key(), user_data));
     }
-    /// The commit is a completion.
+    /// Commits asynchronously. The outcome arrives as a completion.
     result<done> try_commit(std::uint64_t user_data, transaction &tx) {
         const status code = corering_queue_commit(raw_.get(), tx.raw(), user_data);
         tx.committed_ = tx.committed_ || code >= 0;
         return detail::check(code);
     }
-    /// There is a completion when the transaction, which is run again, has its turn.
+    /// Completes when a retried transaction has its turn.
     result<done> try_wait_turn(std::uint64_t user_data, const transaction &tx) {
         return detail::check(corering_queue_wait_turn(raw_.get(), tx.raw(), user_data));
     }
-    /// The grant is a completion, with the value.
+    /// The key lock arrives as a completion, with the value.
     result<done> try_get_for_update(std::uint64_t user_data, const transaction &tx, bytes key,
                                     std::uint32_t keyspace = 0) {
         read_options options;
@@ -288,7 +290,7 @@ public:
         return detail::check(
             corering_queue_get_for_update(raw_.get(), tx.raw(), key.data(), key.size(), &raw, user_data));
     }
-    /// What is done by now, at most `limit`; does not wait.
+    /// Reaps up to `limit` available completions without waiting.
     result<std::vector<completion>> try_reap(std::size_t limit = 256) {
         std::vector<corering_result> raw(limit);
         std::size_t count = 0;
@@ -298,8 +300,8 @@ public:
         }
         return completions(raw, count);
     }
-    /// As `try_reap`, but waits for the first ones: that long, or, without a span, as long as something is under way. What they wait for this
-    /// thread may write to the disk itself.
+    /// Like `try_reap`, but waits for the first completion: up to `wait` or, without it, as long as
+    /// an operation is in flight. This thread may flush the log itself meanwhile.
     result<std::vector<completion>> try_wait(std::optional<milliseconds> wait = std::nullopt, std::size_t limit = 256) {
         auto done = try_submit_and_wait(nullptr, 0, {}, wait, limit);
         if (!done) {
@@ -307,7 +309,8 @@ public:
         }
         return std::move(done->reaped);
     }
-    /// Submits as many as there is room for, then does as `try_wait`: the fastest way for a thread that has nothing else to do.
+    /// Submits as many operations as fit, then waits like `try_wait`. This is the fastest method
+    /// for a thread with no other work.
     result<submitted> try_submit_and_wait(const corering_op *ops, std::size_t count, const write_options &options = {},
                                           std::optional<milliseconds> wait = std::nullopt, std::size_t limit = 256) {
         const auto raw = options.raw();
@@ -389,7 +392,8 @@ private:
         made.expires_at_ms = raw.expires_at_ms;
         return made;
     }
-    /* Expiry and keyspace went into the operation; what is left for the call are the durability, the guards and the session. */
+    /* Expiry and keyspace are in the operation. The call gets only the durability, the guards and
+     * the session. */
     result<done> one(const corering_op &made, const write_options &options) {
         write_options level;
         level.durability = options.durability;

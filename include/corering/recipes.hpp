@@ -1,9 +1,9 @@
 /*
- * What programs build from locks, ephemeral keys and watches, ready made: leader election, a read-write lock, barriers, group
- * membership, a service registry. Include it after <corering.hpp>.
+ * Coordination recipes built from locks, ephemeral keys and watches: leader election, a read-write
+ * lock, barriers, group membership and a service registry. Include it after <corering.hpp>.
  *
- * Each is a few lines: the queue of a lock is fair, a dead member is noticed by its session's ttl, what must not be written by a stale
- * holder is guarded by its token, and who watches misses nothing.
+ * The recipes are short because they rely on the engine: lock queues are fair, a session's ttl
+ * detects a dead member, fencing tokens stop a stale holder's writes, and a watch misses no change.
  */
 #ifndef CORERING_RECIPES_HPP
 #define CORERING_RECIPES_HPP
@@ -13,12 +13,13 @@
 #include <map>
 #include <set>
 
-/* Without C++17 there is nothing to build them of. */
+/* The recipes need C++17 and exceptions. */
 #if defined(CORERING_OBJECTS_HPP) && !defined(CORERING_NO_EXCEPTIONS)
 
 namespace corering {
 
-/// What stands under a prefix, followed by a watch: `entries` is one state after the other, none left out. For one thread.
+/// A local copy of the keys under a prefix, kept current by a watch. `entries` passes through every
+/// state in order. For one thread.
 class mirror {
 public:
     mirror(const db &database, std::string prefix) : db_(database), prefix_(std::move(prefix)) { begin(); }
@@ -26,7 +27,7 @@ public:
 
     const std::map<std::string, std::string> &entries() const noexcept { return entries_; }
 
-    /// Waits for the next change; false if there was none in that time.
+    /// Waits for the next change and applies it. Returns false on timeout.
     bool next(std::optional<milliseconds> wait = std::nullopt) {
         const auto until = std::chrono::steady_clock::now() + wait.value_or(milliseconds(0));
         for (;;) {
@@ -87,30 +88,31 @@ private:
     std::map<std::string, std::string> entries_;
 };
 
-/// One leader at a time among those who campaign under a name, in the order in which they came.
+/// Leader election: one leader at a time among the candidates for a name, in order of arrival.
 class election {
 public:
     election(db &database, session &own, std::string name)
         : db_(database), session_(own), name_(std::move(name)), key_(name_ + "/leader") {}
 
-    /// Waits to be the leader, and says who that is. The leadership ends with the lock that comes back, or with the session.
-    /// Everything that only the leader may write is to be guarded by it.
+    /// Waits to become the leader, and publishes `who` as its identity. The leadership ends with
+    /// the returned lock, or with the session. Guard every leader-only write with that lock.
     lock campaign(bytes who, std::optional<milliseconds> wait = std::nullopt) {
         lock_options options;
         options.wait = wait;
         lock won = session_.acquire(name_, options);
-        // It goes with its session, and nobody else's goes with this one.
+        // The key is deleted with the session that wrote it last, not with an earlier leader's.
         db_.put(key_, who, ephemeral(session_, guarded_by(won)));
         return won;
     }
-    /// Lets the next one lead; nobody is the leader until then.
+    /// Gives up the leadership. There is no leader until the next candidate takes over.
     void resign(lock led) {
         db_.erase(key_, guarded_by(led));
         led.unlock();
     }
-    /// Follows who leads: the one entry that it has, if it has one, is the leader.
+    /// Follows the leader, which is the mirror's only entry, if it has one.
     mirror observe() const { return mirror(db_, key_); }
-    /// Who leads. Who let its lock go without `resign` is shown until the next one leads.
+    /// The current leader. One that released its lock without `resign` is shown until the next
+    /// takes over.
     std::optional<std::string> leader() const {
         const auto found = db_.get(key_);
         return found ? std::optional<std::string>(found->str()) : std::nullopt;
@@ -123,7 +125,7 @@ private:
     std::string key_;
 };
 
-/// Many readers or one writer. No writer starves: readers who come after it wait.
+/// Many readers or one writer. Writers do not starve: later readers wait behind them.
 class read_write_lock {
 public:
     read_write_lock(session &own, std::string name) : session_(own), name_(std::move(name)) {}
@@ -133,7 +135,7 @@ public:
         options.wait = wait;
         return session_.acquire(name_, options);
     }
-    /// Who reads already calls `upgrade` of the lock that `read` gave.
+    /// A current reader must instead call `upgrade` on the lock that `read` returned.
     lock write(std::optional<milliseconds> wait = std::nullopt) {
         lock_options options;
         options.wait = wait;
@@ -145,14 +147,14 @@ private:
     std::string name_;
 };
 
-/// A place at which everybody waits until its keeper, in whatever process, opens it, or dies.
+/// A barrier that blocks all waiters until its holder, in any process, opens it or dies.
 class barrier {
 public:
     explicit barrier(std::string name) : name_(std::move(name)) {}
 
-    /// Closes it; it is closed until the lock that comes back goes.
+    /// Closes the barrier until the returned lock is released.
     lock close(session &keeper) { return keeper.acquire(name_); }
-    /// Waits until it is open. False if it was not in that time.
+    /// Waits until the barrier is open. Returns false on timeout.
     bool pass(session &waiter, std::optional<milliseconds> wait = std::nullopt) {
         lock_options options = lock_options::shared();
         options.wait = wait;
@@ -168,19 +170,21 @@ private:
     std::string name_;
 };
 
-/// A place that `parties` enter together and leave together. One that dies has left.
+/// A double barrier: `parties` participants enter together and leave together. A participant that
+/// dies counts as having left.
 class double_barrier {
 public:
     double_barrier(db &database, session &own, const std::string &name, std::size_t parties)
         : db_(database), session_(own), prefix_(name + "/party/"), parties_(parties) {}
 
-    /// Waits until all are here. False if they were not in that time; who gives up just when the last one comes may have been
-    /// counted.
+    /// Waits until all participants have entered. Returns false on timeout. A participant that
+    /// times out just as the last one arrives may have been counted.
     bool enter(std::optional<milliseconds> wait = std::nullopt) {
         const auto until = deadline(wait);
         mirror_.emplace(db_, prefix_);
         own_ = db_.put_sequential(prefix_, "", ephemeral(session_));
-        // Each state since then is seen, also the one in which the last of them came and none had left.
+        // The mirror sees every state, including the one in which all had arrived and none had
+        // left.
         while (mirror_->entries().count(own_) == 0 || mirror_->entries().size() < parties_) {
             if (!mirror_->next(left(wait, until))) {
                 db_.erase(own_);
@@ -194,10 +198,11 @@ public:
         }
         return true;
     }
-    /// Waits until all who entered together have left; false if they had not in that time. Who has not entered cannot leave.
+    /// Waits until all participants that entered together have left. Returns false on timeout.
+    /// Requires a successful `enter`.
     bool leave(std::optional<milliseconds> wait = std::nullopt) {
         if (!mirror_) {
-            throw error(failure{CORERING_ERROR_INVALID_ARGUMENT, "who did not enter cannot leave"});
+            throw error(failure{CORERING_ERROR_INVALID_ARGUMENT, "leave() requires a successful enter()"});
         }
         const auto until = deadline(wait);
         db_.erase(own_);
@@ -241,16 +246,17 @@ private:
     std::optional<mirror> mirror_;
 };
 
-/// Who is here: members join with some bytes of theirs and are gone when they leave or their session ends.
+/// Group membership. Members join with some data, and are removed when they leave or their session
+/// ends.
 class group {
 public:
     group(db &database, const std::string &name) : db_(database), prefix_(name + "/member/") {}
 
-    /// The member's key, for `leave`.
+    /// Joins the group and returns the member's key, for `leave`.
     std::string join(const session &own, bytes about = {}) { return db_.put_sequential(prefix_, about, ephemeral(own)); }
-    /// False if it had gone before.
+    /// Returns false if the member was already gone.
     bool leave(const std::string &member) { return db_.erase(member); }
-    /// Follows the members, by key, in the order in which they joined, with what they said of themselves.
+    /// Follows the members and their data, by key, in the order in which they joined.
     mirror members() const { return mirror(db_, prefix_); }
 
 private:
@@ -258,20 +264,22 @@ private:
     std::string prefix_;
 };
 
-/// Services and where their instances are, for as long as they live. A service's name has no slash.
+/// Service discovery: the addresses of each service's live instances. A service name must not
+/// contain a slash.
 class registry {
 public:
     explicit registry(db &database, const std::string &name = "services") : db_(database), prefix_(name + "/") {}
 
-    /// Says where an instance is; registered again, it has moved.
+    /// Registers an instance's address. Registering it again replaces the address.
     void add(const session &own, const std::string &service, const std::string &instance, bytes at) {
         db_.put(prefix_ + service + "/" + instance, at, ephemeral(own));
     }
-    /// False if it had gone before.
+    /// Returns false if the instance was already gone.
     bool withdraw(const std::string &service, const std::string &instance) {
         return db_.erase(prefix_ + service + "/" + instance);
     }
-    /// Follows where a service's instances are; the keys are those of `key`.
+    /// Follows the addresses of a service's instances. The entries' keys are those that `key`
+    /// returns.
     mirror discover(const std::string &service) const { return mirror(db_, prefix_ + service + "/"); }
     std::string key(const std::string &service, const std::string &instance) const {
         return prefix_ + service + "/" + instance;

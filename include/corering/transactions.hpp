@@ -1,4 +1,4 @@
-/* Transactions of corering.hpp. Include that, not this. */
+/* Transactions. Include <corering.hpp> instead of this file. */
 #ifndef CORERING_TRANSACTIONS_HPP
 #define CORERING_TRANSACTIONS_HPP
 
@@ -10,17 +10,19 @@
 
 namespace corering {
 
-/// How a transaction is begun.
+/// Options for beginning a transaction.
 struct transaction_options {
     std::uint32_t isolation = CORERING_ISOLATION_STRICT;
     corering::durability durability{};
     /// Writes are refused; it never waits and never aborts.
     bool read_only = false;
-    /// It is ended when it was open for so long; zero: a minute.
+    /// The transaction is aborted after it has been open this long; zero: a minute.
     lifetime timeout{};
-    /// How long its fate can be asked after it committed; none: ten minutes; zero: not at all, which saves a write.
+    /// How long after the commit `db::fate` can report it; none: ten minutes; zero: not at all,
+    /// which saves a write.
     std::optional<milliseconds> remember{};
-    /// The `number()` of the attempt before, so that it keeps its age; zero: a new one.
+    /// For a retry: the `number()` of the previous attempt, whose age it keeps. Zero: a new
+    /// transaction.
     std::uint64_t again = 0;
 
     static transaction_options reading() {
@@ -44,13 +46,13 @@ struct transaction_options {
     }
 };
 
-/// Names a transaction for ever.
+/// A permanently unique transaction id.
 using transaction_id = std::array<std::uint8_t, 16>;
 
 class savepoint;
 
-/// Reads and writes of any keys that take effect together at `commit`, or not at all. It is rolled back when it goes. For one thread at a
-/// time.
+/// A transaction over any keys: its writes take effect atomically at `commit`. Destruction rolls it
+/// back. For one thread at a time.
 class transaction {
 public:
     explicit transaction(corering_tx *raw) noexcept : raw_(raw) {}
@@ -76,13 +78,15 @@ public:
         }
         return number;
     }
-    /// Of one that is run again: waits until it keeps the keys at which it lost before. `db::transact` does.
+    /// For a retry: waits until it has locked the keys on which earlier attempts conflicted.
+    /// `db::transact` calls this.
     result<done> try_wait_turn() { return detail::check(corering_tx_wait_turn(raw_.get())); }
     /// The value as the transaction sees it, own writes included.
     result<std::optional<value>> try_get(bytes key, std::uint32_t keyspace = 0) {
         return read(corering_tx_get, key, keyspace);
     }
-    /// The latest value; no other transaction changes or keeps the key before this one has ended.
+    /// Locks the key and returns its latest value. No other transaction can change or lock the key
+    /// until this one ends.
     result<std::optional<value>> try_get_for_update(bytes key, std::uint32_t keyspace = 0) {
         return read(corering_tx_get_for_update, key, keyspace);
     }
@@ -129,7 +133,8 @@ public:
         }
         return usage;
     }
-    /// The commit; 0 if it wrote nothing. The transaction has ended, whatever the outcome.
+    /// Returns the commit version; 0 if it wrote nothing. The transaction ends, whatever the
+    /// outcome.
     result<std::uint64_t> try_commit() {
         std::uint64_t version = 0;
         const status code = corering_tx_commit(raw_.get(), &version);
@@ -139,7 +144,8 @@ public:
         }
         return version;
     }
-    /// It was committed by this object or sent to a queue to be, or nobody knows whether it was: `db::transact` does not run it again.
+    /// Whether it was committed, was submitted to a queue for commit, or has an unknown outcome.
+    /// `db::transact` then does not retry it.
     bool may_have_committed() const noexcept { return committed_; }
     result<done> try_rollback() { return detail::check(corering_tx_rollback(raw_.get())); }
 
@@ -185,7 +191,8 @@ private:
     bool committed_ = false;
 };
 
-/// A part of a transaction: its writes are forgotten when this goes, unless it was kept. Its transaction must not go or move before.
+/// A savepoint. Destruction discards the writes made since, unless `keep` was called. Its
+/// transaction must not be destroyed or moved first.
 class savepoint {
 public:
     savepoint(corering_tx *tx, std::uint64_t number) noexcept : tx_(tx), number_(number) {}
@@ -194,9 +201,9 @@ public:
     savepoint &operator=(const savepoint &) = delete;
     ~savepoint() { (void)give_up(); }
 
-    /// The writes since belong to the transaction.
+    /// Releases the savepoint and keeps the writes made since.
     result<done> try_keep() { return detail::check(corering_tx_release(std::exchange(tx_, nullptr), number_)); }
-    /// The writes since are forgotten.
+    /// Discards the writes made since the savepoint.
     result<done> try_rollback() { return detail::check(give_up()); }
 
     CORERING_THROWING(

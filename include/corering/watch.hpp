@@ -1,4 +1,4 @@
-/* Watches of corering.hpp. Include that, not this. */
+/* Watches. Include <corering.hpp> instead of this file. */
 #ifndef CORERING_WATCH_HPP
 #define CORERING_WATCH_HPP
 
@@ -13,16 +13,16 @@ struct watch_options {
     std::uint32_t keyspace = 0;
     std::optional<owned_bytes> key{};
     owned_bytes prefix{};
-    /// Everything after this version; none: from now on.
+    /// Deliver all changes after this version; none: start now.
     std::optional<std::uint64_t> since{};
-    /// Bytes of changes that may wait before the watch is cut off; 0: 32 MiB.
+    /// Bytes of unread changes that may queue before the watch fails as lagged; 0: 32 MiB.
     std::uint64_t limit_bytes = 0;
 };
 
 /// What happened to a key.
 struct change {
     std::string key;
-    /// None: the key is gone.
+    /// None: the key was deleted.
     std::optional<std::string> value;
     std::uint64_t expires_at_ms;
     std::uint32_t keyspace;
@@ -34,9 +34,10 @@ struct watch_event {
     std::vector<change> changes;
 };
 
-/// Delivers every change once, in the order of commits; ended when it goes. For one thread at a time, but that another may call
-/// `stop`. One that is not taken from is cut off (CORERING_ERROR_LAGGED), one from too far back is refused
-/// (CORERING_ERROR_COMPACTED): then `progress` tells from where to watch again.
+/// Delivers every change once, in commit order, until it is destroyed. For one thread at a time,
+/// except that another may call `stop`. It fails with CORERING_ERROR_LAGGED if its consumer falls
+/// behind, and with CORERING_ERROR_COMPACTED if it starts too far back. `progress` then returns the
+/// version to watch from.
 class watch {
 public:
     explicit watch(corering_watch *raw) noexcept : raw_(raw) {}
@@ -60,7 +61,7 @@ public:
         return watch(made);
     }
 
-    /// The next event, waited for that long; none: as long as it takes. Nothing: there was none in time.
+    /// Returns the next event, or nothing on timeout. Without `wait` there is no timeout.
     result<std::optional<watch_event>> try_next(std::optional<milliseconds> wait = std::nullopt) {
         const std::uint64_t wait_ms = detail::wait_ms(wait);
         watch_event event{0, {}};
@@ -84,7 +85,7 @@ public:
             }
         }
     }
-    /// Everything up to this version was taken; a watch from it loses nothing.
+    /// The version up to which all changes were read. A new watch from it misses nothing.
     result<std::uint64_t> try_progress() const {
         std::uint64_t version = 0;
         const status code = corering_watch_progress(raw_.get(), &version);
@@ -93,9 +94,11 @@ public:
         }
         return version;
     }
-    /// Ends it; who waits in another thread, or asks later, is told CORERING_ERROR_CLOSED. A second stop does nothing.
+    /// Stops the watch. Blocked and later calls return CORERING_ERROR_CLOSED. A second stop does
+    /// nothing.
     result<done> try_stop() {
-        /* The object keeps the freed handle: another thread may be reading it, and the library answers CLOSED to it. */
+        /* Keep the freed handle: another thread may be reading it, and the library returns CLOSED
+         * for it. */
         const status code = corering_watch_free(raw_.get());
         return detail::check(code == CORERING_ERROR_CLOSED ? status(CORERING_OK) : code);
     }

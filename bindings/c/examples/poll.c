@@ -1,4 +1,4 @@
-/* The asynchronous way: submit many, poll one descriptor, reap what is done. Usage: poll DIR */
+/* Asynchronous writes: submit many, poll one descriptor, reap the completions. Usage: poll DIR */
 #include <corering.h>
 
 #include <poll.h>
@@ -28,7 +28,7 @@ int main(int argc, char **argv)
     if (corering_queue_fd(queue, &readable.fd) < 0) return fail("fd");
 
     while (finished < COUNT) {
-        /* As many as the queue takes; a full queue is no error of the program. */
+        /* Submit as many as the queue accepts. A full queue is not an error. */
         while (submitted < COUNT) {
             char key[32];
             corering_op op;

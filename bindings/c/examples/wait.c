@@ -1,5 +1,5 @@
-/* The asynchronous way for a thread that has nothing else to do: one call submits many, writes them, and waits for what is done.
- * Usage: wait DIR */
+/* Asynchronous writes from a thread with no other work: one call submits many operations, writes
+ * them, and waits for completions. Usage: wait DIR */
 #include <corering.h>
 
 #include <stdio.h>
@@ -28,7 +28,7 @@ int main(int argc, char **argv)
     if (corering_queue_new(db, AT_ONCE, &queue) < 0) return fail("queue");
 
     while (finished < COUNT) {
-        /* Operations are copied by the call: the array is free for the next ones after it. */
+        /* The call copies the operations, so the array can be reused afterwards. */
         for (n = 0; n < AT_ONCE && submitted + n < COUNT; n++) {
             memset(&ops[n], 0, sizeof ops[n]);
             ops[n].kind = CORERING_OP_PUT;
@@ -40,7 +40,7 @@ int main(int argc, char **argv)
         }
         if (corering_queue_submit_and_wait(queue, ops, n, NULL, &accepted, CORERING_WAIT_FOREVER, results, AT_ONCE, &count) < 0)
             return fail("submit and wait");
-        submitted += accepted; /* The others find no room yet, and are given again. */
+        submitted += accepted; /* The rest did not fit, and are submitted again. */
         for (n = 0; n < count; n++) {
             if (results[n].status < 0) {
                 fprintf(stderr, "key %lu: %s\n", (unsigned long)results[n].user_data,

@@ -7,11 +7,11 @@ int main() {
     auto db = corering::db::open("recipes-data");
     auto session = db.new_session(), other = db.new_session();
 
-    // One leader among those who campaign, in the order in which they came.
+    // Leader election: candidates lead in order of arrival.
     corering::election election(db, session, "cleaner");
     auto leaders = election.observe();
     auto leadership = election.campaign("host 7", soon);
-    db.put("cleaned", "now", corering::guarded_by(leadership)); // whatever only the leader may write
+    db.put("cleaned", "now", corering::guarded_by(leadership)); // a write that only the leader may make
     while (leaders.next(milliseconds(100))) {
         std::cout << "leads: " << (leaders.entries().empty() ? "" : leaders.entries().begin()->second) << "\n";
     }
@@ -21,27 +21,27 @@ int main() {
     corering::read_write_lock catalogue(session, "catalogue");
     {
         auto reading = catalogue.read(soon);
-        reading.upgrade(); // reads no longer, writes
+        reading.upgrade(); // from shared to exclusive
         db.put("catalogue", "new", corering::guarded_by(reading));
     }
 
-    // A gate that its keeper opens.
+    // A barrier, which its holder opens.
     corering::barrier gate("migrated");
     auto closed = gate.close(session);
     std::cout << "passed while closed: " << gate.pass(other, milliseconds(50)) << "\n";
     closed.unlock();
     std::cout << "passed: " << gate.pass(other, soon) << "\n";
 
-    // A place that a number of parties enter and leave together.
+    // A double barrier: the participants enter and leave together.
     const auto work = [&db, soon](corering::session &own) {
         corering::double_barrier party(db, own, "round 1", 2);
-        return party.enter(soon) && party.leave(soon); // both are here; both are done
+        return party.enter(soon) && party.leave(soon); // waits for both, each time
     };
     std::thread second([&] { work(other); });
     std::cout << "done together: " << work(session) << "\n";
     second.join();
 
-    // Who is here; what a session that has ended said is gone.
+    // Group membership: a member is removed when its session ends.
     corering::group workers(db, "workers");
     auto members = workers.members();
     const auto member = workers.join(session, "host 7");
@@ -50,7 +50,7 @@ int main() {
     }
     workers.leave(member);
 
-    // Where services are.
+    // Service discovery.
     corering::registry services(db);
     services.add(session, "web", "1", "10.0.0.7:8080");
     const auto places = services.discover("web");
@@ -59,7 +59,7 @@ int main() {
     }
     services.withdraw("web", "1");
 
-    // What stands under a prefix, one state after the other.
+    // A local copy of the keys under a prefix, updated commit by commit.
     corering::mirror settings(db, "settings/");
     db.put("settings/colour", "red");
     while (settings.next(milliseconds(100))) {
