@@ -1,15 +1,16 @@
 /*
- * What Python would otherwise do field by field: several values of one call packed behind each other, so that one copy
- * makes them Python objects. Each is a plain caller of corering.h.
+ * Helpers that spare Python field-by-field access: they pack the values of one call back to back,
+ * so that one copy turns them into Python objects. Each uses only corering.h.
  */
 #ifndef CORERING_PYTHON_HELPERS_H
 #define CORERING_PYTHON_HELPERS_H
 
-/* Answers at or above zero are lengths, versions or counts; these and the statuses below zero are not. */
+/* Non-negative results are lengths, versions or counts. These values and negative statuses are
+ * not. */
 #define CRPY_NOT_FOUND -1001
 #define CRPY_TOO_SMALL -1002
 
-/* Memory for rows: bytes behind each other, and their lengths. */
+/* A row buffer: byte strings back to back, and their lengths. */
 typedef struct crpy_rows {
     char *data;
     size_t len;
@@ -19,13 +20,14 @@ typedef struct crpy_rows {
     size_t lens_capacity;
 } crpy_rows;
 
-/* A value's length, or why there is none. */
+/* Returns a value's length, or a negative code if there is no value. */
 int64_t crpy_get(corering_db *db, const char *key, size_t key_len, char *buffer, size_t capacity);
 int64_t crpy_put(corering_db *db, const char *key, size_t key_len, const char *value, size_t value_len);
 int64_t crpy_get_into(corering_db *db, const char *key, size_t key_len, uint32_t keyspace, corering_snapshot *snapshot,
                       char *buffer, size_t capacity, uint64_t *version);
 
-/* Values of `count` keys that lie behind each other in `keys`; a length of SIZE_MAX is a key that is not there. */
+/* Gets the values of `count` keys that are packed in `keys`. A length of SIZE_MAX marks a missing
+ * key. */
 int32_t crpy_multi_get(corering_db *db, const char *keys, const size_t *key_lens, size_t count, uint32_t keyspace,
                        corering_snapshot *snapshot, crpy_rows *rows);
 
@@ -60,7 +62,7 @@ void crpy_rows_free(crpy_rows *rows)
     }
 }
 
-/* Room for so many more bytes. */
+/* Reserves space for more bytes. */
 static int crpy_rows_room(crpy_rows *rows, size_t len)
 {
     size_t capacity = rows->data_capacity > 0 ? rows->data_capacity : 4096;

@@ -8,8 +8,8 @@
         for key, value in db.scan(prefix=b"user:"):
             ...
 
-Keys and values are bytes. Everything but `Scan`, `Batch` and `Transaction` may be used by any number of threads at the same time; the
-interpreter's lock is released in every call. `corering.aio` has the same for asyncio.
+Keys and values are bytes. Every object except `Scan`, `Batch` and `Transaction` is thread-safe.
+Every call releases the GIL. `corering.aio` has the same API for asyncio.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
-"""asyncio over a completion queue: writes are submitted, the event loop polls one descriptor, futures are answered.
+"""The asyncio API, built on a completion queue.
 
-Reads need no hop and wait for no write, so they run at once in the event loop's thread.
+Writes are submitted to the queue, the event loop polls its descriptor, and completions resolve
+futures. Reads need no other thread and wait for no write, so they run directly in the event loop's
+thread.
 """
 
 from __future__ import annotations
@@ -40,9 +42,11 @@ _REAPED_AT_ONCE = 256
 
 
 class AsyncDatabase:
-    """A database for coroutines of one event loop. Get one from `corering.aio.open`, or wrap one: `AsyncDatabase(db)`.
+    """A database for coroutines of one event loop. Get one from `corering.aio.open`, or wrap one:
+    `AsyncDatabase(db)`.
 
-    At most `capacity` writes are under way; further ones wait for their turn. Tasks that wait for a lock, a key or a change do not count.
+    At most `capacity` writes are in flight; further ones wait. Tasks that wait for a lock, a key or
+    a change do not count.
     """
 
     def __init__(self, db: Database, *, capacity: int = 1024, owns: bool = False) -> None:
@@ -61,7 +65,8 @@ class AsyncDatabase:
         self._open: dict[int, asyncio.Future[Result]] = {}
         self._waiting: collections.deque[asyncio.Future[None]] = collections.deque()
         self._watches: weakref.WeakSet[AsyncWatch] = weakref.WeakSet()
-        #: Of those, the waits for others: such as for the end of another transaction; and those for locks, which are taken back.
+        #: Tags in `_open` of waits on other parties, such as another transaction, and of lock
+        #: waits, which can be cancelled.
         self._waits: set[int] = set()
         self._lock_waits: set[int] = set()
         self._next = 0
@@ -93,7 +98,7 @@ class AsyncDatabase:
     @overload
     async def get(self, key: BytesLike, default: T, *, keyspace: int = 0) -> Union[bytes, T]: ...
     async def get(self, key: BytesLike, default: Any = None, *, keyspace: int = 0) -> Any:
-        """The value of a key, or `default`: what was answered before."""
+        """Returns the value of a key, or `default`. Sees every acknowledged write."""
         return self._db.get(key, default, keyspace=keyspace)
 
     async def get_value(self, key: BytesLike, *, keyspace: int = 0) -> Optional[Value]:
@@ -105,20 +110,24 @@ class AsyncDatabase:
         return self._db.exists(key, keyspace=keyspace)
 
     async def type(self, key: BytesLike, *, keyspace: int = 0) -> Optional[str]:
-        """As `Database.type`."""
+        """Like `Database.type`."""
         return self._db.type(key, keyspace=keyspace)
 
     async def multi_get(self, keys: list[BytesLike], *, keyspace: int = 0) -> list[Optional[bytes]]:
-        """The values of many keys in their order; None for one that is not there."""
+        """Returns the values of many keys, in their order; None for a missing key."""
         return self._db.multi_get(keys, keyspace=keyspace)
 
     async def snapshot(self) -> Snapshot:
-        """One state of the whole database. May wait for a write, and does so in another thread."""
+        """Takes a snapshot of the whole database, in another thread because it may wait for a
+        write.
+        """
         return await self._loop.run_in_executor(None, self._db.snapshot)
 
     def scan(self, prefix: Optional[BytesLike] = None, **range_: Any) -> AsyncScan:
-        """As `Database.scan`, for `async for key, value in db.scan():`, which reads in another thread, some hundred entries at a time.
-        Awaited, it is a `Scan`, which reads in the event loop's thread."""
+        """Like `Database.scan`. `async for key, value in db.scan():` reads in another thread, a few
+        hundred entries at a time. Awaiting it instead returns a `Scan`, which reads in the event
+        loop's thread.
+        """
         return AsyncScan(self, lambda: self._db.scan(prefix, **range_))
 
     def keys(self) -> AsyncIterator[bytes]:
@@ -147,7 +156,9 @@ class AsyncDatabase:
         guard: Optional[Guards] = None,
         session: Optional[Session] = None,
     ) -> int:
-        """Stores a value; returns its version once it is as durable as asked for. With a `session`, the key goes when that ends."""
+        """Stores a value, and returns its version once it is as durable as requested. With a
+        `session`, the key is deleted when the session ends.
+        """
         operation = Operation.put(key, value, ttl=ttl, expires_at=expires_at, keyspace=keyspace)
         return (await self._run(operation, durability, guard, session)).version
 
@@ -159,7 +170,7 @@ class AsyncDatabase:
         keyspace: int = 0,
         guard: Optional[Guards] = None,
     ) -> bool:
-        """Removes a key; says whether it was there."""
+        """Removes a key and returns whether it existed."""
         return (await self._run(Operation.delete(key, keyspace=keyspace), durability, guard)).integer == 1
 
     async def put_if(
@@ -175,7 +186,7 @@ class AsyncDatabase:
         guard: Optional[Guards] = None,
         session: Optional[Session] = None,
     ) -> PutIf:
-        """Stores a value if `condition` holds for what is there."""
+        """Stores a value if `condition` holds for the current value."""
         operation = Operation.put(
             key, value, condition=condition, ttl=ttl, expires_at=expires_at, keyspace=keyspace
         )
@@ -194,7 +205,9 @@ class AsyncDatabase:
         guard: Optional[Guards] = None,
         session: Optional[Session] = None,
     ) -> int:
-        """Adds to a decimal number, 0 if there is none; a time to live is for a key that is new."""
+        """Adds to a decimal integer; a missing key counts as 0. An expiry applies only to a new
+        key.
+        """
         operation = Operation.incr(key, by, ttl=ttl, expires_at=expires_at, keyspace=keyspace)
         return (await self._run(operation, durability, guard, session)).integer
 
@@ -209,7 +222,7 @@ class AsyncDatabase:
         keyspace: int = 0,
         session: Optional[Session] = None,
     ) -> tuple[bytes, int]:
-        """As `Database.put_sequential`, in another thread."""
+        """Like `Database.put_sequential`, in another thread."""
         return await self._in_thread(
             lambda: self._db.put_sequential(
                 prefix, value, ttl=ttl, expires_at=expires_at, durability=durability, keyspace=keyspace, session=session
@@ -223,7 +236,7 @@ class AsyncDatabase:
         durability: Optional[DurabilityLike] = None,
         guard: Optional[Guards] = None,
     ) -> list[Result]:
-        """As `Database.execute`, in another thread."""
+        """Like `Database.execute`, in another thread."""
         given = list(operations)
         return await self._in_thread(lambda: self._db.execute(given, durability=durability, guard=guard))
 
@@ -232,7 +245,7 @@ class AsyncDatabase:
     @overload
     async def pop(self, key: BytesLike, default: T) -> Union[bytes, T]: ...
     async def pop(self, key: BytesLike, default: Any = _RAISES) -> Any:
-        """As `Database.pop`."""
+        """Like `Database.pop`."""
 
         async def take(tx: AsyncTransaction) -> Optional[bytes]:
             found = await tx.get_for_update(key)
@@ -246,26 +259,27 @@ class AsyncDatabase:
         return default if found is None else found
 
     async def setdefault(self, key: BytesLike, default: BytesLike) -> bytes:
-        """As `Database.setdefault`, in another thread."""
+        """Like `Database.setdefault`, in another thread."""
         return await self._in_thread(lambda: self._db.setdefault(key, default))
 
     async def update(
         self, entries: Union[Mapping[bytes, BytesLike], Iterable[tuple[BytesLike, BytesLike]]] = (), /
     ) -> None:
-        """Stores many values, all or none."""
+        """Stores many values atomically."""
         async with self.batch() as batch:
             for key, value in entries.items() if isinstance(entries, Mapping) else entries:
                 batch.put(key, value)
 
     async def clear(self, *, keyspace: int = 0) -> None:
-        """As `Database.clear`, in another thread."""
+        """Like `Database.clear`, in another thread."""
         await self._in_thread(lambda: self._db.clear(keyspace=keyspace))
 
     async def commit(
         self, batch: Batch, *, durability: Optional[DurabilityLike] = None, guard: Optional[Guards] = None
     ) -> int:
-        """Does all writes of a batch at once; returns the commit. `durability` replaces the batch's own; `guard` must hold beside the
-        batch's own."""
+        """Commits a batch atomically and returns the commit version. `durability` overrides the
+        batch's own; `guard` must hold in addition to the batch's own.
+        """
         return await self._commit(batch, batch._batch, durability, guard)
 
     async def _commit(
@@ -279,41 +293,43 @@ class AsyncDatabase:
         return done.version
 
     async def sync(self) -> None:
-        """Makes durable everything that was answered before."""
+        """Makes all previously acknowledged writes durable."""
         await self._run(Operation(lib.CORERING_OP_SYNC, b""), None)
 
     async def backup(self, dest: Union[str, os.PathLike[str]]) -> None:
-        """As `Database.backup`, in another thread."""
+        """Like `Database.backup`, in another thread."""
         await self._loop.run_in_executor(None, self._db.backup, dest)
 
     async def checkpoint(self) -> None:
-        """As `Database.checkpoint`, in another thread."""
+        """Like `Database.checkpoint`, in another thread."""
         await self._in_thread(self._db.checkpoint)
 
     async def compact(self) -> None:
-        """As `Database.compact`, in another thread."""
+        """Like `Database.compact`, in another thread."""
         await self._in_thread(self._db.compact)
 
     async def stats(self, shard: Optional[int] = None) -> Stats:
-        """As `Database.stats`, in another thread."""
+        """Like `Database.stats`, in another thread."""
         return await self._in_thread(lambda: self._db.stats(shard))
 
     async def report(self) -> str:
-        """What the opening found and did."""
+        """Returns the recovery report of the open."""
         return self._db.report()
 
     def batch(self, *, durability: Optional[DurabilityLike] = None, guard: Optional[Guards] = None) -> AsyncBatch:
-        """Writes that take effect together: `async with db.batch() as b:` commits at the end of the block. Or give it to `commit`."""
+        """Creates an atomic write batch. `async with db.batch() as b:` commits at the end of the
+        block. You can also pass it to `commit`.
+        """
         return AsyncBatch(self, durability, guard)
 
     # -- transactions --
 
     def transaction(self, **how: Any) -> AsyncTransaction:
-        """As `Database.transaction`, for `async with db.transaction() as tx:`."""
+        """Like `Database.transaction`, for `async with db.transaction() as tx:`."""
         return AsyncTransaction(self, How(**how))
 
     async def transact(self, f: Callable[[AsyncTransaction], Awaitable[T]], **how: Any) -> T:
-        """As `Database.transact`, for a coroutine function."""
+        """Like `Database.transact`, for a coroutine function."""
         given = How(**how)
         again = attempt = 0
         while True:
@@ -334,7 +350,7 @@ class AsyncDatabase:
     def transactional(
         self, f: Callable[Concatenate[AsyncTransaction, P], Awaitable[T]]
     ) -> Callable[P, Coroutine[Any, Any, T]]:
-        """As `Database.transactional`, for a coroutine function."""
+        """Like `Database.transactional`, for a coroutine function."""
 
         @functools.wraps(f)
         async def run_it(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -343,49 +359,54 @@ class AsyncDatabase:
         return run_it
 
     async def fate(self, id: bytes) -> Optional[int]:
-        """As `Database.fate`."""
+        """Like `Database.fate`."""
         return await self._loop.run_in_executor(None, self._db.fate, id)
 
     # -- locks --
 
     def session(self, **how: Any) -> OpeningSession:
-        """As `Database.session`: `async with db.session() as session:`, or `session = await db.session()`."""
+        """Like `Database.session`: `async with db.session() as session:`, or `session = await db.session()`."""
         return OpeningSession(self, lambda: self._db.session(**how))
 
     async def sessions(self) -> list[SessionInfo]:
-        """The sessions that live."""
+        """Lists the live sessions."""
         return self._db.sessions()
 
     async def kill_session(self, id: int) -> None:
-        """As `Database.kill_session`, in another thread. It is also how a task ends a session without a block: `session.close` blocks."""
+        """Like `Database.kill_session`, in another thread. A task can also use it to end its own
+        session outside a `with` block, since `session.close` blocks.
+        """
         await self._in_thread(lambda: self._db.kill_session(id))
 
     async def key_session(self, key: BytesLike, *, keyspace: int = 0) -> Optional[int]:
-        """As `Database.key_session`, in another thread."""
+        """Like `Database.key_session`, in another thread."""
         return await self._in_thread(lambda: self._db.key_session(key, keyspace=keyspace))
 
     async def lock_info(self, name: Union[str, BytesLike]) -> list[LockPart]:
-        """As `Database.lock_info`, in another thread."""
+        """Like `Database.lock_info`, in another thread."""
         return await self._in_thread(lambda: self._db.lock_info(name))
 
     async def locks(self) -> list[LockEntry]:
-        """As `Database.locks`, in another thread."""
+        """Like `Database.locks`, in another thread."""
         return await self._in_thread(self._db.locks)
 
     def lock(self, name: Union[str, BytesLike], *, session: Optional[Session] = None, **how: Any) -> AsyncLock:
-        """As `Database.lock`, for `async with db.lock(name) as lock:`. Each has a session of its own, so that tasks exclude each
-        other, too; one thread keeps all of them alive, and locks that have a `ttl`, also while the loop is busy. Or give it the `session`
-        to take it for."""
+        """Like `Database.lock`, for `async with db.lock(name) as lock:`.
+
+        Each lock has its own session, so tasks exclude each other too. One thread renews all
+        sessions, and locks that have a `ttl`, even while the loop is busy. Pass `session` to
+        acquire the lock for an existing session instead.
+        """
         return AsyncLock(self, session, lambda session: session.lock(name, **how))
 
     def semaphore(
         self, name: Union[str, BytesLike], permits: int, *, session: Optional[Session] = None, **how: Any
     ) -> AsyncLock:
-        """As `Database.semaphore`, for `async with`."""
+        """Like `Database.semaphore`, for `async with`."""
         return AsyncLock(self, session, lambda session: session.semaphore(name, permits, **how))
 
     async def _acquire(self, lock: Lock) -> None:
-        """Takes a lock; the grant is a completion."""
+        """Acquires a lock. The grant arrives as a completion."""
         session = lock.session
         options = lock.options()
 
@@ -407,7 +428,7 @@ class AsyncDatabase:
         lock.granted(done.version)
 
     async def _take_back(self, lock: Lock, at: int, answer: asyncio.Future[Result]) -> None:
-        """Ends a wait for a lock, and gives back a grant that came first."""
+        """Cancels a lock wait, and releases the lock if the grant came first."""
         await self._cancel(at)
         done = await answer
         if done.error is None:
@@ -420,7 +441,9 @@ class AsyncDatabase:
             await asyncio.sleep(0.001)
 
     async def next_loss(self, session: Session) -> Loss:
-        """As `Session.next_loss`, waiting without a thread: `await db.next_loss(lock.session)`. One task at a time asks for a session."""
+        """Like `Session.next_loss`, but waits without a thread: `await db.next_loss(lock.session)`.
+        Only one task at a time may wait per session.
+        """
         while True:
             loss = session.next_loss(timeout=0)
             if loss is not None:
@@ -431,20 +454,22 @@ class AsyncDatabase:
     # -- watches --
 
     def watch(self, prefix: Optional[BytesLike] = None, **what: Any) -> AsyncWatch:
-        """As `Database.watch`, for `async with db.watch(...) as watch:` and `async for event in watch:`."""
+        """Like `Database.watch`, for `async with db.watch(...) as watch:` and `async for event in watch:`."""
         return AsyncWatch(self, self._db.watch(prefix, **what))
 
-    # -- its end --
+    # -- closing --
 
     async def close(self) -> None:
-        """Waits for the writes that are under way, then ends; closes the database if `corering.aio.open` opened it. Tasks that wait for
-        a lock, a loss, a key or a change are told at once, by a `ClosedError`."""
+        """Waits for the writes in flight, then closes the queue. Also closes the database if
+        `corering.aio.open` opened it. Tasks that wait for a lock, a loss, a key or a change get a
+        `ClosedError` at once.
+        """
         if not self._closing:
             self._closing = True
             for watch in list(self._watches):
                 watch.close()
             for at in list(self._waits):
-                # Its completion, should it still come, is for nobody.
+                # Its completion is ignored if it still arrives.
                 waiting = self._open.pop(at, None)
                 if waiting is not None and not waiting.done():
                     waiting.set_exception(_closed())
@@ -473,7 +498,7 @@ class AsyncDatabase:
 
     def __del__(self) -> None:
         if not getattr(self, "_closed", True):
-            # The reader was registered with the loop and kept this alive; so the loop is gone, too.
+            # The loop's reader kept this object alive, so the loop is gone too.
             lib.corering_queue_free(self._queue)
 
     async def _in_thread(self, call: Callable[[], T]) -> T:
@@ -501,7 +526,7 @@ class AsyncDatabase:
         return done
 
     async def _await(self, send: Callable[[int], int]) -> Result:
-        """As `_submit`, for what others end, or nobody."""
+        """Like `_submit`, for a wait that depends on others and may never end."""
         at, answer = await self._begin(send)
         self._waits.add(at)
         try:
@@ -513,7 +538,9 @@ class AsyncDatabase:
         return done
 
     async def _begin(self, send: Callable[[int], int]) -> tuple[int, asyncio.Future[Result]]:
-        """Sends something off, once there is room for it; its tag, and its completion to come."""
+        """Submits a request once the queue has a free slot. Returns its tag and the future of its
+        completion.
+        """
         try:
             while True:
                 if self._closing:
@@ -526,7 +553,7 @@ class AsyncDatabase:
                     raise last_error(status)
                 await self._turn()
         except BaseException:
-            # It may have been woken for a free place, which it leaves to the next one.
+            # This task may have been woken for a free slot, so pass the wake-up on.
             self._wake_one()
             raise
         self._next = at + 1
@@ -553,7 +580,7 @@ class AsyncDatabase:
             raw = self._results[at]
             future = self._open.pop(raw.user_data, None)
             done = result(raw)
-            # A caller that was cancelled has gone; its write was done all the same.
+            # The caller may have been cancelled. Its write took effect anyway.
             if future is not None and not future.done():
                 future.set_result(done)
             self._wake_one()
@@ -571,7 +598,7 @@ def _closed() -> ClosedError:
 
 
 class Opening(Starting[AsyncDatabase]):
-    """What `open` gives: a coroutine, and a block at whose end the database is closed."""
+    """The result of `open`: an awaitable, and an async context manager that closes the database."""
 
     async def __aenter__(self) -> AsyncDatabase:
         self._db = await self
@@ -582,8 +609,12 @@ class Opening(Starting[AsyncDatabase]):
 
 
 def open(path: Union[str, os.PathLike[str]], *, capacity: int = 1024, **options: Any) -> Opening:
-    """Opens a database with the options of `corering.open`, in another thread, since it may have a log to replay:
-    `async with corering.aio.open(path) as db:`, or `db = await corering.aio.open(path)`. At most `capacity` writes are under way."""
+    """Opens a database with the options of `corering.open`.
+
+    Use `async with corering.aio.open(path) as db:` or `db = await corering.aio.open(path)`. It
+    opens in another thread, since there may be a log to replay. At most `capacity` writes are in
+    flight.
+    """
 
     async def begin() -> AsyncDatabase:
         loop = asyncio.get_running_loop()

@@ -1,4 +1,4 @@
-"""Writes that are gathered and take effect together."""
+"""Atomic write batches."""
 
 from __future__ import annotations
 
@@ -15,11 +15,12 @@ from .settings import BytesLike, DurabilityLike, Guards, Span, as_bytes, write_o
 
 
 class Batch:
-    """Writes that take effect together or not at all, whatever shards their keys belong to.
+    """An atomic write batch: all of its writes take effect or none, across any shards.
 
-    The end of a `with` block commits the writes that no `commit` in the block has committed."""
+    The end of a `with` block commits the writes that no `commit` in the block has committed.
+    """
 
-    #: The last commit; None before the first.
+    #: The version of the last commit; None before the first.
     version: Optional[int] = None
 
     def __init__(
@@ -48,7 +49,7 @@ class Batch:
         keyspace: int = 0,
         session: Optional[Session] = None,
     ) -> Batch:
-        """Adds: store a value. With a `session`, the key goes when that ends."""
+        """Adds a put. With a `session`, the key is deleted when the session ends."""
         key, value = as_bytes(key), as_bytes(value)
         options = write_options(ttl, expires_at, None, keyspace, None, session)
         check(lib.corering_batch_put(self._batch, key, len(key), value, len(value), options))
@@ -57,7 +58,7 @@ class Batch:
         return self
 
     def delete(self, key: BytesLike, *, keyspace: int = 0) -> Batch:
-        """Adds: remove a key."""
+        """Adds a delete."""
         key = as_bytes(key)
         options = write_options(None, None, None, keyspace)
         check(lib.corering_batch_delete(self._batch, key, len(key), options))
@@ -75,12 +76,13 @@ class Batch:
         return _len(self._batch)
 
     def clear(self) -> None:
-        """Forgets what it holds."""
+        """Discards all writes in the batch."""
         check(lib.corering_batch_clear(self._batch))
         self._rest = None
 
     def commit(self) -> int:
-        """Does all of it at once; returns the commit. The batch keeps its writes."""
+        """Commits all writes atomically and returns the commit version. The batch keeps its writes.
+        """
         return self._commit(self._batch)
 
     def _commit(self, writes: Any) -> int:
@@ -93,7 +95,9 @@ class Batch:
 
     @contextlib.contextmanager
     def _commits(self) -> Iterator[None]:
-        """Around a commit: unless it is known to have failed, the end of the block does not repeat it."""
+        """Wraps a commit, so that the end of the block repeats it only if it is known to have
+        failed.
+        """
         before = self._rest
         if self._in_block:
             self._rest = _new_batch(self._db)

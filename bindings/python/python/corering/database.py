@@ -55,7 +55,7 @@ _open = lib.corering_open
 
 
 def own_label() -> bytes:
-    """Of the session that a thread takes locks for."""
+    """The label of the session that holds the calling thread's locks."""
     label = f"python, process {os.getpid()}, {threading.current_thread().name}"
     return label.encode("utf-8", "replace")[: lib.CORERING_SESSION_LABEL_MAX]
 
@@ -68,10 +68,10 @@ class Database(Reader):
         self._home = home = Home(handle)
         self._path = path
         self._open = True
-        # Their sessions do not keep this object, which keeps them.
+        # The sessions must not reference this object, which owns them.
         self._parties = Parties(lambda: new_session(home, DEFAULT_TTL, own_label(), True, None, transient=True))
 
-    # -- the hot ones: no options, bytes in and bytes out --
+    # -- fast paths: no options, bytes in and bytes out --
 
     @overload
     def get(self, key: BytesLike, default: None = None, *, keyspace: int = 0) -> Optional[bytes]: ...
@@ -100,7 +100,9 @@ class Database(Reader):
         guard: Optional[Guards] = None,
         session: Optional[Session] = None,
     ) -> int:
-        """Stores a value; returns its version once it is as durable as asked for. With a `session`, the key goes when that ends."""
+        """Stores a value, and returns its version once it is as durable as requested. With a
+        `session`, the key is deleted when the session ends.
+        """
         key, value = as_bytes(key), as_bytes(value)
         options = write_options(ttl, expires_at, durability, keyspace, guard, session)
         if options == ffi.NULL:
@@ -130,7 +132,7 @@ class Database(Reader):
         keyspace: int = 0,
         guard: Optional[Guards] = None,
     ) -> bool:
-        """Removes a key; says whether it was there."""
+        """Removes a key and returns whether it existed."""
         key = as_bytes(key)
         existed = ffi.new("bool *")
         options = write_options(None, None, durability, keyspace, guard)
@@ -150,7 +152,7 @@ class Database(Reader):
         guard: Optional[Guards] = None,
         session: Optional[Session] = None,
     ) -> PutIf:
-        """Stores a value if `condition` holds for what is there."""
+        """Stores a value if `condition` holds for the current value."""
         key, value = as_bytes(key), as_bytes(value)
         asked = ffi.new("corering_condition *")
         kept = condition.fill(asked)
@@ -174,7 +176,9 @@ class Database(Reader):
         guard: Optional[Guards] = None,
         session: Optional[Session] = None,
     ) -> int:
-        """Adds to a decimal number, 0 if there is none; a time to live is for a key that is new."""
+        """Adds to a decimal integer; a missing key counts as 0. An expiry applies only to a new
+        key.
+        """
         key = as_bytes(key)
         number = ffi.new("int64_t *")
         options = write_options(ttl, expires_at, durability, keyspace, guard, session)
@@ -192,8 +196,11 @@ class Database(Reader):
         keyspace: int = 0,
         session: Optional[Session] = None,
     ) -> tuple[bytes, int]:
-        """Stores a value under a new key, `prefix` and 20 digits: a number larger than those of all keys made so before, which
-        never comes again. Returns the key and its version."""
+        """Stores a value under a new sequential key, and returns the key and its version.
+
+        The key is `prefix` followed by a 20-digit number. The number is larger than that of any
+        earlier sequential key, and is never reused.
+        """
         prefix, value = as_bytes(prefix), as_bytes(value)
         capacity = len(prefix) + 20
         key, length, version = ffi.new("char[]", capacity), ffi.new("size_t *"), ffi.new("uint64_t *")
@@ -205,14 +212,16 @@ class Database(Reader):
         )
         return bytes(ffi.buffer(key, length[0])), int(version[0])
 
-    # -- as a dict has them --
+    # -- dict methods --
 
     @overload
     def pop(self, key: BytesLike) -> bytes: ...
     @overload
     def pop(self, key: BytesLike, default: T) -> Union[bytes, T]: ...
     def pop(self, key: BytesLike, default: Any = _RAISES) -> Any:
-        """Removes a key and returns its value; `default`, or a `KeyError`, if it is not there. Of two that pop a key one gets it."""
+        """Atomically removes a key and returns its value. For a missing key, returns `default` or
+        raises `KeyError`.
+        """
 
         def take(tx: Transaction) -> Optional[bytes]:
             found = tx.get_for_update(key)
@@ -226,7 +235,7 @@ class Database(Reader):
         return default if found is None else found
 
     def setdefault(self, key: BytesLike, default: BytesLike) -> bytes:
-        """The value of a key, which is `default` from now on if there was none."""
+        """Returns the value of a key, after storing `default` if the key is missing."""
         while True:
             if self.put_if(key, default, Condition.absent()):
                 return as_bytes(default)
@@ -237,13 +246,15 @@ class Database(Reader):
     def update(
         self, entries: Union[Mapping[bytes, BytesLike], Iterable[tuple[BytesLike, BytesLike]]] = (), /
     ) -> None:
-        """Stores many values, all or none."""
+        """Stores many values atomically."""
         with self.batch() as batch:
             for key, value in entries.items() if isinstance(entries, Mapping) else entries:
                 batch.put(key, value)
 
     def clear(self, *, keyspace: int = 0) -> None:
-        """Removes the keys that there are, some hundred at a time: others may see a part of them gone."""
+        """Removes all current keys, a few hundred at a time. Not atomic: others may see a partial
+        result.
+        """
         with self.scan(keyspace=keyspace, keys_only=True) as entries:
             while some := list(itertools.islice(entries, 256)):
                 with self.batch() as batch:
@@ -261,12 +272,17 @@ class Database(Reader):
         limit_bytes: int = 0,
         keyspace: int = 0,
     ) -> Watch:
-        """Every change of a key, of the keys with a prefix, or of all keys, in the order of commits: from now on, or after the version
-        `since`. It is cut off if more than `limit_bytes` (32 MiB) wait."""
+        """Watches a key, a prefix or all keys: delivers every change, in commit order.
+
+        It starts now, or after the version `since`. It fails with `LaggedError` if more than
+        `limit_bytes` (default 32 MiB) of changes are unread.
+        """
         return new_watch(self._home, key, prefix, since, limit_bytes, keyspace, self)
 
     def key_session(self, key: BytesLike, *, keyspace: int = 0) -> Optional[int]:
-        """The session that a key goes with; None if it is not there or stays."""
+        """Returns the id of the session that owns an ephemeral key; None if the key is missing or
+        not ephemeral.
+        """
         key = as_bytes(key)
         options = ffi.new("corering_read_options *", [ffi.sizeof("corering_read_options"), keyspace, 0, ffi.NULL])
         found = ffi.new("uint64_t *")
@@ -276,7 +292,9 @@ class Database(Reader):
     # -- many at once --
 
     def batch(self, *, durability: Optional[DurabilityLike] = None, guard: Optional[Guards] = None) -> Batch:
-        """Writes that take effect together: `with db.batch() as b: b.put(…)` commits at the end of the block."""
+        """Creates an atomic write batch. `with db.batch() as b: b.put(…)` commits at the end of the
+        block.
+        """
         return Batch(self._db, durability, guard, self)
 
     def execute(
@@ -286,11 +304,13 @@ class Database(Reader):
         durability: Optional[DurabilityLike] = None,
         guard: Optional[Guards] = None,
     ) -> list[Result]:
-        """Independent operations, one hop for each shard; each has its own result, in their order."""
+        """Executes independent operations, with one request per shard. Returns one result per
+        operation, in order.
+        """
         return run(self._db, operations, write_options(None, None, durability, 0, guard))
 
     def snapshot(self) -> Snapshot:
-        """One state of the whole database, kept for reading."""
+        """Takes a snapshot: a consistent read view of the whole database."""
         return Snapshot(self._db, self)
 
     # -- transactions --
@@ -305,22 +325,32 @@ class Database(Reader):
         remember: Optional[Span] = None,
         guard: Optional[Guards] = None,
     ) -> Transaction:
-        """Reads and writes of any keys, all or nothing: `with db.transaction() as tx:` commits at the end of the block, and rolls back
-        if an exception leaves it. A `ConflictError` says that others were faster: `transact` runs it again then.
+        """Begins a transaction over any keys.
 
-        `isolation` is `"strict"` (as if each had run alone) or `"snapshot"`. It is ended after `timeout` (a minute). Its `fate` can
-        be asked for the time `remember` (ten minutes; 0: not at all, which saves a write)."""
+        `with db.transaction() as tx:` commits at the end of the block, and rolls back on an
+        exception. A `ConflictError` means that a concurrent transaction won; `transact` retries in
+        that case.
+
+        `isolation` is `"strict"` (strictly serializable) or `"snapshot"`. The transaction is
+        aborted after `timeout` (default: a minute). `fate` can report its commit outcome for the
+        duration `remember` (default: ten minutes; 0 disables this, which saves a write).
+        """
         return Transaction(self._home, How(isolation, durability, read_only, timeout, remember, guard), keeps=self)
 
     def transact(self, f: Callable[[Transaction], T], **how: Any) -> T:
-        """Runs `f` in a transaction and commits it, again and again until that succeeds; returns what `f` returned. Any exception but
-        that others were faster ends it, and so does an outcome that nobody knows (`may_have_committed`), and any exception after `f`
-        committed the transaction by itself: it is not run twice then.
-        Settings are those of `transaction`."""
+        """Runs `f` in a transaction, commits it, and returns the result of `f`. Retries on
+        contention.
+
+        Any other exception propagates. So does any exception after an unknown outcome
+        (`may_have_committed`) or after `f` itself committed, so that committed work never runs
+        twice. The options are those of `transaction`.
+        """
         return transact(self._home, f, How(**how), self)
 
     def transactional(self, f: Callable[Concatenate[Transaction, P], T]) -> Callable[P, T]:
-        """Makes a function of a transaction one that runs in `transact`: `@db.transactional`, `def move(tx, …)`, then `move(…)`."""
+        """Decorates a function so that it runs in `transact`: `@db.transactional`,
+        `def move(tx, …)`, then `move(…)`.
+        """
         refuse_coroutine(f)
 
         @functools.wraps(f)
@@ -330,8 +360,12 @@ class Database(Reader):
         return run_it
 
     def fate(self, id: bytes) -> Optional[int]:
-        """The commit of a transaction that is over, also in an earlier opening; None if it did not happen or wrote nothing.
-        `TransactionTooOldError`: it is longer ago than it was to be remembered, and nobody knows."""
+        """Returns the commit version of a finished transaction, also after the database was
+        reopened.
+
+        Returns None if it did not commit or wrote nothing. Raises `TransactionTooOldError` if its
+        `remember` period has passed and the outcome is unknown.
+        """
         return fate(self._db, id)
 
     # -- locks --
@@ -345,11 +379,15 @@ class Database(Reader):
         key: Optional[SessionKey] = None,
         transient: bool = False,
     ) -> Session:
-        """A new holder of locks, which ends when it was not kept alive for `ttl` seconds; one daemon thread does that for all
-        sessions of the database. With the `key` of an earlier one: goes on with that.
+        """Creates a session, which owns locks, or resumes the one with this `key`.
 
-        A session outlives its process: each opening of the database begins its `ttl` and its leases anew. A `transient` one ends at the
-        next opening instead, with its locks and keys, unless its `key` was asked for."""
+        It ends after `ttl` seconds without a keep-alive. One daemon thread sends the keep-alives
+        for all sessions of the database.
+
+        A session outlives its process: each open of the database restarts its `ttl` and its leases.
+        A `transient` session instead ends at the next open, with its locks and keys, unless its
+        `key` was read.
+        """
         label = label.encode() if isinstance(label, str) else label
         return new_session(self._home, ttl, label, keep_alive, key, self, transient)
 
@@ -364,17 +402,23 @@ class Database(Reader):
         blocking: bool = True,
         durability: Optional[DurabilityLike] = None,
     ) -> Lock:
-        """A lock, held within `with db.lock(name) as lock:`, `"exclusive"` or `"shared"`. Waits `timeout` seconds for it, or as long as
-        it takes, or, not `blocking`, not at all.
+        """Returns an `"exclusive"` or `"shared"` lock, held within `with db.lock(name) as lock:`.
 
-        It is held until it is released or its session ends. With a `ttl` its lease is so many seconds, and the thread that keeps the
-        session alive renews it three times in each: it is lost (`Lock.lost`, and what it guards is refused) only if that cannot, such as
-        when the process was stopped for longer. A `lease` is not renewed by itself: it is lost after so many seconds, unless the program
-        calls `renew`. If the process is killed, the lock is free at the next opening of the database.
+        Acquiring waits up to `timeout` seconds, indefinitely without one, and not at all if
+        `blocking` is false.
 
-        Threads exclude each other, whether they share the lock object or each make one of the same name. The thread that holds a lock
-        may take it again, as a `threading.RLock`; any thread may release it, as a `threading.Lock`. Threads that wait for each other in
-        a circle are told so: one of them gets a `DeadlockError`. For other holders than threads there is `session`."""
+        The lock is held until it is released or its session ends. With a `ttl`, it has a lease of
+        that many seconds, which the keep-alive thread renews three times per `ttl`. It is lost only
+        if renewal fails, for example because the process was paused for longer. `Lock.lost` is then
+        set, and guarded writes are rejected. A `lease` is not renewed automatically: the lock is
+        lost after that many seconds unless the program calls `renew`. If the process is killed, the
+        lock is free at the next open of the database.
+
+        Threads exclude each other, whether they share the lock object or each create one with the
+        same name. The lock is reentrant like a `threading.RLock`, and any thread may release it
+        like a `threading.Lock`. If threads deadlock, one of them gets a `DeadlockError`. For
+        holders other than threads, use `session`.
+        """
         return new_lock(self._parties, name, mode, ttl, lease, timeout, blocking, durability, self)
 
     def semaphore(
@@ -389,48 +433,54 @@ class Database(Reader):
         blocking: bool = True,
         durability: Optional[DurabilityLike] = None,
     ) -> Lock:
-        """As `lock`: `units` of `permits`, of which everybody who uses the name says the same number. Each time that they are taken counts,
-        also by one thread, as with a `threading.Semaphore`, and any thread may release them by the same object."""
+        """Like `lock`, but takes `units` out of `permits`.
+
+        All users of the name must pass the same `permits`. As with a `threading.Semaphore`, every
+        acquire counts, even by the same thread, and any thread may release through the same object.
+        """
         return new_semaphore(self._parties, name, permits, units, ttl, lease, timeout, blocking, durability, self)
 
     def lock_info(self, name: Union[str, BytesLike]) -> list[LockPart]:
-        """Who holds a lock, then who waits for it, in their order."""
+        """Lists the holders of a lock, then its waiters in order."""
         return lock_info(self._db, lock_name(name))
 
     def locks(self) -> list[LockEntry]:
-        """The locks that are held or waited for, in no order; `lock_info` tells by whom."""
+        """Lists the locks that are held or waited for, in no particular order. See `lock_info` for
+        details.
+        """
         return lock_list(self._db)
 
     def sessions(self) -> list[SessionInfo]:
-        """The sessions that live."""
+        """Lists the live sessions."""
         return session_list(self._db)
 
     def kill_session(self, id: int) -> None:
-        """Ends a session of which only the number is known."""
+        """Ends a session by its id, without its secret."""
         check(lib.corering_session_kill(self._db, id))
 
-    # -- all of it --
+    # -- database-wide operations --
 
     def sync(self) -> None:
-        """Makes durable everything that was answered before."""
+        """Makes all previously acknowledged writes durable."""
         check(lib.corering_sync(self._db))
 
     def checkpoint(self) -> None:
-        """Writes what is in memory as sorted tables and trims the log."""
+        """Flushes the memtables to SSTables and trims the write-ahead log."""
         check(lib.corering_checkpoint(self._db))
 
     def compact(self) -> None:
-        """Writes everything anew, without what was replaced, deleted or has expired.
+        """Runs a full compaction, which drops overwritten, deleted and expired entries.
 
-        The disk space of that becomes free, and reads of tables look in one place. Blocks for as long as it takes to write the database.
+        This frees their disk space, and a table read then searches one sorted run. Blocks while the
+        whole database is rewritten.
         """
         check(lib.corering_compact(self._db))
 
     def backup(self, dest: Union[str, os.PathLike[str]]) -> None:
-        """Makes an image of this moment in the directory `dest`, while the database serves; `corering.restore` makes a database of it.
+        """Takes a consistent online backup into the directory `dest`, for `corering.restore`.
 
-        The directory is missing, empty, or has an earlier image. That stays whole until the new one is, and what it has already is not
-        copied again.
+        The directory must be missing, be empty, or hold an earlier backup. An earlier backup stays
+        valid until the new one is complete, and the files that it already has are not copied again.
         """
         check(lib.corering_backup(self._db, as_path(dest)))
 
@@ -442,7 +492,7 @@ class Database(Reader):
         return Stats(**{name: getattr(raw, name) for name in Stats.__dataclass_fields__})
 
     def report(self) -> str:
-        """What the opening found and did."""
+        """Returns the recovery report of the open."""
         buffer = ffi.new("char[]", 65536)
         check(lib.corering_open_report(self._db, buffer, 65536, ffi.NULL))
         text: bytes = ffi.string(buffer)
@@ -463,7 +513,8 @@ class Database(Reader):
         return not self._open
 
     def close(self) -> None:
-        """Everything answered becomes durable, the threads end. A second close does nothing."""
+        """Makes all acknowledged writes durable and stops the threads. A second close does nothing.
+        """
         if self._open:
             self._parties.close()
             self._open = False
@@ -486,7 +537,7 @@ class Database(Reader):
 
 
 def as_path(path: Union[str, os.PathLike[str]]) -> bytes:
-    """A path as the library takes it."""
+    """Encodes a path for the library."""
     directory = os.fsencode(path)
     if b"\0" in directory:
         raise ValueError(f"the path {path!r} has a zero byte")
@@ -500,10 +551,11 @@ def restore(
     log: Optional[Union[str, os.PathLike[str]]] = None,
     until: Optional[datetime.datetime] = None,
 ) -> Restored:
-    """Makes a database in the directory `path`, which is missing or empty, of an image that `Database.backup` made.
+    """Restores the backup `image` into the directory `path`, which must be missing or empty.
 
-    With `log`, the directory that was given as `keep_log`, it goes on from the image by what was committed since: to the end of that, or
-    `until` a moment. The database is one of its own: its versions and fencing tokens are above all of the old one's.
+    With `log`, the log archive that was passed as `keep_log`, later commits are replayed up to
+    `until`, or to the end of the log. The result is an independent database: its versions and
+    fencing tokens are greater than all of the original's.
     """
     if until is not None and until.tzinfo is None:
         raise ValueError("until has no time zone: give one, such as datetime.timezone.utc")
@@ -531,27 +583,34 @@ def open_database(
     keep_log: Optional[Union[str, os.PathLike[str]]] = None,
     compression: str = "lz4",
 ) -> Database:
-    """Opens the database in a directory, and makes it if there is none. Close it, or use `with`.
+    """Opens the database in a directory, creating it if it does not exist. Close it, or use `with`.
 
     One process at a time can have a directory open; others reach it through the server `corering`.
 
-    - `shards`: how many parts the keys are spread over, each with a thread and files of its own; a database that exists is changed to
-      this number.
-    - `durability`: of writes that do not say it themselves: `"sync"`, on the disk when they return; `Durability.interval(seconds)`, at
-      most so much later; `"none"`, when something else makes them so.
-    - `must_exist`, `must_not_exist`: refuses to make a new database, or to open an old one.
-    - `pin_threads`: each shard's thread stays on a processor of its own.
-    - `read_only`: changes nothing in the directory, which may lie on a read-only file system, and refuses writes and locks; several
-      processes may read it at the same time, while none has it open to write.
-    - `memtable_bytes`: memory for new entries of each shard, which are then written as a sorted table.
-    - `segment_bytes`: the size of each file of the log.
-    - `inbox_len`: how many requests may wait for a shard before others are refused with `BusyError`.
-    - `memory_bytes`: memory for all shards, which bounds what waits to be written as tables; writers wait when it is full.
-    - `history_bytes`: how much of each shard's log is kept beyond what recovery needs, for watches from further back.
-    - `keep_log`: a directory in which every commit is kept, too, so that `restore` can go on from an image to any second.
-    - `compression`: of tables that are written from now on: `"lz4"`, `"zstd"` (smaller, slower) or `"none"`.
+    - `shards`: the number of shards, each with its own thread and files. An existing database is
+      resharded to this number.
+    - `durability`: the default for writes. `"sync"`: on disk when they return.
+      `Durability.interval(seconds)`: at most that much later. `"none"`: when a later sync covers
+      them.
+    - `must_exist`, `must_not_exist`: refuse to create a new database, or to open an existing one.
+    - `pin_threads`: pins each shard's thread to its own processor.
+    - `read_only`: changes nothing in the directory, which may be on a read-only file system, and
+      rejects writes and locks. Several processes may read at the same time, while none has it open
+      for writing.
+    - `memtable_bytes`: the size at which a shard's memtable is flushed to an SSTable.
+    - `segment_bytes`: the size of each file of the write-ahead log.
+    - `inbox_len`: how many requests may queue for a shard before more are rejected with
+      `BusyError`.
+    - `memory_bytes`: the memory budget of all shards, which bounds the memtables not yet flushed.
+      Writers stall when it is used up.
+    - `history_bytes`: how much of each shard's log is retained beyond what recovery needs, for
+      watches that start in the past.
+    - `keep_log`: the directory of the log archive, with which `restore` can roll a backup forward
+      to any second.
+    - `compression`: for new tables: `"lz4"`, `"zstd"` (smaller, slower) or `"none"`.
 
-    What is not given is chosen by the engine."""
+    The engine chooses defaults for omitted options.
+    """
     codecs = {"lz4": 0, "zstd": lib.CORERING_OPEN_COMPRESS_ZSTD, "none": lib.CORERING_OPEN_COMPRESS_NONE}
     if compression not in codecs:
         raise ValueError(f"compression is {compression!r}; give 'lz4', 'zstd' or 'none'")
@@ -578,9 +637,9 @@ def open_database(
     for name, number in given.items():
         if number is not None:
             if not hasattr(number, "__index__"):
-                raise TypeError(f"{name} is a whole number, not {number!r}")
+                raise TypeError(f"{name} must be an integer, not {number!r}")
             if number <= 0:
-                raise ValueError(f"{name} is {number}; give a number above zero, or None for the engine's choice")
+                raise ValueError(f"{name} is {number}; it must be above zero, or None for the default")
             setattr(options, name, number)
     directory = as_path(path)
     # Kept until the call has returned: the options only point to it.

@@ -1,4 +1,4 @@
-"""One exception class for each status of the C ABI, and what a program may decide by."""
+"""The exception classes: one for each error status of the C ABI."""
 
 from __future__ import annotations
 
@@ -8,9 +8,11 @@ from ._native import ffi, lib
 
 
 class Error(Exception):
-    """What went wrong in a call. Decide by the class, by `retryable`, or by `may_have_committed`; show the text."""
+    """The base of all errors. Branch on the class, `retryable` or `may_have_committed`; the message
+    is for people.
+    """
 
-    #: The number of corering.h; for ever.
+    #: The status number from corering.h, which is stable across versions.
     status: int
 
     def __init__(self, message: str, status: int) -> None:
@@ -30,7 +32,7 @@ class Error(Exception):
 
     @property
     def may_have_committed(self) -> bool:
-        """The write was not acknowledged, yet may be found later."""
+        """The write was not acknowledged, but may still have committed."""
         return bool(lib.corering_status_may_have_committed(self.status))
 
     def __reduce__(self) -> tuple[type[Error], tuple[str, int], dict[str, object]]:
@@ -38,7 +40,7 @@ class Error(Exception):
 
 
 class InvalidArgumentError(Error, ValueError):
-    """An argument makes no sense; nothing was done."""
+    """An argument is invalid; nothing was done."""
 
 
 class InvalidHandleError(Error):
@@ -54,15 +56,15 @@ class ForkedError(Error):
 
 
 class AbiMismatchError(Error):
-    """The package and its library do not fit together."""
+    """The package and its library have incompatible versions."""
 
 
 class TooManyHandlesError(Error, MemoryError):
-    """More objects are open than the library can number, or memory has run out."""
+    """The limit on open objects is reached, or memory has run out."""
 
 
 class PanicError(Error):
-    """The library found a mistake of its own."""
+    """The library hit an internal error."""
 
 
 class KeyTooLargeError(Error, ValueError):
@@ -74,15 +76,15 @@ class ValueTooLargeError(Error, ValueError):
 
 
 class BatchTooLargeError(Error, ValueError):
-    """The atomic batch holds more bytes than the engine takes at once."""
+    """The atomic batch exceeds the engine's size limit."""
 
 
 class CrossShardError(Error, ValueError):
-    """Not raised any more: batches and transactions may have keys of any shards."""
+    """No longer raised: batches and transactions may span any shards."""
 
 
 class NotAnIntegerError(Error, ValueError):
-    """An increment met a value that is no decimal 64-bit integer."""
+    """An increment found a value that is not a decimal 64-bit integer."""
 
 
 class IncrementOverflowError(Error, OverflowError):
@@ -94,11 +96,11 @@ class BusyError(Error):
 
 
 class NoSpaceError(Error, OSError):
-    """The disk has no room; nothing was done; make room and try again."""
+    """The disk is full; nothing was done; free some space and retry."""
 
 
 class PoisonedError(Error):
-    """A shard stopped for good; the write may or may not be found after the next opening."""
+    """A shard has failed permanently; the write may or may not be present after the next open."""
 
 
 class LockedError(Error):
@@ -106,11 +108,11 @@ class LockedError(Error):
 
 
 class CorruptError(Error):
-    """Bytes on disk are not what was written there."""
+    """Data on disk is corrupt."""
 
 
 class IncompatibleError(Error):
-    """The directory was written by something that this version cannot read."""
+    """The directory has a format that this version cannot read."""
 
 
 class UnsupportedError(Error):
@@ -122,15 +124,17 @@ class IoError(Error, OSError):
 
 
 class LockError(Error):
-    """A lock, a session or a guard said no; nothing was done."""
+    """A lock, session or guard request was rejected; nothing was done."""
 
 
 class LockHeldError(LockError):
-    """Others hold the lock, and waiting was not asked for."""
+    """Others hold the lock, and the call did not request a wait."""
 
 
 class LockNotYetError(LockError):
-    """No lock is granted yet after the machine was stopped, and waiting was not asked for; the text says for how long."""
+    """Locks are not granted yet after a machine crash, and the call did not request a wait. The
+    message gives the remaining time.
+    """
 
 
 class LockTimeoutError(LockError, TimeoutError):
@@ -146,7 +150,7 @@ class WrongTokenError(LockError):
 
 
 class LeaseExpiredError(LockError):
-    """The lease has run out; the lock must be taken anew."""
+    """The lease has expired; the lock must be acquired again."""
 
 
 class FencedError(LockError):
@@ -162,7 +166,7 @@ class WrongSecretError(LockError):
 
 
 class DeadlockError(LockError):
-    """Sessions wait for each other, and this request gave way; the text names them."""
+    """This request failed in order to break a deadlock. The message names the sessions."""
 
 
 class OtherPermitsError(LockError, ValueError):
@@ -174,11 +178,13 @@ class TransactionError(Error):
 
 
 class ConflictError(TransactionError):
-    """Others changed what the transaction read, or kept what it would write; run it again, as `Database.transact` does."""
+    """Another transaction changed what this one read, or locked a key that it writes. Retry, as
+    `Database.transact` does.
+    """
 
 
 class TransactionEndedError(TransactionError):
-    """The transaction was committed, rolled back or ended before."""
+    """The transaction has already been committed, rolled back or ended."""
 
 
 class TransactionTooOldError(TransactionError, TimeoutError):
@@ -186,11 +192,15 @@ class TransactionTooOldError(TransactionError, TimeoutError):
 
 
 class TransactionTooLargeError(TransactionError, ValueError):
-    """More than a transaction may hold; it is still open, without this call."""
+    """The call would exceed the transaction's size limit and had no effect; the transaction is
+    still open.
+    """
 
 
 class NoSavepointError(TransactionError, ValueError):
-    """The savepoint was released, or rolled back beyond; the transaction is still open."""
+    """The savepoint was released, or removed by a rollback to an earlier one; the transaction is
+    still open.
+    """
 
 
 class ReadOnlyError(TransactionError, InvalidArgumentError):
@@ -198,15 +208,19 @@ class ReadOnlyError(TransactionError, InvalidArgumentError):
 
 
 class CompactedError(Error):
-    """Changes so far back are not kept any more; `progress` of the watch tells from where there are all."""
+    """The requested changes are no longer retained. The watch's `progress` is the earliest version
+    to watch from.
+    """
 
 
 class LaggedError(Error):
-    """The watch was cut off because it was not taken from; `progress` of it tells from where to go on."""
+    """The watch was dropped because its consumer fell behind. Its `progress` is the version to
+    resume from.
+    """
 
 
 class _Classes:
-    """By status."""
+    """The exception class of each status."""
 
     by_status: ClassVar[dict[int, type[Error]]] = {
         lib.CORERING_ERROR_INVALID_ARGUMENT: InvalidArgumentError,
@@ -253,7 +267,7 @@ class _Classes:
 
 
 def error(status: int, message: str, errno: int = 0) -> Error:
-    """The exception for a status; of one that this version does not know, a plain `Error`."""
+    """The exception for a status; a plain `Error` for one unknown to this version."""
     made = _Classes.by_status.get(status, Error)(message, status)
     if errno and isinstance(made, OSError):
         made.errno = errno
@@ -261,7 +275,7 @@ def error(status: int, message: str, errno: int = 0) -> Error:
 
 
 def last_error(status: int) -> Error:
-    """The exception for the status that this thread's last call answered with."""
+    """The exception for the status that this thread's last call returned."""
     buffer = ffi.new("char[]", 512)
     needed = ffi.new("size_t *")
     if lib.corering_error_message(buffer, 512, needed) == lib.CORERING_BUFFER_TOO_SMALL:

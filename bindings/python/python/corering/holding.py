@@ -1,4 +1,4 @@
-"""What sessions hold, and which session a thread takes the locks of `Database.lock` for."""
+"""Lock holds, and the pool of per-thread sessions behind `Database.lock`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 class Hold:
-    """A lock as one session has taken it by one `Lock` object."""
+    """One session's hold on a lock, through one `Lock` object."""
 
     __slots__ = ("__weakref__", "lost", "name", "session", "times", "token", "ttl", "upgrading")
 
@@ -26,21 +26,24 @@ class Hold:
 
 
 class Parties:
-    """The sessions behind `Database.lock` and `Database.semaphore`: one for each thread, and one more for each further time that a
-    thread takes permits of one semaphore, since a session that takes a semaphore again is given no more of it.
+    """The session pool behind `Database.lock` and `Database.semaphore`.
 
-    A session goes to another thread once its own has ended and nothing of it is held."""
+    Each thread has one session. A thread that acquires the same semaphore again gets an extra
+    session, because a reentrant acquire takes no more permits.
 
-    #: Sessions kept for threads to come.
+    A session is reused by another thread once its own thread has ended and it holds nothing.
+    """
+
+    #: The most idle sessions that are kept for future threads.
     IDLE_MAX = 8
 
     def __init__(self, make: Callable[[], Session]) -> None:
         self._make = make
         self._own = threading.local()
-        #: Kept also while no object has them: a lock that was taken and forgotten stays taken.
+        #: Strong references, so that a lock that was acquired and forgotten stays held.
         self._all: set[Session] = set()
         self._idle: list[Session] = []
-        # Reentrant, since a thread's end may come while the collector runs.
+        # Reentrant, since the garbage collector may run a thread's cleanup while this is held.
         self._changes = threading.RLock()
 
     def now(self) -> Optional[Session]:
@@ -49,7 +52,7 @@ class Parties:
         return seat.session if seat is not None else None
 
     def of_thread(self) -> Session:
-        """The calling thread's session, made anew if it was lost."""
+        """The calling thread's session, replaced if it was lost."""
         own = self.now()
         if own is None or own.lost is not None:
             own = self._new()
@@ -57,32 +60,34 @@ class Parties:
         return own
 
     def for_permits(self, name: bytes) -> Session:
-        """One that neither holds nor awaits permits of the semaphore; they are to be entered by `begin`."""
+        """A session that neither holds nor awaits permits of this semaphore. The caller registers
+        them with `begin`.
+        """
         own = self.of_thread()
         return self._new() if name in own.permits else own
 
     def begin(self, session: Session, name: bytes, counts: bool) -> None:
-        """It is about to take something."""
+        """Records that the session is about to acquire a lock."""
         with self._changes:
             session.uses += 1
             if counts:
                 session.permits.add(name)
 
     def end(self, session: Session, name: bytes) -> None:
-        """It has not taken it, or has given it back."""
+        """Records that the acquire failed, or that the lock was released."""
         with self._changes:
             session.uses -= 1
             session.permits.discard(name)
             self._rest(session)
 
     def leave(self, session: Session) -> None:
-        """Its thread has ended, or has another one."""
+        """Records that the session's thread has ended, or now uses another session."""
         with self._changes:
             session.seated = False
             self._rest(session)
 
     def close(self) -> None:
-        """Ends them all."""
+        """Ends all sessions."""
         with self._changes:
             every = list(self._all)
             self._all.clear()
@@ -113,12 +118,12 @@ class Parties:
 
 
 class _Seat:
-    """A thread's place at a session. It goes with the thread."""
+    """Binds a session to a thread. It is destroyed when the thread ends."""
 
     def __init__(self, parties: Parties, session: Session) -> None:
         self.session = session
         session.seated = True
-        # Not by a strong reference: the thread's own variables belong to the parties.
+        # A weak reference avoids a cycle: `Parties` owns the thread-local storage.
         self._leave = weakref.WeakMethod(parties.leave)
 
     def __del__(self) -> None:

@@ -1,8 +1,8 @@
-"""The handle of an open database as its objects know it, and waits during which signal handlers run.
+"""State shared by the objects of one database, and waits that signals can interrupt.
 
-Guards: a call of the main thread that waits for others (for a lock, a change, a key) ends when a signal's handler raises, such as for
-Ctrl-C, and what was granted in that moment is given back. The library's own calls go on after a signal, so the wait is for the
-descriptor of a completion queue, as Python waits for anything else.
+Guards: when the main thread waits (for a lock, a change or a key) and a signal handler raises, as
+for Ctrl-C, the wait ends, and a lock granted at that moment is released. The library's own calls
+are not interrupted by signals, so the main thread polls a completion queue's descriptor instead.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from .errors import Error, check
 from .keeping import KeeperThread
 from .operations import Result, result
 
-#: Most waits are over in this time, and then cost one call.
+#: Most waits end within this time, and then cost one call.
 _AT_ONCE_MS = 5
 
-#: Of a submission, as the program's own.
+#: The `user_data` of every submission.
 _TAG = 0
 
 
@@ -34,21 +34,26 @@ class Home:
 
     @staticmethod
     def hears_signals() -> bool:
-        """Python runs the handlers of signals in its main thread alone; every other one can wait in the library."""
+        """Whether this is the main thread. Only it runs signal handlers, so other threads can block
+        in the library.
+        """
         return threading.current_thread() is threading.main_thread()
 
     def wait(self, submit: Callable[[Any], int], timeout_ms: Optional[int] = None) -> Optional[Result]:
-        """Sends one operation off by `submit(queue)` and waits for its completion; none came within `timeout_ms`."""
+        """Submits one operation with `submit(queue)` and waits for its completion. Returns None on
+        timeout.
+        """
         queue = self._queue()
         check(submit(queue.raw))
-        # After a timeout or an exception the queue has a completion to come: it is given up with it.
+        # After a timeout or an exception a completion is still pending, so the queue is not reused.
         if not queue.wait(timeout_ms):
             return None
         return self._taken(queue)
 
     def wait_for_lock(self, submit: Callable[[Any], int], grant: Any) -> None:
-        """As `wait`, for a corering_grant. If a signal's handler raises, the wait has left its place in the line, and `grant` has a token
-        if the lock was granted before: the caller's to give back."""
+        """Like `wait`, for a corering_grant. If a signal handler raises, the wait is cancelled.
+        `grant` then has a token if the lock was granted first, and the caller must release it.
+        """
         queue = self._queue()
         try:
             check(submit(queue.raw))
@@ -67,7 +72,7 @@ class Home:
             raise answer.error
 
     def _queue(self) -> _Queue:
-        # The handler of a signal may wait as well, while this thread does.
+        # A pool, because a signal handler may start a wait of its own during this thread's wait.
         try:
             queue = self._idle.pop()
         except IndexError:
@@ -95,8 +100,9 @@ class _Queue:
         self._poll: Optional[select.poll] = None
 
     def wait(self, timeout_ms: Optional[int]) -> bool:
-        """Until there is a completion; false if none came in time."""
-        # What nobody else has is granted in the call that asks for it; waiting would first see to the work of others.
+        """Waits for the completion. Returns false on timeout."""
+        # An uncontended lock is granted during submission. Reap first, because waiting would start
+        # by doing other threads' work.
         check(lib.corering_queue_reap(self.raw, self.result, 1, self.count))
         if not self.count[0]:
             self._look(_AT_ONCE_MS if timeout_ms is None else min(_AT_ONCE_MS, timeout_ms))
@@ -110,7 +116,7 @@ class _Queue:
         return True
 
     def cancel(self) -> None:
-        """Ends a wait for a lock and takes its completion, if anything was submitted."""
+        """Cancels a lock wait and reaps its completion, if anything was submitted."""
         while lib.corering_queue_cancel(self.raw, _TAG) == lib.CORERING_ERROR_BUSY:
             time.sleep(0.001)
         if not self.count[0]:

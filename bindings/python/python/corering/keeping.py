@@ -1,6 +1,7 @@
-"""The one thread of a database that keeps its sessions alive and renews their locks.
+"""The keep-alive thread of a database, which renews its sessions and their locks.
 
-Guards: the thread runs only while there are sessions, keeps none of their owners from being collected, and never waits for the disk.
+Guards: the thread runs only while there are sessions, does not keep their owners from being
+garbage-collected, and never waits for the disk.
 """
 
 from __future__ import annotations
@@ -20,11 +21,13 @@ if TYPE_CHECKING:
 
 
 class KeeperThread:
-    """Serves all keepers in each pass. A pass also renews what is half due, so more sessions do not mean more passes."""
+    """Serves all `Keeper`s in each pass. A pass also renews what is halfway to its renewal time, so
+    more sessions do not mean more passes.
+    """
 
     def __init__(self, db: Any) -> None:
         self.db = db
-        # Reentrant, since the collector may come while it is held, and then end a session by `Keeper.stop`.
+        # Reentrant, since the garbage collector may run while it is held and call `Keeper.stop`.
         self.changed = threading.Condition(threading.RLock())
         self._keepers: set[Keeper] = set()
         #: Keys of the sessions that are to be ended.
@@ -50,7 +53,7 @@ class KeeperThread:
                     self.wake(0)
 
     def wake(self, due: float) -> None:
-        """There is to be a pass at this time, or before."""
+        """Schedules a pass no later than `due`."""
         with self.changed:
             if due < self._wake_at:
                 self._wake_at = due
@@ -68,7 +71,8 @@ class KeeperThread:
                     self._running = False
                     return
             if retired:
-                # An end waits for the disk. Without a thread, as while the interpreter exits, these sessions run out instead.
+                # Ending a session waits for the disk. If no thread can start, as during interpreter
+                # exit, the sessions expire instead.
                 with contextlib.suppress(RuntimeError):
                     threading.Thread(target=self._end, args=(retired,), name="corering-session-end", daemon=True).start()
             self.wake(min((keeper.serve() for keeper in keepers), default=math.inf))
@@ -85,7 +89,8 @@ class Keeper:
         self._thread, self.key, self._ttl = thread, key, ttl
         self._due = time.monotonic() + ttl / 3
         self.lost: Optional[Error] = None
-        #: When each is to be renewed. A lock that nobody has can be released by nobody: it is renewed no more.
+        #: When each hold is due for renewal. A hold without references can never be released, so it
+        #: is no longer renewed.
         self._held: weakref.WeakKeyDictionary[Hold, float] = weakref.WeakKeyDictionary()
         self._is_kept = False
 
@@ -108,7 +113,7 @@ class Keeper:
             self._held.pop(hold, None)
 
     def serve(self) -> float:
-        """Renews what is at least half due. Returns when the next thing is due."""
+        """Renews what is at least halfway to its renewal time. Returns the next due time."""
         if not self._is_kept:
             return math.inf
         now = time.monotonic()
@@ -135,7 +140,8 @@ class Keeper:
         if _is_final(status):
             lost = last_error(status)
             with self._thread.changed:
-                # Unless it was given back meanwhile, or an upgrade gave it another token.
+                # The lock is lost, unless it was released meanwhile or an upgrade changed its
+                # token.
                 if hold in self._held and hold.token == token and not hold.upgrading:
                     del self._held[hold]
                     hold.lost = lost

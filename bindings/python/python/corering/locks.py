@@ -35,14 +35,16 @@ from .settings import BytesLike, DurabilityLike, Span, as_bytes, as_durability, 
 #: How a lock is taken: "exclusive" or "shared".
 _MODES = {"exclusive": lib.CORERING_LOCK_EXCLUSIVE, "shared": lib.CORERING_LOCK_SHARED}
 
-#: Of the session that a database makes for its locks.
+#: The time to live of the sessions that a database creates for its locks.
 DEFAULT_TTL = 10.0
 
-_SHARE_LOST = "the share was lost before it could be upgraded, and the lock is not held; take it anew"
+_SHARE_LOST = "the shared lock was lost before the upgrade and is not held; acquire it again"
 
 
 class SessionKey(NamedTuple):
-    """Enough to go on with a session, in this process or in another after the database was opened again. Keep it secret."""
+    """The credentials for resuming a session, in this process or in another after the database is
+    reopened. Keep them secret.
+    """
 
     id: int
     secret: bytes
@@ -50,34 +52,36 @@ class SessionKey(NamedTuple):
 
 @dataclass(frozen=True)
 class Loss:
-    """A hold that ended without being released: its lease ran out, or its session ended."""
+    """A hold that ended without being released: its lease expired, or its session ended."""
 
     name: bytes
-    #: With which nothing can be written any more.
+    #: The fencing token, which no longer permits writes.
     token: int
 
 
 def lock_name(name: Union[str, BytesLike]) -> bytes:
-    """Names are bytes; a text is its UTF-8."""
+    """Converts a lock name to bytes. A str is encoded as UTF-8."""
     return name.encode() if isinstance(name, str) else as_bytes(name)
 
 
 class Session:
-    """Who holds locks. Get one from `Database.session`; it ends with its `with` block, or by `close`.
+    """The owner of locks. Get one from `Database.session`; it ends with its `with` block, or on
+    `close`.
 
-    Threads that share a session do not exclude each other by its locks."""
+    Its locks do not provide mutual exclusion between threads that share the session.
+    """
 
     def __init__(self, home: Home, key: Any, ttl: float, keep_alive: bool, keeps: Any = None) -> None:
         self._home, self._db = home, home.db
         self._keeps = keeps
         self._key: Any = key
         self._keeper = Keeper(home.keeper_thread, key, ttl)
-        #: It ends at the next opening of the database.
+        #: Whether the session ends at the next open of the database.
         self._transient = False
         self._closed = False
-        #: A loss that was taken when the handler of a signal raised.
+        #: Losses that were fetched, but not returned because a signal handler raised.
         self._untold: list[Loss] = []
-        # For the one who lends it to threads.
+        # Bookkeeping of the session pool, `Parties`.
         self.uses, self.seated, self.permits = 0, False, set[bytes]()
         if keep_alive:
             self._keeper.start()
@@ -85,7 +89,9 @@ class Session:
 
     @property
     def key(self) -> SessionKey:
-        """For `Database.session(key=…)`. Asking for it makes a transient session outlive restarts, which waits for the disk."""
+        """The credentials for `Database.session(key=…)`. Reading them makes a transient session
+        outlive restarts, which waits for the disk.
+        """
         if self._transient:
             with contextlib.suppress(NoSessionError, ClosedError):
                 check(lib.corering_session_persist(self._db, self._key))
@@ -99,19 +105,21 @@ class Session:
 
     @property
     def lost(self) -> Optional[Error]:
-        """Why it could not be kept alive any more; None while it could."""
+        """The error with which the keep-alive failed, or None."""
         return self._keeper.lost
 
     def next_loss(self, timeout: Optional[Span] = None) -> Optional[Loss]:
-        """The next hold that it lost, waited for; None if there was none in `timeout` seconds. Losses are kept from the first call on.
+        """Waits for the next hold that the session lost. Returns None after `timeout` seconds.
 
-        Raises `NoSessionError` once the session has ended, and with it all its holds."""
+        Losses are recorded from the first call. Raises `NoSessionError` once the session has ended,
+        which loses all its holds.
+        """
         longest = wait_ms(timeout)
         if longest == 0 or not self._home.hears_signals():
             return self._take_loss(longest)
         end = None if timeout is None else time.monotonic() + longest / 1000
         while True:
-            # Returned at once: a handler that raises in between would take it along.
+            # Return it at once: a signal handler that raises in between would drop it.
             loss = self._take_loss(0)
             if loss is not None:
                 return loss
@@ -136,7 +144,9 @@ class Session:
             raise
 
     def _ask(self, name: bytes, options: Any, grant: Any) -> None:
-        """Takes a lock. `grant` has a token if it was granted, also if the handler of a signal raised then."""
+        """Acquires a lock. `grant` has a token if it was granted, even if a signal handler raised
+        afterwards.
+        """
         if options.wait_ms == 0 or not self._home.hears_signals():
             check(lib.corering_lock_acquire(self._db, self._key, name, len(name), options, grant))
             return
@@ -145,12 +155,13 @@ class Session:
         )
 
     def _give_back(self, name: bytes, token: int) -> None:
-        """What the caller was not told of."""
+        """Releases a grant that was never reported to the caller."""
         lib.corering_lock_release(self._db, self._key, name, len(name), token, ffi.NULL, ffi.NULL, ffi.NULL)
 
     def keep_alive(self) -> None:
-        """Begins its time to live anew; a thread does so by itself. Without that (`keep_alive=False`) its locks that have a ttl are
-        the program's to `renew`, too."""
+        """Restarts the session's time to live. A thread does this automatically. With
+        `keep_alive=False` the program must call it, and also `renew` the locks that have a ttl.
+        """
         check(lib.corering_session_keep_alive(self._db, self._key))
 
     def lock(
@@ -164,7 +175,9 @@ class Session:
         blocking: bool = True,
         durability: Optional[DurabilityLike] = None,
     ) -> Lock:
-        """A lock of this session, to be taken; see `Database.lock`. The session may take it again, from whatever thread."""
+        """Returns a lock of this session, not yet acquired; see `Database.lock`. It is reentrant
+        for the session, from any thread.
+        """
         return new_lock(self, name, mode, ttl, lease, timeout, blocking, durability)
 
     def semaphore(
@@ -179,31 +192,37 @@ class Session:
         blocking: bool = True,
         durability: Optional[DurabilityLike] = None,
     ) -> Lock:
-        """`units` of `permits`, which this session has once, however often it takes them; see `Database.semaphore`."""
+        """Returns a semaphore; see `Database.semaphore`. The session holds `units` of `permits`
+        once, however often it acquires them.
+        """
         return new_semaphore(self, name, permits, units, ttl, lease, timeout, blocking, durability)
 
     def detach(self) -> SessionKey:
-        """Lets go of it without ending it: it lives on for its time to live, for `Database.session(key=…)`. So do its locks that have a
-        ttl: nobody renews them until they are taken again."""
+        """Stops the keep-alive without ending the session, and returns its key for
+        `Database.session(key=…)`.
+
+        The session lives on for its time to live. So do its locks that have a ttl, which are not
+        renewed until they are acquired again.
+        """
         key = self.key
         self._closed = True
         self._stop()
         return key
 
     def close(self) -> None:
-        """Ends it, with all its holds and waits. A second close does nothing."""
+        """Ends the session, with all its holds and waits. A second close does nothing."""
         if not self._closed:
             self._closed = True
             self._stop()
             check(lib.corering_session_end(self._db, self._key))
 
     def end_quietly(self) -> None:
-        """As `close`, of one that may have ended by itself."""
+        """Like `close`, but ignores errors, since the session may already have ended."""
         with contextlib.suppress(Error):
             self.close()
 
     def retire(self) -> None:
-        """As `close`, in the background: nobody waits for it."""
+        """Like `close`, but in the background."""
         self._closed = True
         self._keeper.stop(ends_session=True)
 
@@ -218,9 +237,12 @@ class Session:
 
 
 class Lock:
-    """A lock, held within `with lock:`, or from `acquire` to `release`. Give it to a write as its `guard`.
+    """A lock, held within `with lock:`, or from `acquire` to `release`. Pass it to a write as its
+    `guard`.
 
-    One of `Database.lock` may be shared by threads, as a `threading.Lock` is: each of them holds it for itself."""
+    Threads may share a lock from `Database.lock`, like a `threading.Lock`: each thread has its own
+    hold.
+    """
 
     def __init__(
         self,
@@ -237,21 +259,21 @@ class Lock:
         keeps: Any = None,
     ) -> None:
         if timeout is not None and (seconds_of(timeout, "timeout") < 0 or not blocking):
-            raise ValueError("a timeout is not negative, and is for a lock that is waited for")
+            raise ValueError("timeout must not be negative, and requires blocking=True")
         if ttl is not None and lease is not None:
-            raise ValueError("give a ttl, which is renewed by itself, or a lease, which is not")
+            raise ValueError("pass either ttl (renewed automatically) or lease (not renewed), not both")
         self.name = name
         self._of = of
         self._keeps = keeps
         self._timeout, self._blocking = timeout, blocking
         #: In the order in which they were taken.
         self._holds: list[Hold] = []
-        # Reentrant, for the handler of a signal.
+        # Reentrant, because of signal handlers.
         self._changes = threading.RLock()
         self._options = ffi.new("corering_lock_options *")
         check(lib.corering_lock_options_init(self._options, ffi.sizeof("corering_lock_options")))
         self._options.mode, self._options.permits, self._options.units = mode, permits, units
-        #: Seconds after which it is lost if the session's thread does not renew it, which it does; None: it is not renewed.
+        #: The lease in seconds, which the keep-alive thread renews; None: no automatic renewal.
         self.ttl: Optional[float] = None
         if ttl is not None:
             self._options.lease_ms = milliseconds(ttl)
@@ -263,7 +285,8 @@ class Lock:
             self._options.durability, self._options.interval_ms = level.level, level.interval_ms
 
     def _hold(self) -> Optional[Hold]:
-        """The calling thread's; else the last one, since who gives back need not be who took."""
+        """The calling thread's hold, or else the latest one, since any thread may release the lock.
+        """
         holds = list(self._holds)
         if isinstance(self._of, Parties) and len(holds) > 1:
             own = self._of.now()
@@ -273,22 +296,26 @@ class Lock:
     def _held(self) -> Hold:
         hold = self._hold()
         if hold is None:
-            raise error(lib.CORERING_ERROR_NOT_HELD, "the lock was not taken by this object")
+            raise error(lib.CORERING_ERROR_NOT_HELD, "the lock was not acquired through this object")
         return hold
 
     @property
     def token(self) -> int:
-        """The fencing token: larger than those of all grants before it."""
+        """The fencing token: larger than that of every earlier grant."""
         return self._held().token
 
     @property
     def held(self) -> bool:
-        """It was taken and not given back. Whether it was lost meanwhile only the store knows: guard your writes."""
+        """Whether it was acquired and not released. Only the store knows whether it was lost
+        meanwhile, so guard your writes.
+        """
         return bool(self._holds)
 
     @property
     def lost(self) -> Optional[Error]:
-        """Why it, or its session, could not be kept alive any more; None while it could. Known only some time after the loss."""
+        """The error with which renewing the lock or its session failed, or None. A loss is detected
+        with a delay.
+        """
         hold = self._hold()
         if hold is not None:
             return hold.lost or hold.session.lost
@@ -296,7 +323,7 @@ class Lock:
 
     @property
     def session(self) -> Session:
-        """Who holds it, or would if the calling thread took it."""
+        """The session that holds it, or that would if the calling thread acquired it."""
         hold = self._hold()
         if hold is not None:
             return hold.session
@@ -306,7 +333,7 @@ class Lock:
         wanted = self._blocking if blocking is None else blocking
         if not wanted:
             return 0
-        # As threading has it: -1 is for ever.
+        # As in `threading`, -1 means no timeout.
         if timeout == -1:
             return int(lib.CORERING_WAIT_FOREVER)
         longest = self._timeout if timeout is None else timeout
@@ -322,7 +349,7 @@ class Lock:
         return options
 
     def granted(self, token: int) -> None:
-        """It was taken for its session by other means."""
+        """Records a grant that its session obtained by other means."""
         self._enter(self.session, token)
 
     def _enter(self, session: Session, token: int) -> None:
@@ -337,8 +364,9 @@ class Lock:
             session._keeper.hold(hold, self.ttl)
 
     def _take_off(self, hold: Hold) -> bool:
-        """One of the times that it was taken; true if that was the last. It is renewed no more before it is given back: a renewal behind
-        that would count as a loss."""
+        """Decrements the hold count, and returns true if it reached zero. Renewal stops before the
+        release, because a renewal after it would count as a loss.
+        """
         hold.times -= 1
         if hold.times > 0:
             return False
@@ -351,8 +379,9 @@ class Lock:
             self._of.end(session, self.name)
 
     def acquire(self, blocking: Optional[bool] = None, timeout: Optional[Span] = None) -> bool:
-        """Takes it, or takes it once more; false if it is held by others, was not granted in time, or none is granted yet after the
-        machine was stopped."""
+        """Acquires the lock, which is reentrant. Returns false if others hold it, on timeout, or if
+        locks are not granted yet after a machine crash.
+        """
         try:
             self.take(self.wait_ms(blocking, timeout))
         except (LockHeldError, LockNotYetError, LockTimeoutError):
@@ -360,7 +389,7 @@ class Lock:
         return True
 
     def take(self, wait_ms: int) -> None:
-        """As `acquire`; raises."""
+        """Like `acquire`, but raises on failure."""
         counts = self._options.mode == lib.CORERING_LOCK_SEMAPHORE
         parties = self._of if isinstance(self._of, Parties) else None
         if parties is None:
@@ -374,7 +403,8 @@ class Lock:
             session._ask(self.name, self._asking(wait_ms), grant)
             self._enter(session, int(grant.token))
         except BaseException:
-            # Also when the handler of a signal raised behind the grant: what was not given to the caller is not held.
+            # A signal handler may have raised after the grant. A lock that the caller never got
+            # must not stay held.
             if grant.token:
                 session._give_back(self.name, int(grant.token))
             with self._changes:
@@ -384,10 +414,14 @@ class Lock:
             raise
 
     def release(self) -> bool:
-        """Gives it back, as durably as it was taken; false if its lease had run out before, however long ago, so that others may have
-        held it since. Any thread may give back what another has taken."""
+        """Releases the lock, with the durability that it was acquired with. Any thread may release
+        it.
+
+        Returns false if the lease had already expired, however long ago, so that others may have
+        held the lock since.
+        """
         with self._changes:
-            # Of two threads that release at once, each gives back a time of its own.
+            # Two threads that release at once each decrement the count once.
             hold = self._held()
             is_last = self._take_off(hold)
         session = hold.session
@@ -399,14 +433,16 @@ class Lock:
                 )
             )
         except NotHeldError:
-            # The engine removes a hold soon after its lease has run out. One that `upgrade` reported as lost is not this object's any more.
+            # The engine removes a hold soon after its lease expires. A hold that `upgrade` reported
+            # as lost no longer belongs to this object.
             if not self._options.lease_ms or str(hold.lost) == _SHARE_LOST:
                 raise
             return False
         except Error:
             raise
         except BaseException:
-            # The handler of a signal raised, perhaps before the call; given back twice, the last time does no harm.
+            # A signal handler raised, perhaps before the call. Repeating the final release is
+            # harmless.
             if is_last:
                 session._give_back(self.name, hold.token)
             raise
@@ -415,13 +451,13 @@ class Lock:
         return not expired[0]
 
     def renew(self) -> None:
-        """Its lease begins anew. Of a lock with a ttl the session's thread does that by itself."""
+        """Renews the lease. A lock with a ttl is renewed automatically."""
         hold = self._held()
         session = hold.session
         check(lib.corering_lock_renew(session._db, session._key, self.name, len(self.name), hold.token, ffi.NULL))
 
     def downgrade(self) -> None:
-        """From exclusive to shared, without letting go."""
+        """Downgrades from exclusive to shared without releasing the lock."""
         self._downgrade(self._held())
 
     def _downgrade(self, hold: Hold) -> None:
@@ -431,8 +467,11 @@ class Lock:
         )
 
     def upgrade(self, timeout: Optional[Span] = None) -> None:
-        """From shared to exclusive, with a new token: waits for the other holders, and keeps its share meanwhile. `NotHeldError` if the
-        share was lost: others may have held the lock since, and it is not held now."""
+        """Upgrades from shared to exclusive, which gives the lock a new token.
+
+        Waits for the other holders, and keeps the shared hold meanwhile. Raises `NotHeldError` if
+        the shared hold was lost: others may have held the lock since, and it is not held now.
+        """
         hold = self._held()
         session, name = hold.session, self.name
         options = self._asking(self.wait_ms(True, timeout))
@@ -444,7 +483,7 @@ class Lock:
             hold.token = int(grant.token)
         except BaseException:
             if grant.token:
-                # The handler of a signal raised behind the grant: it goes back to its share.
+                # A signal handler raised after the grant: go back to the shared hold.
                 hold.token = int(grant.token)
                 session._give_back(name, hold.token)
                 with contextlib.suppress(Error):
@@ -452,7 +491,8 @@ class Lock:
             raise
         finally:
             hold.upgrading = False
-        # The share and the grant are one hold, taken twice. A grant that is alone is given back whole.
+        # The shared hold and the grant are one hold with a count of two, so release it once. If the
+        # shared hold was lost, this releases the lock.
         check(
             lib.corering_lock_release(
                 session._db, session._key, name, len(name), hold.token, self._options, ffi.NULL, ffi.NULL
@@ -460,7 +500,7 @@ class Lock:
         )
         if grant.count < 2:
             session._keeper.let_go(hold)
-            # Two of them: one that is raised refers to this object by its traceback.
+            # Two instances, because a raised exception refers to this object through its traceback.
             hold.lost = error(lib.CORERING_ERROR_NOT_HELD, _SHARE_LOST)
             raise error(lib.CORERING_ERROR_NOT_HELD, _SHARE_LOST)
 
@@ -488,7 +528,7 @@ def new_lock(
     keeps: Any = None,
 ) -> Lock:
     if mode not in _MODES:
-        raise ValueError(f"{mode!r} is no mode of a lock: give 'exclusive' or 'shared'")
+        raise ValueError(f"{mode!r} is not a lock mode: use 'exclusive' or 'shared'")
     return Lock(of, lock_name(name), _MODES[mode], 0, 0, ttl, lease, timeout, blocking, durability, keeps)
 
 
@@ -505,7 +545,7 @@ def new_semaphore(
     keeps: Any = None,
 ) -> Lock:
     if not 1 <= units <= permits:
-        raise ValueError(f"{units} of {permits} permits")
+        raise ValueError(f"{units} units of {permits} permits: units must be between 1 and permits")
     mode = lib.CORERING_LOCK_SEMAPHORE
     return Lock(of, lock_name(name), mode, permits, units, ttl, lease, timeout, blocking, durability, keeps)
 
@@ -519,7 +559,7 @@ def new_session(
     keeps: Any = None,
     transient: bool = False,
 ) -> Session:
-    """`keeps` is an object that is to live as long as the session's."""
+    """`keeps` is an object that must live as long as the session."""
     db, ms = home.db, milliseconds(ttl)
     raw = ffi.new("corering_session *")
     if key is not None:

@@ -1,4 +1,4 @@
-"""What a database tells of its sessions and locks."""
+"""Listings of a database's sessions and locks."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ _MODE_NAMES = {
 
 @dataclass(frozen=True)
 class SessionInfo:
-    """A session that lives."""
+    """A live session."""
 
     id: int
     label: bytes
     ttl: float
-    #: Seconds until it runs out, if it is not kept alive.
+    #: Seconds until it expires without a keep-alive.
     left: float
 
 
@@ -31,7 +31,7 @@ class LockEntry:
     """A lock that is held or waited for."""
 
     name: bytes
-    #: How many hold it, and how many wait for it.
+    #: The number of holders and of waiters.
     holders: int
     waiters: int
 
@@ -41,21 +41,21 @@ class LockPart:
     """A session that holds a lock or waits for it."""
 
     session: int
-    #: Of a hold; None: the session waits.
+    #: A holder's fencing token; None for a waiter.
     token: Optional[int]
     mode: str
     permits: int
     units: int
-    #: How often the session has taken it.
+    #: The session's reentrant hold count.
     count: int
-    #: Of a hold: seconds that its lease runs on; None: as long as the session lives.
+    #: For a holder: seconds left on its lease; None if it lasts as long as the session.
     left: Optional[float]
-    #: Of a wait: seconds that it has lasted.
+    #: For a waiter: seconds waited so far.
     waited: float
 
 
 def all_of(kind: str, call: Any) -> list[Any]:
-    """The array that a call fills, however long it is."""
+    """Returns the array that `call` fills, retrying with a larger one until everything fits."""
     capacity, count = 16, ffi.new("size_t *")
     while True:
         array = ffi.new(f"{kind}[]", capacity)

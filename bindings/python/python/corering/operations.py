@@ -1,4 +1,4 @@
-"""Independent operations that travel together: `Database.execute`."""
+"""Independent operations that are submitted together, for `Database.execute`."""
 
 from __future__ import annotations
 
@@ -55,11 +55,11 @@ class Operation:
         expires_at: Optional[datetime.datetime] = None,
         keyspace: int = 0,
     ) -> Operation:
-        """A time to live is for a key that is new."""
+        """An expiry applies only to a new key."""
         return Operation(lib.CORERING_OP_INCR, as_bytes(key), by=by, ttl=ttl, expires_at=expires_at, keyspace=keyspace)
 
     def fill(self, place: Any, kept: list[Any]) -> None:
-        """Writes itself to a corering_op; `kept` must live as long as that is used."""
+        """Fills a corering_op. `kept` must live as long as that is in use."""
         key, value = ffi.from_buffer(self.key), ffi.from_buffer(self.value)
         kept += [key, value]
         place.kind, place.keyspace = self.kind, self.keyspace
@@ -76,15 +76,15 @@ class Operation:
 
 @dataclass(frozen=True)
 class Result:
-    """How one operation went; true unless it failed, was refused or found nothing."""
+    """The outcome of one operation. True unless it failed, was refused or found nothing."""
 
-    #: Of a get that found something.
+    #: The value that a get found.
     value: Optional[bytes] = None
-    #: The commit; of a refused put, the commit that wrote what is there.
+    #: The commit version; for a refused put, the version of the current value.
     version: int = 0
-    #: The new number of an increment; 1 if a deleted key was there.
+    #: The new number of an increment; 1 if a deleted key existed.
     integer: int = 0
-    #: Why it was not done.
+    #: The error, if it failed.
     error: Optional[Error] = None
     status: int = 0
 
@@ -93,7 +93,7 @@ class Result:
 
 
 def result(raw: Any) -> Result:
-    """What a corering_result says; frees its value."""
+    """Converts a corering_result and frees its value."""
     data = bytes(ffi.buffer(raw.value.data, raw.value.len)) if raw.value.data != ffi.NULL else None
     lib.corering_value_free(ffi.addressof(raw, "value"))
     status: int = raw.status

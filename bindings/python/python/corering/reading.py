@@ -1,4 +1,4 @@
-"""What a database and a snapshot share: gets, scans, and the mapping style of both."""
+"""The read API shared by databases and snapshots: gets, scans and the mapping protocol."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _unpack = ffi.unpack
 _MISSING = lib.CRPY_NOT_FOUND
 _TOO_SMALL = lib.CRPY_TOO_SMALL
 
-#: As Redis's TYPE names them.
+#: The names that Redis's TYPE command uses.
 _TYPE_NAMES = {
     lib.CORERING_TYPE_STRING: "string",
     lib.CORERING_TYPE_HASH: "hash",
@@ -29,7 +29,9 @@ _TYPE_NAMES = {
 
 
 class _Buffer(threading.local):
-    """Where values arrive. A thread's own: another may run between the call and the copy."""
+    """The buffer that gets copy values into. Thread-local, because another thread may run between
+    the call and the copy.
+    """
 
     def __init__(self) -> None:
         self.resize(4096)
@@ -86,7 +88,7 @@ class Reader:
             lib.corering_value_free(value)
 
     def multi_get(self, keys: Iterable[BytesLike], *, keyspace: int = 0) -> list[Optional[bytes]]:
-        """The values of many keys in their order; None for one that is not there."""
+        """Returns the values of many keys, in their order; None for a missing key."""
         given = [as_bytes(key) for key in keys]
         lens = ffi.new("size_t[]", [len(key) for key in given])
         rows = _rows()
@@ -110,9 +112,13 @@ class Reader:
         strings_only: bool = False,
         keys_only: bool = False,
     ) -> Scan:
-        """Entries in key order, in one consistent state: those whose keys begin with `prefix`, or from `lower` to before `upper`, or
-        all. `reverse` begins at the end of the range, whose bounds stay what they are. `strings_only` leaves out the collections of
-        Redis clients (see `type`). With `keys_only` every value is empty, and none is copied."""
+        """Iterates over entries in key order, on a consistent view.
+
+        The range is the keys with `prefix`, the keys from `lower` (inclusive) to `upper`
+        (exclusive), or all keys. `reverse` starts at the end of the range and does not change its
+        bounds. `strings_only` skips the collections of Redis clients (see `type`). With
+        `keys_only`, every value is empty and none is copied.
+        """
         options, kept = range_options(
             prefix=prefix,
             lower=lower,
@@ -143,12 +149,16 @@ class Reader:
         return isinstance(key, (bytes, bytearray, memoryview)) and self.exists(key)
 
     def exists(self, key: BytesLike, *, keyspace: int = 0) -> bool:
-        """Whether there is such a key; as `key in db`, for any keyspace."""
+        """Whether the key exists. Like `key in db`, but for any keyspace."""
         return self.type(key, keyspace=keyspace) is not None
 
     def type(self, key: BytesLike, *, keyspace: int = 0) -> Optional[str]:
-        """What a key holds, or None: `"string"`, which is all that programs write, or a collection of Redis clients: `"hash"`, `"list"`,
-        `"set"`, `"zset"`, `"stream"`. Gets and scans give internal bytes for a collection; writing them back destroys it."""
+        """Returns the type of a key, or None if it is missing.
+
+        Programs write only `"string"`. Redis clients also create collections: `"hash"`, `"list"`,
+        `"set"`, `"zset"` and `"stream"`. Gets and scans return internal bytes for a collection;
+        writing them back destroys it.
+        """
         key = as_bytes(key)
         found = ffi.new("uint32_t *")
         options = ffi.new("corering_read_options *", [ffi.sizeof("corering_read_options"), keyspace, 0, self._snapshot])
@@ -197,7 +207,9 @@ def range_options(
     strings_only: bool = False,
     keys_only: bool = False,
 ) -> tuple[Any, list[Any]]:
-    """A corering_scan_options, none if nothing is wanted; and what must live as long as it is used."""
+    """Returns a corering_scan_options (None if `limit` is 0), and the objects that must live as
+    long as it is in use.
+    """
     options = ffi.new("corering_scan_options *")
     lib.corering_scan_options_init(options, ffi.sizeof("corering_scan_options"))
     options.keyspace = keyspace
@@ -218,7 +230,7 @@ def range_options(
             setattr(options, name + "_len", len(data))
     if limit is not None:
         if limit < 0:
-            raise ValueError("limit is below zero")
+            raise ValueError("limit must not be negative")
         if limit == 0:
             return None, kept
         options.limit = limit
@@ -236,7 +248,7 @@ _ABSENT = 2**64 - 1
 
 
 def _cut(rows: Any) -> Iterator[Optional[bytes]]:
-    """What was packed, one by one."""
+    """Splits a row buffer into its byte strings."""
     count = rows.count
     if count == 0:
         return
@@ -251,11 +263,13 @@ def _cut(rows: Any) -> Iterator[Optional[bytes]]:
 
 
 class Scan(Iterator[Entry]):
-    """Walks over a range. For one thread at a time. It frees itself at its end, when closed, or when it goes."""
+    """An iterator over a range. For one thread at a time. It is freed when exhausted, closed or
+    garbage-collected.
+    """
 
     def __init__(self, iterator: Any, of: Any = None) -> None:
         self._iterator = iterator
-        #: A database, snapshot or transaction lives as long as its scans.
+        #: Keeps the database, snapshot or transaction alive as long as the scan.
         self._of = of
         self._ready: Iterator[Entry] = iter(())
         self._rows: Any = None
@@ -280,7 +294,9 @@ class Scan(Iterator[Entry]):
         return True
 
     def _read(self) -> bool:
-        """Gets the next rows: few at first, for those who look at few, then many at once, up to about a megabyte."""
+        """Fetches the next rows: a few at first, for callers that read only a few, then many at
+        once, up to about a megabyte.
+        """
         if self._iterator == ffi.NULL:
             return False
         if self._rows is None:
@@ -290,7 +306,7 @@ class Scan(Iterator[Entry]):
         return bool(status != lib.CORERING_END)
 
     def count(self) -> int:
-        """How many entries are left; it is at its end then."""
+        """Consumes the remaining entries and returns their number."""
         count = sum(1 for _ in self._ready)
         while self._read():
             count += self._rows.count // 2
@@ -298,7 +314,7 @@ class Scan(Iterator[Entry]):
         return count
 
     def close(self) -> None:
-        """Gives up what is left of it."""
+        """Frees the iterator and discards the remaining entries."""
         iterator, self._iterator = self._iterator, ffi.NULL
         self._ready, self._of = iter(()), None
         if iterator != ffi.NULL:

@@ -1,8 +1,9 @@
-"""What programs build from locks, ephemeral keys and watches, ready made: leader election, a read-write lock, barriers, group
-membership, a service registry.
+"""Coordination recipes built from locks, ephemeral keys and watches: leader election, a read-write
+lock, barriers, group membership and a service registry.
 
-Each is a few lines: the queue of a lock is fair, a dead member is noticed by its session's time to live, what must not be written by
-a stale holder is guarded by its lock, and who watches misses nothing.
+The recipes are short because they rely on the engine: lock queues are fair, a session's time to
+live detects a dead member, fencing tokens stop a stale holder's writes, and a watch misses no
+change.
 """
 
 from __future__ import annotations
@@ -19,7 +20,9 @@ from .settings import BytesLike, as_bytes
 
 
 class Mirror:
-    """What stands under a prefix, followed by a watch: `entries` is one state after the other, none left out. For one thread."""
+    """A local copy of the keys under a prefix, kept current by a watch. `entries` passes through
+    every state in order. For one thread.
+    """
 
     def __init__(self, db: Database, prefix: BytesLike) -> None:
         self._db, self._prefix = db, as_bytes(prefix)
@@ -32,7 +35,7 @@ class Mirror:
             self.entries: dict[bytes, bytes] = dict(view.scan(prefix=self._prefix))
 
     def next(self, timeout: Optional[float] = None) -> bool:
-        """Waits for the next change; false if there was none in that time."""
+        """Waits for the next change and applies it. Returns false on timeout."""
         end = None if timeout is None else time.monotonic() + timeout
         while True:
             try:
@@ -68,7 +71,8 @@ class Mirror:
 
 
 class Election:
-    """One leader at a time among those who campaign under a name, in the order in which they came."""
+    """Leader election: one leader at a time among the candidates for a name, in order of arrival.
+    """
 
     def __init__(self, db: Database, session: Session, name: Union[str, BytesLike]) -> None:
         self._db, self._session = db, session
@@ -76,30 +80,36 @@ class Election:
         self._key = self._name + b"/leader"
 
     def campaign(self, who: bytes, timeout: Optional[float] = None) -> Lock:
-        """Waits to be the leader, and says who that is. Release the lock to resign; guard by it what only the leader may write."""
+        """Waits to become the leader, and publishes `who` as its identity. Release the lock to
+        resign, and guard every leader-only write with it.
+        """
         lock = self._session.lock(self._name)
         lock.take(lock.wait_ms(True, timeout))
         try:
-            # It goes with its session, and nobody else's goes with this one.
+            # The key is deleted with the session that wrote it last, not with an earlier leader's.
             self._db.put(self._key, who, guard=lock, session=self._session)
         except BaseException:
-            # Whoever was not told cannot resign.
+            # The caller never gets the lock, so it could not resign.
             with contextlib.suppress(Error):
                 lock.release()
             raise
         return lock
 
     def resign(self, lock: Lock) -> None:
-        """Lets the next one lead; nobody is the leader until then."""
+        """Gives up the leadership. There is no leader until the next candidate takes over."""
         self._db.delete(self._key, guard=lock)
         lock.release()
 
     def leader(self) -> Optional[bytes]:
-        """Who leads; None if nobody does. Who released its lock without `resign` is shown until the next one leads."""
+        """The current leader, or None. One that released its lock without `resign` is shown until
+        the next takes over.
+        """
         return self._db.get(self._key)
 
     def observe(self, timeout: Optional[float] = None) -> Iterator[Optional[bytes]]:
-        """Who leads, now and after each change; ends if there was none for `timeout` seconds."""
+        """Yields the leader, now and after each change. Stops after `timeout` seconds without a
+        change.
+        """
         with Mirror(self._db, self._key) as mirror:
             last = mirror.entries.get(self._key)
             yield last
@@ -111,7 +121,9 @@ class Election:
 
 
 class ReadWriteLock:
-    """Many readers or one writer. No writer starves: readers who come after it wait. A reader's lock has `upgrade`."""
+    """Many readers or one writer. Writers do not starve: later readers wait behind them. A reader's
+    lock has `upgrade`.
+    """
 
     def __init__(self, session: Session, name: Union[str, BytesLike]) -> None:
         self._session, self._name = session, lock_name(name)
@@ -124,19 +136,19 @@ class ReadWriteLock:
 
 
 class Barrier:
-    """A place at which everybody waits until its keeper, in whatever session, opens it, or dies."""
+    """A barrier that blocks all waiters until its holder, in any session, opens it or dies."""
 
     def __init__(self, name: Union[str, BytesLike]) -> None:
         self._name = lock_name(name)
 
     def close(self, keeper: Session) -> Lock:
-        """Closes it; it is closed until the lock is released."""
+        """Closes the barrier until the returned lock is released."""
         lock = keeper.lock(self._name)
         lock.acquire()
         return lock
 
     def wait(self, waiter: Session, timeout: Optional[float] = None) -> bool:
-        """Waits until it is open; false if it was not in that time."""
+        """Waits until the barrier is open. Returns false on timeout."""
         lock = waiter.lock(self._name, mode="shared", timeout=timeout)
         if not lock.acquire():
             return False
@@ -145,7 +157,9 @@ class Barrier:
 
 
 class DoubleBarrier:
-    """A place that `parties` enter together and leave together. One that dies has left."""
+    """A double barrier: `parties` participants enter together and leave together. A participant
+    that dies counts as having left.
+    """
 
     def __init__(self, db: Database, session: Session, name: Union[str, BytesLike], parties: int) -> None:
         self._db, self._session, self._parties = db, session, parties
@@ -154,12 +168,13 @@ class DoubleBarrier:
         self._own = b""
 
     def enter(self, timeout: Optional[float] = None) -> bool:
-        """Waits until all are here; false if they were not in that time. Who gives up just when the last one comes may have been
-        counted."""
+        """Waits until all participants have entered. Returns false on timeout. A participant that
+        times out just as the last one arrives may have been counted.
+        """
         end = None if timeout is None else time.monotonic() + timeout
         mirror = Mirror(self._db, self._prefix)
         self._own, _ = self._db.put_sequential(self._prefix, b"", session=self._session)
-        # Each state since then is seen, also the one in which the last of them came and none had left.
+        # The mirror sees every state, including the one in which all had arrived and none had left.
         while self._own not in mirror.entries or len(mirror.entries) < self._parties:
             left = None if end is None else end - time.monotonic()
             if (left is not None and left <= 0) or not mirror.next(left):
@@ -171,9 +186,10 @@ class DoubleBarrier:
         return True
 
     def leave(self, timeout: Optional[float] = None) -> bool:
-        """Waits until all who entered together have left; false if they had not in that time."""
+        """Waits until all participants that entered together have left. Returns false on timeout.
+        """
         if self._mirror is None:
-            raise ValueError("who did not enter cannot leave")
+            raise ValueError("leave() requires a successful enter()")
         end = None if timeout is None else time.monotonic() + timeout
         self._db.delete(self._own)
         with self._mirror as mirror:
@@ -186,7 +202,9 @@ class DoubleBarrier:
 
 
 class Group:
-    """Who is here: members join with some bytes of theirs and are gone when they leave or their session ends."""
+    """Group membership. Members join with some data, and are removed when they leave or their
+    session ends.
+    """
 
     def __init__(self, db: Database, name: Union[str, BytesLike]) -> None:
         self._db = db
@@ -198,20 +216,22 @@ class Group:
         return key
 
     def leave(self, member: bytes) -> bool:
-        """Leaves; false if it had gone before."""
+        """Leaves the group. Returns false if the member was already gone."""
         return self._db.delete(member)
 
     def members(self) -> dict[bytes, bytes]:
-        """The members' keys, with what they said of themselves, in the order in which they joined."""
+        """Returns the members' keys and data, in the order in which they joined."""
         return dict(self._db.scan(prefix=self._prefix))
 
     def watch(self, timeout: Optional[float] = None) -> Iterator[dict[bytes, bytes]]:
-        """The members, now and after each change; ends if there was none for `timeout` seconds."""
+        """Yields the members, now and after each change. Stops after `timeout` seconds without a
+        change.
+        """
         return _states(self._db, self._prefix, timeout)
 
 
 class Registry:
-    """Services and where their instances are, for as long as they live."""
+    """Service discovery: the addresses of each service's live instances."""
 
     def __init__(self, db: Database, name: Union[str, BytesLike] = b"services") -> None:
         self._db = db
@@ -220,23 +240,25 @@ class Registry:
     def _of(self, service: Union[str, BytesLike]) -> bytes:
         given = lock_name(service)
         if b"/" in given:
-            raise ValueError("a service's name has no slash")
+            raise ValueError("a service name must not contain a slash")
         return self._prefix + given + b"/"
 
     def register(self, session: Session, service: Union[str, BytesLike], instance: Union[str, BytesLike], at: BytesLike) -> None:
-        """Says where an instance is; registered again, it has moved."""
+        """Registers an instance's address. Registering it again replaces the address."""
         self._db.put(self._of(service) + lock_name(instance), at, session=session)
 
     def withdraw(self, service: Union[str, BytesLike], instance: Union[str, BytesLike]) -> bool:
-        """Says that it is no more; false if it had gone before."""
+        """Removes an instance. Returns false if it was already gone."""
         return self._db.delete(self._of(service) + lock_name(instance))
 
     def discover(self, service: Union[str, BytesLike]) -> dict[bytes, bytes]:
-        """The instances of a service, and where they are."""
+        """Returns the instances of a service and their addresses."""
         return _cut_off(self._of(service), dict(self._db.scan(prefix=self._of(service))))
 
     def watch(self, service: Union[str, BytesLike], timeout: Optional[float] = None) -> Iterator[dict[bytes, bytes]]:
-        """The instances, now and after each change; ends if there was none for `timeout` seconds."""
+        """Yields the instances, now and after each change. Stops after `timeout` seconds without a
+        change.
+        """
         prefix = self._of(service)
         return (_cut_off(prefix, state) for state in _states(self._db, prefix, timeout))
 

@@ -1,4 +1,4 @@
-"""What calls are given besides keys and values: durability, conditions; and what they give back."""
+"""Option and result types: durability, conditions, durations, guards and statistics."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from typing import Any, NamedTuple, Optional, Protocol, Union
 
 from ._native import ffi, lib
 
-#: What is taken for bytes.
+#: The types accepted as bytes.
 BytesLike = Union[bytes, bytearray, memoryview]
 
 
 def as_bytes(data: BytesLike) -> bytes:
-    """Text is refused: whether it is UTF-8 is the program's to say."""
+    """Converts to bytes. Rejects str, because the encoding is the program's choice."""
     if isinstance(data, bytes):
         return data
     if isinstance(data, (bytearray, memoryview)):
@@ -26,7 +26,9 @@ def as_bytes(data: BytesLike) -> bytes:
 
 @dataclass(frozen=True)
 class Durability:
-    """When a write is answered. At every level, a process that is killed loses nothing that was answered."""
+    """When a write is acknowledged. At every level, killing the process loses no acknowledged
+    write.
+    """
 
     level: int
     interval_ms: int = 0
@@ -38,12 +40,12 @@ class Durability:
 
     @staticmethod
     def interval(seconds: float) -> Durability:
-        """At once; durable within so many seconds."""
+        """At once; durable within `seconds`."""
         return Durability(lib.CORERING_DURABILITY_INTERVAL, max(1, round(seconds * 1000)))
 
     @staticmethod
     def none() -> Durability:
-        """At once; durable when something else makes it so."""
+        """At once; durable when a later sync covers it."""
         return Durability(lib.CORERING_DURABILITY_NONE)
 
 
@@ -58,12 +60,12 @@ def as_durability(given: DurabilityLike) -> Durability:
         return Durability.sync()
     if given == "none":
         return Durability.none()
-    raise ValueError(f"{given!r} is no durability: give 'sync', 'none', or Durability.interval(seconds)")
+    raise ValueError(f"{given!r} is not a durability level: use 'sync', 'none', or Durability.interval(seconds)")
 
 
 @dataclass(frozen=True)
 class Condition:
-    """What a conditional write asks of what is there."""
+    """What a conditional write requires of the current value."""
 
     kind: int
     expected: bytes = b""
@@ -71,12 +73,12 @@ class Condition:
 
     @staticmethod
     def absent() -> Condition:
-        """There is no such key."""
+        """The key does not exist."""
         return Condition(lib.CORERING_IF_ABSENT)
 
     @staticmethod
     def present() -> Condition:
-        """There is such a key."""
+        """The key exists."""
         return Condition(lib.CORERING_IF_PRESENT)
 
     @staticmethod
@@ -90,7 +92,7 @@ class Condition:
         return Condition(lib.CORERING_IF_VERSION, b"", version)
 
     def fill(self, place: Any) -> Any:
-        """Writes itself to a corering_condition; what is returned must live as long as that is used."""
+        """Fills a corering_condition. The result must live as long as that is in use."""
         kept = ffi.from_buffer(self.expected)
         place.kind = self.kind
         place.expected = kept
@@ -101,10 +103,10 @@ class Condition:
 
 @dataclass(frozen=True)
 class PutIf:
-    """What became of a conditional write; true if it was done."""
+    """The outcome of a conditional write. True if it was written."""
 
     done: bool
-    #: The commit; if it was refused, the commit that wrote what is there, 0 if nothing is.
+    #: The commit version; if refused, the version of the current value, or 0 if there is none.
     version: int
 
     def __bool__(self) -> bool:
@@ -112,12 +114,12 @@ class PutIf:
 
 
 class Value(NamedTuple):
-    """A value with what is known of it."""
+    """A value with its version and expiry."""
 
     data: bytes
     #: The commit that wrote it, for `Condition.version`.
     version: int
-    #: When it ceases to exist.
+    #: When it expires.
     expires_at: Optional[datetime.datetime]
 
 
@@ -130,7 +132,8 @@ class Entry(NamedTuple):
 
 @dataclass(frozen=True)
 class Stats:
-    """What shards have done since the database was opened, and what they hold now; see corering_stats in corering.h."""
+    """Counters since the database was opened, and current gauges; see corering_stats in corering.h.
+    """
 
     shards: int
     writes: int
@@ -185,22 +188,24 @@ class Stats:
 
 @dataclass(frozen=True)
 class Restored:
-    """What a restore reached: every commit of the original up to `version`, which was its state at `time`."""
+    """The recovery point of a restore: every commit of the original up to `version`, which was its
+    state at `time`.
+    """
 
     version: int
     time: datetime.datetime
 
 
-#: A span of time, in seconds if it is a number.
+#: A duration. A plain number is in seconds.
 Span = Union[float, datetime.timedelta]
 
 
-#: A thousand years: a span beyond it is a mistake of units, or a difference that went wrong.
+#: A thousand years. A longer duration comes from wrong units or a bad subtraction.
 SPAN_SECONDS_MAX = 1000 * 366 * 86400
 
 
 def seconds_of(span: Span, what: str) -> float:
-    """A span in seconds; `what` names it if it is none."""
+    """Converts a duration to seconds. `what` names it in the error for a wrong type."""
     if isinstance(span, datetime.timedelta):
         return span.total_seconds()
     # Any kind of number, such as a Decimal or one of NumPy's; text has no `__float__`.
@@ -210,7 +215,7 @@ def seconds_of(span: Span, what: str) -> float:
 
 
 def milliseconds(span: Span, what: str = "ttl") -> int:
-    """A span above zero."""
+    """Converts a positive duration to milliseconds."""
     seconds = seconds_of(span, what)
     if not 0 < seconds <= SPAN_SECONDS_MAX:
         raise ValueError(f"{what} is {span}; give more than zero seconds and at most a thousand years")
@@ -218,7 +223,7 @@ def milliseconds(span: Span, what: str = "ttl") -> int:
 
 
 def wait_ms(timeout: Optional[Span], what: str = "timeout") -> int:
-    """How long a call waits: None has no end, zero only looks."""
+    """Converts a timeout to milliseconds. None waits forever; zero does not wait."""
     if timeout is None:
         return int(lib.CORERING_WAIT_FOREVER)
     seconds = seconds_of(timeout, what)
@@ -246,7 +251,7 @@ def from_unix_ms(ms: int) -> Optional[datetime.datetime]:
 
 
 class Guard(Protocol):
-    """A lock that a write depends on: the name, and the token by which it was held. `Lock` is one."""
+    """A lock that a write depends on: its name and fencing token. `Lock` implements this."""
 
     @property
     def name(self) -> bytes: ...
@@ -258,12 +263,12 @@ class Guard(Protocol):
 Guards = Union[Guard, Sequence[Guard]]
 
 class SessionLike(Protocol):
-    """A session that keys are put for: `Session` is one."""
+    """A session that owns ephemeral keys. `Session` implements this."""
 
     _key: Any
 
 
-#: What options point to, for as long as they live.
+#: Keeps alive the objects that an options struct points to.
 _kept: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
 
 
@@ -272,7 +277,9 @@ def guard_list(guard: Optional[Guards]) -> list[Guard]:
 
 
 def guards_of(guard: Guards) -> tuple[Any, int, Any]:
-    """corering_guards, how many, and what must live as long as they are used."""
+    """Returns an array of corering_guard, its length, and the objects that must live as long as it
+    is in use.
+    """
     given = guard_list(guard)
     guards = ffi.new("corering_guard[]", len(given))
     names = [ffi.from_buffer(one.name) for one in given]

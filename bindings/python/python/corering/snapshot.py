@@ -1,4 +1,4 @@
-"""One state of a database, kept for reading."""
+"""Snapshots: consistent read views of a database."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ from .reading import Reader
 
 
 class Snapshot(Reader):
-    """One state of the whole database. Close it when it is done with: it keeps what was overwritten since."""
+    """A consistent read view of the whole database. Close it after use: it retains the values
+    overwritten since it was taken.
+    """
 
     def __init__(self, db: Any, keeps: Any = None) -> None:
         self._db = db
@@ -21,7 +23,7 @@ class Snapshot(Reader):
 
     @property
     def version(self) -> int:
-        """The last commit that it shows."""
+        """The version of the last commit that is visible in the snapshot."""
         version = ffi.new("uint64_t *")
         check(lib.corering_snapshot_version(self._snapshot, version))
         return int(version[0])

@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 
 class Starting(Coroutine[Any, Any, T]):
-    """A coroutine that is begun when it is awaited."""
+    """A coroutine that is created only when it is awaited."""
 
     def __init__(self, begin: Callable[[], Coroutine[Any, Any, T]]) -> None:
         self._begin = begin
@@ -49,7 +49,9 @@ class Starting(Coroutine[Any, Any, T]):
 
 
 class AsyncScan(Starting[Scan]):
-    """What `AsyncDatabase.scan` gives: `async for` reads without holding up the loop, `await` gives a `Scan`."""
+    """The result of `AsyncDatabase.scan`. `async for` reads without blocking the loop; `await`
+    returns a `Scan`.
+    """
 
     def __init__(self, db: AsyncDatabase, make: Callable[[], Scan]) -> None:
         self._loop, self._make = db._loop, make
@@ -66,7 +68,9 @@ class AsyncScan(Starting[Scan]):
 
 
 class AsyncBatch(Batch):
-    """A batch of one task: `async with` commits it without holding up the loop. A plain `with`, and `commit`, block the loop."""
+    """A batch of one task. `async with` commits it without blocking the loop. A plain `with`, and
+    `commit`, block the loop.
+    """
 
     def __init__(self, db: AsyncDatabase, durability: Optional[DurabilityLike], guard: Optional[Guards]) -> None:
         super().__init__(db._db._db, durability, guard, db._db)
@@ -85,7 +89,9 @@ class AsyncBatch(Batch):
 
 
 class OpeningSession(Starting[Session]):
-    """What `AsyncDatabase.session` gives: a coroutine, and a block at whose end the session is closed."""
+    """The result of `AsyncDatabase.session`: an awaitable, and an async context manager that closes
+    the session.
+    """
 
     def __init__(self, db: AsyncDatabase, make: Callable[[], Session]) -> None:
         self._loop = db._loop
@@ -96,7 +102,7 @@ class OpeningSession(Starting[Session]):
         return self._session
 
     async def __aexit__(self, *_: object) -> None:
-        # Also if the task is cancelled meanwhile.
+        # Completes even if the task is cancelled meanwhile.
         await asyncio.shield(self._loop.run_in_executor(None, self._session.close))
 
 
@@ -118,11 +124,11 @@ class AsyncWatch:
 
     @property
     def progress(self) -> int:
-        """As `Watch.progress`."""
+        """Like `Watch.progress`."""
         return self._watch.progress
 
     def close(self) -> None:
-        """Ends it; a task that waits for it is told."""
+        """Closes the watch and wakes a task that waits on it."""
         self._watch.close()
 
     def __aiter__(self) -> AsyncWatch:
@@ -142,10 +148,14 @@ class AsyncWatch:
 
 
 class AsyncTransaction(TransactionBase):
-    """A transaction of one task. Reads and writes need no await inside but `get_for_update` and `scan`; a task that is cancelled in the
-    block rolls it back, one that is cancelled while it commits does not learn the outcome: ask `AsyncDatabase.fate`."""
+    """A transaction of one task.
 
-    #: The commit, once it committed; 0 if it wrote nothing.
+    Among reads and writes, only `get_for_update` and `scan` suspend. Cancelling the task inside the
+    block rolls the transaction back. A task that is cancelled during the commit does not learn the
+    outcome: call `AsyncDatabase.fate`.
+    """
+
+    #: The commit version, once it has committed; 0 if it wrote nothing.
     version: Optional[int] = None
 
     def __init__(self, db: AsyncDatabase, how: How, again: int = 0) -> None:
@@ -169,7 +179,9 @@ class AsyncTransaction(TransactionBase):
     @overload
     async def get_for_update(self, key: BytesLike, default: T, *, keyspace: int = 0) -> Union[bytes, T]: ...
     async def get_for_update(self, key: BytesLike, default: Any = None, *, keyspace: int = 0) -> Any:
-        """The latest value; no other transaction changes or keeps the key before this one has ended."""
+        """Locks the key and returns its latest value. No other transaction can change or lock the
+        key until this one ends.
+        """
         key = as_bytes(key)
         options = ffi.new("corering_read_options *", [ffi.sizeof("corering_read_options"), keyspace, 0, ffi.NULL])
         queue = self._of._queue
@@ -185,11 +197,13 @@ class AsyncTransaction(TransactionBase):
         await self._of._await(lambda at: int(lib.corering_queue_wait_turn(queue, self._tx, at)))
 
     def scan(self, prefix: Optional[BytesLike] = None, **range_: Any) -> AsyncScan:
-        """As `AsyncDatabase.scan`, as the transaction sees it, read a page at a time."""
+        """Like `AsyncDatabase.scan`, as the transaction sees it, read a page at a time."""
         return AsyncScan(self._of, lambda: scan(self, prefix, range_))
 
     async def commit(self) -> int:
-        """Ends it, and returns the commit once that is durable and seen everywhere; 0 if it wrote nothing."""
+        """Commits, and returns the commit version once it is durable and visible on all shards; 0
+        if it wrote nothing.
+        """
         queue = self._of._queue
         with self._commits():
             done = await self._of._submit(lambda at: self._send(queue, at))
@@ -218,7 +232,9 @@ class AsyncTransaction(TransactionBase):
 
 
 class AsyncLock:
-    """A lock of one task. Cancelling the task while it waits ends the wait, and gives back a grant that came at the same time."""
+    """A lock of one task. Cancelling the task while it waits cancels the wait, and releases a grant
+    that arrived at the same time.
+    """
 
     def __init__(self, db: AsyncDatabase, session: Optional[Session], make: Callable[[Session], Lock]) -> None:
         self._db = db
@@ -247,10 +263,10 @@ class AsyncLock:
             await self._do(lock.session.close if self._session is None else lock.release)
 
     async def _do(self, call: Callable[[], Any]) -> None:
-        """Also if the task is cancelled meanwhile."""
+        """Runs `call` in a thread, to completion even if the task is cancelled meanwhile."""
         await asyncio.shield(self._db._loop.run_in_executor(None, call))
 
 
-# They are known by the module that gives them out.
+# Show these classes under the module that exports them.
 for _class in (AsyncBatch, AsyncLock, AsyncScan, AsyncTransaction, AsyncWatch):
     _class.__module__ = "corering.aio"

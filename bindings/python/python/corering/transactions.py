@@ -1,4 +1,4 @@
-"""Transactions: reads and writes of any keys that take effect together or not at all."""
+"""Transactions: atomic reads and writes of any keys."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _ISOLATIONS = {"strict": lib.CORERING_ISOLATION_STRICT, "snapshot": lib.CORERING
 
 @dataclass(frozen=True)
 class Usage:
-    """How much of what a transaction may have it has."""
+    """A transaction's resource usage and limits."""
 
     write_bytes: int
     write_bytes_max: int
@@ -51,7 +51,7 @@ class Usage:
 
 @dataclass(frozen=True)
 class How:
-    """How transactions are begun; see `Database.transaction`."""
+    """Transaction options; see `Database.transaction`."""
 
     isolation: str = "strict"
     durability: Optional[DurabilityLike] = None
@@ -64,7 +64,7 @@ class How:
         options = ffi.new("corering_tx_options *")
         check(lib.corering_tx_options_init(options, ffi.sizeof("corering_tx_options")))
         if self.isolation not in _ISOLATIONS:
-            raise ValueError(f"{self.isolation!r} is no isolation: give 'strict' or 'snapshot'")
+            raise ValueError(f"{self.isolation!r} is not an isolation level: use 'strict' or 'snapshot'")
         options.isolation = _ISOLATIONS[self.isolation]
         if self.durability is not None:
             level = as_durability(self.durability)
@@ -82,10 +82,10 @@ class How:
 
 
 class TransactionBase:
-    """What a transaction of threads and one of tasks share. For one thread at a time."""
+    """The common base of blocking and asyncio transactions. For one thread at a time."""
 
     def __init__(self, home: Home, how: How, again: int = 0, keeps: Any = None) -> None:
-        """`keeps` is an object that is to live as long as this."""
+        """`keeps` is an object that must live as long as the transaction."""
         self._home, self._keeps = home, keeps
         made = ffi.new("corering_tx **")
         check(lib.corering_tx_begin(home.db, how.options(again), made))
@@ -97,7 +97,7 @@ class TransactionBase:
 
     @property
     def id(self) -> bytes:
-        """Names it for ever, for `Database.fate`: 16 bytes."""
+        """A permanently unique id of 16 bytes, for `Database.fate`."""
         id = ffi.new("corering_tx_id *")
         check(lib.corering_tx_get_id(self._tx, id))
         return bytes(ffi.buffer(id.bytes))
@@ -152,11 +152,15 @@ class TransactionBase:
         keyspace: int = 0,
         session: Optional[Session] = None,
     ) -> None:
-        """Stores a value when the transaction commits. With a `session`, the key goes when that ends."""
+        """Stores a value when the transaction commits. With a `session`, the key is deleted when
+        the session ends.
+        """
         self._put(key, value, ttl, expires_at, keyspace, session)
 
     def delete(self, key: BytesLike, *, keyspace: int = 0) -> None:
-        """Removes a key when the transaction commits. Whether it was there would be a read: `key in tx`."""
+        """Removes a key when the transaction commits. It does not report whether the key existed,
+        since that would be a read: use `key in tx`.
+        """
         key = as_bytes(key)
         check(lib.corering_tx_delete(self._tx, key, len(key), write_options(None, None, None, keyspace)))
 
@@ -188,7 +192,9 @@ class TransactionBase:
 
     @contextlib.contextmanager
     def savepoint(self) -> Iterator[Savepoint]:
-        """A part: an exception that leaves the block takes back what was written in it, and nothing else."""
+        """Creates a savepoint. An exception that leaves the block rolls back only the writes made
+        in it.
+        """
         number = ffi.new("uint64_t *")
         check(lib.corering_tx_savepoint(self._tx, number))
         place = Savepoint(self, int(number[0]))
@@ -202,21 +208,21 @@ class TransactionBase:
         place.release()
 
     def usage(self) -> Usage:
-        """How much of what it may have it has."""
+        """Returns the transaction's resource usage and limits."""
         raw = ffi.new("corering_tx_usage *")
         raw.struct_size = ffi.sizeof("corering_tx_usage")
         check(lib.corering_tx_get_usage(self._tx, raw))
         return Usage(**{name: getattr(raw, name) for name in Usage.__dataclass_fields__})
 
     def rollback(self) -> None:
-        """Ends it; nothing was done."""
+        """Ends the transaction and discards its writes."""
         self._open = False
         check(lib.corering_tx_rollback(self._tx))
         self._keeps = None
 
     @contextlib.contextmanager
     def _commits(self) -> Iterator[None]:
-        """Around a commit. `_committed`: it took place, or nobody knows whether it did."""
+        """Wraps a commit. `_committed` ends up true if it succeeded or its outcome is unknown."""
         before, self._committed = self._committed, True
         try:
             yield
@@ -225,38 +231,39 @@ class TransactionBase:
             raise
 
     def _give_up(self) -> None:
-        """At the end of a block that an exception left."""
+        """Rolls back at the end of a block, if the transaction is still open."""
         if self._open:
             self._open = False
             with contextlib.suppress(Error):
                 check(lib.corering_tx_rollback(self._tx))
-        # What has ended keeps no database open.
+        # A finished transaction does not keep the database open.
         self._keeps = None
 
 
 class Savepoint:
-    """A place in a transaction to go back to."""
+    """A point in a transaction to roll back to."""
 
     def __init__(self, of: TransactionBase, number: int) -> None:
         self._of, self._number = of, number
         self._open = True
 
     def rollback(self) -> None:
-        """Takes back what was written since; what was read stays read."""
+        """Discards the writes made since the savepoint. Reads stay in the read set."""
         check(lib.corering_tx_rollback_to(self._of._tx, self._number))
 
     def release(self) -> None:
-        """Forgets the place; the writes stay."""
+        """Releases the savepoint and keeps the writes."""
         if self._open:
             self._open = False
             check(lib.corering_tx_release(self._of._tx, self._number))
 
 
 class Transaction(TransactionBase):
-    """Get one from `Database.transaction`; as a context manager, it commits at the end of the block, and rolls back if an exception
-    leaves it."""
+    """A transaction. Get one from `Database.transaction`. As a context manager, it commits at the
+    end of the block, and rolls back on an exception.
+    """
 
-    #: The commit, once it committed; 0 if it wrote nothing.
+    #: The commit version, once it has committed; 0 if it wrote nothing.
     version: Optional[int] = None
 
     @overload
@@ -276,7 +283,9 @@ class Transaction(TransactionBase):
     @overload
     def get_for_update(self, key: BytesLike, default: T, *, keyspace: int = 0) -> Union[bytes, T]: ...
     def get_for_update(self, key: BytesLike, default: Any = None, *, keyspace: int = 0) -> Any:
-        """The latest value; no other transaction changes or keeps the key before this one has ended."""
+        """Locks the key and returns its latest value. No other transaction can change or lock the
+        key until this one ends.
+        """
         if not self._home.hears_signals():
             return self._get(lib.corering_tx_get_for_update, key, default, keyspace)
         key = as_bytes(key)
@@ -293,15 +302,17 @@ class Transaction(TransactionBase):
             check(lib.corering_tx_wait_turn(self._tx))
 
     def _wait(self, submit: Callable[[Any], int]) -> Result:
-        """Whoever ends the wait by a signal has the key with the transaction, if it comes: until that ends, as every other."""
+        """Waits for a key lock. If a signal interrupts the wait, the transaction may still get the
+        lock, and then holds it until it ends.
+        """
         done = self._home.wait(submit)
-        assert done is not None, "it waits without an end"
+        assert done is not None, "the wait has no timeout"
         if done.error is not None:
             raise done.error
         return done
 
     def scan(self, prefix: Optional[BytesLike] = None, **range_: Any) -> Scan:
-        """As `Database.scan`, as the transaction sees it, read a page at a time."""
+        """Like `Database.scan`, as the transaction sees it, read a page at a time."""
         return scan(self, prefix, range_)
 
     def __getitem__(self, key: BytesLike) -> bytes:
@@ -322,7 +333,9 @@ class Transaction(TransactionBase):
         return isinstance(key, (bytes, bytearray, memoryview)) and self._value(lib.corering_tx_get, key, 0) is not None
 
     def commit(self) -> int:
-        """Ends it, and returns the commit once that is durable and seen everywhere; 0 if it wrote nothing."""
+        """Commits, and returns the commit version once it is durable and visible on all shards; 0
+        if it wrote nothing.
+        """
         self._open = False
         version = ffi.new("uint64_t *")
         with self._commits():
@@ -362,14 +375,16 @@ def fate(db: Any, id: bytes) -> Optional[int]:
 
 
 def pause(db: Any, again: int, attempt: int) -> float:
-    """Seconds; none if the transaction will wait for its turn."""
+    """The backoff before a retry, in seconds; 0 if the transaction will wait for its turn."""
     nanoseconds = ffi.new("uint64_t *")
     check(lib.corering_tx_pause_ns(db, again, attempt, nanoseconds))
     return float(nanoseconds[0]) / 1e9
 
 
 def is_lost_race(error: Error) -> bool:
-    """Nothing was done, for reasons of others' work. A full disk is retryable, too, but not by trying at once."""
+    """Whether nothing was done because of contention. A full disk is retryable too, but not
+    immediately.
+    """
     return error.status in (lib.CORERING_ERROR_CONFLICT, lib.CORERING_ERROR_BUSY)
 
 
@@ -391,9 +406,9 @@ def transact(home: Home, f: Callable[[Transaction], T], how: How, keeps: Any) ->
                     tx._wait_turn()
                 answer = f(tx)
                 if inspect.iscoroutine(answer):
-                    # Nothing of it has run; committed now, the transaction would be without its writes.
+                    # The coroutine has not run, so a commit now would lack its writes.
                     answer.close()
-                    raise TypeError(f"{answer!r} came back: a transaction of coroutines needs the database of corering.aio")
+                    raise TypeError(f"{answer!r} was returned: run async functions with the database of corering.aio")
             return answer
         except Error as error:
             if tx._committed or not is_lost_race(error):

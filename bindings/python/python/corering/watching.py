@@ -1,4 +1,4 @@
-"""Watches: every change of a key, or of the keys with a prefix, in the order of commits."""
+"""Watches: every change of a key or prefix, in commit order."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ class Change:
     """What happened to a key."""
 
     key: bytes
-    #: None: the key is gone.
+    #: None: the key was deleted.
     value: Optional[bytes]
-    #: The commit that did it.
+    #: The commit that made the change.
     version: int
-    #: When the value ceases to exist, of which an event tells then.
+    #: When the value expires. The expiry is reported as a further event.
     expires_at: Optional[datetime.datetime]
     keyspace: int
 
@@ -37,28 +37,31 @@ class Event:
 
 
 class Watch(Iterator[Event]):
-    """Iterate over it for what comes; it waits, and ends when it or its database is closed. For one thread at a time.
+    """A blocking iterator over events, which ends when the watch or its database is closed. For one
+    thread at a time.
 
-    A watch that is not taken from is cut off (`LaggedError`), one from too far back is refused (`CompactedError`): in both
-    cases `progress` tells from where to watch again."""
+    It raises `LaggedError` if its consumer falls behind, and `CompactedError` if it starts too far
+    back. In both cases `progress` is the version to watch from.
+    """
 
     def __init__(self, handle: Any, home: Home, keeps: Any = None) -> None:
         self._watch = handle
         self._home, self._keeps = home, keeps
         self._version = ffi.new("uint64_t *")
-        #: The changes of an event that are taken, how many they are, and where the next one arrives. Always set as a whole, and a change
-        #: stays where it arrived until then: the handler of a signal may raise in between, and nothing is lost by that.
+        #: The changes read so far of the current event, their number, and the buffer for the next
+        #: one. The tuple is replaced as a whole, and a change stays in its buffer until then, so
+        #: nothing is lost if a signal handler raises in between.
         self._taken: tuple[list[Change], int, Any] = ([], 0, ffi.new("corering_change *"))
 
     def next(self, timeout: Optional[Span] = None) -> Optional[Event]:
-        """The next event; None if there was none within `timeout` seconds. 0 only looks."""
+        """Returns the next event, or None after `timeout` seconds. A timeout of 0 does not wait."""
         longest = wait_ms(timeout)
         if longest == 0 or not self._home.hears_signals():
             return self._next(self._watch, longest)
         handle = self._watch
         end = None if timeout is None else time.monotonic() + longest / 1000
         while True:
-            # Returned at once: a handler that raises in between would take it along.
+            # Return it at once: a signal handler that raises in between would drop it.
             event = self._next(handle, 0)
             if event is not None:
                 return event
@@ -90,12 +93,14 @@ class Watch(Iterator[Event]):
 
     @property
     def progress(self) -> int:
-        """Everything up to this version was taken, also if nothing has changed for long: a watch from it loses nothing."""
+        """The version up to which all changes were read. It advances even if the watched keys do
+        not change. A new watch from it misses nothing.
+        """
         check(lib.corering_watch_progress(self._watch, self._version))
         return int(self._version[0])
 
     def close(self) -> None:
-        """Ends it; who waits for it is told. A second close does nothing."""
+        """Closes the watch and wakes a thread that waits on it. A second close does nothing."""
         watch, self._watch = self._watch, ffi.NULL
         self._taken = ([], 0, ffi.new("corering_change *"))
         if watch != ffi.NULL:
@@ -108,7 +113,8 @@ class Watch(Iterator[Event]):
         try:
             event = self.next()
         except (ClosedError, InvalidHandleError):
-            # The second if it was closed, also by another thread, before the call read the handle.
+            # InvalidHandleError means that it was closed, possibly by another thread, before the
+            # call read the handle.
             raise StopIteration from None
         assert event is not None
         return event
@@ -133,9 +139,9 @@ def new_watch(
     keyspace: int,
     keeps: Any = None,
 ) -> Watch:
-    """`keeps` is an object that is to live as long as the watch's."""
+    """`keeps` is an object that must live as long as the watch."""
     if key is not None and prefix is not None:
-        raise ValueError("give a key or a prefix")
+        raise ValueError("pass either a key or a prefix, not both")
     options = ffi.new("corering_watch_options *")
     check(lib.corering_watch_options_init(options, ffi.sizeof("corering_watch_options")))
     watched = as_bytes(key if key is not None else prefix if prefix is not None else b"")
