@@ -1,11 +1,13 @@
-//! Runs this program under callgrind and reads what it counted in the functions whose names begin with `counted_`.
+//! Runs this program under callgrind and reads the instruction counts of the functions whose names
+//! start with `counted_`.
 
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
 
 const PREFIX: &str = "counted_";
 
-/// Instructions of each of these functions with all that it calls. `module` is their path; names are what follows the prefix.
+/// Returns the inclusive instruction count of each function. `module` is their path, and `names`
+/// are their names without the prefix.
 pub fn count<'a>(
     arguments: &[&str],
     module: &str,
@@ -16,7 +18,8 @@ pub fn count<'a>(
     let done = Command::new("valgrind")
         .args(["--tool=callgrind", "--collect-atstart=no", "--combine-dumps=no"])
         .arg(format!("--toggle-collect=*{PREFIX}*"))
-        // One file for each function left, so that they can be told apart. It takes whole names only.
+        // Dump one file on return from each function, to keep their counts apart. The option
+        // accepts only full names.
         .args(names.map(|name| format!("--dump-after={module}::{PREFIX}{name}")))
         .arg(format!("--callgrind-out-file={}", dir.path().join("out").display()))
         .arg(program)
@@ -38,7 +41,8 @@ pub fn count<'a>(
     Ok(counted)
 }
 
-/// The function that a dump is of, and its instructions. Others are what was left at the end of the program.
+/// Parses a dump into its function and instruction count. Returns `None` for the dump at program
+/// exit.
 fn read(dump: &str) -> Option<(String, u64)> {
     let trigger = dump.lines().find(|line| line.starts_with("desc: Trigger:"))?;
     let name: String = trigger

@@ -1,7 +1,9 @@
-//! `count`: how many instructions each step of a put and a get takes, by valgrind's callgrind, which counts the same on every day.
+//! `count`: instruction counts of each step of a put and a get, measured with valgrind's callgrind,
+//! which is deterministic.
 //!
-//! Guards: a step that takes over 5 % more than `benches/instructions.toml` says fails the check. The numbers belong to the compiler
-//! that is named there: with another one they are shown and not judged, which fails CI.
+//! Guards: the check fails if a step needs over 5 % more instructions than
+//! `benches/instructions.toml` records. Those numbers are specific to the compiler named there.
+//! With another compiler the counts are printed but the check is skipped, which fails CI.
 //!
 //! Usage: count [--update]
 
@@ -17,13 +19,13 @@ use std::process::{Command, ExitCode};
 
 use serde::Deserialize;
 
-/// In parts of the expected count.
+/// As a fraction of the expected count.
 const TOLERANCE: f64 = 0.05;
 
 #[derive(Deserialize)]
 struct Expected {
     rustc: String,
-    /// Instructions of one operation.
+    /// Instructions per operation.
     steps: BTreeMap<String, f64>,
 }
 
@@ -60,11 +62,11 @@ fn rustc() -> Result<String, String> {
     Ok(String::from_utf8_lossy(&said.stdout).trim().to_owned())
 }
 
-/// Instructions of one operation of each step, as they are now.
+/// Measures the instructions per operation of each step.
 fn count() -> Result<Vec<(&'static str, f64)>, String> {
     if cfg!(debug_assertions) {
         return Err(
-            "counts of a debug build say nothing: cargo run --release -p corering-benches --bin count".to_owned()
+            "counts of a debug build are meaningless; run: cargo run --release -p corering-benches --bin count".to_owned()
         );
     }
     let counted = callgrind::count(&["steps"], "count::steps", steps::STEPS.iter().map(|(name, _)| *name))?;
@@ -86,13 +88,13 @@ fn update() -> Result<(), String> {
         // Writing to a string does not fail.
         let _ = writeln!(text, "{name} = {instructions:.1}");
     }
-    // Those are counted by benches/server/count.py.
+    // Keep the `[server]` section, which benches/server/count.py measures.
     let before = std::fs::read_to_string(path()).unwrap_or_default();
     text.push_str(before.find("\n[server]").map_or("", |at| &before[at..]));
     std::fs::write(path(), text).map_err(|error| format!("{}: {error}", path().display()))
 }
 
-/// Whether no step takes longer than it may.
+/// Returns whether every step is within the tolerance.
 fn check() -> Result<bool, String> {
     let text = std::fs::read_to_string(path()).map_err(|error| format!("{}: {error}", path().display()))?;
     let expected: Expected = toml::from_str(&text).map_err(|error| format!("{}: {error}", path().display()))?;
@@ -119,7 +121,7 @@ fn check() -> Result<bool, String> {
     }
     if !longer.is_empty() {
         println!(
-            "over 5 % longer: {}. If that is worth it: count --update, and say why in the commit",
+            "over 5 % more instructions: {}. If that is intended, run count --update and explain why in the commit",
             longer.join(", ")
         );
     }

@@ -1,8 +1,10 @@
-//! The steps that are counted, each a function of its own that valgrind is told to look into.
+//! The steps whose instructions are counted. Each is a separate function, on which valgrind toggles
+//! collection.
 //!
-//! The engine runs in the simulation: no ring, which valgrind does not know, no thread, and the same bytes each time. A step is done
-//! many times, on what was prepared outside of it; one of the other kind (a flush, a growing index) would disturb it, so that none
-//! falls into it.
+//! The engine runs in the simulator: no io_uring (which valgrind does not support), no threads, and
+//! the same bytes in every run. Each step is repeated many times on data prepared outside it.
+//! Unrelated work, such as a flush or index growth, would distort a count, so the setup keeps it
+//! out of the steps.
 
 use std::hint::black_box;
 use std::ops::Bound;
@@ -22,16 +24,17 @@ use corering_engine::{
 use corering_resp::{Decoder, Limits, Next};
 use corering_simulator::{Disk, Latency, Pace, Policy, Sim, SimConfig};
 
-/// Keys of the database: just above a growth of the index and the insertions that it is spread over, so that none falls into a step.
+/// The number of keys: just past a growth of the index and the insertions that it is spread over,
+/// so that no growth falls into a step.
 const KEYS: u64 = 26_000;
-/// How often a step is done; its records fit into one batch of the log.
+/// Repetitions of a step. Their records fit in one batch of the log.
 const TIMES: usize = 200;
 const MANY: usize = 16;
 const ROWS: u64 = 2000;
 const LIMITS: Limits =
     Limits { authenticated: true, bulk_len: 1 << 20, kept_bulk_len: 1 << 20, kept_request_len: 1 << 20 };
 
-/// A step's name, and how many operations one run of it does.
+/// Each step's name, and the number of operations in one run of it.
 pub const STEPS: &[(&str, u64)] = &[
     ("ring_lookup", TIMES as u64),
     ("record_encode", TIMES as u64),
@@ -61,7 +64,7 @@ pub const STEPS: &[(&str, u64)] = &[
     ("long_value_patch", TIMES as u64),
 ];
 
-/// Do all of them, in this order.
+/// Runs all steps in this order.
 pub fn run() {
     bytes();
     let keys: Vec<[u8; 16]> = (0..TIMES as u64).map(|i| key(i * 97 % KEYS)).collect();
@@ -163,12 +166,13 @@ async fn from_memory(client: &Client, keys: &[[u8; 16]]) {
     let session = NewSession { ttl: std::time::Duration::from_secs(3600), label: Vec::new() };
     let session = client.create_session(session).await.expect("a session");
     counted_lock_in_table(&mut LockTable::new(7), keys);
-    // The first one below `sync` writes a promise to the root record, and with it the simulated memory is looked through.
+    // The first acquire below `sync` writes a reservation to the superblock, which makes the
+    // simulator scan its shared memory.
     lock_and_unlock(client, session);
     settle(client).await;
     counted_lock_and_unlock(client, session);
     settle(client).await;
-    // The first scan has the shard keep order; the second is what is counted.
+    // The first scan makes the shard's memtable keep key order. Only the second is counted.
     let first = client.snapshot_async().await.expect("a snapshot");
     rows(&mut client.scan_async(&first, ScanRange::all(KS)).await.expect("a scan"));
     drop(first);
@@ -179,7 +183,7 @@ async fn from_memory(client: &Client, keys: &[[u8; 16]]) {
 }
 
 async fn from_tables(client: &Client, keys: &[[u8; 16]]) {
-    // A block's checksum is looked at once.
+    // Warm up: a block's checksum is verified only on first use.
     let snapshot = client.snapshot_async().await.expect("a snapshot");
     rows(&mut client.scan_async(&snapshot, ScanRange::all(KS)).await.expect("a scan"));
     get_found(client, keys);
@@ -195,12 +199,12 @@ async fn load(client: &Client) {
     settle(client).await;
 }
 
-/// Nothing is left to be written: the next batch of the log is an empty one.
+/// Drains pending writes, so that the log's next batch starts empty.
 async fn settle(client: &Client) {
     client.sync().await.expect("a sync");
 }
 
-/// New keys. There is one shard, so that any may stand in a batch.
+/// Batches of new keys. There is one shard, so any keys can share a batch.
 fn batches() -> Vec<WriteBatch> {
     let make = |batch: u64| {
         let mut made = WriteBatch::new();
@@ -256,7 +260,7 @@ fn counted_resp_parse(decoder: &mut Decoder, bytes: &[u8]) {
     for _ in 0..TIMES {
         match decoder.next(&LIMITS) {
             Ok(Next::Request(request)) => assert_eq!(black_box(request.arg(1)).len(), 16),
-            _ => panic!("whole requests were fed"),
+            _ => panic!("complete requests were fed"),
         }
     }
 }
@@ -286,7 +290,7 @@ fn counted_multi_get(client: &Client, keys: &[&[u8]]) {
 
 #[inline(never)]
 fn counted_put_none(client: &Client, keys: &[[u8; 16]]) {
-    // So that the linker does not take it and the next one for one.
+    // Keeps the linker from merging this function with the identical next one.
     black_box("put_none");
     put_none(client, keys);
 }
@@ -299,7 +303,7 @@ fn counted_put_new_key_none(client: &Client, keys: &[[u8; 16]]) {
 fn put_none(client: &Client, keys: &[[u8; 16]]) {
     for key in keys {
         let pending = client.put(KS, key, &VALUE, at(Durability::None));
-        assert!(pending.is_ready(), "it was done in place");
+        assert!(pending.is_ready(), "the write completed inline");
     }
 }
 
@@ -308,7 +312,7 @@ fn counted_put_sync_until_flush(client: &Client, keys: &[[u8; 16]]) -> Vec<Pendi
     keys.iter().map(|key| client.put(KS, key, &VALUE, at(Durability::Sync))).collect()
 }
 
-/// With the simulated disk's part, which is as constant as ours.
+/// Includes the simulated disk's instructions, which are as constant as the engine's.
 #[inline(never)]
 fn counted_put_sync_flush_and_answer(pending: Vec<Pending<CommitTs>>) {
     for put in pending {
@@ -320,11 +324,11 @@ fn counted_put_sync_flush_and_answer(pending: Vec<Pending<CommitTs>>) {
 fn counted_batch_of_100_none(client: &Client, batches: Vec<WriteBatch>) {
     for batch in batches {
         let options = WriteOptions { durability: Some(Durability::None), ..WriteOptions::default() };
-        assert!(client.write_batch(batch, options).is_ready(), "it was done in place");
+        assert!(client.write_batch(batch, options).is_ready(), "the write completed inline");
     }
 }
 
-/// A shard's table alone, as the shard uses it: a name is taken and let go.
+/// Acquires and releases a lock in a shard's lock table alone, as the shard does.
 #[inline(never)]
 fn counted_lock_in_table(table: &mut LockTable<u64>, names: &[[u8; 16]]) {
     let ask = Ask { session: SessionId(7), mode: Mode::Exclusive, lease_ms: None };
@@ -350,7 +354,7 @@ fn lock_and_unlock(client: &Client, session: SessionKey) {
     let durability = Some(Durability::None);
     let acquire = Acquire { session, mode: Mode::Exclusive, wait: Wait::No, lease: None, durability };
     let grant = client.acquire(b"a lock", acquire);
-    assert!(grant.is_ready(), "nobody holds it");
+    assert!(grant.is_ready(), "the lock is free");
     let released = client.release(LockHandle { name: b"a lock", session, token: None }, durability);
     assert!(released.is_ready(), "it was held");
 }
@@ -361,7 +365,7 @@ fn counted_scan_memory(scan: &mut Scan) {
     rows(scan);
 }
 
-/// With all that it takes to begin.
+/// Includes taking the snapshot and starting the scan.
 #[inline(never)]
 fn counted_scan_of_ten(client: &Client, keys: &[[u8; 16]]) {
     for key in keys {
@@ -375,13 +379,13 @@ fn counted_scan_of_ten(client: &Client, keys: &[[u8; 16]]) {
     }
 }
 
-/// A memtable is sorted and written as a table, which is read back.
+/// A flush: sorts a memtable, writes it as a table and reads that back.
 #[inline(never)]
 fn counted_checkpoint(sim: &Sim, engine: &Engine) {
     wait(sim, engine.checkpoint_async()).expect("a checkpoint");
 }
 
-/// Two runs of tables become one, which has half as many keys.
+/// A compaction: merges two sorted runs into one with half as many entries.
 #[inline(never)]
 fn counted_merge(sim: &Sim, engine: &Engine) {
     wait(sim, engine.compact_async()).expect("a compaction");
@@ -412,20 +416,20 @@ fn get_found(client: &Client, keys: &[[u8; 16]]) {
 
 #[inline(never)]
 fn counted_checkpoint_lz4(sim: &Sim, engine: &Engine) {
-    wait(sim, engine.checkpoint_async()).expect("a checkpoint that packs");
+    wait(sim, engine.checkpoint_async()).expect("a compressing checkpoint");
 }
 
-/// Of blocks that were unpacked before.
+/// Reads from blocks that are already decompressed.
 #[inline(never)]
 fn counted_get_table_lz4(client: &Client, keys: &[[u8; 16]]) {
     black_box("get_table_lz4");
     get_found(client, keys);
 }
 
-/// Another value for an entry of a large collection, in a step of its own.
+/// Overwrites one entry of a large collection per atomic operation.
 #[inline(never)]
 fn counted_collection_put(client: &Client, fields: &[[u8; 16]]) {
-    fields.iter().for_each(|field| assert!(put_entry(client, *field).is_ready(), "it was done in place"));
+    fields.iter().for_each(|field| assert!(put_entry(client, *field).is_ready(), "the write completed inline"));
 }
 
 fn put_entry(client: &Client, field: [u8; 16]) -> Pending<()> {
@@ -436,10 +440,10 @@ fn put_entry(client: &Client, field: [u8; 16]) -> Pending<()> {
     })
 }
 
-/// One byte of a value of 1 MiB.
+/// Patches one byte of a 1 MiB value.
 #[inline(never)]
 fn counted_long_value_patch(client: &Client) {
-    (0..TIMES).for_each(|i| assert!(patch(client, i * 5000).is_ready(), "it was done in place"));
+    (0..TIMES).for_each(|i| assert!(patch(client, i * 5000).is_ready(), "the write completed inline"));
 }
 
 fn patch(client: &Client, place: usize) -> Pending<usize> {

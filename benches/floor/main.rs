@@ -1,8 +1,9 @@
-//! The least that a durable put costs in three copies: a write here and one at either of two others, with nothing else done.
+//! The lower bound for a durable put with three replicas: one local write and one on either of two
+//! peers, with no other work.
 //!
-//! `floor PORT FILE [OTHER_PORT ...]` listens on loopback. It stores each piece of input that comes as one block, passes it on to the
-//! others, and answers `+OK` once its own write and one of theirs are durable. A connection has one request under way.
-//! `benches/server/cluster.py` measures it.
+//! `floor PORT FILE [OTHER_PORT ...]` listens on loopback. It stores each piece of input as one
+//! block and forwards it to the peers. It replies `+OK` once its own write and one peer's are
+//! durable. A connection has one request in flight. `benches/server/cluster.py` measures it.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -14,11 +15,11 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::OFlags;
 
 const BLOCKS: u64 = 4096;
-/// Between nodes every request has this length, so that none is taken for a part of another.
+/// Requests between nodes have this fixed length, so that they need no other framing.
 const FRAME: usize = 256;
 const OK: &[u8] = b"+OK\r\n";
 
-/// A file that was written whole before, and is written round and round.
+/// A fully preallocated file that is overwritten circularly.
 struct Ring {
     file: File,
     block: AlignedBuf,
@@ -40,10 +41,10 @@ impl Ring {
     }
 }
 
-/// Another node, and how many bytes of answers it owes.
+/// A peer, and the number of reply bytes outstanding from it.
 struct Other(TcpStream, usize);
 
-/// Until one of them has answered all.
+/// Waits until one peer has replied to all requests.
 fn await_one(others: &mut [Other]) -> io::Result<()> {
     while others.iter().all(|other| other.1 > 0) {
         let mut asked: Vec<PollFd<'_>> = others.iter().map(|other| PollFd::new(&other.0, PollFlags::IN)).collect();
@@ -91,7 +92,7 @@ fn main() -> io::Result<()> {
     };
     let mut others: Vec<Other> = others.iter().map(connect).collect::<io::Result<_>>()?;
     for client in TcpListener::bind(format!("127.0.0.1:{port}"))?.incoming() {
-        // Clients go without a word.
+        // Clients disconnect without notice.
         let _ = serve(client?, &mut ring, &mut others);
     }
     Ok(())

@@ -1,7 +1,9 @@
-//! `cargo run --release -p corering-benches --bin lock-bench`: what locks cost in this process, as text on standard error and JSON on
-//! standard output. `benches/locks/compare.py` runs it beside Redis and etcd.
+//! `cargo run --release -p corering-benches --bin lock-bench`: measures in-process locks, and
+//! prints text to standard error and JSON to standard output. `benches/locks/compare.py` runs it
+//! next to Redis and etcd.
 //!
-//! Memory is what the allocator gave out, counted; the log and the memtable are not in it where the table is measured alone.
+//! Memory is measured by counting allocations. Measurements of the lock table alone exclude the log
+//! and the memtable.
 
 #![deny(unsafe_code)]
 
@@ -29,7 +31,7 @@ fn number(variable: &str, default: u64) -> u64 {
     std::env::var(variable).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
-/// A line for people, and one for programs.
+/// Prints a result as a text line and as a JSON line.
 fn tell(what: &str, facts: &[(&str, f64)]) {
     let text: Vec<String> = facts.iter().map(|(name, value)| format!("{name} {value:.1}")).collect();
     eprintln!("{what:<48} {}", text.join(", "));
@@ -74,7 +76,7 @@ fn drop_it(table: &mut LockTable<u64>, name: &[u8], ask: &Ask) {
     table.settle(id);
 }
 
-/// Acquire and release in the table alone: no log, no session's deadline, no thread.
+/// Measures acquire and release in the lock table alone, without log, session deadlines or threads.
 fn table_steps() {
     const STEPS: u64 = 2_000_000;
     for (held, what) in
@@ -128,7 +130,7 @@ fn table_memory() {
     tell("table: a shared hold of one lock", &[("bytes", live(&region))]);
 }
 
-/// Threads that take one lock by turns, each with a session of its own.
+/// Measures threads that contend for one lock, each with its own session.
 fn contend(client: &Client, contenders: usize, level: Durability, level_name: &str, time: Duration) {
     let (begin, over) = (Barrier::new(contenders + 1), AtomicBool::new(false));
     let mut times: Vec<Vec<u32>> = Vec::new();
@@ -179,7 +181,7 @@ fn contend(client: &Client, contenders: usize, level: Durability, level_name: &s
     );
 }
 
-/// A million requests in one line, and what each step then costs.
+/// Queues a million waiters on one lock and measures each operation at that queue length.
 fn crowd(client: &Client, waiters: u64) {
     let (holder, many) = (session(client), session(client));
     let ask = |session, wait| Acquire {
@@ -198,8 +200,8 @@ fn crowd(client: &Client, waiters: u64) {
             if !answer.is_ready() {
                 break answer;
             }
-            // The shard's inbox is full for a moment.
-            assert!(answer.wait().is_err_and(|error| error.is_retryable()), "nobody is granted it yet");
+            // The shard's inbox is temporarily full.
+            assert!(answer.wait().is_err_and(|error| error.is_retryable()), "no waiter is granted the lock yet");
             std::thread::yield_now();
         }
     };
@@ -244,7 +246,7 @@ fn crowd(client: &Client, waiters: u64) {
     client.release(lock, Some(Durability::None)).wait().expect("a release");
     let began = Instant::now();
     let granted = line.into_iter().filter_map(|answer| answer.wait().ok()).count() as u64;
-    // All are of one session, which then holds it as often as it asked.
+    // All waiters share one session, which then holds the lock once per request.
     assert_eq!(granted, waiters - steps);
     let ns = began.elapsed().as_nanos() as f64 / granted as f64;
     tell(&format!("crowd of {waiters}: grants down the line"), &[("ns", ns)]);

@@ -1,5 +1,6 @@
-//! The disk's own limit: a write of one block, made durable by one call, on a file that was written with zeroes before.
-//! A lone durable put cannot be faster; how much slower it is, is what the engine costs.
+//! The disk's own limit: a one-block write, made durable by a single call, to a file that was
+//! zero-filled before. A single durable put cannot be faster, and the difference is the engine's
+//! overhead.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -35,7 +36,7 @@ pub fn benches(c: &mut Criterion) {
 fn zero(file: &Arc<dyn File>) {
     let zeroes = AlignedBuf::zeroed(1 << 20);
     let bytes = if trial() { 16 * BLOCK as u64 } else { FILE_BYTES };
-    file.allocate(FILE_BYTES).expect("room on the disk");
+    file.allocate(FILE_BYTES).expect("free space on the disk");
     for offset in (0..bytes).step_by(zeroes.len()) {
         file.write_blocking(offset, &zeroes).expect("a write");
     }

@@ -1,4 +1,4 @@
-//! Records and the frames around them: the bytes of every put in the log.
+//! Benchmarks encoding and decoding of WAL records and their frames, which every put goes through.
 
 use std::hint::black_box;
 

@@ -1,4 +1,4 @@
-//! Gets in random order, in the calling thread: of what is in memory, of what is in tables, of what is not there.
+//! Benchmarks random gets on the calling thread: from memtables, from tables, and of absent keys.
 
 use corering_benches::data::{Database, KS, Numbers, VALUE, key};
 use corering_benches::trial;

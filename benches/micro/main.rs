@@ -1,7 +1,9 @@
-//! `cargo bench -p corering-benches`: one group of criterion benchmarks for each step of a put and a get.
+//! `cargo bench -p corering-benches`: one group of criterion benchmarks for each step of a put and
+//! a get.
 //!
-//! The names of groups are stable, so that runs can be compared over time. Times of two machines, or of one machine on
-//! two days, cannot: compare within one run, for instance `put/sync_1_thread` with `disk/durable_write_4k`.
+//! Group names are stable, so that runs can be compared over time. Absolute times are not
+//! comparable between machines or between days. Compare within one run, for instance
+//! `put/sync_1_thread` with `disk/durable_write_4k`.
 
 #![deny(unsafe_code)]
 
@@ -18,7 +20,7 @@ use std::time::Duration;
 
 use criterion::{Criterion, criterion_group, criterion_main};
 
-/// The whole takes a few minutes on two processors.
+/// With these settings the whole suite takes a few minutes on two processors.
 fn short() -> Criterion {
     Criterion::default()
         .warm_up_time(Duration::from_millis(700))

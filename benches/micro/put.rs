@@ -1,4 +1,4 @@
-//! Puts: durable ones alone and of many threads, those that do not wait for the disk, and batches.
+//! Benchmarks puts: durable ones from one and from many threads, unsynced ones, and batches.
 
 use std::sync::Barrier;
 use std::time::{Duration, Instant};
@@ -7,7 +7,7 @@ use corering_benches::data::{Database, KS, Numbers, VALUE, at, key, options};
 use corering_engine::{Client, Durability, WriteBatch};
 use criterion::{Criterion, Throughput};
 
-/// Keys that are put again and again.
+/// The number of keys, which are overwritten repeatedly.
 const KEYS: u64 = 100_000;
 const BATCH: u64 = 100;
 
@@ -39,7 +39,8 @@ pub fn benches(c: &mut Criterion) {
     group.finish();
 }
 
-/// The time that `threads` take for `puts` between them, each waiting for its own before the next.
+/// The time that `threads` threads take for `puts` puts in total. Each thread has one put in
+/// flight.
 fn put_from(client: &Client, threads: u64, puts: u64, level: Durability) -> Duration {
     let (start, end) = (Barrier::new(threads as usize + 1), Barrier::new(threads as usize + 1));
     std::thread::scope(|scope| {
@@ -62,7 +63,7 @@ fn put_from(client: &Client, threads: u64, puts: u64, level: Durability) -> Dura
     })
 }
 
-/// Keys that share a tag, and so a shard.
+/// A batch of keys that share a hash tag, and so a shard.
 fn batch_from(first: u64) -> WriteBatch {
     let mut batch = WriteBatch::new();
     for i in first..first + BATCH {

@@ -1,7 +1,8 @@
-//! Opening a database whose log has to be replayed, as after a kill.
+//! Benchmarks recovery: opening a database whose write-ahead log must be replayed, as after a kill.
 //!
-//! A close would write tables and leave no log, so the directory is copied while the engine is open and quiet: what a kill at
-//! that moment leaves. Each opening gets a copy of its own; only the opening is timed.
+//! A close would flush the memtables and leave no log, so the directory is copied while the engine
+//! is open and idle. That copy is what a kill would leave. Each open gets its own copy, and only
+//! the open is timed.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -36,11 +37,11 @@ fn killed(records: u64) -> TempDir {
     image
 }
 
-/// How long the opening took, and how many bytes of log it replayed.
+/// Returns the time that the open took, and the number of log bytes replayed.
 fn open_copy(image: &TempDir, records: u64) -> (Duration, u64) {
     let dir = place::new_dir("replay");
     files::copy(image.path(), dir.path());
-    // The copy must not be written to the disk while the opening is timed.
+    // Sync now, so that writeback of the copy does not overlap the timed open.
     for name in files::names(dir.path()) {
         fs::File::open(dir.path().join(name)).and_then(|file| file.sync_all()).expect("a sync");
     }

@@ -1,4 +1,4 @@
-//! Which shard owns a key: every call begins with it.
+//! Benchmarks the hash ring's key-to-shard lookup, with which every call starts.
 
 use std::hint::black_box;
 

@@ -1,4 +1,4 @@
-//! A scan of every key of a database, over all shards in key order, out of memory and out of tables.
+//! Benchmarks a full scan across all shards in key order, from memtables and from tables.
 
 use corering_benches::data::{Database, KS};
 use corering_benches::trial;

@@ -1,5 +1,6 @@
-//! Transactions beside a single put of the same run: on one shard, over two, by the road of batches, and read-only; and a small
-//! mix of new orders and payments with many threads (after TPC-C), in which every commit is over several shards.
+//! Benchmarks transactions against a single put in the same run: single-shard, two-shard, as a
+//! batch, and read-only. Also runs a small multi-threaded mix of new orders and payments (after
+//! TPC-C), in which every commit is cross-shard.
 
 use std::sync::Barrier;
 use std::time::{Duration, Instant};
@@ -70,7 +71,7 @@ fn commit(client: &Client, keys: &[u64]) {
     tx.commit().wait().expect("a commit");
 }
 
-/// Two keys of different shards.
+/// Two keys on different shards.
 fn apart(client: &Client, numbers: &mut Numbers) -> [u64; 2] {
     let one = numbers.draw();
     loop {
@@ -81,7 +82,8 @@ fn apart(client: &Client, numbers: &mut Numbers) -> [u64; 2] {
     }
 }
 
-/// Ten lines of an order take stock and a number of their district; every second time a payment instead.
+/// Runs new orders, each of which updates its district's counter and ten stock items. Every second
+/// transaction is a payment instead.
 fn orders_from(client: &Client, threads: u64, orders: u64) -> Duration {
     let (start, end) = (Barrier::new(threads as usize + 1), Barrier::new(threads as usize + 1));
     std::thread::scope(|scope| {
@@ -113,7 +115,7 @@ fn orders_from(client: &Client, threads: u64, orders: u64) -> Duration {
     })
 }
 
-/// Count a key up; one that everybody counts is kept while it is.
+/// Increments a key. With `for_update` the key is locked first, for hot keys.
 fn next(tx: &mut Transaction, key: &[u8], keep: bool) -> corering_engine::Result<u64> {
     let found = if keep { tx.get_for_update(KS, key)? } else { tx.get(KS, key)? };
     let number = found.map_or(0, |value| u64::from_le_bytes(value.bytes[..].try_into().expect("eight bytes"))) + 1;

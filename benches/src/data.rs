@@ -1,4 +1,4 @@
-//! Keys, values and databases full of them.
+//! Keys, values and preloaded databases for the benchmarks.
 
 use corering_engine::{Client, Durability, Engine, Keyspace, Options, WriteOptions};
 
@@ -7,7 +7,7 @@ pub const VALUE: [u8; 100] = [0x5a; 100];
 /// Odd, so that multiplying by it visits every number once (Knuth's multiplicative hashing, TAOCP 3, 6.4).
 const SCATTER: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// The `i`-th key, 16 bytes; neighbours in number are far apart in key order.
+/// The `i`-th key, of 16 bytes. Consecutive numbers are far apart in key order.
 pub fn key(i: u64) -> [u8; 16] {
     let mut key = [0; 16];
     key[..8].copy_from_slice(&i.wrapping_mul(SCATTER).to_be_bytes());
@@ -15,7 +15,8 @@ pub fn key(i: u64) -> [u8; 16] {
     key
 }
 
-/// Numbers below `bound` in an order that no processor foresees (Lehmer's generator, constants of PCG).
+/// Generates numbers below `bound` in an order that the CPU cannot predict (Lehmer's generator,
+/// with PCG's constants).
 pub struct Numbers {
     state: u64,
     bound: u64,
@@ -32,7 +33,7 @@ impl Numbers {
     }
 }
 
-/// Large enough that a memtable is written as a table only when a benchmark asks for it.
+/// The memtable is large enough to be flushed only when a benchmark asks for it.
 pub fn options() -> Options {
     Options { memtable_bytes: 4 << 30, ..Options::default() }
 }
@@ -41,13 +42,13 @@ pub fn at(level: Durability) -> WriteOptions {
     WriteOptions { durability: Some(level), ..WriteOptions::default() }
 }
 
-/// Put keys `0..count`, several in flight at a time, and make them durable.
+/// Puts the keys `0..count`, several in flight at a time, and makes them durable.
 pub fn load(client: &Client, count: u64) {
     let mut in_flight = std::collections::VecDeque::new();
     for i in 0..count {
         in_flight.push_back(client.put(KS, &key(i), &VALUE, at(Durability::None)));
         if in_flight.len() == 64 {
-            in_flight.pop_front().expect("64 are there").wait().expect("a put while loading");
+            in_flight.pop_front().expect("64 are there").wait().expect("64 puts are in flight");
         }
     }
     for put in in_flight {
@@ -56,9 +57,9 @@ pub fn load(client: &Client, count: u64) {
     client.sync().wait().expect("a sync after loading");
 }
 
-/// A database in its own directory, both gone when this is.
+/// A database in its own directory. Dropping it removes both.
 pub struct Database {
-    // In this order: the engine is closed before its directory is removed.
+    // Drop order: the engine is closed before its directory is removed.
     pub engine: Engine,
     pub dir: tempfile::TempDir,
 }

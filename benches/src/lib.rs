@@ -1,12 +1,12 @@
-//! What the benchmarks share: where their databases lie, and what is in them.
+//! Code shared by the benchmarks: the location and contents of their databases.
 
 #![deny(unsafe_code)]
 
 pub mod data;
 pub mod place;
 
-/// Whether each benchmark only runs once to show that it works, as `cargo test --benches` and `-- --test` ask for.
-/// Then databases are small.
+/// Whether each benchmark runs only once as a smoke test, as under `cargo test --benches` and
+/// `-- --test`. Databases are small then.
 pub fn trial() -> bool {
     let given = |name: &str| std::env::args().any(|argument| argument == name);
     !given("--bench") || given("--test")

@@ -1,4 +1,5 @@
-//! Takes numbers and slices off the front of a fuzzer's bytes; past their end everything is zero or empty.
+//! Reads numbers and slices from the front of a fuzzer's input. Past its end, everything is zero or
+//! empty.
 
 pub struct Input<'a> {
     rest: &'a [u8],
@@ -43,7 +44,7 @@ impl<'a> Input<'a> {
         u64::from_le_bytes(self.number())
     }
 
-    /// A slice with its length in the byte before it.
+    /// A slice with a one-byte length prefix.
     pub fn short(&mut self) -> &'a [u8] {
         let len = self.u8();
         self.slice(len.into())

@@ -1,9 +1,12 @@
-//! Fuzz targets for every decoder that eats bytes of a disk or a peer.
+//! Fuzz targets for every decoder of bytes from a disk or a peer.
 //!
-//! Guards: whatever the bytes, a decoder neither panics nor allocates more than they justify; what it accepts is what
-//! its encoder writes; and bytes that come in pieces mean the same as the whole.
-//! `make fuzz` runs the targets guided by coverage (`bin/fuzz.rs`), `tests/corpus.rs` runs the corpus and mutations of it
-//! without. Each target has a planted twin: the same checks over a decoder with one mistake, which both must find.
+//! Guards: on any input, a decoder neither panics nor allocates more than the input's size
+//! justifies. It accepts only what its encoder writes. Input that arrives in pieces decodes the
+//! same as in one piece.
+//!
+//! `make fuzz` runs the targets with coverage guidance (`bin/fuzz.rs`). `tests/corpus.rs` runs the
+//! corpus and mutations of it without. Each target has a canary: the same checks on a decoder with
+//! a planted bug, which both runners must find.
 
 #![deny(unsafe_code)]
 
@@ -16,16 +19,16 @@ mod targets;
 
 pub use targets::TARGETS;
 
-/// One decoder and its checks; a check that fails panics.
+/// One decoder and its checks. A failed check panics.
 pub struct Target {
     pub name: &'static str,
-    /// The checks over the real decoder.
+    /// Runs the checks on the real decoder.
     pub check: fn(&[u8]),
-    /// The same over one that makes a mistake.
+    /// Runs the same checks on a decoder with a planted bug.
     pub planted: fn(&[u8]),
 }
 
-/// The target of this name, with `planted_` before it for its twin.
+/// Finds a target by name. The prefix `planted_` selects its canary.
 pub fn by_name(name: &str) -> Option<fn(&[u8])> {
     match name.strip_prefix("planted_") {
         Some(name) => TARGETS.iter().find(|target| target.name == name).map(|target| target.planted),

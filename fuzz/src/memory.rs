@@ -1,5 +1,5 @@
-//! Counts what a decoder allocates, so that a length it believed without a check is seen even where the machine would
-//! have given the memory.
+//! A counting allocator. It reveals a decoder that trusts an unchecked length, even if the
+//! allocation succeeds.
 
 #![allow(unsafe_code)]
 
@@ -16,7 +16,7 @@ thread_local! {
     static PEAK: Cell<isize> = const { Cell::new(0) };
 }
 
-/// At the end of a thread its counters may be gone already.
+/// The counters may already be destroyed when a thread exits.
 fn count(change: isize) {
     let _ = HELD.try_with(|held| {
         let now = held.get().saturating_add(change);
@@ -29,43 +29,45 @@ fn signed(size: usize) -> isize {
     isize::try_from(size).unwrap_or(isize::MAX)
 }
 
-// SAFETY: every call goes to the system's allocator as it came; the counters are plain cells that allocate nothing.
+// SAFETY: every call is forwarded unchanged to the system allocator. The counters are plain cells
+// that do not allocate.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(signed(layout.size()));
-        // SAFETY: the caller's promises are passed on.
+        // SAFETY: the caller's guarantees are forwarded.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         count(signed(layout.size()));
-        // SAFETY: the caller's promises are passed on.
+        // SAFETY: the caller's guarantees are forwarded.
         unsafe { System.alloc_zeroed(layout) }
     }
 
     unsafe fn dealloc(&self, ptr: *mut u8, layout: Layout) {
         count(-signed(layout.size()));
-        // SAFETY: the caller's promises are passed on.
+        // SAFETY: the caller's guarantees are forwarded.
         unsafe { System.dealloc(ptr, layout) }
     }
 
     unsafe fn realloc(&self, ptr: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         count(signed(size));
         count(-signed(layout.size()));
-        // SAFETY: the caller's promises are passed on.
+        // SAFETY: the caller's guarantees are forwarded.
         unsafe { System.realloc(ptr, layout, size) }
     }
 }
 
-/// Run `work`, which may hold at most `bytes_max` more than was held before at any moment.
+/// Runs `work` and asserts that its peak allocation is at most `bytes_max` above the level at the
+/// start.
 pub fn at_most<T>(bytes_max: usize, what: &str, work: impl FnOnce() -> T) -> T {
     let before = HELD.get();
     PEAK.set(before);
     let result = work();
     let peak = PEAK.get() - before;
-    assert!(peak <= signed(bytes_max), "{what} allocated {peak} bytes, {bytes_max} are justified");
+    assert!(peak <= signed(bytes_max), "{what} allocated {peak} bytes, but the limit is {bytes_max}");
     result
 }
 
-/// What an error's text may take.
+/// The allowance for an error message.
 pub const TEXT: usize = 2 << 10;

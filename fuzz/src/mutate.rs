@@ -1,12 +1,13 @@
-//! Mutations of corpus entries that depend on a seed alone: the small sibling of libFuzzer's, for `make test`.
+//! Deterministic, seeded mutations of corpus entries: a small version of libFuzzer's mutator, for
+//! `make test`.
 
 use fastrand::Rng;
 
 const LEN_MAX: usize = 4 << 10;
-/// Lengths and counts at which decoders change their minds.
+/// Boundary values for lengths and counts.
 const NUMBERS: [u64; 12] = [0, 1, 2, 7, 64, 127, 255, 4096, 0xffff, 0x7fff_ffff, 0xffff_ffff, 0x7fff_ffff_ffff_ffff];
 
-/// One to five changes to a copy of `seed`; `other` lends parts of itself.
+/// Applies one to five mutations to a copy of `seed`. Splices take their bytes from `other`.
 pub fn mutate(rng: &mut Rng, seed: &[u8], other: &[u8]) -> Vec<u8> {
     let mut bytes = seed.to_vec();
     for _ in 0..rng.usize(1..=5) {

@@ -1,6 +1,6 @@
-//! Makes bytes pass the checks that chance never passes, so that what lies behind them is reached: magic words, lengths
-//! and checksums. Offsets are those of the rulers in `engine/src/format/`; a target would notice a wrong one by its corpus,
-//! which would reach nothing.
+//! Fixes up magic numbers, lengths and checksums, which random input never gets right, so that the
+//! fuzzer reaches the code behind those checks. Offsets follow the layouts in `corering_format`. A
+//! wrong offset would show as a corpus that reaches nothing.
 
 use std::ops::Range;
 
@@ -10,7 +10,7 @@ pub fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
     }
 }
 
-/// Write the checksum of `covered` at `at`; nothing if the bytes are too short for either.
+/// Writes the checksum of `covered` at `at`. Does nothing if the bytes are too short for either.
 pub fn crc(bytes: &mut [u8], at: usize, covered: Range<usize>) {
     if let Some(covered) = bytes.get(covered) {
         let crc = crc32fast::hash(covered);
@@ -18,8 +18,8 @@ pub fn crc(bytes: &mut [u8], at: usize, covered: Range<usize>) {
     }
 }
 
-/// `start` at the front of `len` bytes, and behind it, where zeros belong, those that `rest` sets: three bytes each, a
-/// place and a value.
+/// Returns `len` zero bytes that begin with `start`. `rest` then sets single bytes, three bytes for
+/// each: a two-byte offset and a value.
 pub fn sparse(len: usize, start: &[u8], rest: &[u8]) -> Vec<u8> {
     let mut bytes = vec![0; len];
     let start = &start[..start.len().min(len)];
@@ -31,7 +31,7 @@ pub fn sparse(len: usize, start: &[u8], rest: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// `input` with `magic` at its start, and behind that the checksum of all further bytes.
+/// Returns `input` with `magic` at its start, followed by the checksum of all remaining bytes.
 pub fn whole(magic: &[u8], input: &[u8]) -> Vec<u8> {
     let mut bytes = input.to_vec();
     put(&mut bytes, 0, magic);

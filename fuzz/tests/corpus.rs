@@ -1,6 +1,8 @@
-//! Every target over its corpus and a few thousand mutations of it; and each planted mistake found within the same budget.
+//! Runs every fuzz target on its corpus and a few thousand mutations, and checks that each planted
+//! bug is found within the same budget.
 //!
-//! A failure prints the command that runs its one input again. `FUZZ_MUTATIONS` sets how many mutations (default 4000).
+//! A failure prints the command that replays its input. `FUZZ_MUTATIONS` sets the number of
+//! mutations (default 4000).
 
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind, set_hook, take_hook};
@@ -17,7 +19,7 @@ fn target(name: &str) -> &'static Target {
     TARGETS.iter().find(|target| target.name == name).expect("a target of this name")
 }
 
-/// The committed inputs, a line of hexadecimal digits each, and nothing at all.
+/// The committed inputs, one line of hexadecimal digits each, plus the empty input.
 fn corpus(name: &str) -> Vec<Vec<u8>> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(name).with_extension("hex");
     let text = std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
@@ -27,7 +29,7 @@ fn corpus(name: &str) -> Vec<Vec<u8>> {
     inputs
 }
 
-/// The corpus, then mutations of it: the same ones each time.
+/// The corpus, followed by deterministic mutations of it.
 fn inputs(name: &str) -> impl Iterator<Item = Vec<u8>> {
     let mutations = std::env::var("FUZZ_MUTATIONS").map_or(MUTATIONS, |n| n.parse().expect("a number of mutations"));
     let corpus = corpus(name);
@@ -41,7 +43,7 @@ fn inputs(name: &str) -> impl Iterator<Item = Vec<u8>> {
     corpus.into_iter().chain(mutated)
 }
 
-/// Whether a check fails on the input; its panic is not shown.
+/// Whether a check fails on the input. Its panic message is suppressed.
 fn fails(check: fn(&[u8]), input: &[u8]) -> bool {
     static QUIET: Once = Once::new();
     thread_local!(static HUSHED: std::cell::Cell<bool> = const { std::cell::Cell::new(false) });
@@ -75,7 +77,7 @@ fn holds(name: &str) {
     }
     for input in inputs(name) {
         if fails(target.check, &input) {
-            eprintln!("again: FUZZ_REPLAY={} cargo test -p corering-fuzz --test corpus holds::{name}", hex(&input));
+            eprintln!("replay: FUZZ_REPLAY={} cargo test -p corering-fuzz --test corpus holds::{name}", hex(&input));
             (target.check)(&input);
         }
     }
@@ -84,7 +86,7 @@ fn holds(name: &str) {
 fn finds_its_planted_mistake(name: &str) {
     let planted = target(name).planted;
     let tries = inputs(name).position(|input| fails(planted, &input));
-    assert!(tries.is_some(), "the planted mistake of {name} was not found");
+    assert!(tries.is_some(), "the planted bug of {name} was not found");
 }
 
 macro_rules! for_each_target {
@@ -144,12 +146,12 @@ fn every_target_is_tested() {
     assert_eq!(TARGETS.iter().map(|target| target.name).collect::<Vec<_>>(), TESTED);
 }
 
-/// Files of `format/` that are not named like their target.
+/// Files of `format/` whose target has another name.
 const COVERED_BY: [(&str, &str); 4] =
     [("change", "record"), ("le", "record"), ("set_backs", "cut"), ("table_index", "index")];
 /// Files of `format/` that decode nothing.
 const WITHOUT_DECODER: [&str; 4] = ["damage", "fate", "mod", "placement"];
-/// The decoders outside of `format/`: of the log buffer, and of what clients send.
+/// The decoders outside `format/`: those of the log buffer and of client input.
 const OTHER_DECODERS: [&str; 8] = ["der", "glob", "long_double", "number", "rdb", "reply", "request", "stage"];
 
 #[test]

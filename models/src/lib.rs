@@ -1,12 +1,16 @@
-//! The engine's hand-over between threads (the files themselves, which `sound.rs` lists) on loom, which runs every interleaving of a
-//! small program, and every value that the memory model lets a load see.
+//! Model checking of the engine's inter-thread synchronization with loom. The engine's own source
+//! files are included (see `sound.rs`). loom explores every interleaving of a small program, and
+//! every value that the memory model allows a load to see.
 //!
-//! Guards: no wake-up is lost, no answer comes twice, what was written before a hand-over is seen after it; a request that a shard
-//! took is executed or refused, once; a commit over several shards appears on all of them at once.
-//! The same files stand here twice more, on locks and atomics with a mistake, which the programs must find.
+//! Guards: no wake-up is lost, no result is delivered twice, and writes made before a hand-off are
+//! visible after it. A request that a shard accepted is executed or rejected exactly once. A
+//! cross-shard commit becomes visible on all its shards atomically.
+//!
+//! `unsound` includes the same files again on deliberately broken locks and atomics. The tests must
+//! find those bugs.
 
 #![deny(unsafe_code)]
-// The point of the crate: the same files on other primitives.
+// Intentional: the same files are compiled against different primitives.
 #![allow(clippy::duplicate_mod)]
 
 pub use corering_base::{canary, error, ids};

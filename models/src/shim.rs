@@ -1,5 +1,6 @@
-//! loom's locks and wakers in the shape of those that the engine uses: a lock is never poisoned, a condition takes the guard
-//! by reference, and so is a waker taken. Places that others wrote without locks have one here.
+//! Adapts loom's locks and wakers to the interfaces that the engine uses: locks are never poisoned,
+//! a condition variable takes the guard by reference, and a waker is registered by reference.
+//! Lock-free cells from other crates are modelled with a lock.
 
 use std::sync::Arc;
 use std::task::Waker;
@@ -15,11 +16,11 @@ impl<T> Mutex<T> {
     }
 
     pub fn lock(&self) -> Guard<'_, T> {
-        Guard(Some(self.0.lock().expect("a model's panic ends it")))
+        Guard(Some(self.0.lock().expect("a panic ends the model")))
     }
 }
 
-/// Empty only while a condition has it.
+/// Empty only while a condition variable waits on it.
 pub struct Guard<'a, T>(Option<MutexGuard<'a, T>>);
 
 impl<T> std::ops::Deref for Guard<'_, T> {
@@ -45,7 +46,7 @@ impl Condvar {
 
     pub fn wait<T>(&self, guard: &mut Guard<'_, T>) {
         let held = guard.0.take().expect("held");
-        guard.0 = Some(self.0.wait(held).expect("a model's panic ends it"));
+        guard.0 = Some(self.0.wait(held).expect("a panic ends the model"));
     }
 
     pub fn notify_one(&self) {
@@ -53,7 +54,7 @@ impl Condvar {
     }
 }
 
-/// The kernel compares and falls asleep in one step, and so do threads here.
+/// Compares and sleeps atomically, as the kernel's futex does.
 #[derive(Default)]
 pub struct Futex {
     number: Mutex<u32>,
@@ -69,7 +70,7 @@ impl Futex {
         let mut number = self.number.lock();
         if *number == looked {
             let held = number.0.take().expect("held");
-            number.0 = Some(self.changed.wait(held).expect("a model's panic ends it"));
+            number.0 = Some(self.changed.wait(held).expect("a panic ends the model"));
         }
     }
 
@@ -92,7 +93,7 @@ impl AtomicWaker {
     }
 }
 
-/// A place that is replaced as a whole.
+/// A cell whose value is replaced atomically.
 pub struct ArcSwapOption<T>(Mutex<Option<Arc<T>>>);
 
 impl<T> ArcSwapOption<T> {

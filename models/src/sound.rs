@@ -1,4 +1,4 @@
-//! The engine's files on loom.
+//! The engine's source files on correct loom primitives.
 
 #[path = "../../engine/base/src/crowd.rs"]
 pub mod crowd;

@@ -1,4 +1,4 @@
-//! The engine's files on primitives with a mistake.
+//! The engine's source files on primitives with a planted bug.
 
 pub mod deaf;
 pub mod forgetful;

@@ -1,13 +1,15 @@
-//! Small disks that fill up and fail: ext4 on a loop device, whose image lies in a small tmpfs.
+//! Fault injection with small real disks that fill up and fail: ext4 on a loop device whose image
+//! is in a small tmpfs.
 //!
-//! Needs root and loop devices. Where there are none, [`SmallDisk::make`] says so on the real standard error, and the same
-//! scenarios remain in the simulation (`engine/tests/sim/faults/`). Whatever was mounted is unmounted when the disk is dropped.
+//! Needs root and loop devices. Without them, [`SmallDisk::create`] reports the skip on the real
+//! standard error; the simulation still covers the same scenarios (`engine/tests/sim/faults/`).
+//! Dropping the disk unmounts everything.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// What the disk is made of.
+/// The sizes and file system options of a disk.
 pub struct Shape {
     pub tmpfs_mib: u64,
     pub ext4_mib: u64,
@@ -20,20 +22,21 @@ struct Mounted(PathBuf);
 impl Drop for Mounted {
     fn drop(&mut self) {
         if run("umount", &[self.0.as_os_str()]).is_err() {
-            // A process that outlived its test still has files there.
+            // A process that outlived its test still has files open there.
             let _ = run("umount", &["-l".as_ref(), self.0.as_os_str()]);
         }
     }
 }
 
 pub struct SmallDisk {
-    // In the order in which they have to go.
+    // The fields are in drop order.
     ext4: Option<Mounted>,
     tmpfs: Mounted,
     home: tempfile::TempDir,
 }
 
-/// Past the test harness, which hides what passing tests print: `make test` lists the lines of the file `CORERING_TEST_SKIPS`.
+/// Reports a skipped test, bypassing the harness, which hides the output of passing tests.
+/// `make test` lists the lines of the file named by `CORERING_TEST_SKIPS`.
 pub fn say_skipped(test: &str, why: &str) {
     let line = format!("SKIPPED {test}: {}\n", why.replace('\n', " "));
     let _ = std::io::stderr().write_all(line.as_bytes());
@@ -52,7 +55,8 @@ fn run(program: &str, args: &[&std::ffi::OsStr]) -> Result<(), String> {
 }
 
 impl SmallDisk {
-    /// `None` where such a disk cannot be made; `test` and the reason are said aloud.
+    /// Returns `None` if the disk cannot be created here, and reports `test` as skipped with the
+    /// reason.
     pub fn make(test: &str, shape: &Shape) -> Option<SmallDisk> {
         match SmallDisk::try_make(shape) {
             Ok(disk) => Some(disk),
@@ -75,13 +79,14 @@ impl SmallDisk {
         let tmpfs = Mounted(under);
         let file = std::fs::File::create(&image).map_err(|error| error.to_string())?;
         file.set_len(shape.ext4_mib << 20).map_err(|error| error.to_string())?;
-        // A disk that fits has all its memory before it is used: none that the machine cannot find later looks like a failing disk.
+        // Preallocate an image that fits, so that a later memory shortage does not look like a disk
+        // failure.
         let fits = shape.ext4_mib < shape.tmpfs_mib;
         if fits {
             run("fallocate", &["-l".as_ref(), format!("{}MiB", shape.ext4_mib).as_ref(), image.as_ref()])?;
         }
-        // By itself it gives so small a disk blocks of 1 KiB. Those of two writes would share a page of the image, and one that fails beneath
-        // takes along what the other had made durable.
+        // By default mkfs gives such a small disk 1 KiB blocks. Two writes could then share a page
+        // of the image, and the failure of one would destroy data that the other had made durable.
         let mut args: Vec<&std::ffi::OsStr> = ["-q", "-F", "-m", "0", "-b", "4096"].map(std::ffi::OsStr::new).into();
         args.extend(shape.mkfs.iter().map(std::ffi::OsStr::new));
         if fits {
@@ -102,17 +107,17 @@ impl SmallDisk {
         Ok(())
     }
 
-    /// Where it is mounted.
+    /// The mount point.
     pub fn path(&self) -> PathBuf {
         self.home.path().join("disk")
     }
 
-    /// A place beside it, on a healthy disk.
+    /// A directory next to the mount point, on a healthy disk.
     pub fn beside(&self) -> &Path {
         self.home.path()
     }
 
-    /// Take all room of the file system: what is written next meets ENOSPC.
+    /// Uses up the file system's free space, so that the next write fails with ENOSPC.
     pub fn fill(&self) {
         fill(&self.path().join("filler"));
     }
@@ -121,23 +126,25 @@ impl SmallDisk {
         std::fs::remove_file(self.path().join("filler")).unwrap();
     }
 
-    /// Take all room beneath the file system: writes to blocks that it never wrote before meet EIO.
+    /// Uses up the free space of the backing tmpfs, so that writes to blocks never written before
+    /// fail with EIO.
     pub fn starve(&self) {
         fill(&self.tmpfs.0.join("filler"));
     }
 
-    /// Have the file system meet an error of its own, as a disk that failed under its journal causes: made with `-e remount-ro`, it
-    /// takes no write from then on. Says why not, where the kernel cannot be asked.
+    /// Triggers a file system error, like a disk failure under the ext4 journal. If created with
+    /// `-e remount-ro`, the file system then rejects all writes. Returns the reason if the kernel
+    /// does not allow this.
     pub fn end(&self) -> Result<(), String> {
         let mounts = std::fs::read_to_string("/proc/mounts").map_err(|error| error.to_string())?;
         let place = self.path().display().to_string();
-        let line = mounts.lines().find(|line| line.split(' ').nth(1) == Some(&place)).ok_or("it is not mounted")?;
+        let line = mounts.lines().find(|line| line.split(' ').nth(1) == Some(&place)).ok_or("the disk is not mounted")?;
         let device = line.split(' ').next().unwrap_or_default().trim_start_matches("/dev/");
         let trigger = format!("/sys/fs/ext4/{device}/trigger_fs_error");
         std::fs::write(&trigger, "a test").map_err(|error| format!("{trigger}: {error}"))
     }
 
-    /// Give back what was taken beneath, and have the file system checked and mounted anew.
+    /// Frees the backing space, runs e2fsck and remounts the file system.
     pub fn repair(&mut self) {
         let filler = self.tmpfs.0.join("filler");
         if filler.exists() {
@@ -146,7 +153,7 @@ impl SmallDisk {
         self.ext4 = None;
         let image = self.tmpfs.0.join("image");
         let status = Command::new("e2fsck").arg("-fy").arg(&image).output().unwrap().status;
-        // 1: errors were mended.
+        // Exit code 1 means that errors were corrected.
         assert!(matches!(status.code(), Some(0 | 1)), "e2fsck: {status}");
         self.mount().unwrap();
     }

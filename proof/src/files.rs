@@ -1,13 +1,14 @@
-//! Copies of a database's directory, also while the database is open.
+//! Copies a database directory, even while the database is open.
 //!
-//! Guards: a copy of an open database is of one moment, so it is what a kill at that moment leaves. A pause before a plain copy does not
-//! give that: on a busy machine the engine's background may write at any time.
+//! Guards: a copy of an open database is a point-in-time image, the same as a kill at that moment
+//! would leave. Pausing before a plain copy is not enough: on a busy machine the engine's
+//! background tasks may write at any time.
 
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-/// Every file below `dir`, by its path from there, in order.
+/// The relative paths of all files under `dir`, sorted.
 pub fn names(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).expect("a directory").map(|entry| entry.expect("a name")) {
@@ -22,7 +23,7 @@ pub fn names(dir: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Copies the tree at `from`. A file that is removed meanwhile is left out.
+/// Copies the tree at `from`. Skips files that are removed during the copy.
 pub fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("a new directory");
     for entry in fs::read_dir(from).expect("a directory").map(|entry| entry.expect("a name")) {
@@ -35,7 +36,8 @@ pub fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Copies an open database that gets no more writes, again and again until no file has changed meanwhile.
+/// Copies an open database that receives no more writes. Repeats until no file changed during the
+/// copy.
 pub fn copy_as_killed(from: &Path, to: &Path) {
     let is_same = |name: &PathBuf| fs::read(from.join(name)).ok() == fs::read(to.join(name)).ok();
     loop {

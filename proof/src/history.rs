@@ -1,33 +1,33 @@
-//! What clients asked for and what they were told, with the times between which each call took effect.
+//! Records a history: each call's invocation and completion, with their times.
 //!
-//! Guards: a call's time of asking is read before the request can leave, its time of answer after the answer came; so the
-//! call took effect between the two. A call that was never answered may take effect at any time after it was asked for,
-//! even after the process that asked is gone, or never.
+//! Guards: the invocation time is read before the request is sent, and the completion time after
+//! the reply arrives, so the call took effect between the two. A call without a reply may take
+//! effect at any time after its invocation, even after its process is gone, or never.
 //!
-//! Each client writes to a list of its own: recording takes no lock and orders nothing between threads, so that it hides no
-//! fault of the order of memory in what it watches.
+//! Each client appends to its own list. Recording takes no lock and does not synchronize threads,
+//! so it cannot hide memory ordering bugs in the system under test.
 
 use std::cell::Cell;
 use std::time::Instant;
 
-/// How a call ended, as its client knows.
+/// How a call completed, as seen by its client.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum End<R> {
     Answered {
         at: u64,
         ret: R,
     },
-    /// No answer, or one that leaves open whether it was done.
+    /// No reply, or one that leaves the outcome indeterminate.
     Unknown,
 }
 
-/// What a client learned of its call.
+/// What a client learned about its call (Jepsen's `ok`, `fail` and `info`).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Told<R> {
     Answer(R),
-    /// Nothing was done, and nothing will be.
+    /// The call had no effect and never will.
     Refused,
-    /// It may have been done, now or later.
+    /// The call may have taken effect, or may do so later.
     Nothing,
 }
 
@@ -44,12 +44,12 @@ pub struct Call<O, R> {
 /// The calls of all clients, in no particular order.
 pub type History<O, R> = Vec<Call<O, R>>;
 
-/// A source of times that never go back. Equal times count as at once: nothing is concluded from them.
+/// A monotonic time source. Events with equal times count as concurrent.
 pub trait Clock {
     fn now(&self) -> u64;
 }
 
-/// Nanoseconds of the machine's monotonic clock since a moment of one's own.
+/// The machine's monotonic clock, in nanoseconds since this value was created.
 #[derive(Clone, Copy)]
 pub struct Monotonic(Instant);
 
@@ -65,7 +65,8 @@ impl Clock for Monotonic {
     }
 }
 
-/// Counts the readings: the exact order of events where all clients share one thread, as in a simulation.
+/// A logical clock that counts its readings. It orders events exactly when all clients share one
+/// thread, as in a simulation.
 #[derive(Default)]
 pub struct Ticks(Cell<u64>);
 
@@ -76,12 +77,12 @@ impl Clock for Ticks {
     }
 }
 
-/// One client's list.
+/// Records the calls of one client.
 pub struct Client<C, O, R> {
     clock: C,
     number: u32,
     calls: Vec<Call<O, R>>,
-    /// The last call has no end yet.
+    /// The last call has not completed yet.
     open: bool,
 }
 
@@ -90,7 +91,7 @@ impl<C: Clock, O, R> Client<C, O, R> {
         Client { clock, number, calls: Vec::new(), open: false }
     }
 
-    /// To be called before the request can leave.
+    /// Records an invocation. Call it before the request is sent.
     pub fn ask(&mut self, key: u64, op: O) {
         assert!(!self.open, "a client has one call at a time");
         self.open = true;
@@ -98,11 +99,11 @@ impl<C: Clock, O, R> Client<C, O, R> {
     }
 
     fn end_last(&mut self) -> &mut Call<O, R> {
-        assert!(std::mem::take(&mut self.open), "a call ends once");
-        self.calls.last_mut().expect("it was asked")
+        assert!(std::mem::take(&mut self.open), "a call completes only once");
+        self.calls.last_mut().expect("a call was invoked")
     }
 
-    /// To be called after the answer came.
+    /// Records a completion. Call it after the reply has arrived.
     pub fn told(&mut self, told: Told<R>) {
         let at = self.clock.now();
         match told {
@@ -117,7 +118,7 @@ impl<C: Clock, O, R> Client<C, O, R> {
         }
     }
 
-    /// What was recorded; a call without an end counts as unknown.
+    /// Returns the recorded calls. The outcome of a call that has not completed is unknown.
     pub fn into_calls(self) -> Vec<Call<O, R>> {
         self.calls
     }

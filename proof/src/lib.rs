@@ -1,12 +1,14 @@
-//! Histories of clients, and whether a correct database could have given them.
+//! History checkers in the style of Jepsen: could a correct database have produced a recorded
+//! client history?
 //!
-//! [`history`] records who asked for what, when, and what was answered; [`register`] says what one key does;
-//! [`linear`] looks for an order of all calls of one key that explains every answer; [`txn`] does the same for transactions
-//! by looking for cycles. [`load`] draws what the clients do, and [`text`] carries a history from another process.
-//! [`disk`] makes small disks that fill up and fail; [`files`] copies databases.
+//! [`history`] records invocations and completions with their times. [`register`] is the sequential
+//! specification of one key. [`linearizability`] searches for an order of one key's calls that
+//! explains every result. [`txn`] checks transactions by searching for dependency cycles.
+//! [`workload`] generates client operations, and [`text`] parses a history from another process.
+//! [`disk`] creates small disks that fill up and fail, and [`files`] copies databases.
 //!
-//! Guards: a history is refused only if no order of its calls explains it, and every anomaly of the catalogue in `tests/` is
-//! refused. Only tests depend on this crate.
+//! Guards: a history is rejected only if no order of its calls explains it, and every anomaly in
+//! the catalogue in `tests/` is rejected. Only tests depend on this crate.
 
 #![deny(unsafe_code)]
 

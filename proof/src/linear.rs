@@ -1,11 +1,14 @@
-//! Linearizability: is there one order of all calls of a key, each between its asking and its answer, that explains all answers?
+//! The linearizability checker: is there an order of a key's calls, each between its invocation and
+//! its completion, that explains all results?
 //!
-//! The search of Wing and Gong ("Testing and verifying concurrent objects", 1993) with the memory of Lowe ("Testing for
-//! linearizability", 2017): depth first over the sets of calls that were put in order, each set with its state seen once.
-//! Keys are independent, so each is searched alone (Herlihy and Wing's locality; P-compositionality of Horn and Kroening, 2015).
+//! Uses the search of Wing and Gong ("Testing and verifying concurrent objects", 1993) with the
+//! memoization of Lowe ("Testing for linearizability", 2017): depth first over the sets of
+//! linearized calls, visiting each pair of set and state once. Keys are independent, so each is
+//! checked alone (Herlihy and Wing's locality; P-compositionality of Horn and Kroening, 2015).
 //!
-//! A call that was not answered may be put anywhere after its asking, or left out. Calls are tried in the order of their
-//! answers, unanswered ones last, so that a good history is mostly walked straight through.
+//! An indeterminate call may be linearized anywhere after its invocation, or omitted. Calls are
+//! tried in order of completion, indeterminate ones last, so a valid history needs little
+//! backtracking.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
@@ -15,41 +18,42 @@ use crate::register::{Op, Ret, State};
 
 type Register = Call<Op, Ret>;
 
-/// Sets of calls that one key's search may look at; beyond, it gives up. Good histories need about as many as they have calls.
+/// The search of one key gives up after visiting this many sets of calls. A valid history needs
+/// about one per call.
 const SETS_MAX: usize = 4_000_000;
 
 /// Why a history was not accepted.
 #[derive(Debug)]
 pub struct Refusal {
     pub key: u64,
-    /// The search gave up: neither yes nor no.
+    /// The search gave up without a verdict.
     pub undecided: bool,
-    /// Calls of the key, and how many of them could be put in order at best.
+    /// The number of the key's calls, and the most that could be linearized.
     pub calls: usize,
     pub explained: usize,
-    /// After those, with this value, none of these could be next.
+    /// The key's value after those calls. None of the calls in `stuck` can come next.
     pub state: State,
     pub stuck: Vec<Register>,
-    /// The last calls that were put in order.
+    /// The last calls that were linearized.
     pub before: Vec<Register>,
 }
 
-/// What was accepted.
+/// Statistics of an accepted history.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub struct Accepted {
     pub keys: usize,
     pub calls: usize,
     pub unanswered: usize,
-    /// Sets of calls that the searches looked at.
+    /// The number of sets of calls that the searches visited.
     pub sets: usize,
 }
 
-/// Check every key of a history that begins with no key present.
+/// Checks every key of a history that starts with no keys present.
 pub fn check(history: History<Op, Ret>) -> Result<Accepted, Box<Refusal>> {
     check_within(history, SETS_MAX)
 }
 
-/// As [`check`], giving up after `sets_max` sets for one key.
+/// Like [`check`], but gives up after `sets_max` sets for one key.
 pub fn check_within(history: History<Op, Ret>, sets_max: usize) -> Result<Accepted, Box<Refusal>> {
     let mut by_key: BTreeMap<u64, Vec<Register>> = BTreeMap::new();
     for call in history {
@@ -64,26 +68,27 @@ pub fn check_within(history: History<Op, Ret>, sets_max: usize) -> Result<Accept
     Ok(accepted)
 }
 
-/// The calls that were put in order: all answered ones before `first`, and these besides.
+/// The set of linearized calls: all completed calls before `first`, plus `others`.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct Chosen {
     first: u32,
-    /// Ascending. Answered calls behind `first`, then unanswered ones (numbered after all answered).
+    /// In ascending order: completed calls after `first`, then indeterminate ones, which are
+    /// numbered last.
     others: Vec<u32>,
 }
 
-/// One level of the search: a state, and what may come next.
+/// One level of the search: a state and the calls that may come next.
 struct Level {
     chosen: Chosen,
     state: State,
-    /// To be tried from the end.
+    /// Tried from last to first.
     candidates: Vec<u32>,
     /// The call that led here.
     by: Option<u32>,
 }
 
 struct Search {
-    /// Answered ones by asking, then those without an answer.
+    /// Completed calls in order of invocation, then indeterminate ones.
     calls: Vec<Register>,
     answered: u32,
     sets_max: usize,
@@ -91,14 +96,14 @@ struct Search {
 
 impl Search {
     fn new(mut calls: Vec<Register>, sets_max: usize) -> Search {
-        // A read without an answer tells nothing.
+        // A read without a result adds no constraint.
         calls.retain(|call| call.end != End::Unknown || !call.op.changes_nothing());
         calls.sort_by_key(|call| (call.end == End::Unknown, call.asked));
         let answered = calls.iter().take_while(|call| call.end != End::Unknown).count() as u32;
         Search { calls, answered, sets_max }
     }
 
-    /// How many sets it took.
+    /// Returns the number of sets visited.
     fn run(&self, key: u64) -> Result<usize, Box<Refusal>> {
         let mut seen: HashSet<(Chosen, State)> = HashSet::new();
         let begin = Chosen { first: 0, others: Vec::new() };
@@ -121,7 +126,7 @@ impl Search {
             if matches!(&call.end, End::Answered { ret: told, .. } if *told != ret) {
                 continue;
             }
-            // An unanswered call that changes nothing here can as well be left out.
+            // An indeterminate call that changes nothing here can be omitted instead.
             if call.end == End::Unknown && state == level.state {
                 continue;
             }
@@ -136,7 +141,7 @@ impl Search {
             let level = self.level(chosen, state, Some(next));
             levels.push(level);
         }
-        Err(Box::new(best.expect("the first level was left with nothing to try")))
+        Err(Box::new(best.expect("the first level ran out of candidates")))
     }
 
     fn with(&self, chosen: &Chosen, next: u32) -> Chosen {
@@ -150,7 +155,8 @@ impl Search {
         chosen
     }
 
-    /// What may come next: calls that were asked for before the first answer among all that are left.
+    /// Finds the candidates: the calls invoked no later than the earliest completion among the
+    /// remaining calls.
     fn level(&self, chosen: Chosen, state: State, by: Option<u32>) -> Level {
         let left = |n: &u32| chosen.others.binary_search(n).is_err();
         let mut first_answer = u64::MAX;
@@ -160,11 +166,11 @@ impl Search {
             if call.asked > first_answer {
                 break;
             }
-            let End::Answered { at, .. } = call.end else { unreachable!("these were answered") };
+            let End::Answered { at, .. } = call.end else { unreachable!("these calls have completed") };
             first_answer = first_answer.min(at);
             candidates.push((at, n));
         }
-        // A later one in the list may have ended before an earlier one was asked for.
+        // A call later in the list may have completed before an earlier one was invoked.
         candidates.retain(|(_, n)| self.calls[*n as usize].asked <= first_answer);
         for n in (self.answered..self.calls.len() as u32).filter(left) {
             if self.calls[n as usize].asked <= first_answer {
@@ -173,8 +179,8 @@ impl Search {
         }
         candidates.sort_unstable_by(|a, b| b.cmp(a));
         let mut candidates: Vec<u32> = candidates.into_iter().map(|(_, n)| n).collect();
-        // One that may be next and whose answer fits and says that it changed nothing: wherever else an order has it, it can have
-        // it here, so no other need be tried.
+        // Take a candidate whose result matches and shows that it changed nothing. Any valid order
+        // stays valid with that call moved here, so no other candidate needs to be tried.
         if let Some(free) = candidates.iter().copied().find(|n| self.is_free(*n, state)) {
             candidates = vec![free];
         }
@@ -189,7 +195,7 @@ impl Search {
     }
 
     fn refusal(&self, key: u64, levels: &[Level]) -> Refusal {
-        let last = levels.last().expect("the search begins with one");
+        let last = levels.last().expect("the search starts with one level");
         let fresh = self.level(last.chosen.clone(), last.state, None);
         let shown = levels.len().saturating_sub(12);
         Refusal {
@@ -210,7 +216,7 @@ impl fmt::Display for Call<Op, Ret> {
         write!(f, "client {client:>3}, key {key}: {op:<24} [{asked}, ")?;
         match end {
             End::Answered { at, ret } => write!(f, "{at}] {ret}"),
-            End::Unknown => f.write_str("...) no answer"),
+            End::Unknown => f.write_str("...) no reply"),
         }
     }
 }
@@ -219,7 +225,7 @@ impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Refusal { key, undecided, calls, explained, state, .. } = self;
         let verdict = if *undecided { "could not be decided" } else { "is not linearizable" };
-        writeln!(f, "key {key} {verdict}: at best {explained} of {calls} calls are explained; the last of them:")?;
+        writeln!(f, "key {key} {verdict}: at most {explained} of {calls} calls can be linearized; the last of them:")?;
         for call in &self.before {
             writeln!(f, "    {call}")?;
         }

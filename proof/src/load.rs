@@ -1,20 +1,20 @@
-//! What the clients of a recorded history do: few keys, so that calls meet, and values that nobody else writes, so that a
-//! read says which write it saw.
+//! The register workload. It uses few keys, so that calls contend, and unique values, so that a
+//! read identifies the write it saw.
 
 use crate::register::{Condition, Op};
 
-/// Values of one client are so far apart from each other that additions do not make one into another.
+/// The gap between one client's values, large enough that increments do not turn one into another.
 const STEP: i64 = 1_000;
 
-/// Draws the calls of one client.
+/// Generates the operations of one client.
 pub struct Load {
     rng: fastrand::Rng,
     keys: u64,
     client: i64,
     written: i64,
-    /// What this client saw last, for conditions that have a chance to hold.
+    /// The last value that this client read, used for conditions that are likely to hold.
     seen: Option<i64>,
-    /// Whether the other end can compare a value before it writes.
+    /// Whether the system under test supports compare-and-set.
     compares: bool,
 }
 
@@ -29,7 +29,7 @@ impl Load {
         Load { compares: false, ..self }
     }
 
-    /// Note a value that was read.
+    /// Records a value that was read.
     pub fn saw(&mut self, value: Option<i64>) {
         self.seen = value;
     }
@@ -39,7 +39,7 @@ impl Load {
         self.client * 1_000_000_000_000 + self.written
     }
 
-    /// A key and what to do with it.
+    /// Returns a random key and operation.
     pub fn draw(&mut self) -> (u64, Op) {
         let key = self.rng.u64(..self.keys);
         let op = match self.rng.u32(..100) {

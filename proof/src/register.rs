@@ -1,10 +1,10 @@
-//! What one key does when calls come one after another: the specification.
+//! The sequential specification of one key, as a register.
 //!
-//! A value is an integer, so that the same key can be added to. `None` is an absent key.
+//! Values are integers, so that the same key can be incremented. `None` is an absent key.
 
 use std::fmt;
 
-/// What a conditional put asks of the present value.
+/// The condition of a conditional put on the current value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Condition {
     Absent,
@@ -26,11 +26,11 @@ pub enum Op {
 pub enum Ret {
     Value(Option<i64>),
     Done,
-    /// Of a delete: whether there was something.
+    /// The result of a delete: whether the key existed.
     Existed(bool),
-    /// Of a conditional put: whether it was done.
+    /// The result of a conditional put: whether it was applied.
     Taken(bool),
-    /// Of an addition: the sum.
+    /// The result of an increment: the new value.
     Sum(i64),
 }
 
@@ -42,7 +42,7 @@ impl Op {
         matches!(self, Op::Get)
     }
 
-    /// The state after this, and the answer.
+    /// Returns the new state and the operation's result.
     pub fn apply(self, state: State) -> (State, Ret) {
         match self {
             Op::Get => (state, Ret::Value(state)),
@@ -85,8 +85,8 @@ impl fmt::Display for Ret {
             Ret::Value(None) => f.write_str("nothing"),
             Ret::Value(Some(value)) => write!(f, "{value}"),
             Ret::Done => f.write_str("done"),
-            Ret::Existed(existed) => f.write_str(if *existed { "deleted" } else { "was not there" }),
-            Ret::Taken(taken) => f.write_str(if *taken { "taken" } else { "refused" }),
+            Ret::Existed(existed) => f.write_str(if *existed { "deleted" } else { "did not exist" }),
+            Ret::Taken(taken) => f.write_str(if *taken { "applied" } else { "not applied" }),
             Ret::Sum(sum) => write!(f, "sum {sum}"),
         }
     }

@@ -1,4 +1,5 @@
-//! A history as lines of text, from a process that may be killed in the middle of one.
+//! Parses a history from lines of text, written by a process that may be killed in the middle of a
+//! line.
 //!
 //! ```text
 //! ask CLIENT TIME KEY get|put V|delete|absent V|present V|equal W V|add N
@@ -6,22 +7,23 @@
 //! ref CLIENT                                   nothing was done
 //! ```
 //!
-//! Times are of the machine's monotonic clock. A client has one call at a time; one that was never answered stays unknown, and
-//! a client's number may not be used again after its process was killed.
+//! Times come from the machine's monotonic clock. A client has one call at a time. A call without a
+//! reply stays indeterminate, and a client's number must not be reused after its process was
+//! killed.
 
 use std::collections::BTreeMap;
 
 use crate::history::{Call, End, History};
 use crate::register::{Condition, Op, Ret};
 
-/// Read the lines of one process; `first_client` is added to its clients' numbers.
+/// Parses the lines of one process. `first_client` is added to its client numbers.
 pub fn parse(text: &str, first_client: u32) -> Result<History<Op, Ret>, String> {
     let mut open: BTreeMap<u32, Call<Op, Ret>> = BTreeMap::new();
     let mut history = Vec::new();
-    // What follows the last end of a line was cut.
+    // Anything after the last newline is a truncated line.
     let whole = text.rfind('\n').map_or("", |end| &text[..end]);
     for line in whole.lines() {
-        let wrong = || format!("not a line of a history: {line}");
+        let wrong = || format!("invalid history line: {line}");
         let words: Vec<&str> = line.split_ascii_whitespace().collect();
         let number = |at: usize| words.get(at).and_then(|word| word.parse::<i64>().ok()).ok_or_else(wrong);
         let client = u32::try_from(number(1)?).map_err(|_| wrong())? + first_client;

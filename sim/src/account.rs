@@ -1,4 +1,4 @@
-//! How much was tried: what a range of seeds adds up to.
+//! Run statistics: what a range of seeds exercised.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -6,29 +6,29 @@ use std::fmt;
 use corering_simulator::harness::Summary;
 use corering_simulator::{Counters, CrashKind, Fault};
 
-/// Counts of one run, or of many.
+/// Counters of one run, or the sum over many.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Account {
     pub seeds: u64,
-    /// Openings that served.
+    /// Successful opens of the database.
     pub lives: u64,
-    /// Operations at which a life might have died.
+    /// Operations at which a crash could have been injected.
     pub crash_points: u64,
     pub process_crashes: u64,
     pub machine_crashes: u64,
     pub closes: u64,
     pub resharded: u64,
-    /// Openings that a fault kept from serving.
+    /// Opens that failed because of an injected fault.
     pub refused_openings: u64,
-    /// What clients did, and how often they were refused with a reason that a fault or a limit explains.
+    /// Client operations by name, and rejections by the fault or limit that explains them.
     pub acts: BTreeMap<&'static str, u64>,
     pub refusals: BTreeMap<&'static str, u64>,
-    /// Background work that went on meanwhile.
+    /// Background work done during the run.
     pub checkpoints: u64,
     pub merges: u64,
     pub stalls: u64,
     pub machine: Counters,
-    /// Mixes what every run did.
+    /// Combined hash of the traces of all runs.
     pub trace_hash: u64,
 }
 
@@ -48,14 +48,14 @@ impl Account {
         }
     }
 
-    /// What an enumeration did.
+    /// The statistics of a crash enumeration.
     pub fn of_enumeration(summary: &Summary) -> Account {
         let recoveries: u64 = summary.recoveries.iter().sum();
         Account {
             lives: 1 + recoveries,
             crash_points: summary.points,
             machine: summary.counters.clone(),
-            acts: BTreeMap::from([("recoveries from an enumerated death", recoveries)]),
+            acts: BTreeMap::from([("recoveries from an enumerated crash", recoveries)]),
             ..Account::default()
         }
     }
@@ -96,14 +96,14 @@ impl fmt::Display for Account {
         writeln!(f, "seeds         {}", self.seeds)?;
         writeln!(
             f,
-            "lives         {}, ended by {} closes, {} ends of the process, {} of the machine; {} openings refused; {} changes of the shard count",
+            "epochs        {}, ended by {} closes, {} process crashes, {} machine crashes; {} failed opens; {} changes of the shard count",
             self.lives, self.closes, self.process_crashes, self.machine_crashes, self.refused_openings, self.resharded
         )?;
         writeln!(f, "crash points  {}", self.crash_points)?;
         writeln!(f, "clients       {}", named(&self.acts))?;
-        writeln!(f, "refusals      {}", named(&self.refusals))?;
-        writeln!(f, "background    {} checkpoints, {} merges, {} stalls", self.checkpoints, self.merges, self.stalls)?;
-        writeln!(f, "disk          {operations} operations, {} steps of tasks", self.machine.polls)?;
+        writeln!(f, "rejections    {}", named(&self.refusals))?;
+        writeln!(f, "background    {} flushes, {} compactions, {} stalls", self.checkpoints, self.merges, self.stalls)?;
+        writeln!(f, "disk          {operations} operations, {} task polls", self.machine.polls)?;
         write!(f, "faults        {}", list(faults.iter().map(|(fault, n)| (format!("{fault:?}"), n))))
     }
 }

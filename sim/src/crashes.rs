@@ -1,8 +1,10 @@
-//! Enumerated crashes: each script is run once, then again dying at each of its writes, syncs, renames, removals and stores, by the end
-//! of the process and of the machine, with several damages, and dying twice more while it recovers.
+//! Exhaustive crash testing. Each script runs once, then again with a crash at each of its writes,
+//! syncs, renames, removals and stores. Both process and machine crashes are injected, with several
+//! patterns of damage, and up to two more crashes during recovery.
 //!
-//! Guards: after every chain of deaths each shard has a prefix of its writes that holds every answered one, whole batches, and
-//! expiries as they were written; what was read once stays.
+//! Guards: after every chain of crashes, each shard holds a prefix of its writes that includes
+//! every acknowledged one. Batches are atomic, expiry times are as written, and a value that was
+//! read once is never lost.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -22,9 +24,9 @@ use crate::scenario::REPLAY;
 use crate::support::{check_closed, check_what_a_crash_left, text};
 use crate::swarm::model::{Content, Model, State};
 
-/// Later than any run goes on.
+/// Later than the end of any run.
 const FAR: Expiry = Expiry(4_000_000_000_000);
-/// Long past when the first run begins.
+/// Long before the start of the first run.
 const PAST: Expiry = Expiry(1);
 
 const SYNC: Durability = Durability::Sync;
@@ -36,18 +38,18 @@ enum Step {
     Put(usize, usize, Durability),
     Expiring(usize, Expiry, Durability),
     Delete(usize, Durability),
-    /// Puts all keys of the first one's shard, but deletes every third.
+    /// Puts all keys on the given key's shard, except that it deletes every third key.
     Batch(usize, Durability),
-    /// A transaction that moves all keys of all shards on, as one commit; it reads the key given before.
+    /// A transaction that reads the given key, then updates all keys of all shards in one commit.
     Commit(usize, Durability),
     Checkpoint,
     Sync,
-    /// Close, and open with so many shards.
+    /// Closes the database and reopens it with this number of shards.
     Reopen(u16),
 }
 use Step::*;
 
-/// A script with its name, the shards that it begins with, and what it shows.
+/// A named sequence of steps, with the initial number of shards.
 pub struct Script {
     pub name: &'static str,
     shards: u16,
@@ -178,7 +180,7 @@ pub const SCRIPTS: [Script; 10] = [
     Script { name: "close", shards: 2, steps: &[Put(0, 500, LATER), Put(1, 9_000, LATER), Put(2, 8, SYNC)] },
 ];
 
-/// What the world outside knows.
+/// The oracle's state, which survives crashes.
 #[derive(Clone)]
 struct Known {
     model: Model,
@@ -201,7 +203,7 @@ async fn open(host: &Arc<dyn Host>, shards: u16) -> Result<Engine, String> {
     Engine::open_on(Arc::clone(host), options).await.map_err(text)
 }
 
-/// One life's hands.
+/// Runs a script's steps during one epoch.
 struct Hands {
     known: Rc<RefCell<Known>>,
     client: Client,
@@ -216,7 +218,7 @@ impl Hands {
         Content { bytes: bytes.into(), expiry }
     }
 
-    /// Write the changes, as one record of each of their shards.
+    /// Writes the changes as one record on each affected shard.
     async fn write(&self, changes: Vec<(usize, State)>, level: Durability) -> Result<(), String> {
         let shards: BTreeSet<u16> = changes.iter().map(|(key, _)| self.client.shard_of(&name(*key)).0).collect();
         let at_sync = level == SYNC || shards.len() > 1;
@@ -292,7 +294,7 @@ impl Hands {
                 self.known.borrow_mut().model.synced(answered);
                 Ok(())
             }
-            Reopen(_) => unreachable!("the script's own loop does these"),
+            Reopen(_) => unreachable!("run_script handles Reopen"),
         }
     }
 }
@@ -304,7 +306,7 @@ async fn close(engine: &Engine, known: &Rc<RefCell<Known>>) -> Result<(), String
     Ok(())
 }
 
-/// Open and compare.
+/// Opens the database and compares its contents with the model.
 async fn opened(life: &Life<Known>) -> Result<(Engine, Hands), String> {
     let shards = life.model.borrow().shards;
     let engine = open(&life.host, shards).await?;
@@ -328,11 +330,11 @@ async fn opened(life: &Life<Known>) -> Result<(Engine, Hands), String> {
 async fn play(life: Life<Known>, steps: &'static [Step]) -> Result<(), String> {
     let mut open = Some(opened(&life).await?);
     for step in steps {
-        let (engine, hands) = open.as_ref().expect("it is open between two steps");
+        let (engine, hands) = open.as_ref().expect("the database is open between steps");
         match *step {
             Reopen(shards) => {
                 close(engine, &life.model).await?;
-                // No handle of the old opening may hold its files.
+                // No handle of the previous engine may keep its files open.
                 drop(open.take());
                 life.model.borrow_mut().shards = shards;
                 open = Some(opened(&life).await?);
@@ -340,7 +342,7 @@ async fn play(life: Life<Known>, steps: &'static [Step]) -> Result<(), String> {
             step => hands.step(engine, step).await?,
         }
     }
-    let (engine, _) = open.as_ref().expect("it is open behind the last step");
+    let (engine, _) = open.as_ref().expect("the database is open after the last step");
     close(engine, &life.model).await
 }
 
@@ -356,7 +358,7 @@ async fn check(life: Life<Known>) -> Result<(), String> {
     check_closed(&life.host).await
 }
 
-/// Run a script and die in it at so many points; at all of them if none.
+/// Runs a script and crashes it at up to `points_max` crash points, or at all of them if `None`.
 pub fn run(
     script: &'static Script,
     seed: u64,
@@ -380,7 +382,7 @@ pub fn run(
     })
 }
 
-/// A script of the seed's choice, at all of its points.
+/// Runs the script that the seed selects, crashing it at every crash point.
 pub fn of_seed(seed: u64, again: Option<&str>) -> Result<Account, String> {
     run(&SCRIPTS[(seed / 50 % SCRIPTS.len() as u64) as usize], seed, None, again)
 }

@@ -1,8 +1,10 @@
-//! Leases that run out while their holder writes: races of an expiry, or of the grant behind it, against writes under its token.
+//! Fencing tokens under lease expiry: races a lease's expiry, or the next grant, against writes
+//! guarded by its token.
 //!
-//! Guards: a write under a token takes effect only while its lease runs, and never behind one of a later token; once somebody has heard
-//! of the next grant, none of an earlier holder does; tokens grow; whoever waits is served. All this while the wall clock is set
-//! forward and back by days.
+//! Guards: a guarded write takes effect only while its lease is valid, and never after a write with
+//! a later token. Once a client has observed the next grant, no write of an earlier holder takes
+//! effect. Tokens increase, and every waiter is granted the lock. All of this holds while the wall
+//! clock jumps forward and back by days.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -20,13 +22,13 @@ use crate::account::Account;
 use crate::support::text;
 
 const KS: Keyspace = Keyspace::DEFAULT;
-/// Names raced for at once, and races for each, in one seed.
+/// Locks contended concurrently, and races per lock, in one seed.
 const NAMES: u64 = 10;
 const ROUNDS: u64 = 40;
 pub const RACES_EACH: u64 = NAMES * ROUNDS;
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// One name and those who race for it.
+/// One lock and the sessions that race for it.
 struct Course {
     client: Client,
     executor: Rc<dyn Executor>,
@@ -43,7 +45,7 @@ pub fn run(seed: u64, _replay: Option<&str>) -> Result<Account, String> {
     let account = Rc::new(RefCell::new(Account::default()));
     let ran = sim.block_on(races(sim.clone(), seed, Rc::clone(&account)));
     ran.map_err(text)??;
-    let mut account = Rc::try_unwrap(account).map_err(|_| "a race goes on behind its end")?.into_inner();
+    let mut account = Rc::try_unwrap(account).map_err(|_| "a race is still running after the end of the run")?.into_inner();
     account.trace_hash = sim.trace_hash();
     Ok(account)
 }
@@ -60,7 +62,7 @@ async fn races(sim: Sim, seed: u64, account: Rc<RefCell<Account>>) -> Result<(),
                 executor: sim.executor("racer"),
                 clock: host.clock(),
                 account: Rc::clone(&account),
-                // Some lie with their data, some on the other shard.
+                // Some locks share a shard with their data; others are on the other shard.
                 name: format!("lock {n}").into_bytes(),
                 key: if n.is_multiple_of(2) { format!("{{lock {n}}}data") } else { format!("data {n}") }.into_bytes(),
                 rng: Rng::stream(seed * NAMES + n, "fence"),
@@ -86,7 +88,7 @@ impl Course {
         let mut last = 0;
         for _ in 0..ROUNDS {
             if self.rng.one_in(8) {
-                // The session runs out, not the lease.
+                // The session expires instead of the lease.
                 let ttl = Duration::from_millis(5 + self.rng.below(55));
                 let short = self.session(ttl).await?;
                 last = self.race(short, rival, None, ttl, last).await?;
@@ -104,7 +106,8 @@ impl Course {
         self.client.create_session(NewSession { ttl, label: Vec::new() }).await.map_err(text)
     }
 
-    /// The holder lets its time pass and writes around its end; the rival stands behind it. Gives the rival's token.
+    /// The holder lets its lease expire and writes around that time, while the rival waits for the
+    /// lock. Returns the rival's token.
     async fn race(
         &mut self,
         holder: SessionKey,
@@ -119,14 +122,14 @@ impl Course {
             |session, lease, wait| Acquire { session, mode: Mode::Exclusive, wait, lease, durability: Some(level) };
         let token = match self.client.acquire(&self.name, ask(holder, lease, Wait::No)).await {
             Ok(grant) => grant.token.0,
-            // A short session may be over before it was told of anything.
+            // A short session may expire before the grant.
             Err(Error::Lock(LockError::NoSession { .. })) if lease.is_none() => return Ok(last),
             Err(error) => return Err(text(error)),
         };
         if token <= last {
             return Err(format!("{}: token {token} came after {last}", self.shown()));
         }
-        // It began before we heard of it.
+        // The lease started before the reply arrived.
         let mut ends_ns = self.clock.monotonic_ns() + time.as_nanos() as u64;
         let mut waiting = self.client.acquire(&self.name, ask(rival, None, Wait::AsLongAsTheSession));
         if lease.is_some() && self.rng.one_in(4) {
@@ -153,7 +156,7 @@ impl Course {
             let heard = waiting.is_ready();
             let written = self.write(token, Some(ends_ns)).await?;
             if heard && written {
-                return Err(format!("{}: a write of {token} got in behind the next grant", self.shown()));
+                return Err(format!("{}: a write with token {token} succeeded after the next grant", self.shown()));
             }
             self.account.borrow_mut().act(if written { "writes in time" } else { "writes refused as fenced" });
         }
@@ -165,20 +168,21 @@ impl Course {
             return Err(format!("{}: the holder of {next} was fenced", self.shown()));
         }
         if self.write(token, None).await? {
-            return Err(format!("{}: a write of {token} got in behind that of {next}", self.shown()));
+            return Err(format!("{}: a write with token {token} succeeded after one with token {next}", self.shown()));
         }
         let lock = LockHandle { name: &self.name, session: rival, token: Some(FencingToken(next)) };
         self.client.release(lock, Some(level)).await.map_err(text)?;
         Ok(next)
     }
 
-    /// Write `token` under its own guard, in a transaction or by a program. Whether it got in.
+    /// Writes `token`, guarded by itself, in a transaction or a program. Returns whether the write
+    /// succeeded.
     async fn write(&mut self, token: u64, ends_ns: Option<u64>) -> Result<bool, String> {
         let guard = Guard { name: self.name.clone(), token: FencingToken(token) };
         if self.rng.one_in(4) { self.commit(token, guard).await } else { self.run_program(token, guard, ends_ns).await }
     }
 
-    /// That nothing comes behind a later token is checked by what was read and is validated at the commit.
+    /// Detects a write after a later token from the value read, which the commit validates.
     async fn commit(&self, token: u64, guard: Guard) -> Result<bool, String> {
         loop {
             let mut tx = self.client.begin(TransactionOptions::default()).map_err(text)?;
@@ -186,7 +190,7 @@ impl Course {
             let before = read.map_or(0, |value| number(&value.bytes));
             tx.guard(guard.clone()).map_err(text)?;
             tx.put(KS, &self.key, &token.to_le_bytes()).map_err(text)?;
-            // Its neighbour may lie on the other shard.
+            // The second key may be on the other shard.
             tx.put(KS, &[&self.key[..], b"+"].concat(), &token.to_le_bytes()).map_err(text)?;
             match tx.commit().await {
                 Ok(_) if before > token => return Err(self.came_behind(token, before)),
@@ -199,10 +203,10 @@ impl Course {
     }
 
     fn came_behind(&self, token: u64, before: u64) -> String {
-        format!("{}: a write of {token} came behind that of {before}", self.shown())
+        format!("{}: a write with token {token} succeeded after one with token {before}", self.shown())
     }
 
-    /// That it may get in is checked where it takes effect.
+    /// Checks token order and lease validity at the point where the write takes effect.
     async fn run_program(&self, token: u64, guard: Guard, ends_ns: Option<u64>) -> Result<bool, String> {
         let guards = vec![guard];
         let (key, clock) = (self.key.clone(), Arc::clone(&self.clock));
@@ -215,7 +219,7 @@ impl Course {
             Ok((before, _)) if before > token => Err(self.came_behind(token, before)),
             Ok((_, at)) if ends_ns.is_some_and(|ends| at >= ends) => {
                 let late = at - ends_ns.unwrap_or(at);
-                Err(format!("{}: a write of {token} took effect {late} ns after its lease", self.shown()))
+                Err(format!("{}: a write with token {token} took effect {late} ns after its lease expired", self.shown()))
             }
             Ok(_) => Ok(true),
             Err(Error::Lock(LockError::Fenced { .. })) => Ok(false),

@@ -1,5 +1,6 @@
-//! The engine in the seeded simulation: swarms of mixes, enumerated crashes, rot. The program `corering-sim` runs ranges of seeds
-//! of them, the tests of this crate a few hundred (docs/internals/testing.md).
+//! Deterministic simulation tests of the engine: swarm testing, exhaustive crash testing and bit
+//! rot. The `corering-sim` program runs ranges of seeds; the tests of this crate run a few hundred
+//! (docs/internals/testing.md).
 
 #![deny(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! The program `corering-sim`: runs ranges of seeds through the simulation on all cores, and replays one.
+//! The `corering-sim` program: runs ranges of simulation seeds on all cores, or replays one seed.
 
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,11 +9,12 @@ use corering_sim::scenario::{self, Scenario, find, pins_hold, run_range};
 use corering_simulator::harness::parse_seeds;
 use indicatif::{ProgressBar, ProgressStyle};
 
-/// The simulation copies disks and models at each point, which is a third of the time with glibc's allocator.
+/// The simulation clones disks and models at each crash point, which takes a third of the run time
+/// with glibc's allocator.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Where no bar can be drawn, a line now and then.
+/// Interval between progress lines when no progress bar can be drawn.
 const LINE_EVERY_S: u64 = 20;
 
 fn main() -> ExitCode {
@@ -38,9 +39,9 @@ fn main() -> ExitCode {
 fn command() -> Command {
     let names = || value_parser!(String);
     Command::new("corering-sim")
-        .about("The engine in the seeded simulation")
+        .about("Deterministic simulation tests of the engine")
         .subcommand_required(true)
-        .subcommand(Command::new("list").about("Name the scenarios and what each of them shows"))
+        .subcommand(Command::new("list").about("List the scenarios and the property that each checks"))
         .subcommand(
             Command::new("run")
                 .about("Run a range of seeds on all cores")
@@ -51,28 +52,28 @@ fn command() -> Command {
                         .num_args(1)
                         .action(clap::ArgAction::Append)
                         .value_parser(names())
-                        .help("Only this scenario, of all its seeds"),
+                        .help("Run only this scenario (may be repeated)"),
                 )
                 .arg(
-                    Arg::new("threads").long("threads").value_parser(value_parser!(usize)).help("Instead of all cores"),
+                    Arg::new("threads").long("threads").value_parser(value_parser!(usize)).help("Number of threads [default: one per core]"),
                 )
                 .arg(
                     Arg::new("failures")
                         .long("failures")
                         .value_parser(value_parser!(usize))
                         .default_value("5")
-                        .help("Stop after so many"),
+                        .help("Stop after this many failures"),
                 ),
         )
         .subcommand(
             Command::new("replay")
-                .about("Run one failure again and print every event")
+                .about("Replay one failure and print every event")
                 .arg(Arg::new("scenario").required(true).value_parser(names()))
                 .arg(
                     Arg::new("what")
                         .required(true)
                         .value_parser(names())
-                        .help("A seed, or a seed and its deaths as a failure names them"),
+                        .help("A seed, or a seed and its crashes as printed by a failure"),
                 ),
         )
 }
@@ -84,15 +85,15 @@ fn list() {
 }
 
 fn named(name: &str) -> Result<&'static Scenario, String> {
-    find(name).ok_or_else(|| format!("there is no scenario {name}; `corering-sim list` names them"))
+    find(name).ok_or_else(|| format!("unknown scenario {name}; see `corering-sim list`"))
 }
 
 fn run(args: &ArgMatches) -> Result<(), String> {
-    let text = args.get_one::<String>("seeds").expect("it is required");
+    let text = args.get_one::<String>("seeds").expect("the argument is required");
     let seeds = parse_seeds(text).ok_or_else(|| format!("{text} is neither a seed nor a range like 0..100"))?;
     let cores = || std::thread::available_parallelism().map_or(1, usize::from);
     let threads = args.get_one::<usize>("threads").copied().unwrap_or_else(cores);
-    let failures_max = *args.get_one::<usize>("failures").expect("it has a default");
+    let failures_max = *args.get_one::<usize>("failures").expect("the argument has a default");
     let only: Vec<&Scenario> = match args.get_many::<String>("only") {
         Some(names) => names.map(|name| named(name)).collect::<Result<_, _>>()?,
         None => scenario::all(),
@@ -116,15 +117,15 @@ fn run(args: &ArgMatches) -> Result<(), String> {
 }
 
 fn replay(args: &ArgMatches) -> Result<(), String> {
-    let [scenario, what] = ["scenario", "what"].map(|arg| args.get_one::<String>(arg).expect("it is required"));
+    let [scenario, what] = ["scenario", "what"].map(|arg| args.get_one::<String>(arg).expect("the argument is required"));
     let seed = what.split('/').next().unwrap_or_default();
-    let seed = seed.parse().map_err(|e| format!("{what} does not begin with a seed: {e}"))?;
+    let seed = seed.parse().map_err(|e| format!("{what} does not start with a seed: {e}"))?;
     let account = (named(scenario)?.run)(seed, Some(what))?;
     println!("{account}\nno failure");
     Ok(())
 }
 
-/// A bar on a terminal, lines elsewhere.
+/// Shows a progress bar on a terminal, and prints lines otherwise.
 struct Progress {
     bar: ProgressBar,
     began: Instant,
@@ -136,7 +137,7 @@ impl Progress {
     fn new(total: u64, began: Instant) -> Progress {
         let bar = ProgressBar::new(total);
         let style = ProgressStyle::with_template("{wide_bar} {pos}/{len} seeds, {msg} failed, {per_sec}, {eta} left");
-        bar.set_style(style.expect("the template is right"));
+        bar.set_style(style.expect("the template is valid"));
         bar.set_message("0");
         bar.enable_steady_tick(Duration::from_millis(200));
         Progress { bar, began, total, next_line_s: AtomicU64::new(LINE_EVERY_S) }

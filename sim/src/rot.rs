@@ -1,7 +1,8 @@
-//! A small closed database on a disk that rots: every bit flipped, every two blocks exchanged.
+//! Bit rot in a small closed database: flips every bit and swaps every pair of blocks.
 //!
-//! Guards: an opening gives the right answer to every look, also at locks, sessions, ephemeral keys and fates of transactions, or is
-//! refused with the file and the byte; and where it is refused, the check names that file. Never a wrong value, a panic or a hang.
+//! Guards: either every read is correct, including locks, sessions, ephemeral keys and commit
+//! outcomes, or the open fails with the file and byte offset. If it fails, `check` reports the same
+//! file. There is never a wrong value, a panic or a hang.
 
 mod closed;
 
@@ -18,7 +19,7 @@ use self::closed::{Closed, closed};
 use crate::account::Account;
 use crate::support::text;
 
-/// One thing that a disk may do.
+/// One injected corruption.
 #[derive(Clone, Debug)]
 enum Rot {
     Bit { path: String, byte: u64, bit: u8 },
@@ -30,8 +31,9 @@ fn is_written(bytes: &[u8]) -> bool {
     bytes.iter().any(|byte| *byte != 0)
 }
 
-/// Every bit of every file, in order. Of stretches that hold nothing but zeros, where nothing was ever written, only one in
-/// 4099 bytes: they are read by nobody, and make up nearly all of a root record's room and of the segments.
+/// The bytes to corrupt, in order: all bytes of all files, but only one in 4099 of all-zero
+/// regions. Those were never written and are never read, and they make up nearly all of the space
+/// of root records and segments.
 fn bits(disk: &Disk) -> Vec<(String, u64)> {
     let mut places = Vec::new();
     for (path, _) in disk.files() {
@@ -47,7 +49,7 @@ fn bits(disk: &Disk) -> Vec<(String, u64)> {
     places
 }
 
-/// Every two different blocks of all files, of which at least one was written.
+/// Every pair of blocks with different contents, over all files, of which at least one was written.
 fn swaps(disk: &Disk) -> Vec<((String, u64), (String, u64))> {
     let (mut written, mut empty) = (Vec::new(), Vec::new());
     for (path, _) in disk.files() {
@@ -58,7 +60,7 @@ fn swaps(disk: &Disk) -> Vec<((String, u64), (String, u64))> {
             if is_written(content) {
                 written.push(place);
             } else if std::mem::take(&mut first_empty) {
-                // All blocks of zeros of a file are alike.
+                // All zero blocks of a file are equivalent.
                 empty.push(place);
             }
         }
@@ -71,7 +73,8 @@ fn swaps(disk: &Disk) -> Vec<((String, u64), (String, u64))> {
     pairs
 }
 
-/// Whether it was refused; an error if it was read wrong, or refused without the place.
+/// Returns whether the corruption was detected. Fails on a wrong read, or on an error that does not
+/// name the damaged file.
 fn suffer(closed: &Closed, rot: &Rot) -> Result<bool, String> {
     let mut disk = closed.disk.clone();
     let struck: Vec<String> = match rot {
@@ -89,7 +92,8 @@ fn suffer(closed: &Closed, rot: &Rot) -> Result<bool, String> {
     let checked = sim.block_on(check_on(sim.host(), &mut |_| ())).map_err(text)?;
     let read = sim.block_on(closed.look(sim.clone())).map_err(text)?;
     sim.power_off();
-    // A log is one thing over its segments: damage of one may be told of by the next, or by their directory.
+    // A log spans its segments, so damage in one may be reported against the next one or against
+    // their directory.
     let is_named = |said: &str| {
         struck.iter().any(|path| {
             let dir = path.rsplit_once('/').map_or("", |(dir, _)| dir);
@@ -98,21 +102,21 @@ fn suffer(closed: &Closed, rot: &Rot) -> Result<bool, String> {
     };
     match read {
         Ok(found) if found == closed.right => Ok(false),
-        Ok(found) => Err(format!("something else was read: {found:?}")),
+        Ok(found) => Err(format!("read wrong data: {found:?}")),
         Err(error @ (Error::Corrupt { .. } | Error::Incompatible { .. })) if is_named(&error.to_string()) => {
-            let report = checked.map_err(|e| format!("refused with '{error}', and the check failed: {e}"))?;
+            let report = checked.map_err(|e| format!("failed with '{error}', and the check failed too: {e}"))?;
             let named = report.damages.iter().any(|damage| is_named(&damage.path.display().to_string()));
             if named {
                 Ok(true)
             } else {
-                Err(format!("refused with '{error}', but the check names no such damage:\n{report}"))
+                Err(format!("failed with '{error}', but the check does not report that damage:\n{report}"))
             }
         }
-        Err(error) => Err(format!("refused, but not by its name: {error}")),
+        Err(error) => Err(format!("the error does not name the damaged file: {error}")),
     }
 }
 
-/// What a part of all rot did.
+/// How many corruptions were injected, and how many were detected.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Suffered {
     pub tried: u64,
@@ -129,20 +133,21 @@ fn suffer_all(closed: &Closed, rots: impl Iterator<Item = Rot>) -> Result<Suffer
     Ok(done)
 }
 
-/// Pieces into which the whole is cut; a seed does one of them, so that as many seeds in a row do all.
+/// The number of parts into which all corruptions are divided. A seed runs one part, so this many
+/// consecutive seeds cover all.
 pub const PIECES: u64 = 1_000;
 
-/// The part of `0..len` that is a seed's: every so-many-th place.
+/// The seed's share of `0..len`: every `PARTITIONS`-th index.
 fn share(seed: u64, len: usize) -> impl Iterator<Item = usize> {
-    (usize::try_from(seed % PIECES).expect("it is small")..len).step_by(PIECES as usize)
+    (usize::try_from(seed % PIECES).expect("the remainder fits in usize")..len).step_by(PIECES as usize)
 }
 
 thread_local! {
-    /// Made once for all pieces that a thread does.
+    /// Built once per thread, for all seeds that it runs.
     static CLOSED: Rc<Closed> = Rc::new(closed().expect("a disk without faults"));
 }
 
-/// All bits of a seed's bytes.
+/// Flips each bit of the seed's share of bytes.
 pub fn flips(seed: u64, _replay: Option<&str>) -> Result<Account, String> {
     let closed = CLOSED.with(Rc::clone);
     let places = bits(&closed.disk);
@@ -151,22 +156,22 @@ pub fn flips(seed: u64, _replay: Option<&str>) -> Result<Account, String> {
     Ok(account("flipped bits", suffer_all(&closed, rots)?))
 }
 
-/// A seed's exchanges of blocks.
+/// Runs the seed's share of block swaps.
 pub fn exchanges(seed: u64, _replay: Option<&str>) -> Result<Account, String> {
     let closed = CLOSED.with(Rc::clone);
     let pairs = swaps(&closed.disk);
     let rots = share(seed, pairs.len()).map(|at| Rot::Swap { a: pairs[at].0.clone(), b: pairs[at].1.clone() });
-    Ok(account("exchanged blocks", suffer_all(&closed, rots)?))
+    Ok(account("swapped blocks", suffer_all(&closed, rots)?))
 }
 
 fn account(what: &'static str, done: Suffered) -> Account {
     let mut account = Account::default();
     account.acts.insert(what, done.tried);
-    account.acts.insert("rot that was refused", done.refused);
+    account.acts.insert("corruptions detected", done.refused);
     account
 }
 
-/// Every exchange of blocks that lie at the same place of two tables, and so are most alike.
+/// Swaps every pair of blocks at the same offset in two tables. These blocks are the most alike.
 pub fn exchanges_between_tables() -> Result<Suffered, String> {
     let closed = CLOSED.with(Rc::clone);
     let pairs = swaps(&closed.disk).into_iter();
@@ -174,7 +179,7 @@ pub fn exchanges_between_tables() -> Result<Suffered, String> {
     suffer_all(&closed, alike.map(|(a, b)| Rot::Swap { a, b }))
 }
 
-/// A part of everything for a quick run: bits and exchanges drawn over all places.
+/// Runs a random sample of all bit flips and block swaps, for quick tests.
 pub fn sample(seeds: Range<u64>) -> Result<[Suffered; 2], String> {
     let closed = CLOSED.with(Rc::clone);
     let (places, pairs) = (bits(&closed.disk), swaps(&closed.disk));

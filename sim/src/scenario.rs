@@ -1,4 +1,4 @@
-//! The list of what seeds are run through, and how a range of them is.
+//! The list of scenarios, and the driver that runs ranges of seeds through them.
 
 use std::ops::Range;
 
@@ -7,12 +7,13 @@ use corering_simulator::harness::{SeedFailure, run_seeds};
 use crate::account::Account;
 use crate::{crashes, fence, rot, swarm};
 
-/// Something that runs a seed. With a replay (the seed, and for an enumeration the deaths) only that, printing every event.
+/// A seeded test. Given a replay string (the seed, plus the crashes for an enumeration), it runs
+/// only that case and prints every event.
 pub struct Scenario {
     pub name: &'static str,
-    /// What a seed that passes has shown.
+    /// The property that a passing seed demonstrates.
     pub claim: &'static str,
-    /// Of a range, one seed in so many is run through it.
+    /// The scenario runs for one in this many seeds of a range.
     pub one_in: u64,
     pub run: fn(seed: u64, replay: Option<&str>) -> Result<Account, String>,
 }
@@ -20,54 +21,54 @@ pub struct Scenario {
 pub const ALL: [Scenario; 6] = [
     Scenario {
         name: "swarm",
-        claim: "whatever is mixed, every answer agrees with the model, in every life",
+        claim: "under any mix of operations and faults, every result matches the model, in every epoch",
         one_in: 1,
         run: swarm::run,
     },
-    Scenario { name: "twice", claim: "a seed does the same whenever it is run", one_in: 20, run: twice },
+    Scenario { name: "twice", claim: "a seed is deterministic: two runs are identical", one_in: 20, run: twice },
     Scenario {
         name: "crashes",
-        claim: "a script survives dying at each of its points, and twice more in its recoveries",
+        claim: "a script survives a crash at each crash point, and two more during recovery",
         one_in: 50,
         run: crashes::of_seed,
     },
     Scenario {
         name: "fence",
-        claim: "no write under a token gets in after its lease, or behind the next holder's; 50000 seeds in a row are a million races",
+        claim: "no guarded write succeeds after its lease expires or after the next holder's write; 50000 consecutive seeds run a million races",
         one_in: 20,
         run: fence::run,
     },
     Scenario {
         name: "bits",
-        claim: "every flipped bit of a closed database is harmless or refused by its place; 1000 seeds in a row flip all",
+        claim: "every bit flip in a closed database is harmless or reported with its location; 1000 consecutive seeds flip all bits",
         one_in: 1,
         run: rot::flips,
     },
     Scenario {
         name: "blocks",
-        claim: "so is every exchange of two blocks; 1000 seeds in a row try all",
+        claim: "every swap of two blocks is harmless or reported with its location; 1000 consecutive seeds try all swaps",
         one_in: 1,
         run: rot::exchanges,
     },
 ];
 
-/// Run a seed of the swarm once more than the range does, and compare all that they did.
+/// Runs a swarm seed twice and compares the statistics and traces.
 fn twice(seed: u64, replay: Option<&str>) -> Result<Account, String> {
     let (first, second) = (swarm::run(seed, replay)?, swarm::run(seed, replay)?);
-    if first == second { Ok(second) } else { Err(format!("it does something else each time:\n{first}\n{second}")) }
+    if first == second { Ok(second) } else { Err(format!("the seed is not deterministic:\n{first}\n{second}")) }
 }
 
-/// The scenario of that name.
+/// Finds a scenario by name.
 pub fn find(name: &str) -> Option<&'static Scenario> {
     ALL.iter().find(|scenario| scenario.name == name)
 }
 
-/// All of them.
+/// All scenarios.
 pub fn all() -> Vec<&'static Scenario> {
     ALL.iter().collect()
 }
 
-/// Run one seed through those of the scenarios whose turn it is.
+/// Runs one seed through each scenario whose `one_in` selects it.
 pub fn run_seed(scenarios: &[&Scenario], seed: u64) -> Result<Account, String> {
     let mut account = Account { seeds: 1, ..Account::default() };
     for scenario in scenarios.iter().filter(|scenario| seed.is_multiple_of(scenario.one_in)) {
@@ -76,7 +77,8 @@ pub fn run_seed(scenarios: &[&Scenario], seed: u64) -> Result<Account, String> {
     Ok(account)
 }
 
-/// Run a range of seeds, on so many threads. `progress` hears of the seeds that have ended and failed.
+/// Runs a range of seeds on `threads` threads. `progress` receives the numbers of finished and of
+/// failed seeds.
 pub fn run_range(
     scenarios: &[&Scenario],
     seeds: Range<u64>,
@@ -91,7 +93,8 @@ pub fn run_range(
     (total, failures)
 }
 
-/// A failure with the one command that runs it again. An enumeration names its deaths itself, at the end of its message.
+/// Formats a failure with the command that replays it. An enumeration appends its own replay string
+/// to its message.
 fn told(scenario: &Scenario, seed: u64, message: &str) -> String {
     let (message, replay) = match message.rsplit_once(REPLAY) {
         Some((message, replay)) => (message, replay.to_owned()),
@@ -103,15 +106,16 @@ fn told(scenario: &Scenario, seed: u64, message: &str) -> String {
     )
 }
 
-/// What stands between an enumeration's message and its replay.
+/// Separates an enumeration's message from its replay string.
 pub const REPLAY: &str = "\u{0}replay ";
 
-/// Seeds of the swarm and the hashes of all that they do. Any build must come to the same: tests run them in debug, the program in
-/// release. A change of what the engine does changes them; a change of how it is built must not.
+/// Swarm seeds with their trace hashes. Every build must produce the same hashes: the tests check
+/// them in debug mode, the program in release mode. A change in the engine's behaviour changes
+/// them; a change in how it is built must not.
 pub const PINNED: [(u64, u64); 3] =
     [(0, 0xb183_f04c_941d_8954), (7, 0xbab6_95d2_76bc_f8b0), (11, 0x29ea_b4c4_7922_5d7d)];
 
-/// Whether the pinned seeds do what they did when they were pinned.
+/// Checks that the pinned seeds still produce their trace hashes.
 pub fn pins_hold() -> Result<(), String> {
     let now = PINNED.map(|(seed, _)| swarm::run(seed, None).map(|account| (seed, account.trace_hash)));
     let now = now.into_iter().collect::<Result<Vec<_>, _>>()?;
@@ -119,7 +123,7 @@ pub fn pins_hold() -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "the pinned seeds do something else: {now:#018x?}. If the engine changed, these are the numbers to pin; if not, \
-         something in it depends on the build"
+        "the trace hashes of the pinned seeds changed: {now:#018x?}. If the engine's behaviour changed, pin these values; \
+         otherwise it depends on the build"
     ))
 }

@@ -1,4 +1,4 @@
-//! What the simulations share: a check of every byte before and after each recovery.
+//! Helpers shared by the scenarios: a full integrity check before and after each recovery.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -11,29 +11,29 @@ pub fn text(e: impl Display) -> String {
     e.to_string()
 }
 
-/// What a crash left must be no damage to the check, as it is none to an opening: but for a torn copy of a root record, which
-/// cannot be told from a damaged one.
+/// Checks that `check`, like recovery, reports no damage after a crash. The exception is a torn
+/// copy of a root record, which is indistinguishable from a damaged one.
 pub async fn check_what_a_crash_left(host: &Arc<dyn Host>) -> Result<(), String> {
     check_but_for(host, &|_| false).await
 }
 
-/// The same, where some damage is known to be there.
+/// Like [`check_after_crash`], but also tolerates the damage that `known` accepts.
 pub async fn check_but_for(host: &Arc<dyn Host>, known: &dyn Fn(&str) -> bool) -> Result<(), String> {
     let report = match check_on(Arc::clone(host), &mut |_| ()).await {
         Ok(report) => report,
         // Nothing was created yet.
         Err(Error::InvalidArgument { .. }) => return Ok(()),
-        Err(error) => return Err(format!("checking what a crash left: {error}")),
+        Err(error) => return Err(format!("check failed after a crash: {error}")),
     };
     let torn = |what: &str| what.starts_with("copy ") && what.ends_with("torn or damaged");
     match report.damages.iter().find(|damage| !torn(&damage.what) && !known(&damage.to_string())) {
         None => Ok(()),
-        Some(damage) => Err(format!("a crash is taken for damage: {damage}\n{report}")),
+        Some(damage) => Err(format!("check reports the result of a crash as damage: {damage}\n{report}")),
     }
 }
 
-/// A database that was closed in order is whole.
+/// Checks that a cleanly closed database has no damage.
 pub async fn check_closed(host: &Arc<dyn Host>) -> Result<(), String> {
     let report = check_on(Arc::clone(host), &mut |_| ()).await.map_err(|e| format!("checking: {e}"))?;
-    if report.is_clean() { Ok(()) } else { Err(format!("damage after a close in order:\n{report}")) }
+    if report.is_clean() { Ok(()) } else { Err(format!("damage after a clean close:\n{report}")) }
 }

@@ -1,4 +1,5 @@
-//! `format/batch.rs`: what a header and a body are taken for, and that a right batch is the one that was encoded.
+//! Fuzzes WAL batches (`format/batch.rs`): the classification of headers and bodies, and that a
+//! valid batch equals its re-encoding.
 
 use corering_engine::format::batch::{
     BATCH_HEADER_LEN, BatchHeader, Frames, HeaderAt, batch_len, body_is_right, decode_header,
@@ -18,7 +19,7 @@ pub fn check(input: &[u8]) {
     as_it_came(input, body_is_right);
 }
 
-/// Does not look at what stands behind the frames.
+/// Planted bug: ignores the bytes after the frames.
 pub fn planted(input: &[u8]) {
     let careless = |header: &BatchHeader, bytes: &[u8]| {
         let mut bytes = bytes.to_vec();
@@ -30,7 +31,7 @@ pub fn planted(input: &[u8]) {
     as_it_came(input, careless);
 }
 
-/// The batch that holds these frames.
+/// Encodes a batch with these frames.
 fn encode(header: &BatchHeader, payloads: &[&[u8]]) -> Vec<u8> {
     let mut bytes = vec![0; BATCH_HEADER_LEN];
     header.encode(&mut bytes);
@@ -42,7 +43,7 @@ fn encode(header: &BatchHeader, payloads: &[&[u8]]) -> Vec<u8> {
     bytes
 }
 
-/// Build a batch of the input's frames, then change one byte of it.
+/// Builds a batch from the input's frames, then corrupts one byte.
 fn built(input: &[u8], body_is_right: impl Fn(&BatchHeader, &[u8]) -> bool) {
     let mut input = Input::new(input);
     let (db_id, life, lsn) = (input.u8().into(), Life(input.u8().into()), Lsn(u64::from(input.u8()) * BLOCK as u64));
@@ -72,10 +73,10 @@ fn built(input: &[u8], body_is_right: impl Fn(&BatchHeader, &[u8]) -> bool) {
     bytes[at] ^= change;
     match decode_header(&bytes) {
         HeaderAt::Valid(found) => {
-            assert_eq!(found, header, "a header that was not touched");
+            assert_eq!(found, header, "the header was not changed");
             assert!(!body_is_right(&header, &bytes), "byte {at} was changed");
             let frames = Frames::new(&bytes[BATCH_HEADER_LEN..], lsn.advance(BATCH_HEADER_LEN as u64), life);
-            // Those before the change, and no others.
+            // Exactly the frames before the corruption are returned.
             assert!(
                 frames.map(|(_, payload)| payload).eq(payloads.iter().copied().take_while({
                     let mut end = BATCH_HEADER_LEN;
@@ -91,18 +92,18 @@ fn built(input: &[u8], body_is_right: impl Fn(&BatchHeader, &[u8]) -> bool) {
     }
 }
 
-/// Bytes as they came, made to pass the header's and the first frames' checksums.
+/// Decodes the raw input, with the header's magic, version and checksum fixed up.
 fn as_it_came(input: &[u8], body_is_right: impl Fn(&BatchHeader, &[u8]) -> bool) {
     let mut bytes = input.to_vec();
     bytes.resize(bytes.len().max(BATCH_HEADER_LEN).next_multiple_of(BLOCK), 0);
     seal::put(&mut bytes, 0, b"CRba");
-    // The version that is written; the one before it is read as well.
+    // The current version. The decoder also accepts the previous one.
     seal::put(&mut bytes, 8, &[2]);
     seal::crc(&mut bytes, 4, 8..BATCH_HEADER_LEN);
     let HeaderAt::Valid(header) = memory::at_most(0, "a header", || decode_header(&bytes)) else { return };
     let mut again = vec![0xff; BATCH_HEADER_LEN];
     header.encode(&mut again);
-    assert_eq!(again, bytes[..BATCH_HEADER_LEN], "what is accepted is what would be written");
+    assert_eq!(again, bytes[..BATCH_HEADER_LEN], "accepted input equals its re-encoding");
     if memory::at_most(bytes.len(), "a body", || body_is_right(&header, &bytes)) {
         let end = BATCH_HEADER_LEN + header.payload_len as usize;
         let start = header.lsn.advance(BATCH_HEADER_LEN as u64);

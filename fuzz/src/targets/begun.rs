@@ -1,4 +1,4 @@
-//! `format/begun.rs`: the two notes of the segment that a log began last.
+//! Fuzzes `format/segment_marker.rs`: the two markers that name the segment a log started last.
 
 use corering_engine::format::begun::{Begun, LastBegun, NOTE_LEN, decode};
 
@@ -8,7 +8,7 @@ pub fn check(input: &[u8]) {
     agree(input, |value| value);
 }
 
-/// Flips a bit of the database's id.
+/// Planted bug: flips a bit of the database ID.
 pub fn planted(input: &[u8]) {
     agree(input, |begun| Begun { db_id: begun.db_id ^ 1, ..begun });
 }

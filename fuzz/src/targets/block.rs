@@ -1,4 +1,5 @@
-//! `format/block.rs`: entries of a data block, whatever its checksum said; searches against a walk over all entries.
+//! Fuzzes SSTable data blocks (`format/block.rs`): arbitrary entries behind a valid checksum, and
+//! searches against a linear scan.
 
 use corering_engine::format::block::{BlockBuilder, BlockId, BlockRef, EntryRef, Op, cmp_versions};
 use corering_engine::format::bloom;
@@ -19,7 +20,7 @@ pub fn check(input: &[u8]) {
     as_it_came(input, |block, keyspace, key, hash, at| block.find(keyspace, key, hash, at));
 }
 
-/// Finds the newest version of a key, whatever moment was asked for.
+/// Planted bug: finds the newest version of a key, ignoring the requested timestamp.
 pub fn planted(input: &[u8]) {
     built(input, |block, keyspace, key, hash, _| block.find(keyspace, key, hash, CommitTs::MAX));
 }
@@ -42,14 +43,14 @@ fn version<'a>(entry: &EntryRef<'a>) -> (Keyspace, &'a [u8], CommitTs) {
     (entry.keyspace, entry.key, entry.ts)
 }
 
-/// Entries of the input, in order, into a block and out again.
+/// Sorts the input's entries, builds a block from them and reads them back.
 fn built(input: &[u8], find: Find) {
     let mut input = Input::new(input);
     let mut entries: Vec<EntryRef<'_>> = Vec::new();
     while !input.is_empty() && entries.len() < ENTRIES_MAX {
         let sort = input.u8();
         let (keyspace, ts) = (Keyspace(u16::from(sort >> 6)), CommitTs(input.u8().into()));
-        // Few different keys, so that they have several versions.
+        // Few distinct keys, so that each has several versions.
         let key = &b"keys"[..usize::from(sort & 3)];
         let op = match sort & 0b1_1100 {
             0 => Op::Delete,
@@ -67,7 +68,8 @@ fn built(input: &[u8], find: Find) {
     searches_agree(&block, &entries, find);
 }
 
-/// Each version, and the moments just before and after it, by search and by a walk.
+/// Compares search with a linear scan, at each version's timestamp and the ones just before and
+/// after it.
 fn searches_agree(block: &BlockRef<'_>, entries: &[EntryRef<'_>], find: Find) {
     for entry in entries {
         let hash = bloom::hash(entry.keyspace, entry.key);
@@ -81,7 +83,7 @@ fn searches_agree(block: &BlockRef<'_>, entries: &[EntryRef<'_>], find: Find) {
     }
 }
 
-/// Bytes as they came behind a right header.
+/// Decodes the raw input behind a valid header.
 fn as_it_came(input: &[u8], find: Find) {
     let mut bytes = vec![0; HEADER_LEN];
     let mut input = Input::new(input);
@@ -106,7 +108,7 @@ fn as_it_came(input: &[u8], find: Find) {
     });
     if memory::at_most(bytes.len() + memory::TEXT, "a check of a block", || block.verify_entries()).is_ok() {
         let entries: Vec<EntryRef<'_>> = (0..block.count()).map_while(|i| block.entry(i)).collect();
-        assert_eq!(rebuild(&entries), bytes, "what is verified is what would be written");
+        assert_eq!(rebuild(&entries), bytes, "a verified block equals its re-encoding");
         searches_agree(&block, &entries, find);
     }
 }

@@ -1,4 +1,5 @@
-//! `format/bloom.rs`: never a false "no", and a changed bit is noticed.
+//! Fuzzes Bloom filters (`format/bloom.rs`): there are no false negatives, and a flipped bit is
+//! detected.
 
 use corering_engine::Keyspace;
 use corering_engine::format::bloom::{BloomBuilder, BloomRef, hash};
@@ -16,7 +17,7 @@ pub fn check(input: &[u8]) {
     as_it_came(input);
 }
 
-/// Leaves the last group out, as if the filter had been cut and its length set to match.
+/// Planted bug: drops the last group, as if the filter were truncated and its length adjusted.
 pub fn planted(input: &[u8]) {
     built(input, |mut bytes| {
         if bytes.len() > HEADER_LEN + GROUP_LEN {
@@ -35,7 +36,7 @@ fn seal_filter(bytes: &mut [u8]) {
     seal::crc(bytes, 0, 4..len);
 }
 
-/// A filter for a declared number of keys, with the input's keys in it.
+/// Builds a filter for a declared number of keys and adds the input's keys.
 fn built(input: &[u8], stored: fn(Vec<u8>) -> Vec<u8>) {
     let mut input = Input::new(input);
     let (room, flip) = (usize::from(input.u8()), usize::from(input.u16()));
@@ -49,7 +50,7 @@ fn built(input: &[u8], stored: fn(Vec<u8>) -> Vec<u8>) {
     let mut bytes = stored(builder.finish());
     {
         let filter = BloomRef::open(&bytes, DB_ID, TABLE_ID).expect("a filter that was built");
-        assert!(hashes.iter().all(|hash| filter.may_hold(*hash)), "a key that is there was denied");
+        assert!(hashes.iter().all(|hash| filter.may_hold(*hash)), "false negative");
         assert!(BloomRef::open(&bytes, DB_ID, TABLE_ID + 1).is_err(), "the filter of another table");
     }
     let bit = flip % (bytes.len() * 8);
@@ -57,7 +58,7 @@ fn built(input: &[u8], stored: fn(Vec<u8>) -> Vec<u8>) {
     assert!(BloomRef::open(&bytes, DB_ID, TABLE_ID).is_err(), "bit {bit} flipped");
 }
 
-/// Bytes as they came, and behind a right header.
+/// Decodes the raw input, alone and behind a valid header.
 fn as_it_came(input: &[u8]) {
     let _ = memory::at_most(memory::TEXT, "a filter", || BloomRef::open(input, DB_ID, TABLE_ID).is_ok());
     let mut bytes = vec![0; HEADER_LEN];

@@ -1,4 +1,4 @@
-//! `format/cut.rs`: the commits in a Raft proposal, whole and in pieces.
+//! Fuzzes `format/proposal.rs`: the commits in a Raft proposal, in one piece and in several.
 
 use corering_engine::format::cut::{CutRef, CutWriter, Joiner, begins_cut};
 use corering_engine::format::record::OpRef;
@@ -10,12 +10,12 @@ pub fn check(input: &[u8]) {
     agree(input, 0);
 }
 
-/// Loses the first commit.
+/// Planted bug: loses the first commit.
 pub fn planted(input: &[u8]) {
     agree(input, 1);
 }
 
-/// The number and the operations of each commit.
+/// The timestamp and operations of each commit.
 fn commits<'a>(cut: &CutRef<'a>) -> Option<Vec<(u64, Vec<OpRef<'a>>)>> {
     let mut commits = Vec::new();
     let read = cut.for_each(|record| {
@@ -36,7 +36,7 @@ fn agree(input: &[u8], commits_lost: usize) {
         }
     });
     let checked = || CutRef::decode(input).ok().filter(|cut| cut.check().is_ok());
-    let Some(cut) = memory::at_most(memory::TEXT, "a cut", checked) else { return };
+    let Some(cut) = memory::at_most(memory::TEXT, "a proposal", checked) else { return };
     for piece_len in [17, usize::MAX] {
         let (mut writer, mut index) = (CutWriter::default(), 0);
         let written = cut.for_each(|record| {

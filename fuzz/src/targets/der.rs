@@ -1,4 +1,4 @@
-//! The daemon's `client/der.rs`: certificates that clients present.
+//! Fuzzes the DER parser (`corering_tls::der`) for the certificates that clients present.
 
 use corering_tls::der::{Certificate, common_name};
 
@@ -8,7 +8,7 @@ pub fn check(input: &[u8]) {
     agree(input, read_whole);
 }
 
-/// Ignores a byte after the certificate.
+/// Planted bug: ignores a byte after the certificate.
 pub fn planted(input: &[u8]) {
     agree(input, |bytes| Certificate::read(bytes).or_else(|| Certificate::read(bytes.split_last()?.1)));
 }
@@ -20,7 +20,7 @@ fn read_whole(bytes: &[u8]) -> Option<Certificate<'_>> {
 fn agree(input: &[u8], read: fn(&[u8]) -> Option<Certificate<'_>>) {
     memory::at_most(8 * input.len() + memory::TEXT, "a name", || common_name(input));
     let Some(certificate) = memory::at_most(0, "a certificate", || read(input)) else { return };
-    // Whatever is believed lies within the signed bytes.
+    // Every trusted field lies within the signed bytes.
     let signed = certificate.signed.as_ptr_range();
     let name = common_name(certificate.subject);
     for part in [certificate.issuer, certificate.subject, certificate.key].into_iter().chain(name) {

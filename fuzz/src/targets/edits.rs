@@ -1,4 +1,5 @@
-//! `format/edits.rs`: acts that are read are read the same once they are written again, and no key is longer than the bytes.
+//! Fuzzes collection edits (`format/edits.rs`): decoded operations survive a round trip, and no key
+//! is longer than the input.
 
 use corering_engine::format::edits::{Act, ActReader, Acts};
 
@@ -6,7 +7,7 @@ pub fn check(input: &[u8]) {
     agree(input, |_| ());
 }
 
-/// Believes that a cut has entries.
+/// Planted bug: assumes that a removed range is not empty.
 pub fn planted(input: &[u8]) {
     agree(input, |act| {
         if let Act::Cut { places } = act {
@@ -17,7 +18,7 @@ pub fn planted(input: &[u8]) {
 
 fn agree(input: &[u8], see: fn(&Act<'_>)) {
     read(input, see);
-    // Most bytes are no act: these begin one, and are short lengths.
+    // Most bytes are not opcodes. Small values are, and they also make short lengths.
     read(&input.iter().map(|byte| byte % 12).collect::<Vec<u8>>(), see);
 }
 
@@ -34,7 +35,7 @@ fn read(bytes: &[u8], see: fn(&Act<'_>)) {
             }
             Ok(None) => break,
             Err(damage) => {
-                assert!(damage.at < bytes.len() as u64, "{damage:?} lies outside");
+                assert!(damage.at < bytes.len() as u64, "{damage:?} is outside the input");
                 break;
             }
         }

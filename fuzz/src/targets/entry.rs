@@ -1,4 +1,4 @@
-//! `format/entry.rs`: entries of the Raft log, and lists of members.
+//! Fuzzes `format/entry.rs`: Raft log entries and membership lists.
 
 use corering_engine::format::le::Reader;
 use corering_engine::raft::Term;
@@ -10,7 +10,7 @@ pub fn check(input: &[u8]) {
     agree(input, |value| value);
 }
 
-/// Flips a bit of the term.
+/// Planted bug: flips a bit of the term.
 pub fn planted(input: &[u8]) {
     agree(input, |term| Term(term.0 ^ 1));
 }

@@ -1,4 +1,4 @@
-//! `format/entry_log.rs`: segment headers and batches of the Raft log.
+//! Fuzzes `format/entry_log.rs`: segment headers and batches of the Raft log.
 
 use corering_engine::raft::format::entry_log::{Batch, EntrySegment};
 use corering_engine::runtime::BLOCK;
@@ -9,7 +9,7 @@ pub fn check(input: &[u8]) {
     agree(input, |value| value);
 }
 
-/// Flips a bit of the batch's number.
+/// Planted bug: flips a bit of the batch's number.
 pub fn planted(input: &[u8]) {
     agree(input, |batch| Batch { number: batch.number ^ 1, ..batch });
 }

@@ -1,4 +1,5 @@
-//! `format/ephemeral.rs`: whose an ephemeral key is, and the key that this lies under.
+//! Fuzzes `format/ephemeral.rs`: the owner entry of an ephemeral key, and the key that it is stored
+//! under.
 
 use corering_engine::SessionId;
 use corering_engine::format::damage::Damage;
@@ -16,7 +17,7 @@ pub fn check(input: &[u8]) {
     agree(input, decode_entry);
 }
 
-/// Passes over bytes that a newer version may have given a meaning.
+/// Planted bug: ignores reserved bytes, which a newer version may use.
 pub fn planted(input: &[u8]) {
     agree(input, |bytes| {
         let mut bytes = bytes.to_vec();
@@ -34,12 +35,12 @@ fn agree(input: &[u8], decode: Decode) {
     value(&bytes, decode);
     seal::put(&mut bytes, 1, &[0; SESSION_AT - 1]);
     value(&bytes, decode);
-    assert!(decode(&bytes).is_ok(), "every session is one");
+    assert!(decode(&bytes).is_ok(), "every session ID is valid");
 }
 
 fn value(bytes: &[u8], decode: Decode) {
     match memory::at_most(bytes.len() + memory::TEXT, "an entry", || decode(bytes)) {
-        Ok(session) => assert_eq!(encode_entry(session).as_slice(), bytes, "what is accepted is what would be written"),
+        Ok(session) => assert_eq!(encode_entry(session).as_slice(), bytes, "accepted input equals its re-encoding"),
         Err(damage) => assert!(damage.at <= bytes.len() as u64),
     }
 }
@@ -48,7 +49,7 @@ fn key(bytes: &[u8]) {
     match memory::at_most(memory::TEXT, "an entry's key", || parse_entry_key(bytes)) {
         Ok((keyspace, key)) => {
             assert_eq!(entry_key(keyspace, key), bytes);
-            assert_eq!(placed_by(EPHEMERALS, bytes), key, "an entry lies beside its key");
+            assert_eq!(placed_by(EPHEMERALS, bytes), key, "an entry is placed on the shard of its key");
         }
         Err(_) => assert!(bytes.len() < 2, "every keyspace has entries"),
     }

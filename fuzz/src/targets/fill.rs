@@ -1,4 +1,4 @@
-//! `format/fill.rs`: the messages of a snapshot transfer.
+//! Fuzzes `format/snapshot_wire.rs`: the messages of a snapshot transfer.
 
 use corering_engine::replication::format::fill::{Answer, Plan, Request};
 
@@ -8,7 +8,7 @@ pub fn check(input: &[u8]) {
     agree(input, |value| value);
 }
 
-/// Flips a bit of a table's number.
+/// Planted bug: flips a bit of a table's ID.
 pub fn planted(input: &[u8]) {
     agree(input, |request| match request {
         Request::Table { shard, id } => Request::Table { shard, id: id ^ 1 },

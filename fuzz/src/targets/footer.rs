@@ -1,4 +1,5 @@
-//! `format/footer.rs`: a footer that is accepted is the one that would be written, and its parts lie in the file.
+//! Fuzzes SSTable footers (`format/footer.rs`): an accepted footer equals its re-encoding, and its
+//! sections lie within the file.
 
 use corering_engine::format::footer::{FOOTER_LEN, Footer, FooterFault, MAGIC_BYTES, TABLE_VERSION};
 
@@ -14,7 +15,7 @@ pub fn check(input: &[u8]) {
     agree(input, Footer::decode);
 }
 
-/// Believes the footer about the length of the file.
+/// Planted bug: trusts the file length in the footer.
 pub fn planted(input: &[u8]) {
     agree(input, |bytes, _| {
         let own = bytes[FILE_LEN_AT..FILE_LEN_AT + 8].try_into().map(u64::from_le_bytes);
@@ -40,7 +41,7 @@ fn agree(input: &[u8], decode: Decode) {
 fn read(bytes: &[u8], file_len: u64, decode: Decode) {
     match memory::at_most(2 * FOOTER_LEN + memory::TEXT, "a footer", || decode(bytes, file_len)) {
         Ok(footer) => {
-            assert_eq!(footer.encode(), bytes, "what is accepted is what would be written");
+            assert_eq!(footer.encode(), bytes, "accepted input equals its re-encoding");
             assert_eq!(footer.meta.bytes, file_len);
             let ends = [0, footer.data_len, footer.index.start, footer.index.end, footer.bloom.start, footer.bloom.end];
             assert!(ends.is_sorted() && footer.bloom.end + FOOTER_LEN as u64 <= file_len, "{ends:?} of {file_len}");

@@ -1,4 +1,5 @@
-//! `format/frame.rs`: a frame checks at its own place and life, and nowhere else.
+//! Fuzzes WAL frames (`format/frame.rs`): a frame is valid only at its own LSN and in its own
+//! epoch.
 
 use corering_engine::format::frame::{FRAME_HEADER_LEN, decode, finish, frame_len};
 use corering_engine::{Life, Lsn};
@@ -12,7 +13,7 @@ pub fn check(input: &[u8]) {
     agree(input, decode);
 }
 
-/// Takes a frame of an earlier life of the same bytes.
+/// Planted bug: accepts a frame left at the same LSN by the previous epoch.
 pub fn planted(input: &[u8]) {
     agree(input, |bytes, lsn, life| {
         decode(bytes, lsn, life).or_else(|| decode(bytes, lsn, Life(life.0.saturating_sub(1))))
@@ -39,9 +40,9 @@ fn agree(input: &[u8], decode: Decode) {
     }
     let mut whole = framed(bytes, lsn, life);
     assert_eq!(decode(&whole, lsn, life), Some(bytes));
-    assert_eq!(decode(&whole, lsn.advance(1), life), None, "at another place");
-    assert_eq!(decode(&whole, lsn, life.next()), None, "in another life");
-    assert_eq!(decode(&whole[..whole.len() - 1], lsn, life), None, "cut");
+    assert_eq!(decode(&whole, lsn.advance(1), life), None, "at another LSN");
+    assert_eq!(decode(&whole, lsn, life.next()), None, "in another epoch");
+    assert_eq!(decode(&whole[..whole.len() - 1], lsn, life), None, "truncated");
     let bit = flip % (whole.len() * 8);
     whole[bit / 8] ^= 1 << (bit % 8);
     assert_eq!(decode(&whole, lsn, life), None, "with bit {bit} flipped");

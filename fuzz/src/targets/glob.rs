@@ -1,4 +1,5 @@
-//! The daemon's `command/glob.rs` against a table over all pairs of pattern and text, filled in from their ends.
+//! Fuzzes glob matching (`corering_acl::glob`) against a dynamic-programming matcher that works
+//! backwards over pattern and text.
 
 use corering_acl::glob::{is_literal, literal_prefix, matches, matches_ignoring_case};
 
@@ -13,7 +14,7 @@ pub fn check(input: &[u8]) {
     agree(input, matches);
 }
 
-/// Passes over a backslash that nothing follows.
+/// Planted bug: ignores a trailing backslash.
 pub fn planted(input: &[u8]) {
     agree(input, |pattern, text| matches(pattern.strip_suffix(b"\\").unwrap_or(pattern), text));
 }
@@ -66,7 +67,8 @@ fn parse(pattern: &[u8]) -> Vec<Element> {
     elements
 }
 
-/// A class from behind its bracket to behind its end.
+/// Parses a character class that starts at `i`, after its opening bracket. Also returns the index
+/// after its end.
 fn class(pattern: &[u8], mut i: usize) -> (Element, usize) {
     let negated = pattern.get(i) == Some(&b'^');
     i += usize::from(negated);
@@ -95,7 +97,8 @@ fn class(pattern: &[u8], mut i: usize) -> (Element, usize) {
     (Element::Class { negated, ranges }, i)
 }
 
-/// Whether the elements match the text: `fits[j]` says it for those from `i` on and the text from `j` on.
+/// Whether the elements match the text. `fits[j]` says whether the elements processed so far match
+/// the text from `j` on.
 fn table(elements: &[Element], text: &[u8]) -> bool {
     let mut fits = vec![false; text.len() + 1];
     fits[text.len()] = true;

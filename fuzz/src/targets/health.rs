@@ -1,4 +1,4 @@
-//! `format/health.rs`: health reports between replicas.
+//! Fuzzes `format/health.rs`: health reports between replicas.
 
 use corering_engine::replication::format::health::HealthReport;
 
@@ -8,7 +8,7 @@ pub fn check(input: &[u8]) {
     agree(input, |value| value);
 }
 
-/// Swaps two numbers.
+/// Planted bug: swaps two fields.
 pub fn planted(input: &[u8]) {
     agree(input, |report| HealthReport { headroom: report.resume, resume: report.headroom, ..report });
 }

@@ -1,4 +1,5 @@
-//! `format/hold.rs`: holds and sessions, and the keys that they lie under.
+//! Fuzzes `format/hold.rs`: stored lock holds and sessions, and the keys that they are stored
+//! under.
 
 use corering_engine::SessionId;
 use corering_engine::format::damage::Damage;
@@ -15,7 +16,8 @@ const PERMITS_HIGH_AT: usize = 28;
 const HOLD_REST_AT: usize = 44;
 const SESSION_HEADER_LEN: usize = 32;
 const SESSION_LEN: usize = 8;
-/// What a place has besides the name: braces, the digits of a hash, the form; and the session.
+/// An upper bound for a key's bytes besides the name: braces, hash digits, the form byte and the
+/// session.
 const KEY_ROOM: usize = 64;
 
 type ParseKey = for<'a> fn(&'a [u8]) -> Result<(&'a [u8], SessionId), Damage>;
@@ -24,7 +26,7 @@ pub fn check(input: &[u8]) {
     agree(input, parse_hold_key);
 }
 
-/// Takes a name for its own place, though it has no tag.
+/// Planted bug: accepts a name as its own placement prefix although it has no hash tag.
 pub fn planted(input: &[u8]) {
     agree(input, |key| {
         parse_hold_key(key).or_else(|damage| match key.split_last_chunk::<SESSION_LEN>() {
@@ -47,7 +49,7 @@ fn agree(input: &[u8], parse_key: ParseKey) {
     let mut bytes = input.to_vec();
     bytes.resize(bytes.len().max(SESSION_HEADER_LEN), 0);
     seal::put(&mut bytes, 0, &[1, 0, 0, 0, 0, 0, 0, 0]);
-    assert!(session(&bytes), "every secret, time and label make a session");
+    assert!(session(&bytes), "any secret, time and label form a valid session");
     assert_eq!(parse_session_key(input).map(session_key).is_ok_and(|key| key == input), input.len() == SESSION_LEN);
 
     key(input, parse_key);
@@ -57,8 +59,8 @@ fn agree(input: &[u8], parse_key: ParseKey) {
 fn hold(bytes: &[u8]) {
     match memory::at_most(memory::TEXT, "a hold", || StoredHold::decode(bytes)) {
         Ok(hold) => {
-            assert_eq!(hold.encode().as_slice(), bytes, "what is accepted is what would be written");
-            assert!(hold.count > 0, "a hold of nothing");
+            assert_eq!(hold.encode().as_slice(), bytes, "accepted input equals its re-encoding");
+            assert!(hold.count > 0, "a hold with a count of zero");
         }
         Err(damage) => assert!(damage.at <= HOLD_LEN as u64),
     }
@@ -67,22 +69,23 @@ fn hold(bytes: &[u8]) {
 fn session(bytes: &[u8]) -> bool {
     let decoded = memory::at_most(bytes.len() + memory::TEXT, "a session", || StoredSession::decode(bytes));
     if let Ok(session) = &decoded {
-        assert_eq!(session.encode(), bytes, "what is accepted is what would be written");
+        assert_eq!(session.encode(), bytes, "accepted input equals its re-encoding");
     }
     decoded.is_ok()
 }
 
 fn key(bytes: &[u8], parse: ParseKey) {
-    // Its place is made again to be compared.
+    // The parser rebuilds the placement prefix to compare it.
     let room = 2 * (bytes.len() + KEY_ROOM) + memory::TEXT;
     if let Ok((name, session)) = memory::at_most(room, "a hold's key", || parse(bytes)) {
         let mut again = Vec::new();
         hold_key(name, session, &mut again);
-        assert_eq!(again, bytes, "a hold lies at the one place of its name");
+        assert_eq!(again, bytes, "a hold has exactly one valid key");
     }
 }
 
-/// A key as it would be written is read, whatever the name; with a byte of it changed it is another or none.
+/// An encoded key parses for any name. With one byte changed, it is another valid key or is
+/// rejected.
 fn made_key(input: &[u8], parse: ParseKey) {
     let mut input = Input::new(input);
     let (session, at, change) = (SessionId(input.u64()), usize::from(input.u16()), input.u8());

@@ -1,4 +1,4 @@
-//! `format/image.rs`: the root of a backup.
+//! Fuzzes `format/backup.rs`: the root record of a backup.
 
 use corering_engine::format::image::Image;
 
@@ -8,7 +8,7 @@ pub fn check(input: &[u8]) {
     agree(input, |value| value);
 }
 
-/// Flips a bit of the time.
+/// Planted bug: flips a bit of the time.
 pub fn planted(input: &[u8]) {
     agree(input, |image| Image { wall_ms: image.wall_ms ^ 1, ..image });
 }

@@ -1,4 +1,4 @@
-//! `format/journal.rs`: records of the journal, and the parts in them.
+//! Fuzzes `format/journal.rs`: journal records and their parts.
 
 use corering_engine::format::journal::{Part, RecordWriter, decode};
 use corering_engine::runtime::BLOCK;
@@ -13,22 +13,22 @@ pub fn check(input: &[u8]) {
     agree(input, |parts| parts.to_vec());
 }
 
-/// Forgets the first of several parts.
+/// Planted bug: drops the first of several parts.
 pub fn planted(input: &[u8]) {
     agree(input, |parts| if parts.len() > 1 { parts[1..].to_vec() } else { parts.to_vec() });
 }
 
-/// The input is all that a writer chooses: the two numbers, and the parts.
+/// The input supplies everything that a writer chooses: the two sequence numbers and the parts.
 fn agree(input: &[u8], keep: for<'a> fn(&[Part<'a>]) -> Vec<Part<'a>>) {
     let mut bytes = vec![0; (HEADER_LEN + input.len()).next_multiple_of(BLOCK)];
     seal::put(&mut bytes, SALT_AT + 8, input);
     let used = HEADER_LEN.max(SALT_AT + 8 + input.len());
-    assert_eq!(decode(&bytes, SALT), None, "nothing says that it is a record");
+    assert_eq!(decode(&bytes, SALT), None, "a record without its magic number");
     seal::put(&mut bytes, 0, b"CRjourn1");
     seal::put(&mut bytes, 12, &(used as u32).to_le_bytes());
     seal::put(&mut bytes, SALT_AT, &SALT.to_le_bytes());
     seal::crc(&mut bytes, 8, 12..used);
-    assert_eq!(decode(&bytes, SALT + 1), None, "a record of another opening");
+    assert_eq!(decode(&bytes, SALT + 1), None, "a record with the salt of another epoch");
     let Some(record) = decode(&bytes, SALT) else { return };
     assert!(record.needed_from <= record.sequence);
     let room = 4 * bytes.len() + memory::TEXT;
@@ -39,7 +39,7 @@ fn agree(input: &[u8], keep: for<'a> fn(&[Part<'a>]) -> Vec<Part<'a>>) {
             keep(&parts).into_iter().for_each(|part| writer.push(part));
             let len = writer.finish(SALT, record.sequence, record.needed_from);
             assert_eq!(len, record.len());
-            assert_eq!(again[..len], bytes[..len], "what is accepted is what would be written");
+            assert_eq!(again[..len], bytes[..len], "accepted input equals its re-encoding");
         }
         Err(damage) => assert!(damage.at <= used as u64, "{damage:?} of {used} bytes"),
     }

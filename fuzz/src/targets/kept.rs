@@ -1,4 +1,4 @@
-//! `format/kept.rs`: frames of the log archive, and the names of its files.
+//! Fuzzes `format/log_archive.rs`: frames of the log archive, and its file names.
 
 use corering_engine::format::kept::{self, KeptFrame, RecordsFrame};
 
@@ -8,7 +8,7 @@ pub fn check(input: &[u8]) {
     agree(input, 0);
 }
 
-/// Loses the first record of a frame.
+/// Planted bug: loses the first record of a frame.
 pub fn planted(input: &[u8]) {
     agree(input, 1);
 }

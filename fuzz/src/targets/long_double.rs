@@ -1,11 +1,12 @@
-//! The daemon's `command/long_double.rs`: its numbers against the standard library's 64-bit ones, and the laws of its own.
+//! Fuzzes `corering_resp::long_double` against the standard library's `f64` and against algebraic
+//! laws.
 
 use corering_resp::long_double::LongDouble;
 
 use crate::input::Input;
 use crate::memory;
 
-/// Decimal digits behind the point that are printed.
+/// The precision of printed numbers: 17 digits after the decimal point.
 const PRINTED: f64 = 1e-17;
 
 type Print = fn(LongDouble) -> Option<String>;
@@ -14,7 +15,7 @@ pub fn check(input: &[u8]) {
     agree(input, LongDouble::print);
 }
 
-/// Forgets the sign of a number with a fraction.
+/// Planted bug: drops the sign of a number with a fraction.
 pub fn planted(input: &[u8]) {
     agree(input, |number| {
         let text = number.print()?;
@@ -25,7 +26,7 @@ pub fn planted(input: &[u8]) {
 fn agree(input: &[u8], print: Print) {
     let mut input = Input::new(input);
     let (a, b) = (input.short(), input.slice(64));
-    // Powers of ten to 20,000 have 67,000 bits, and a few such numbers live at once.
+    // Powers of ten up to 10^20,000 have 67,000 bits, and a few such numbers are allocated at once.
     let parse = |text| memory::at_most(512 << 10, "a number", || LongDouble::parse(text));
     let Some(number) = parse(a) else {
         let known = std::str::from_utf8(a).ok().filter(|text| !text.to_ascii_lowercase().contains("nan"));
@@ -34,15 +35,15 @@ fn agree(input: &[u8], print: Print) {
         return;
     };
     let Some(text) = print(number) else { return assert!(!number.is_finite()) };
-    let again = LongDouble::parse(text.as_bytes()).expect("what is printed is a number");
-    assert_eq!(print(again).as_deref(), Some(&*text), "printing what was printed");
+    let again = LongDouble::parse(text.as_bytes()).expect("printed text parses");
+    assert_eq!(print(again).as_deref(), Some(&*text), "printing is stable across a round trip");
     near(a, &text);
-    assert_eq!(print(number.plus(LongDouble::ZERO)), Some(text), "nothing added");
+    assert_eq!(print(number.plus(LongDouble::ZERO)), Some(text), "adding zero changes nothing");
     if let Some(other) = parse(b) {
         let sum = number.plus(other);
-        // An infinite number keeps the sign of the first.
+        // An infinite sum keeps the sign of the first operand.
         if other.is_finite() {
-            assert_eq!(sum, other.plus(number), "the order of two numbers");
+            assert_eq!(sum, other.plus(number), "addition is commutative");
         }
         if let (Some(sum), Ok(a), Ok(b)) = (print(sum), as_f64(a), as_f64(b)) {
             let (sum, bound) = (sum.parse::<f64>().expect("a number"), (a.abs() + b.abs()) * 4.0 * f64::EPSILON);
@@ -55,7 +56,7 @@ fn as_f64(text: &[u8]) -> Result<f64, ()> {
     std::str::from_utf8(text).map_err(drop)?.parse().map_err(drop)
 }
 
-/// What was printed is what was read, as far as 64 bits and 17 digits show it.
+/// Checks that the printed value equals the parsed one, to the precision of `f64` and 17 digits.
 fn near(read: &[u8], printed: &str) {
     let Ok(expected) = as_f64(read) else { return };
     let found: f64 = printed.parse().expect("a number");

@@ -1,4 +1,4 @@
-//! `format/lost_keys.rs`: what is known about the keys of a damaged block.
+//! Fuzzes `format/lost_keys.rs`: the summary of the keys of a damaged block.
 
 use corering_engine::format::lost_keys::LostKeys;
 
@@ -8,13 +8,13 @@ pub fn check(input: &[u8]) {
     agree(input, |value| value);
 }
 
-/// Flips a bit of the count.
+/// Planted bug: flips a bit of the count.
 pub fn planted(input: &[u8]) {
     agree(input, |lost| LostKeys { count: lost.count ^ 1, ..lost });
 }
 
 fn agree(input: &[u8], alter: fn(LostKeys) -> LostKeys) {
-    // The input follows the text.
+    // The input goes after the block's leading text.
     let block = seal::whole(&[0; 64], &[&[0; 64], input].concat());
     round_trip::check(&block, |block| LostKeys::decode(block).map(alter), |lost| LostKeys::encode(Some(lost)));
 }

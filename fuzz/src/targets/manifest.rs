@@ -1,4 +1,5 @@
-//! `format/manifest.rs`: a manifest that is accepted is the one that would be written, and its counts reserve nothing.
+//! Fuzzes `format/manifest.rs`: an accepted manifest equals its re-encoding, and its counts cause
+//! no allocation by themselves.
 
 use corering_engine::format::damage::Damage;
 use corering_engine::format::manifest::{Manifest, TableMeta};
@@ -7,8 +8,8 @@ use crate::{memory, seal};
 
 type Decode = fn(&[u8]) -> Result<Manifest, Damage>;
 
-/// Memory for each byte of the input: a table's fields take twice their bytes, a run six times, and a vector that grows
-/// holds up to twice its content and the old one besides.
+/// The memory allowed per input byte. A table's fields take twice their encoded size and a run six
+/// times. A growing vector holds up to twice its contents, plus its old buffer.
 const FACTOR: usize = 32;
 const RUNS_AT: usize = 48;
 
@@ -16,7 +17,7 @@ pub fn check(input: &[u8]) {
     agree(input, Manifest::decode);
 }
 
-/// Makes room for as many runs as the header promises.
+/// Planted bug: allocates for the number of runs that the header claims.
 pub fn planted(input: &[u8]) {
     agree(input, |bytes| {
         let count = bytes.get(RUNS_AT).copied().unwrap_or_default();
@@ -36,7 +37,7 @@ fn agree(input: &[u8], decode: Decode) {
 fn read(bytes: &[u8], decode: Decode) {
     let decoded = memory::at_most(FACTOR * bytes.len() + memory::TEXT, "a manifest", || decode(bytes));
     match decoded {
-        Ok(manifest) => assert_eq!(manifest.encode().expect("it was no longer than allowed"), bytes),
-        Err(damage) => assert!(damage.at <= bytes.len() as u64, "{damage:?} lies outside"),
+        Ok(manifest) => assert_eq!(manifest.encode().expect("a decoded manifest is within the size limit"), bytes),
+        Err(damage) => assert!(damage.at <= bytes.len() as u64, "{damage:?} is outside the input"),
     }
 }

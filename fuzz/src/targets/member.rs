@@ -1,4 +1,4 @@
-//! `format/member.rs`: the ballot and the members that a replica has stored.
+//! Fuzzes `format/member.rs`: a replica's stored vote and membership.
 
 use corering_engine::raft::format::member::MemberRecord;
 
@@ -8,7 +8,7 @@ pub fn check(input: &[u8]) {
     agree(input, |value| value);
 }
 
-/// Swaps two numbers.
+/// Planted bug: swaps two fields.
 pub fn planted(input: &[u8]) {
     agree(input, |record| MemberRecord { life: record.place, place: record.life, ..record });
 }

@@ -1,4 +1,4 @@
-//! `format/mirror.rs`: one copy, and what two copies say together.
+//! Fuzzes mirrored root records (`format/mirror.rs`): decoding one copy, and choosing between two.
 
 use corering_engine::format::mirror::{CopyAt, MIRROR_HEADER_LEN, MirrorState, decode, encode, judge};
 
@@ -11,7 +11,7 @@ pub fn check(input: &[u8]) {
     agree(input, judge);
 }
 
-/// Takes the first copy whenever it can be read.
+/// Planted bug: takes the first copy whenever it is valid.
 pub fn planted(input: &[u8]) {
     agree(input, |a, b| match a {
         CopyAt::Valid { .. } => judge(a.clone(), a),
@@ -29,14 +29,14 @@ fn agree(input: &[u8], judge: Judge) {
     match state {
         MirrorState::NeverWritten => {
             assert_eq!(both, [None, None]);
-            assert_eq!(b, CopyAt::NeverWritten, "a copy that is there was given up");
+            assert_eq!(b, CopyAt::NeverWritten, "a written copy was ignored");
         }
         MirrorState::Unreadable => {
             assert_eq!(both, [None, None]);
             assert!(a == CopyAt::Unreadable || b == CopyAt::Unreadable, "nothing was ever written");
         }
         MirrorState::Valid { sequence, payload, repair } => {
-            assert_eq!(both.iter().max(), Some(&Some(sequence)), "the newer copy counts");
+            assert_eq!(both.iter().max(), Some(&Some(sequence)), "the newer copy wins");
             assert_eq!(repair, both != [Some(sequence); 2], "a copy that differs is repaired");
             assert!([a, b].contains(&CopyAt::Valid { sequence, payload }));
         }

@@ -1,4 +1,4 @@
-//! One file for each decoder.
+//! The fuzz targets, one file per decoder.
 
 mod batch;
 mod begun;

@@ -1,4 +1,4 @@
-//! The daemon's `resp/src/number.rs` against the standard library's numbers.
+//! Fuzzes `corering_resp::number` against the standard library's integer parser.
 
 use corering_resp::number::{parse_bytes, parse_i64};
 
@@ -10,7 +10,7 @@ pub fn check(input: &[u8]) {
     agree(input, parse_i64);
 }
 
-/// Takes a zero with a sign.
+/// Planted bug: accepts `-0`.
 pub fn planted(input: &[u8]) {
     agree(input, |text| if text == b"-0" { Some(0) } else { parse_i64(text) });
 }
@@ -19,7 +19,7 @@ fn agree(input: &[u8], parse: Parse) {
     let found = memory::at_most(0, "a number", || parse(input));
     let text = std::str::from_utf8(input).ok();
     let expected = text.and_then(|text| Some((text, text.parse::<i64>().ok()?)));
-    // Canonical: the one spelling that printing it gives.
+    // Only the canonical spelling, which printing produces, is valid.
     let expected = expected.filter(|(text, number)| number.to_string() == *text).map(|(_, number)| number);
     assert_eq!(found, expected, "{}", input.escape_ascii());
 

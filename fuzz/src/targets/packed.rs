@@ -1,4 +1,4 @@
-//! `format/packed.rs`: compressed blocks, whatever follows a right header.
+//! Fuzzes `format/compressed.rs`: compressed blocks with arbitrary bytes behind a valid header.
 
 use corering_engine::Compression;
 use corering_engine::format::block::BlockId;
@@ -13,7 +13,7 @@ pub fn check(input: &[u8]) {
     agree(input, |_| ());
 }
 
-/// Changes the last byte of a block.
+/// Planted bug: changes the last byte of a block.
 pub fn planted(input: &[u8]) {
     agree(input, |block| block.last_mut().into_iter().for_each(|byte| *byte ^= 1));
 }
@@ -35,7 +35,7 @@ fn agree(input: &[u8], alter: fn(&mut [u8])) {
     let Some(plain) = unpack(&seal::whole(b"", &bytes), alter) else { return };
     for compression in [Compression::Lz4, Compression::Zstd] {
         if let Some(packed) = Packer::new(compression).pack(&plain) {
-            assert_eq!(unpack(packed, alter).expect("it was packed")[HEADER_LEN..], plain[HEADER_LEN..]);
+            assert_eq!(unpack(packed, alter).expect("the block was just compressed")[HEADER_LEN..], plain[HEADER_LEN..]);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! `format/page.rs`: a collection's value that is accepted is the one that would be written, and all it names lies within it.
+//! Fuzzes collection pages (`format/page.rs`): an accepted value equals its re-encoding, and all
+//! its offsets are in bounds.
 
 use corering_engine::format::damage::Damage;
 use corering_engine::format::page::{PageRef, Root};
@@ -13,7 +14,7 @@ pub fn check(input: &[u8]) {
     agree(input, |bytes| Root::decode(bytes));
 }
 
-/// Believes the length of the first page.
+/// Planted bug: trusts the length of the first page.
 pub fn planted(input: &[u8]) {
     agree(input, |bytes| {
         if let Some(len) = bytes.get(ROOTS_AT..ROOTS_AT + 4) {
@@ -40,6 +41,6 @@ fn read(bytes: &[u8], decode: Decode) {
             let trees = trees.into_iter().map(PageRef::to_page).collect();
             assert_eq!(Root { generation, next, trees }.encode(), bytes);
         }
-        Err(damage) => assert!(damage.at <= bytes.len() as u64, "{damage:?} lies outside"),
+        Err(damage) => assert!(damage.at <= bytes.len() as u64, "{damage:?} is outside the input"),
     }
 }

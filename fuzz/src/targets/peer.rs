@@ -1,4 +1,4 @@
-//! `format/peer.rs`: frames between replicas.
+//! Fuzzes `format/peer.rs`: frames between replicas.
 
 use corering_engine::raft::format::peer::Frame;
 
@@ -8,7 +8,7 @@ pub fn check(input: &[u8]) {
     agree(input, |value| value);
 }
 
-/// Swaps sender and receiver.
+/// Planted bug: swaps sender and receiver.
 pub fn planted(input: &[u8]) {
     agree(input, |frame| Frame { from: frame.to, to: frame.from, ..frame });
 }

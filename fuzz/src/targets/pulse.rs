@@ -1,4 +1,4 @@
-//! `format/pulse.rs`: the record by which copies of an open database are detected.
+//! Fuzzes `format/copy_marker.rs`: the record that detects copies of an open database.
 
 use corering_engine::format::pulse::{PULSE_LEN, PulseAt};
 
@@ -8,7 +8,7 @@ pub fn check(input: &[u8]) {
     agree(input, |value| value);
 }
 
-/// Inverts the flag.
+/// Planted bug: inverts the flag.
 pub fn planted(input: &[u8]) {
     agree(input, |pulse| PulseAt { is_under_way: !pulse.is_under_way, ..pulse });
 }

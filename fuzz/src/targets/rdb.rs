@@ -1,4 +1,4 @@
-//! The daemon's `rdb/`: payloads of RESTORE and FUNCTION RESTORE.
+//! Fuzzes `corering_rdb`: the payloads of RESTORE and FUNCTION RESTORE.
 
 use corering_rdb as rdb;
 use corering_rdb::Value;
@@ -6,14 +6,14 @@ use corering_rdb::Value;
 use crate::memory;
 
 const BYTES_MAX: usize = 1 << 16;
-/// An element of one byte becomes a vector, within a vector that grows.
+/// A one-byte element becomes a vector inside a growing vector.
 const EXPANSION_MAX: usize = 256;
 
 pub fn check(input: &[u8]) {
     agree(input, |_| ());
 }
 
-/// Reverses lists.
+/// Planted bug: reverses lists.
 pub fn planted(input: &[u8]) {
     agree(input, |value| {
         if let Value::List(items) = value {
@@ -32,7 +32,7 @@ fn agree(input: &[u8], alter: fn(&mut Value)) {
     }
     let restore = |payload: &[u8], bytes_max: usize| {
         let mut value = Value::restore(payload, bytes_max).ok()?;
-        // A dump has the members in reverse.
+        // A dump lists the members in reverse order.
         if let Value::SortedSet(members) = &mut value {
             members.sort_by(|a, b| a.0.cmp(&b.0));
         }

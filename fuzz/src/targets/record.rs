@@ -1,4 +1,5 @@
-//! `format/record.rs`: a record that can be read is, byte for byte, the one that would be written.
+//! Fuzzes WAL records (`format/record.rs`): an accepted record equals its re-encoding, byte for
+//! byte.
 
 use corering_engine::CommitTs;
 use corering_engine::format::record::{
@@ -13,7 +14,7 @@ pub fn check(input: &[u8]) {
     agree(input, |record, each| record.for_each(each));
 }
 
-/// Does not mind bytes behind the last operation.
+/// Planted bug: ignores bytes after the last operation.
 pub fn planted(input: &[u8]) {
     agree(input, |record, each| match record.for_each(each) {
         Err(BadRecord::TrailingBytes) => Ok(()),

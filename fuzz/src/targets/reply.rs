@@ -1,5 +1,5 @@
-//! The daemon's `resp/src/reader.rs`: a server's replies, in whatever pieces they come; and that what `resp/src/reply.rs` writes
-//! is read back.
+//! Fuzzes the RESP reply reader (`resp/src/reader.rs`) with input split into arbitrary pieces. Also
+//! checks that it reads back what `resp/src/reply.rs` writes.
 
 use corering_resp::reader::BadReply;
 use corering_resp::{Protocol, Reply, ReplyReader, Value};
@@ -7,7 +7,7 @@ use corering_resp::{Protocol, Reply, ReplyReader, Value};
 use crate::input::Input;
 use crate::memory;
 
-/// Memory for each byte fed: the buffer doubles, and is copied once.
+/// The memory allowed per byte fed: the buffer doubles and is copied once.
 const FACTOR: usize = 4;
 const ROOM: usize = 4 << 10;
 const STREAM_LEN_MAX: usize = 4 << 10;
@@ -19,7 +19,7 @@ pub fn check(input: &[u8]) {
     agree(input, ReplyReader::feed);
 }
 
-/// Loses a line's end that is cut in two.
+/// Planted bug: loses a CRLF that is split between two pieces.
 pub fn planted(input: &[u8]) {
     agree(input, |reader, piece| reader.feed(piece.strip_suffix(b"\r").unwrap_or(piece)));
 }
@@ -30,7 +30,7 @@ fn agree(input: &[u8], feed: Feed) {
     let stream = input.slice(STREAM_LEN_MAX);
     let whole = read(stream, &[], ReplyReader::feed);
     assert_eq!(read(stream, pieces, feed), whole, "in pieces of {pieces:?}");
-    assert!(stream.starts_with(&whole.0.concat()), "replies are what was fed");
+    assert!(stream.starts_with(&whole.0.concat()), "the replies are a prefix of the input");
     for raw in &whole.0 {
         let mut reader = ReplyReader::new();
         reader.feed(raw);
@@ -38,7 +38,7 @@ fn agree(input: &[u8], feed: Feed) {
         errors.feed(raw);
         let is_error = errors.next_is_error();
         if let Ok(value) = reader.next_value() {
-            let value = value.expect("a raw reply is a whole one");
+            let value = value.expect("a raw reply is complete");
             assert_eq!(is_error, Ok(Some(value.is_error())));
             assert_eq!(reader.next_raw(), Ok(None), "nothing is left");
         }
@@ -66,7 +66,7 @@ fn read(stream: &[u8], pieces: &[u8], feed: Feed) -> Read {
     }
 }
 
-/// The input as texts and numbers in a reply.
+/// Writes the input as strings and numbers in a reply, and reads it back.
 fn written(input: &[u8]) {
     for protocol in [Protocol::Resp2, Protocol::Resp3] {
         let mut out = Vec::new();
@@ -84,6 +84,6 @@ fn written(input: &[u8]) {
         let [bulk, integer, error, null] = value.as_array().expect("an array") else { panic!("{value:?}") };
         assert_eq!((bulk, integer), (&Value::Bulk(text.to_vec()), &Value::Integer(number)));
         assert!(error.is_error() && null == &Value::Null);
-        assert_eq!(reader.next_raw(), Ok(None), "a text cannot end its reply");
+        assert_eq!(reader.next_raw(), Ok(None), "a string cannot terminate its reply early");
     }
 }

@@ -1,14 +1,15 @@
-//! The daemon's `resp/src/request.rs` (and `resp/src/inline.rs` behind it): requests out of a stream, in whatever pieces it comes.
+//! Fuzzes the RESP request decoder (`resp/src/request.rs`, with `resp/src/inline.rs`) with input
+//! split into arbitrary pieces.
 
 use corering_resp::{Decoder, Limits, Next, ProtocolError, Refusal};
 
 use crate::input::Input;
 use crate::memory;
 
-/// Memory that a decoder may hold for each byte that it was fed: a buffer that doubles, and eight bytes for an argument
-/// of which the shortest takes six, in a vector that doubles.
+/// The memory allowed per byte fed: a buffer that doubles, and a doubling vector with eight bytes
+/// per argument, whose shortest encoding is six bytes.
 const FACTOR: usize = 6;
-/// What it may hold for nothing: room for receiving.
+/// The fixed allowance for the receive buffer.
 const ROOM: usize = 160 << 10;
 const STREAM_LEN_MAX: usize = 4 << 10;
 
@@ -25,16 +26,16 @@ pub fn check(input: &[u8]) {
     agree(input, Decoder::feed);
 }
 
-/// Loses a line's end that is cut in two.
+/// Planted bug: loses a CRLF that is split between two pieces.
 pub fn planted(input: &[u8]) {
     agree(input, |decoder, piece| decoder.feed(piece.strip_suffix(b"\r").unwrap_or(piece)));
 }
 
-/// The input: what a peer may send, the lengths of the pieces, the stream.
+/// The input holds the choice of limits, the lengths of the pieces, and the stream.
 fn agree(input: &[u8], feed: Feed) {
     let mut input = Input::new(input);
     let sort = input.u8();
-    // Small limits, so that small inputs pass them.
+    // Small limits, so that small inputs exceed them.
     let limits = Limits {
         authenticated: sort & 1 == 0,
         bulk_len: 200,
@@ -54,10 +55,10 @@ fn agree(input: &[u8], feed: Feed) {
     }
 }
 
-/// As the server does it: into the buffer that the decoder lends.
+/// Feeds a piece as the server does, into the buffer that the decoder lends out.
 fn receive(decoder: &mut Decoder, piece: &[u8]) {
     let mut buffer = decoder.lend();
-    assert!(buffer.capacity() - buffer.len() >= piece.len(), "there is room to receive into");
+    assert!(buffer.capacity() - buffer.len() >= piece.len(), "the receive buffer has enough capacity");
     buffer.extend_from_slice(piece);
     decoder.restore(buffer, piece.len());
 }
@@ -71,7 +72,7 @@ fn decode(stream: &[u8], pieces: &[u8], limits: &Limits, feed: Feed) -> Vec<Got>
             Ok(Next::Request(request)) => got.push(Got::Request(request.iter().map(<[u8]>::to_vec).collect())),
             Ok(Next::Refused(refusal)) => got.push(Got::Refused(refusal)),
             Err(error) => {
-                assert_eq!(decoder.next(limits).expect_err("an error is for good"), error);
+                assert_eq!(decoder.next(limits).expect_err("an error is permanent"), error);
                 got.push(Got::Error(error));
                 return got;
             }
@@ -89,7 +90,7 @@ fn decode(stream: &[u8], pieces: &[u8], limits: &Limits, feed: Feed) -> Vec<Got>
     }
 }
 
-/// Arguments, written as an array, are the same arguments.
+/// Checks that arguments encoded as an array decode to the same arguments.
 fn reads_back(args: Vec<Vec<u8>>) {
     let mut bytes = format!("*{}\r\n", args.len()).into_bytes();
     for arg in &args {

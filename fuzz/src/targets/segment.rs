@@ -1,4 +1,4 @@
-//! `format/segment.rs`: a segment's first block, and names of segments.
+//! Fuzzes `format/segment.rs`: the header block of a WAL segment, and segment file names.
 
 use corering_engine::format::segment::{SEGMENT_HEADER_LEN, SegmentAt, decode, file_name, parse_name};
 
@@ -11,7 +11,7 @@ pub fn check(input: &[u8]) {
     agree(input, decode);
 }
 
-/// Takes any version for its own.
+/// Planted bug: accepts any format version.
 pub fn planted(input: &[u8]) {
     agree(input, |bytes| {
         let mut bytes = bytes.to_vec();
@@ -40,7 +40,7 @@ fn read(bytes: &[u8], decode: fn(&[u8]) -> SegmentAt) {
         SegmentAt::Valid(header) => {
             let mut again = vec![0xff; SEGMENT_HEADER_LEN];
             header.encode(&mut again);
-            assert_eq!(again, bytes, "what is accepted is what would be written");
+            assert_eq!(again, bytes, "accepted input equals its re-encoding");
         }
         SegmentAt::Unreadable => {}
     }

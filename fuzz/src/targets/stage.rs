@@ -1,5 +1,5 @@
-//! `wal/stage.rs`: the slots found in the memory that outlived a process: what was appended in the last life, and nothing
-//! else.
+//! Fuzzes recovery from the log buffer, the memory that outlives a process. It must find exactly
+//! the batches appended in the last epoch.
 
 use corering_engine::format::batch::BATCH_HEADER_LEN;
 use corering_engine::runtime::BLOCK;
@@ -22,7 +22,7 @@ pub fn check(input: &[u8]) {
     agree(input, find_slots);
 }
 
-/// Takes slots of the life before as well.
+/// Planted bug: also accepts slots of the previous epoch.
 pub fn planted(input: &[u8]) {
     agree(input, |stage, id, life, end| {
         let mut found = find_slots(stage, id, life, end);
@@ -32,7 +32,7 @@ pub fn planted(input: &[u8]) {
     });
 }
 
-/// A stage of a few slots, each written by the input; then bytes of it changed by the input.
+/// Fills a log buffer of a few slots from the input, then corrupts bytes that the input selects.
 fn agree(input: &[u8], find: Find) {
     let mut input = Input::new(input);
     let mut stage = vec![0; SLOTS * SLOT_LEN];
@@ -41,9 +41,9 @@ fn agree(input: &[u8], find: Find) {
         written.extend(fill(slot, i as u64, &mut input));
     }
     written.sort_by_key(|batch: &StagedBatch| batch.lsn);
-    // At most what the slots hold, and a vector's growth.
+    // At most the contents of the slots, plus a vector's growth.
     let room = 2 * stage.len() + memory::TEXT;
-    assert_eq!(memory::at_most(room, "a stage", || find(&stage, ID, LIFE, Lsn::ZERO)), written);
+    assert_eq!(memory::at_most(room, "a log buffer", || find(&stage, ID, LIFE, Lsn::ZERO)), written);
     if let Some(last) = written.last() {
         assert_eq!(find(&stage, ID, LIFE, last.lsn), std::slice::from_ref(last), "the log has the others");
     }
@@ -52,9 +52,9 @@ fn agree(input: &[u8], find: Find) {
         let at = usize::from(u16::from_le_bytes([change[0], change[1]])) % stage.len();
         stage[at] ^= change[2];
     }
-    let found = memory::at_most(room, "a changed stage", || find(&stage, ID, LIFE, Lsn::ZERO));
+    let found = memory::at_most(room, "a corrupted log buffer", || find(&stage, ID, LIFE, Lsn::ZERO));
     for batch in &found {
-        // Changes can only cut a batch short or take it away.
+        // Corruption can only truncate or remove a batch.
         let original = written.iter().find(|original| original.lsn == batch.lsn).expect("no slot was invented");
         assert!(original.payload.starts_with(&batch.payload), "frames that were never appended");
         assert!(batch.frames <= original.frames && batch.frames > 0);
@@ -63,7 +63,7 @@ fn agree(input: &[u8], find: Find) {
     assert!(found.is_sorted_by_key(|batch| batch.lsn));
 }
 
-/// Begin a slot and append frames; what must be found of it.
+/// Starts a slot and appends frames. Returns the batch that recovery must find in it, if any.
 fn fill(slot: &mut [u8], number: u64, input: &mut Input<'_>) -> Option<StagedBatch> {
     let sort = input.u8();
     if sort & 3 == 0 {
@@ -75,7 +75,7 @@ fn fill(slot: &mut [u8], number: u64, input: &mut Input<'_>) -> Option<StagedBat
         12 => (ID, Life(LIFE.0 - 1)),
         _ => (ID, LIFE),
     };
-    // The slots of one log have different positions.
+    // The slots of one log have distinct LSNs.
     let lsn = Lsn(u64::from(input.u8()) << 56 | number << 12);
     let previous = Lsn(u64::from(input.u8()) << 56);
     begin_slot(slot, id, life, lsn, previous);

@@ -1,4 +1,4 @@
-//! `format/superblock.rs`: the root record.
+//! Fuzzes `format/superblock.rs`: the database's root record.
 
 use corering_engine::format::superblock::{BadSuperblock, Superblock};
 
@@ -13,7 +13,7 @@ pub fn check(input: &[u8]) {
     agree(input, Superblock::decode);
 }
 
-/// Passes over bytes that a newer version may have given a meaning.
+/// Planted bug: ignores reserved bytes, which a newer version may use.
 pub fn planted(input: &[u8]) {
     agree(input, |bytes| {
         let mut bytes = bytes.to_vec();

@@ -1,4 +1,4 @@
-//! A condition whose waiters are never notified, and a number whose change wakes nobody.
+//! Planted bug: the condition variable and the futex never wake their waiters.
 
 #[path = "../../../engine/base/src/crowd.rs"]
 pub mod crowd;
@@ -8,7 +8,7 @@ pub mod pending;
 mod sync {
     pub use crate::shim::Mutex;
 
-    /// Forgets whom to notify.
+    /// Never notifies a waiter.
     #[derive(Default)]
     pub struct Condvar(crate::shim::Condvar);
 

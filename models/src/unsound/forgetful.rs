@@ -1,4 +1,4 @@
-//! A waker that is never there when it is wanted: every wake-up is lost.
+//! Planted bug: the waker is never stored, so every wake-up is lost.
 
 #[path = "../../../engine/base/src/event.rs"]
 pub mod event;
@@ -12,7 +12,7 @@ mod sync {
 
     pub use crate::shim::Mutex;
 
-    /// Wakes nobody.
+    /// Never wakes a task.
     #[derive(Default)]
     pub struct AtomicWaker;
 

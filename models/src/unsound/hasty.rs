@@ -1,4 +1,4 @@
-//! A count of those who are missing that takes the first for the last.
+//! Planted bug: the countdown treats the first arrival as the last.
 
 #[path = "../../../engine/src/shard/mark.rs"]
 pub mod mark;

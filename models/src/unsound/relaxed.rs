@@ -1,4 +1,5 @@
-//! Every atomic is relaxed, whatever was asked for, and a fence is none.
+//! Planted bug: every atomic operation is relaxed, whatever ordering was requested, and fences do
+//! nothing.
 
 #[path = "../../../engine/base/src/event.rs"]
 pub mod event;

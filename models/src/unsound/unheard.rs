@@ -1,4 +1,4 @@
-//! Flags that are never seen set.
+//! Planted bug: flags always read as unset.
 
 #[path = "../../../engine/base/src/event.rs"]
 pub mod event;

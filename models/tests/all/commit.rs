@@ -1,8 +1,10 @@
-//! The commit over several shards, with every order of steps and crashes of small instances, decided by the engine's own
-//! `txn/fate.rs`; and each planted mistake found.
+//! A stateright model of the cross-shard commit protocol. It explores every order of steps and
+//! crashes for small instances, with the engine's own recovery decision (`corering_txn`), and
+//! checks that each planted bug is found.
 //!
-//! A shard is a log, of which a crash keeps what is durable and any prefix of what is not. Flushes, trims, crashes and the steps of a
-//! recovery come at any time. What was visible once must be there for good, and each commit on all of its shards or on none.
+//! A shard is a log, of which a crash keeps the durable part and any prefix of the rest. Flushes,
+//! trims, crashes and recovery steps can happen at any time. A commit that was once visible must
+//! survive, and each commit must be on all of its shards or on none.
 
 use std::collections::BTreeSet;
 
@@ -10,27 +12,27 @@ use corering_base::ids::{CommitTs, ShardId};
 use corering_txn::fate::{Part, Unsettled, decide};
 use stateright::{Checker, Model, Property};
 
-const SOUND: &str = "whole or absent, in each shard's order, and what was seen stays";
+const SOUND: &str = "commits are atomic, each shard keeps a prefix, and visible commits survive";
 
-/// A mistake planted in the protocol.
+/// A bug planted in the protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Mistake {
     None,
-    /// A batch calls settled what is durable on its own shard.
+    /// A batch marks a commit as settled once it is durable on its own shard only.
     SettledIsDurable,
-    /// A shard shows a commit when its own part is durable.
+    /// A shard makes a commit visible as soon as its own part is durable.
     NoGate,
-    /// The void record is left out.
+    /// The abort record is not written.
     NoVoid,
-    /// A shard serves once its own void record is durable.
+    /// A shard serves as soon as its own abort record is durable.
     ServeEarly,
-    /// What stands behind a part that fell is kept.
+    /// Records after an aborted part are kept.
     NoCascade,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 enum Record {
-    /// A commit and the shards it has a part on, as bits.
+    /// A commit, with a bit mask of the shards that have a part of it.
     Commit {
         number: u8,
         shards: u8,
@@ -42,14 +44,14 @@ enum Record {
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 struct Shard {
-    /// What is not trimmed.
+    /// The records that have not been trimmed.
     log: Vec<Record>,
     durable: usize,
-    /// Records of `log` that readers see.
+    /// The number of records of `log` that readers see.
     visible: usize,
-    /// The highest number that a durable batch, or the manifest, calls settled.
+    /// The highest commit number that a durable batch or the manifest marks as settled.
     settled: u8,
-    /// The void record it has to write before anything is served.
+    /// The abort record that must be written before serving starts.
     to_void: Option<u8>,
 }
 
@@ -60,11 +62,12 @@ struct State {
     commits: u8,
     crashes: u8,
     recovering: bool,
-    /// What each log held before the crash.
+    /// The commits in each log before the crash.
     was: Option<Vec<Vec<u8>>>,
-    /// Commits that somebody saw, with their shards.
+    /// Commits that have been visible, with their shards.
     seen: BTreeSet<(u8, u8)>,
-    /// Commits that are on some shard and not on others, gone though they were seen, or kept without what came before.
+    /// The invariant is violated: a commit is on only some of its shards, was lost after being
+    /// visible, or survived without its predecessors.
     broken: bool,
 }
 
@@ -89,7 +92,7 @@ fn has(bits: u8, shard: usize) -> bool {
     bits >> shard & 1 == 1
 }
 
-/// The records of a log that happened, void ones taken away.
+/// The commits of a log, without the aborted ones.
 fn standing(log: &[Record]) -> Vec<(u8, u8)> {
     let mut commits: Vec<(u8, u8)> = Vec::new();
     for record in log {
@@ -106,7 +109,7 @@ fn numbers(log: &[Record]) -> Vec<u8> {
 }
 
 impl Protocol {
-    /// Move every mark as far as it goes.
+    /// Advances each shard's visible watermark as far as possible.
     fn advance(&self, state: &mut State) {
         loop {
             let mut moved = false;
@@ -154,7 +157,7 @@ impl Protocol {
         known.max().unwrap_or(0).max(shard.settled)
     }
 
-    /// What an opening finds and decides.
+    /// Runs the recovery decision on the logs that the crash left.
     fn recover(&self, state: &mut State) {
         let unsettled: Vec<Unsettled> = state
             .shards
@@ -175,14 +178,14 @@ impl Protocol {
                 }
             })
             .collect();
-        let void = decide(&unsettled).expect("the logs agree");
+        let void = decide(&unsettled).expect("the logs are consistent");
         for (shard, from) in state.shards.iter_mut().zip(void) {
             shard.to_void = from.map(|commit| commit.0 as u8);
         }
         state.recovering = true;
         for shard in &mut state.shards {
             match self.mistake {
-                // In memory only: the log keeps it.
+                // Only in memory: the log keeps the commit.
                 Mistake::NoVoid => shard.to_void = None,
                 Mistake::NoCascade => {
                     let Some(from) = shard.to_void.take() else { continue };
@@ -194,7 +197,7 @@ impl Protocol {
         }
     }
 
-    /// The opening is done: all that stands is visible.
+    /// Finishes recovery: every surviving commit becomes visible.
     fn serve(&self, state: &mut State) {
         state.recovering = false;
         for shard in &mut state.shards {
@@ -210,7 +213,7 @@ impl Protocol {
         let whole = |(number, shards): (u8, u8)| (0..self.shards).all(|at| !has(shards, at) || is_on(number, at));
         state.broken |= !all.iter().chain(&state.seen).all(|commit| whole(*commit));
         state.seen.extend(all);
-        // What is served from now on has higher numbers than anything found.
+        // New commits get higher numbers than any recovered one.
         state.next += 1;
     }
 }
@@ -321,7 +324,7 @@ impl Model for Protocol {
             }
             Action::Serve => {
                 if self.mistake == Mistake::ServeEarly {
-                    // Those that have not written theirs drop it in memory.
+                    // Shards that have not written their abort record drop it in memory.
                     for shard in &mut state.shards {
                         shard.to_void = None;
                     }
@@ -337,7 +340,7 @@ impl Model for Protocol {
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
             Property::always(SOUND, |_, state: &State| !state.broken),
-            Property::sometimes("a commit falls", |_, state: &State| {
+            Property::sometimes("a commit is aborted", |_, state: &State| {
                 state.shards.iter().any(|shard| shard.log.iter().any(|record| matches!(record, Record::Void { .. })))
             }),
             Property::sometimes(
@@ -362,7 +365,7 @@ fn explore(shards: usize, commits: u8, crashes: u8, mistake: Mistake) -> (usize,
 
 #[test]
 fn every_order_of_steps_and_crashes_leaves_commits_whole_or_absent() {
-    // The largest take minutes.
+    // The largest instances take minutes.
     let all = std::env::var_os("CORERING_TEST_MODELS").is_some_and(|size| size == "full");
     let large: &[_] = if all { &[(3, 4, 2)] } else { &[] };
     for (shards, commits, crashes) in [(2, 4, 2), (3, 3, 2)].iter().chain(large).copied() {

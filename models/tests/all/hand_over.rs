@@ -1,4 +1,5 @@
-//! Small programs over the engine's hand-over, in every interleaving (with three threads: in all with few interruptions); and each mistake of `unsound.rs` found by one of them.
+//! loom tests of the engine's inter-thread hand-off primitives. They run in every interleaving, or
+//! with bounded preemptions for three threads. Each bug in `unsound.rs` must be found by a test.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering;
@@ -11,20 +12,21 @@ use loom::sync::Arc;
 use loom::sync::atomic::{AtomicBool, AtomicUsize};
 use loom::thread;
 
-/// Whether some interleaving fails; its panic is shown with the test's output.
+/// Whether some interleaving fails. Its panic appears in the test's output.
 fn is_found(program: impl Fn() + Send + Sync + 'static) -> bool {
     catch_unwind(AssertUnwindSafe(|| loom::model(program))).is_err()
 }
 
-/// Every interleaving in which at most three threads are interrupted: three threads have too many others.
+/// Explores every interleaving with at most three preemptions. Three threads have too many
+/// interleavings to explore all.
 fn model_with_few_interruptions(program: impl Fn() + Send + Sync + 'static) {
     let mut builder = loom::model::Builder::new();
     builder.preemption_bound = Some(3);
     builder.check(program);
 }
 
-/// One thread writes and sets, the other waits and reads what was written: loom fails on a read that the write does not
-/// happen before, and on a wait that never ends.
+/// One thread writes and sets the event; the other waits and reads. loom fails if the write does
+/// not happen before the read, or if the wait never ends.
 macro_rules! event_hands_over {
     ($files:path) => {{
         use $files as files;
@@ -43,7 +45,7 @@ macro_rules! event_hands_over {
 }
 
 fn write_seven(place: *mut i32) {
-    // SAFETY: loom has checked that nobody else is at the cell.
+    // SAFETY: loom has checked that no other thread accesses the cell.
     #[allow(unsafe_code)]
     unsafe {
         *place = 7;
@@ -57,7 +59,7 @@ fn expect_seven(place: *const i32) {
     assert_eq!(found, 7);
 }
 
-/// Two threads send, one receives both.
+/// Two threads send, and one receives both messages.
 macro_rules! mailbox_delivers {
     ($files:path) => {{
         use $files as files;
@@ -80,13 +82,14 @@ macro_rules! a_thread_waits_for_its_answer {
         || {
             let (completer, pending) = files::pending::pending::<u32>(None);
             let thread = thread::spawn(move || completer.complete(Ok(5)));
-            assert_eq!(pending.wait().expect("an answer"), 5);
+            assert_eq!(pending.wait().expect("a result"), 5);
             thread.join().expect("the completer");
         }
     }};
 }
 
-/// Two threads wait for the same, and each has its answer, wherever it stood when it joined the other.
+/// Two threads wait in one group. Each gets its result, whatever state it was in when it was added
+/// to the group.
 macro_rules! a_crowd_is_woken {
     ($files:path) => {{
         use $files as files;
@@ -100,15 +103,15 @@ macro_rules! a_crowd_is_woken {
             let crowd = std::sync::Arc::default();
             let (completers, waiting): (Vec<_>, Vec<_>) =
                 (0..2).map(|_| files::pending::pending::<u32>(Some(std::sync::Arc::new(Idle) as _))).unzip();
-            let wait = |one: files::pending::Pending<u32>| assert_eq!(one.wait().expect("an answer"), 5);
+            let wait = |one: files::pending::Pending<u32>| assert_eq!(one.wait().expect("a result"), 5);
             let mut threads: Vec<_> = waiting.into_iter().map(|one| thread::spawn(move || wait(one))).collect();
             for completer in &completers {
-                completer.sleeper().expect("who waits can help").join(&crowd);
+                completer.sleeper().expect("the waiter has a helper").join(&crowd);
             }
             let mut wakes = files::crowd::Wakes::default();
             completers.into_iter().for_each(|completer| completer.complete_with(Ok(5), &mut wakes));
             drop(wakes);
-            threads.drain(..).for_each(|thread| thread.join().expect("one who waited"));
+            threads.drain(..).for_each(|thread| thread.join().expect("a waiter"));
         }
     }};
 }
@@ -123,7 +126,8 @@ fn a_crowd_that_is_not_woken_is_found() {
     assert!(is_found(a_crowd_is_woken!(unsound::deaf)));
 }
 
-/// Two threads want something and go when it is done, or when somebody else is at it: nothing is left undone.
+/// Two threads each post work, and leave when it is done or another thread is combining. No work
+/// may be left undone.
 macro_rules! whoever_has_the_turn_does_all {
     ($files:path) => {{
         use $files as files;
@@ -146,7 +150,7 @@ macro_rules! whoever_has_the_turn_does_all {
             let thread = thread::spawn(move || work(other, 1));
             work(Arc::clone(&shared), 0);
             thread.join().expect("the other");
-            assert!(shared.1.iter().all(|wanted| !wanted.load(Ordering::Relaxed)), "something is left undone");
+            assert!(shared.1.iter().all(|wanted| !wanted.load(Ordering::Relaxed)), "work was left undone");
         }
     }};
 }
@@ -171,7 +175,7 @@ fn a_mailbox_delivers_the_letters_of_two_senders() {
     model_with_few_interruptions(mailbox_delivers!(sound));
 }
 
-/// A set between two waits is not lost, and two sets may be one.
+/// A set between two waits is not lost, and two sets may coalesce.
 #[test]
 fn no_set_of_two_threads_is_lost() {
     model_with_few_interruptions(|| {
@@ -197,12 +201,12 @@ fn an_answer_reaches_a_waiting_thread() {
     loom::model(a_thread_waits_for_its_answer!(sound));
 }
 
-/// What its answer waits for: nobody does it at first, then whoever helps.
+/// A helper that does nothing on its first call and completes the result on the next.
 struct Left(std::sync::Mutex<(u32, Option<sound::pending::Completer<u32>>)>);
 
 impl sound::pending::Helper for Left {
     fn help(&self, _: &dyn Fn() -> bool) {
-        let mut left = self.0.lock().expect("nobody panics");
+        let mut left = self.0.lock().expect("no thread panics");
         left.0 += 1;
         let completer = if left.0 > 1 { left.1.take() } else { None };
         drop(left);
@@ -212,12 +216,13 @@ impl sound::pending::Helper for Left {
     fn kick(&self) {}
 
     fn pass_on(&self) {
-        let completer = self.0.lock().expect("nobody panics").1.take();
+        let completer = self.0.lock().expect("no thread panics").1.take();
         completer.into_iter().for_each(|completer| completer.complete(Ok(5)));
     }
 }
 
-/// A thread that is called for what others wait for, and has its answer before it can: somebody hears of that.
+/// A thread is asked to help with work that others wait for, but gets its own result first. It must
+/// pass the request on.
 #[test]
 fn who_is_called_and_has_its_answer_passes_the_call_on() {
     loom::model(|| {
@@ -225,7 +230,7 @@ fn who_is_called_and_has_its_answer_passes_the_call_on() {
         let left = std::sync::Arc::new(Left(std::sync::Mutex::new((1, Some(others_completer)))));
         let helper = std::sync::Arc::clone(&left);
         let (completer, own) = sound::pending::pending::<u32>(Some(helper as _));
-        let sleeper = completer.sleeper().expect("who waits can help");
+        let sleeper = completer.sleeper().expect("the waiter has a helper");
         let thread = thread::spawn(move || {
             let is_called = sleeper.call();
             completer.complete(Ok(4));
@@ -233,27 +238,28 @@ fn who_is_called_and_has_its_answer_passes_the_call_on() {
                 sound::pending::Helper::pass_on(&*left);
             }
         });
-        assert_eq!(own.wait().expect("an answer"), 4);
-        assert_eq!(others.wait().expect("an answer"), 5);
+        assert_eq!(own.wait().expect("a result"), 4);
+        assert_eq!(others.wait().expect("a result"), 5);
         thread.join().expect("the caller");
     });
 }
 
-/// A thread that sleeps is called, does what its answer waits for, and has it; one that does not sleep says so, and another does it.
+/// A sleeping thread that is asked to help does the work and gets its result. If it is not asleep,
+/// the caller learns that and does the work.
 #[test]
 fn a_sleeping_thread_is_called_to_help() {
     loom::model(|| {
         let left = std::sync::Arc::new(Left(std::sync::Mutex::new((0, None))));
         let (completer, pending) = sound::pending::pending::<u32>(Some(std::sync::Arc::clone(&left) as _));
-        let sleeper = completer.sleeper().expect("who waits can help");
-        left.0.lock().expect("nobody panics").1 = Some(completer);
+        let sleeper = completer.sleeper().expect("the waiter has a helper");
+        left.0.lock().expect("no thread panics").1 = Some(completer);
         let thread = thread::spawn(move || {
             if !sleeper.call() {
-                let completer = left.0.lock().expect("nobody panics").1.take();
-                completer.expect("nobody else was called").complete(Ok(5));
+                let completer = left.0.lock().expect("no thread panics").1.take();
+                completer.expect("no other thread was asked to help").complete(Ok(5));
             }
         });
-        assert_eq!(pending.wait().expect("an answer"), 5);
+        assert_eq!(pending.wait().expect("a result"), 5);
         thread.join().expect("the caller");
     });
 }
@@ -263,12 +269,12 @@ fn an_answer_reaches_a_future() {
     loom::model(|| {
         let (completer, pending) = sound::pending::pending::<u32>(None);
         let thread = thread::spawn(move || completer.complete(Ok(5)));
-        assert_eq!(block_on(pending).expect("an answer"), 5);
+        assert_eq!(block_on(pending).expect("a result"), 5);
         thread.join().expect("the completer");
     });
 }
 
-/// The call comes exactly once, from one thread or the other, also when the completer is dropped.
+/// The callback runs exactly once, on either thread, even if the completer is dropped.
 #[test]
 fn an_answer_is_called_with_once() {
     loom::model(|| {
@@ -285,7 +291,7 @@ fn an_answer_is_called_with_once() {
     });
 }
 
-/// Whoever gives up waiting leaves nothing that the answer could trip over.
+/// Dropping a pending result does not disturb its completion.
 #[test]
 fn an_answer_that_nobody_waits_for_is_dropped() {
     loom::model(|| {

@@ -1,13 +1,16 @@
-//! Laws 7 and 8 of `docs/internals/copies.md` as a model: every order of questions, votes, hand-overs and restarts of three copies. A request
-//! that is let in sees each write that was answered before it came.
+//! A stateright model of leader leases and read index (laws 7 and 8 of `docs/internals/copies.md`).
+//! It explores every order of heartbeats, votes, leadership transfers and restarts of three
+//! replicas. An admitted request must see every write that was acknowledged before it arrived.
 //!
-//! The log is left out: a leader answers a write as soon as a majority knows no later term, which is the worst case for who led before.
-//! Messages may be lost or take any time. A lease and a silence last equally long here; what the real silence has more is for clocks that drift.
+//! The log is omitted: a leader acknowledges a write as soon as a quorum knows no later term, which
+//! is the worst case for the previous leader. Messages may be lost or delayed arbitrarily. Here a
+//! lease lasts as long as a follower withholds its vote; in the real system the latter is longer,
+//! to allow for clock drift.
 
 use stateright::{Checker, Model, Property};
 
 const COPIES: u8 = 3;
-const SOUND: &str = "a request that is let in misses no write that was answered before it came";
+const SOUND: &str = "an admitted request sees every write that was acknowledged before it arrived";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Mistake {
@@ -35,22 +38,22 @@ enum Role {
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 struct Lead {
-    /// Ticks that are left of the lease, and of the one that the latest question would give.
+    /// Remaining ticks of the lease, and of the lease that the latest heartbeat would give.
     lease: u8,
     asked: u8,
-    /// Who has answered that question, a bit for each other copy.
+    /// The replicas that have acknowledged that heartbeat, as a bit mask.
     followers: u8,
     has_handed: bool,
-    /// By [`Mistake::LetInBeforeItCame`].
+    /// Set only by [`Bug::AdmitBeforeArrival`].
     is_let_in: bool,
     request: Option<Request>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 struct Request {
-    /// A later leader had answered a write when it came.
+    /// A later leader had acknowledged a write when the request arrived.
     is_too_late: bool,
-    /// The latest question left after that.
+    /// The latest heartbeat was sent after the request arrived.
     is_asked_for: bool,
 }
 
@@ -59,16 +62,16 @@ struct Member {
     role: Role,
     term: u8,
     has_voted: bool,
-    /// Ticks until it may vote.
+    /// Ticks until the replica may vote.
     silent: u8,
-    /// An order to stand is under way to it, from the leader of this term.
+    /// A leadership transfer to this replica is in flight, from the leader of this term.
     order: Option<u8>,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 struct State {
     copies: [Member; COPIES as usize],
-    /// The latest term in which a write was answered.
+    /// The latest term in which a write was acknowledged.
     written: u8,
     is_wrong: bool,
 }
@@ -76,7 +79,7 @@ struct State {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Action {
     Tick,
-    /// A tick during which its machine sleeps.
+    /// A tick during which the replica's machine is suspended.
     Sleep,
     Restart,
     Stand,
@@ -86,7 +89,7 @@ enum Action {
     Come,
     LetIn,
     Write,
-    // These concern another copy.
+    // These involve a second replica.
     Follow(u8),
     LearnTerm(u8),
     Elect(u8),
@@ -127,7 +130,7 @@ impl Leases {
         })
     }
 
-    /// What a copy does by itself. `None`: it cannot now.
+    /// Applies an action of a single replica. Returns `None` if it is not enabled.
     fn act(&self, state: &mut State, at: usize, action: Action) -> Option<()> {
         let has_majority = state.copies.iter().filter(|other| other.term <= state.copies[at].term).count() >= 2;
         let copy = &mut state.copies[at];
@@ -167,7 +170,7 @@ impl Leases {
         Some(())
     }
 
-    /// What happens between a copy and another one.
+    /// Applies an action between two replicas.
     fn meet(&self, [copy, other]: [&mut Member; 2], at: usize, action: Action) -> Option<()> {
         match action {
             Action::Follow(_) if copy.term <= other.term => {
@@ -179,7 +182,7 @@ impl Leases {
                 copy.learn(other.term);
                 copy.silent *= u8::from(!self.makes(Mistake::NewTermEndsSilence));
             }
-            // With its own, one vote is enough.
+            // Together with the candidate's own vote, one vote is a quorum.
             Action::Elect(_) if copy.term < other.term || (copy.term == other.term && !copy.has_voted) => {
                 let Role::Candidate { is_ordered } = other.role else { return None };
                 let is_silent = (copy.silent > 0 || copy.lead().is_some()) && !self.makes(Mistake::VotesWhileSilent);
@@ -241,7 +244,7 @@ impl Model for Leases {
     }
 }
 
-/// Whether some order of steps goes wrong.
+/// Whether some order of steps violates the invariant.
 fn goes_wrong(terms: u8, ticks: u8, mistake: Mistake) -> bool {
     let checker = Leases { terms, ticks, mistake }.checker().threads(2).spawn_bfs().join();
     println!("{terms} more terms, {ticks} ticks, {mistake:?}: {} states", checker.unique_state_count());

@@ -1,4 +1,4 @@
-//! The engine's own code under model checkers.
+//! Model checking of the engine's code and protocols with loom and stateright.
 
 mod commit;
 mod hand_over;

@@ -1,5 +1,6 @@
-//! What threads share of a shard (its inbox, the mark that readers look at, the sleep of its thread) in every
-//! interleaving, or with three threads in all with few interruptions; and each mistake of `unsound.rs` found.
+//! loom tests of a shard's shared state: its inbox, the watermark that readers see, and its
+//! thread's sleep flag. They run in every interleaving, or with bounded preemptions for three
+//! threads, and must find the bugs in `unsound.rs`.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -14,20 +15,20 @@ use loom::sync::atomic::AtomicUsize;
 use loom::sync::{Arc, Mutex};
 use loom::thread;
 
-/// Whether some interleaving fails; its panic is shown with the test's output.
+/// Whether some interleaving fails. Its panic appears in the test's output.
 fn is_found(program: impl Fn() + Send + Sync + 'static) -> bool {
     catch_unwind(AssertUnwindSafe(|| model(program))).is_err()
 }
 
-/// Every interleaving in which at most three threads are interrupted.
+/// Explores every interleaving with at most three preemptions.
 fn model(program: impl Fn() + Send + Sync + 'static) {
     let mut builder = loom::model::Builder::new();
     builder.preemption_bound = Some(3);
     builder.check(program);
 }
 
-/// Two shards show a commit of both. Whoever comes last moves both marks, each with its shard held. A reader looks at one shard, then at
-/// the other.
+/// Two shards publish a cross-shard commit. The last to arrive advances both watermarks, each under
+/// its shard's lock. A reader reads one shard, then the other.
 macro_rules! a_commit_of_two_shards {
     ($files:path) => {{
         use $files as files;
@@ -42,12 +43,13 @@ macro_rules! a_commit_of_two_shards {
 
         struct Shard {
             mark: files::mark::Mark<Gate>,
-            /// Held by whoever runs the shard: whether the commit stands at the front of its line.
+            /// The shard's lock. The flag says whether the commit is at the front of the shard's
+            /// queue.
             stands: Mutex<bool>,
         }
 
         fn pass(shard: &Shard, gate: &Gate) {
-            let mut stands = shard.stands.lock().expect("a model's panic ends it");
+            let mut stands = shard.stands.lock().expect("a panic ends the model");
             if *stands && gate.0.is_open() {
                 *stands = false;
                 shard.mark.set(gate.0.commit());
@@ -63,7 +65,7 @@ macro_rules! a_commit_of_two_shards {
                 thread::spawn(move || {
                     let own: &Shard = &shards[at];
                     let opened = {
-                        let mut stands = own.stands.lock().expect("a model's panic ends it");
+                        let mut stands = own.stands.lock().expect("a panic ends the model");
                         *stands = true;
                         own.mark.stand_at(&gate);
                         gate.0.arrive()
@@ -76,9 +78,9 @@ macro_rules! a_commit_of_two_shards {
             let first = shards[0].mark.get();
             let second = shards[1].mark.get();
             assert!(second >= first, "the commit is on one shard ({first}) and not on the other ({second})");
-            assert!(shards[0].mark.get() >= second, "nor the other way round");
+            assert!(shards[0].mark.get() >= second, "the commit is on the second shard and not on the first");
             flushers.into_iter().for_each(|flusher| flusher.join().expect("a flusher"));
-            assert_eq!(shards.each_ref().map(|shard| shard.mark.get()), [CommitTs(2); 2], "and at last it is there");
+            assert_eq!(shards.each_ref().map(|shard| shard.mark.get()), [CommitTs(2); 2], "the commit finally appears on both shards");
         }
     }};
 }
@@ -106,7 +108,8 @@ impl sound::mark::HasThreshold for Gate {
     }
 }
 
-/// One commit after the other waits at a threshold of its own; readers never take one for the other, and nothing goes back.
+/// Consecutive commits each wait at their own latch. Readers never confuse the two, and the
+/// watermark never goes back.
 #[test]
 fn a_mark_never_goes_back_from_gate_to_gate() {
     model(|| {
@@ -120,7 +123,7 @@ fn a_mark_never_goes_back_from_gate_to_gate() {
                 if gate.0.is_open() {
                     own.set(gate.0.commit());
                 } else {
-                    // It stays there; what comes later stands behind it.
+                    // The commit stays at its latch, and later ones queue behind it.
                     return;
                 }
             }
@@ -130,14 +133,15 @@ fn a_mark_never_goes_back_from_gate_to_gate() {
         let seen = [(); 3].map(|()| mark.get());
         assert!(seen.is_sorted(), "{seen:?}");
         for (gate, commit) in gates.iter().zip([2, 3]) {
-            assert!(seen[2] < CommitTs(commit) || gate.0.is_open(), "{seen:?}: {commit} is not to be seen yet");
+            assert!(seen[2] < CommitTs(commit) || gate.0.is_open(), "{seen:?}: {commit} must not be visible yet");
         }
         shard.join().expect("the shard");
         other.join().expect("the other shard");
     });
 }
 
-/// Work is put where a thread looks before it sleeps: it is seen, or the bell is rung.
+/// Work is posted where a thread checks before it sleeps. Either the thread sees the work, or it is
+/// notified.
 macro_rules! work_for_a_sleeper {
     ($files:path) => {{
         use $files as files;
@@ -150,7 +154,7 @@ macro_rules! work_for_a_sleeper {
             });
             let slept = shared.0.fall_asleep(|| shared.1.load(Ordering::Acquire) > 0);
             let rung = rings.join().expect("the worker");
-            assert!(!slept || rung, "it sleeps, and nobody rings");
+            assert!(!slept || rung, "the thread sleeps and is not notified");
         }
     }};
 }
@@ -165,7 +169,8 @@ fn a_sleep_without_its_fences_is_found() {
     assert!(is_found(work_for_a_sleeper!(unsound::relaxed)));
 }
 
-/// One thread submits two requests, another runs the shard meanwhile; whatever waits at the end, the pump is told of.
+/// One thread submits two requests while another runs the shard. The pump must be notified of any
+/// request left in the inbox.
 macro_rules! two_requests {
     ($files:path) => {{
         use $files as files;
@@ -173,7 +178,7 @@ macro_rules! two_requests {
         type Core = Mutex<VecDeque<u32>>;
 
         fn drain(inbox: &files::inbox::Inbox<u32>, core: &Core) {
-            let mut core = core.lock().expect("a model's panic ends it");
+            let mut core = core.lock().expect("a panic ends the model");
             while let Some((request, _)) = inbox.pop() {
                 core.push_back(request);
             }
@@ -192,8 +197,8 @@ macro_rules! two_requests {
                         }
                         Err(_) => Err(request),
                     };
-                    let refuse = |_| panic!("it is not closed");
-                    inbox.submit(request, run, || 0, refuse).expect("there is room for both");
+                    let refuse = |_| panic!("the inbox is not closed");
+                    inbox.submit(request, run, || 0, refuse).expect("the inbox has capacity for both");
                 }
             });
             let runner = Arc::clone(&shard);
@@ -203,10 +208,10 @@ macro_rules! two_requests {
             let (inbox, core) = &*shard;
             if !inbox.is_empty() {
                 let rung = pin!(inbox.pump.wait()).poll(&mut Context::from_waker(Waker::noop()));
-                assert!(rung.is_ready(), "requests wait, and the pump sleeps");
+                assert!(rung.is_ready(), "requests are waiting, but the pump was not notified");
                 drain(inbox, core);
             }
-            let executed = core.lock().expect("a model's panic ends it").clone();
+            let executed = core.lock().expect("a panic ends the model").clone();
             assert_eq!(executed, [1, 2]);
         }
     }};
@@ -222,7 +227,7 @@ fn a_pump_that_hears_nothing_is_found() {
     assert!(is_found(two_requests!(unsound::unheard)));
 }
 
-/// A request is submitted while its shard closes: nobody runs it, and it is refused, once.
+/// A request is submitted while its shard closes. It is never run, and is rejected exactly once.
 macro_rules! a_request_at_the_close {
     ($files:path) => {{
         use $files as files;
@@ -231,11 +236,11 @@ macro_rules! a_request_at_the_close {
             let submitter = Arc::clone(&shared);
             let submitter = thread::spawn(move || {
                 let refuse = |_| _ = submitter.1.fetch_add(1, Ordering::Relaxed);
-                submitter.0.submit(7, Err, || 0, refuse).expect("there is room");
+                submitter.0.submit(7, Err, || 0, refuse).expect("the inbox has capacity");
             });
             shared.0.close(|_| _ = shared.1.fetch_add(1, Ordering::Relaxed));
             submitter.join().expect("the submitter");
-            assert_eq!(shared.1.load(Ordering::Relaxed), 1, "times it was answered");
+            assert_eq!(shared.1.load(Ordering::Relaxed), 1, "number of rejections");
         }
     }};
 }

@@ -1,13 +1,13 @@
-//! Names the cycles of a graph of transactions.
+//! Finds and classifies the cycles of a transaction dependency graph.
 //!
 //! | cycle of | name | what a user sees |
 //! |---|---|---|
 //! | ww | G0 | two transactions' writes interleaved |
 //! | ww, wr | G1c | each of two saw the other's write |
-//! | one rw | G-single | read skew, lost update, a read that is behind |
+//! | one rw | G-single | read skew, lost update, stale read |
 //! | several rw | G2 | write skew, long fork |
 //!
-//! With an edge of real time in it the cycle forbids only strict serializability, and says so.
+//! A cycle with a real-time edge violates only strict serializability, and is marked as such.
 
 use std::fmt;
 
@@ -17,17 +17,18 @@ use super::graph::{Edge, Edges, Graph};
 pub enum Kind {
     /// A transaction's reads contradict its own earlier reads or writes.
     Internal,
-    /// A value that nobody wrote.
+    /// A read of a value that was never written.
     ThinAir,
     /// A list holds an element twice: something was applied twice.
     Duplicate,
-    /// Two reads of a list of which neither continues the other.
+    /// Two reads of a list, neither of which is a prefix of the other.
     Incompatible,
     /// Two transactions read the same version and both wrote the next.
     LostUpdate,
-    /// A read of what an aborted transaction wrote.
+    /// Aborted read: a read of a value that an aborted transaction wrote.
     G1a,
-    /// A read of what a transaction wrote and then wrote over.
+    /// Intermediate read: a read of a value that its writer later overwrote in the same
+    /// transaction.
     G1b,
     G0,
     G1c,
@@ -35,11 +36,11 @@ pub enum Kind {
     G2,
 }
 
-/// One anomaly, with the transactions (their places in the history) that show it.
+/// One anomaly, with the transactions involved (as indices into the history).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Anomaly {
     pub kind: Kind,
-    /// It is one only because of when calls were asked for and answered.
+    /// It is an anomaly only because of the real-time order of the calls.
     pub real_time: bool,
     pub txns: Vec<usize>,
     pub why: String,
@@ -61,10 +62,11 @@ impl fmt::Display for Anomaly {
 const WW: Edges = Edges::NONE.and(Edge::Ww);
 const READS: Edges = WW.and(Edge::Wr);
 const ALL: Edges = READS.and(Edge::Rw);
-/// Closing edges tried for the shortest cycle of a knot.
+/// The number of closing edges tried when looking for the shortest cycle of a strongly connected
+/// component.
 const TRIES: usize = 200;
 
-/// The cycles of a graph; with `real_time` also those that need its edges of time.
+/// Returns the cycles of a graph. With `real_time`, includes those that need real-time edges.
 pub fn cycles(graph: &Graph, real_time: bool) -> Vec<Anomaly> {
     let with_time = |edges: Edges| if real_time { edges.and(Edge::Time) } else { edges };
     let mut found = Vec::new();
@@ -87,10 +89,10 @@ pub fn cycles(graph: &Graph, real_time: bool) -> Vec<Anomaly> {
     found
 }
 
-/// The shortest cycle that one edge of the kind `closing` closes over a way of `kinds`.
+/// The shortest cycle made of one `closing` edge and a path of `kinds` edges.
 fn shortest(graph: &Graph, knot: &[usize], closing: Edge, kinds: Edges) -> Option<Vec<usize>> {
     let edges = graph.edges_of(closing, knot);
-    // All of them, if the first ones close nothing.
+    // The remaining edges are tried only if the first ones close no cycle.
     let (first, rest) = edges.split_at(edges.len().min(TRIES));
     let closed = |(from, to): &(usize, usize)| graph.path(*to, *from, kinds, knot);
     first.iter().filter_map(closed).min_by_key(Vec::len).or_else(|| rest.iter().find_map(closed))

@@ -1,21 +1,22 @@
-//! A graph of transactions with kinds of edges, its strongly connected parts, and shortest paths in it.
+//! The transaction dependency graph, with typed edges, strongly connected components and shortest
+//! paths.
 
 use std::collections::{HashMap, VecDeque};
 
 /// Why one transaction comes before another.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Edge {
-    /// It wrote the version that the other's write followed.
+    /// Write-write dependency: the other transaction overwrote a version that this one wrote.
     Ww,
-    /// It wrote what the other read.
+    /// Write-read dependency: the other transaction read a version that this one wrote.
     Wr,
-    /// It read the version that the other's write followed.
+    /// Anti-dependency: the other transaction overwrote a version that this one read.
     Rw,
-    /// It was answered before the other was asked for.
+    /// Real-time order: this transaction completed before the other was invoked.
     Time,
 }
 
-/// A set of kinds of edges.
+/// A set of edge kinds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Edges(u8);
 
@@ -56,7 +57,7 @@ impl Graph {
         self.from[from].get(&to).copied().unwrap_or(Edges::NONE)
     }
 
-    /// Nodes behind an edge of one of the kinds, ascending.
+    /// The successors of `from` over edges of these kinds, in ascending order.
     fn next(&self, from: usize, kinds: Edges) -> Vec<usize> {
         let mut next: Vec<usize> =
             self.from[from].iter().filter(|(_, edges)| edges.meets(kinds)).map(|(to, _)| *to).collect();
@@ -64,22 +65,22 @@ impl Graph {
         next
     }
 
-    /// All edges of one kind whose two ends lie in `within`.
+    /// All edges of one kind with both endpoints in `within`.
     pub fn edges_of(&self, edge: Edge, within: &[usize]) -> Vec<(usize, usize)> {
         let kind = Edges::NONE.and(edge);
         let inside = |to: &usize| within.binary_search(to).is_ok();
         within.iter().flat_map(|from| self.next(*from, kind).into_iter().filter(inside).map(|to| (*from, to))).collect()
     }
 
-    /// The shortest way along edges of these kinds through `within`, both ends included.
+    /// The shortest path over edges of these kinds through `within`, including both endpoints.
     pub fn path(&self, from: usize, to: usize, kinds: Edges, within: &[usize]) -> Option<Vec<usize>> {
         let mut came: HashMap<usize, usize> = HashMap::from([(from, from)]);
         let mut queue = VecDeque::from([from]);
         while let Some(node) = queue.pop_front() {
             if node == to {
                 let mut path = vec![to];
-                while *path.last().expect("it has one") != from {
-                    path.push(came[path.last().expect("it has one")]);
+                while *path.last().expect("the path is not empty") != from {
+                    path.push(came[path.last().expect("the path is not empty")]);
                 }
                 path.reverse();
                 return Some(path);
@@ -94,7 +95,8 @@ impl Graph {
         None
     }
 
-    /// Parts of more than one node in which each reaches each by these kinds (Tarjan, without recursion). Each is ascending.
+    /// The strongly connected components with more than one node, over edges of these kinds
+    /// (iterative Tarjan). Each is sorted.
     pub fn knots(&self, kinds: Edges) -> Vec<Vec<usize>> {
         const UNSEEN: usize = usize::MAX;
         let n = self.from.len();
@@ -125,7 +127,7 @@ impl Graph {
                             low[*parent] = low[*parent].min(low[node]);
                         }
                         if low[node] == index[node] {
-                            let at = stack.iter().rposition(|other| *other == node).expect("it was pushed");
+                            let at = stack.iter().rposition(|other| *other == node).expect("the node is on the stack");
                             let mut knot = stack.split_off(at);
                             knot.iter().for_each(|other| on_stack[*other] = false);
                             knot.sort_unstable();

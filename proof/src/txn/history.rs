@@ -1,9 +1,9 @@
-//! What a transaction did, as its client saw it.
+//! The record of a transaction, as seen by its client.
 
-/// One step of a transaction.
+/// One micro-operation of a transaction.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Action {
-    /// To a list. A value is appended to a key at most once in a history.
+    /// Appends to a list. A value is appended to a key at most once in a history.
     Append {
         key: u64,
         value: i64,
@@ -12,7 +12,7 @@ pub enum Action {
         key: u64,
         values: Vec<i64>,
     },
-    /// Of a register. A value is written to a key at most once in a history.
+    /// Writes a register. A value is written to a key at most once in a history.
     Write {
         key: u64,
         value: i64,
@@ -39,9 +39,10 @@ pub enum Outcome {
     Committed {
         at: u64,
     },
-    /// Nothing of it may be seen by others. What it read itself is not held against the database.
+    /// Its writes must not be visible to others. Its own reads are not checked.
     Aborted,
-    /// It committed if somebody saw it; else it may have done either. What it read is not looked at.
+    /// It committed if another transaction observed it; otherwise either outcome is possible. Its
+    /// reads are not checked.
     Unknown,
 }
 

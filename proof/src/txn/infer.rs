@@ -1,8 +1,9 @@
-//! From what transactions read: who wrote what, in which order versions followed each other, and so which transaction comes
-//! before which.
+//! Infers the dependency graph from the values read: the writer of each value, the version order of
+//! each key, and from those the order of transactions.
 //!
-//! Guards: an edge is drawn only if every order that explains the reads (and, when asked for, keeps real time) has it; so a
-//! cycle is never a false alarm. What has no name as a cycle is reported here.
+//! Guards: an edge is added only if every order that explains the reads (and respects real time, if
+//! requested) has it, so a cycle is never a false positive. Anomalies that are not cycles are
+//! reported here.
 
 mod lists;
 mod registers;
@@ -14,7 +15,7 @@ use super::cycles::{Anomaly, Kind};
 use super::graph::Graph;
 use super::history::{Action, Outcome, Txn};
 
-/// Which orders an explanation must keep.
+/// Which orders an explanation of the history must respect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Order {
     Logical,
@@ -27,12 +28,12 @@ pub struct Inferred {
     pub anomalies: Vec<Anomaly>,
 }
 
-/// What each part of the inference adds to.
+/// The state that each inference pass adds to.
 struct Work<'a> {
     history: &'a [Txn],
-    /// Who committed, or was seen to have.
+    /// Whether each transaction committed, by acknowledgement or by observation.
     committed: Vec<bool>,
-    /// Who wrote a value.
+    /// The writer of each key and value.
     writers: HashMap<(u64, i64), usize>,
     graph: Graph,
     anomalies: Vec<Anomaly>,
@@ -57,14 +58,15 @@ fn writers(history: &[Txn]) -> HashMap<(u64, i64), usize> {
         for action in &txn.actions {
             if let Action::Append { key, value } | Action::Write { key, value } = *action {
                 let before = writers.insert((key, value), n);
-                assert!(before.is_none(), "the load wrote {value} to key {key} twice");
+                assert!(before.is_none(), "the workload wrote {value} to key {key} twice");
             }
         }
     }
     writers
 }
 
-/// Those that were answered as committed, and those of unknown outcome whose writes were read.
+/// Marks the transactions acknowledged as committed, and the indeterminate ones whose writes were
+/// read.
 fn committed(history: &[Txn], writers: &HashMap<(u64, i64), usize>) -> Vec<bool> {
     let answered = |txn: &Txn| matches!(txn.outcome, Outcome::Committed { .. });
     let mut committed: Vec<bool> = history.iter().map(answered).collect();
@@ -92,26 +94,26 @@ impl Work<'_> {
         self.anomalies.push(Anomaly::direct(kind, txns, why));
     }
 
-    /// The committed writer of a value that `reader` read; what must not be read is reported. `last` says whether it is the
-    /// last that its writer wrote there.
+    /// Returns the writer of a value that `reader` read, and reports illegal reads. With
+    /// `must_be_last`, the value must be its writer's final write to the key.
     fn writer_read(&mut self, reader: usize, key: u64, value: i64, must_be_last: bool) -> Option<usize> {
         let Some(writer) = self.writers.get(&(key, value)).copied() else {
-            self.report(Kind::ThinAir, vec![reader], format!("T{reader} read {value} of key {key}; nobody wrote it"));
+            self.report(Kind::ThinAir, vec![reader], format!("T{reader} read {value} from key {key}, which was never written"));
             return None;
         };
         if self.history[writer].outcome == Outcome::Aborted {
-            let why = format!("T{reader} read {value} of key {key}, which T{writer} wrote and took back");
+            let why = format!("T{reader} read {value} from key {key}, written by the aborted T{writer}");
             self.report(Kind::G1a, vec![reader, writer], why);
             return None;
         }
         if must_be_last && writer != reader && last_write(&self.history[writer], key) != Some(value) {
-            let why = format!("T{reader} read {value} of key {key}, which T{writer} wrote over itself");
+            let why = format!("T{reader} read {value} from key {key}, an intermediate write of T{writer}");
             self.report(Kind::G1b, vec![reader, writer], why);
         }
         Some(writer)
     }
 
-    /// Transactions that read the same version and each wrote to the key.
+    /// Reports transactions that read the same version and each wrote the key.
     fn report_lost_updates<V: Ord>(&mut self, key: u64, readers: &BTreeMap<V, BTreeSet<usize>>) {
         for same in readers.values() {
             let wrote = |n: &usize| last_write(&self.history[*n], key).is_some();
@@ -123,14 +125,14 @@ impl Work<'_> {
         }
     }
 
-    /// Transactions that count, with their places.
+    /// The transactions acknowledged as committed, with their indices.
     fn answered(&self) -> Vec<(usize, &Txn)> {
         let is_answered = |txn: &&Txn| matches!(txn.outcome, Outcome::Committed { .. });
         self.history.iter().enumerate().filter(|(_, txn)| is_answered(txn)).collect()
     }
 }
 
-/// What a transaction leaves in a key, as far as it wrote there.
+/// The transaction's final write to a key, if any.
 fn last_write(txn: &Txn, key: u64) -> Option<i64> {
     txn.actions.iter().rev().find_map(|action| match *action {
         Action::Append { key: at, value } | Action::Write { key: at, value } if at == key => Some(value),

@@ -1,10 +1,12 @@
-//! What the transactions of a recorded history do, whatever carries them out: threads, tasks of a simulation, clients over sockets.
+//! Transaction workloads, independent of what runs them: threads, simulated tasks or network
+//! clients.
 //!
-//! Guards: every value that is written is written once, so that a read says which write it saw; what a transaction did is told to the
-//! checkers as it happened, and what it wanted to write as well, where nobody knows whether it did.
+//! Guards: every value is written once, so a read identifies the write it saw. The checkers get a
+//! transaction's actions as they happened, or its intended writes if its outcome is unknown.
 //!
-//! Four workloads: lists that are appended to, registers, a bank (registers that also hold balances, which add up to nothing at every
-//! moment) and a set (keys that are made once, and scanned: a phantom would be seen).
+//! There are four workloads: list append, registers, a bank (registers that also hold balances,
+//! whose sum is always zero) and a set (keys that are created once and scanned, which reveals
+//! phantoms).
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
@@ -18,21 +20,21 @@ pub enum Workload {
     Set,
 }
 
-/// A part of a history with keys of its own, which is judged by itself.
+/// One instance of a workload, with its own keys. Its history is checked independently.
 #[derive(Clone, Copy, Debug)]
 pub struct Course {
     pub workload: Workload,
     pub number: u64,
 }
 
-/// How a transaction goes to the database.
+/// How a transaction is submitted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Way {
-    /// Step by step.
+    /// One step at a time.
     Interactive,
     /// All its steps at once.
     AtOnce,
-    /// Step by step, and it only reads.
+    /// One step at a time, read-only.
     ReadOnly,
     /// One call that reads one key.
     Single,
@@ -44,7 +46,8 @@ pub enum Step {
         key: u64,
         keep: bool,
     },
-    /// Read, and write this value if that makes sense; a bank adds to the balance.
+    /// Reads the key, then writes `value` if the workload allows it. The bank workload adds `by` to
+    /// the balance.
     Change {
         key: u64,
         keep: bool,
@@ -61,7 +64,7 @@ pub struct Plan {
 }
 
 impl Course {
-    /// The workloads in turn.
+    /// The instance with this number. Workloads rotate with the number.
     pub fn of(number: u64) -> Course {
         let workload = match number % 4 {
             0 => Workload::Lists,
@@ -88,7 +91,7 @@ impl Course {
         [self.prefix(), format!("{key:02}").into_bytes()].concat()
     }
 
-    /// What one transaction shall do. `below` draws numbers below the one given.
+    /// Generates one transaction. `below(n)` returns a random number less than `n`.
     pub fn plan(&self, mut below: impl FnMut(u64) -> u64, values: &AtomicI64) -> Plan {
         let way = match below(10) {
             0..5 => Way::Interactive,
@@ -110,8 +113,8 @@ impl Course {
                 steps.push(Step::Change { key: to, keep, value: value(), by: amount });
             }
             Way::AtOnce | Way::Interactive => {
-                // Of two writes that depend on what is there, one may happen without the other: nobody would know of which, if the
-                // answer were lost.
+                // Of two conditional writes, one may happen without the other. If the reply were
+                // lost, the checker could not know which.
                 let changes_max = if way == Way::AtOnce && self.workload == Workload::Set { 1 } else { u64::MAX };
                 let mut changes = 0;
                 for _ in 0..1 + below(4) {
@@ -132,7 +135,7 @@ impl Course {
     }
 }
 
-/// What a transaction has done so far.
+/// Records the actions of a running transaction.
 #[derive(Clone, Debug)]
 pub struct Doing {
     course: Course,
@@ -146,7 +149,7 @@ impl Doing {
 
     fn numbers(bytes: &[u8]) -> Vec<i64> {
         let chunks = bytes.chunks(8);
-        chunks.map(|chunk| i64::from_le_bytes(chunk.try_into().expect("whole numbers were written"))).collect()
+        chunks.map(|chunk| i64::from_le_bytes(chunk.try_into().expect("values consist of 8-byte integers"))).collect()
     }
 
     fn read(&self, key: u64, found: Option<&[u8]>) -> Action {
@@ -157,13 +160,13 @@ impl Doing {
         }
     }
 
-    /// A key was read.
+    /// Records a read.
     pub fn looked(&mut self, key: u64, found: Option<&[u8]>) {
         let action = self.read(key, found);
         self.actions.push(action);
     }
 
-    /// A key was read in order to be changed; what to write, if it shall be.
+    /// Records a read for an update. Returns the value to write, if any.
     pub fn change(&mut self, key: u64, found: Option<&[u8]>, value: i64, by: i64) -> Option<Vec<u8>> {
         let write = match self.course.workload {
             Workload::Lists => {
@@ -187,7 +190,8 @@ impl Doing {
         Some(write)
     }
 
-    /// All keys of the course were read at one moment; those not among the rows are not there. An error: money was made or lost.
+    /// Records an atomic read of all keys of the instance. Keys missing from `rows` are absent.
+    /// Fails if the bank's balances do not sum to zero.
     pub fn looked_at_all<'r>(&mut self, rows: impl Iterator<Item = (&'r [u8], &'r [u8])>) -> Result<(), String> {
         let rows: Vec<_> = rows.collect();
         for key in 0..self.course.keys() {
@@ -204,7 +208,7 @@ impl Doing {
         Ok(())
     }
 
-    /// Nobody knows whether it happened, nor what it read.
+    /// The actions of a transaction whose outcome and reads are unknown: its intended writes.
     pub fn unknown(course: Course, plan: &Plan) -> Vec<Action> {
         let wanted = plan.steps.iter().filter_map(|step| match *step {
             Step::Change { key, value, .. } if course.workload == Workload::Lists => {
@@ -217,7 +221,7 @@ impl Doing {
     }
 }
 
-/// What became of many courses.
+/// Totals over the checked workload instances.
 #[derive(Clone, Copy, Default, Debug, PartialEq, Eq)]
 pub struct Judged {
     pub courses: u64,
@@ -225,12 +229,13 @@ pub struct Judged {
     pub committed: u64,
     pub aborted: u64,
     pub unknown: u64,
-    /// Courses of which the second checker did not say.
+    /// Histories for which the second checker gave no verdict.
     pub undecided: u64,
 }
 
 impl Judged {
-    /// Panics if the second checker has left more than two histories and a tenth of all undecided: it would check nothing then.
+    /// Adds `other`. Panics if the second checker left more than two histories plus a tenth of all
+    /// undecided, because it would then check too little.
     pub fn add(&mut self, other: &Judged) {
         let Judged { courses, transactions, committed, aborted, unknown, undecided } = other;
         self.courses += courses;
@@ -248,13 +253,13 @@ impl std::fmt::Display for Judged {
         let Judged { courses, transactions, committed, aborted, unknown, undecided } = self;
         write!(
             f,
-            "{transactions} transactions in {courses} courses: {committed} committed, {aborted} aborted, {unknown} of unknown outcome; \
-             the second checker did not decide {undecided} courses"
+            "{transactions} transactions in {courses} histories: {committed} committed, {aborted} aborted, {unknown} of unknown outcome; \
+             the second checker left {undecided} histories undecided"
         )
     }
 }
 
-/// Ask both checkers about one course.
+/// Runs both checkers on the history of one workload instance.
 pub fn judge(history: &[Txn]) -> Result<Judged, String> {
     use super::second_opinion::{Opinion, strictly_serializable};
     let anomalies = super::check(history);

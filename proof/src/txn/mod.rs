@@ -1,12 +1,13 @@
-//! Transactions: which anomalies a history shows.
+//! The transaction checker: finds isolation anomalies in a history.
 //!
-//! After Adya ("Weak consistency", 1999) and Elle (Kingsbury and Alvaro, 2020): from what was read, [`infer`] finds which
-//! transaction must come before which, and [`cycles`] the cycles among them, each of which is an anomaly with a name. With
-//! real time among the orders, a history without any is strictly serializable as far as its reads can tell.
-//! [`second_opinion`] asks another checker.
+//! Follows Adya ("Weak consistency", 1999) and Elle (Kingsbury and Alvaro, 2020). [`infer`] derives
+//! a dependency graph from the values read, and [`cycles`] finds its cycles, each of which is a
+//! named anomaly. With real-time edges included, a history without anomalies is strictly
+//! serializable as far as its reads reveal. [`cross_check`] runs an independent checker.
 //!
-//! Two kinds of object: lists that are appended to (a read tells the whole order of writes) and registers whose every
-//! write has its own value (the order is known only where a transaction read before it wrote, or where time decides).
+//! There are two kinds of object. In an append-only list, a read reveals the whole order of writes.
+//! In a register, each write has a unique value, and the order is known only where a transaction
+//! read before it wrote, or from real time.
 
 pub mod cycles;
 mod graph;
@@ -20,8 +21,8 @@ pub use history::{Action, Outcome, Txn};
 
 use infer::{Inferred, Order, infer};
 
-/// Every anomaly that a strictly serializable database may not show; none for a good history. Cycles that need real time are
-/// looked for only if there are no others.
+/// Returns every anomaly that strict serializability forbids, or none for a valid history. Cycles
+/// that need real-time edges are searched for only if there are no other anomalies.
 pub fn check(history: &[Txn]) -> Vec<Anomaly> {
     let Inferred { graph, mut anomalies } = infer(history, Order::Logical);
     anomalies.extend(cycles::cycles(&graph, false));
@@ -31,7 +32,7 @@ pub fn check(history: &[Txn]) -> Vec<Anomaly> {
     anomalies
 }
 
-/// As [`check`] without real time: what no serializable database may show.
+/// Like [`check`] without real time: returns the anomalies that serializability forbids.
 pub fn check_serializable(history: &[Txn]) -> Vec<Anomaly> {
     let Inferred { graph, mut anomalies } = infer(history, Order::Logical);
     anomalies.extend(cycles::cycles(&graph, false));

@@ -1,4 +1,4 @@
-//! The crate `adya` on the same history: another's reading of the same papers.
+//! Cross-checks a history with the `adya` crate, an independent implementation of the same papers.
 
 use std::collections::BTreeSet;
 
@@ -7,22 +7,23 @@ use serde_json::{Value, json};
 
 use super::history::{Action, Outcome, Txn};
 
-/// What the other checker says of strict serializability.
+/// The second checker's verdict on strict serializability.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Opinion {
     Good,
-    /// The names of the anomalies, in its words.
+    /// The anomalies, as that checker names them.
     Bad(Vec<String>),
     Undecided,
 }
 
-/// Ask about a history of lists, or of registers, which the other checker does not take together.
+/// Checks a history of lists or of registers. The second checker does not accept both in one
+/// history.
 pub fn strictly_serializable(history: &[Txn]) -> Opinion {
     let lists = |action: &Action| matches!(action, Action::Append { .. } | Action::ReadList { .. });
     let kinds: BTreeSet<bool> = history.iter().flat_map(|txn| &txn.actions).map(lists).collect();
     assert!(kinds.len() <= 1, "lists and registers in one history");
     let workload = if kinds.contains(&true) { Workload::ListAppend } else { Workload::RwRegister };
-    let parsed = adya::History::from_json(&json(history)).expect("it is written in its own format");
+    let parsed = adya::History::from_json(&json(history)).expect("the history is in the checker's format");
     let options = Opts { linearizable_keys: true, wfr_keys: true, ..Opts::default() };
     let report = adya::check(&parsed, workload, &options);
     match report.valid {
@@ -32,7 +33,8 @@ pub fn strictly_serializable(history: &[Txn]) -> Opinion {
     }
 }
 
-/// The history in the format of Jepsen: askings and ends, each transaction a process of its own.
+/// Encodes the history in Jepsen's format: invocations and completions, with one process per
+/// transaction.
 fn json(history: &[Txn]) -> String {
     let last = history.iter().map(end_or_asked).max().unwrap_or(0) + 1;
     let mut events: Vec<(u64, bool, usize, &str)> = Vec::new();

@@ -1,12 +1,13 @@
-//! The linearizability check: every known-bad history of one key is refused, every good one accepted, and random ones that come
-//! from a correct register are accepted until something in them is changed that no order explains.
+//! Tests of the linearizability checker. Known invalid histories of one key are rejected and valid
+//! ones accepted. Random histories of a correct register are accepted until a result is changed to
+//! one that no order explains.
 
 use corering_proof::history::{Call, End, History};
 use corering_proof::linear::{check, check_within};
 use corering_proof::register::{Condition, Op, Ret};
 use proptest::prelude::*;
 
-/// A call that took from `asked` to `at`.
+/// A call that ran from `invoked` to `at`.
 fn call(client: u32, op: Op, asked: u64, at: u64, ret: Ret) -> Call<Op, Ret> {
     Call { client, key: 1, op, asked, end: End::Answered { at, ret } }
 }
@@ -31,8 +32,8 @@ fn bad() -> Vec<Named> {
             vec![call(0, Put(1), 1, 2, Ret::Done), call(0, Put(2), 3, 4, Ret::Done), call(1, Get, 5, 6, value(1))],
         ),
         ("a lost write", vec![call(0, Put(1), 1, 2, Ret::Done), call(1, Get, 3, 4, NOTHING)]),
-        ("a value that nobody wrote", vec![call(0, Put(1), 1, 2, Ret::Done), call(1, Get, 1, 4, value(7))]),
-        ("a read of a write that is yet to come", vec![call(1, Get, 1, 2, value(1)), call(0, Put(1), 3, 4, Ret::Done)]),
+        ("a value that was never written", vec![call(0, Put(1), 1, 2, Ret::Done), call(1, Get, 1, 4, value(7))]),
+        ("a read of a future write", vec![call(1, Get, 1, 2, value(1)), call(0, Put(1), 3, 4, Ret::Done)]),
         (
             "two reads that see two writes in opposite orders",
             vec![
@@ -53,28 +54,28 @@ fn bad() -> Vec<Named> {
             ],
         ),
         (
-            "a lost addition",
+            "a lost increment",
             vec![
                 call(0, Incr(1), 1, 5, Ret::Sum(1)),
                 call(1, Incr(1), 2, 6, Ret::Sum(1)),
                 call(2, Get, 7, 8, value(1)),
             ],
         ),
-        ("an addition applied twice", vec![call(0, Incr(1), 1, 2, Ret::Sum(1)), call(1, Get, 3, 4, value(2))]),
+        ("an increment applied twice", vec![call(0, Incr(1), 1, 2, Ret::Sum(1)), call(1, Get, 3, 4, value(2))]),
         (
-            "an unanswered addition applied twice",
+            "an indeterminate increment applied twice",
             vec![lost(0, Incr(1), 1), call(1, Get, 3, 4, value(1)), call(1, Get, 5, 6, value(2))],
         ),
         (
-            "an unanswered write that was seen and is gone",
+            "an indeterminate write that was observed and then lost",
             vec![lost(0, Put(1), 1), call(1, Get, 3, 4, value(1)), call(1, Get, 5, 6, NOTHING)],
         ),
         (
-            "an answered write lost behind an unanswered one",
+            "an acknowledged write lost after an indeterminate one",
             vec![call(0, Put(1), 1, 2, Ret::Done), lost(1, Put(2), 3), call(0, Get, 4, 5, NOTHING)],
         ),
         (
-            "an unanswered write that comes back after a later one was seen over it",
+            "an indeterminate write that reappears after it was overwritten",
             vec![
                 lost(0, Put(1), 1),
                 call(1, Get, 2, 3, value(1)),
@@ -83,11 +84,11 @@ fn bad() -> Vec<Named> {
             ],
         ),
         (
-            "an unanswered write that took effect before it was asked for",
+            "an indeterminate write that took effect before its invocation",
             vec![call(1, Get, 1, 2, value(1)), lost(0, Put(1), 3)],
         ),
         (
-            "a deleted value that is back",
+            "a deleted value that reappears",
             vec![
                 call(0, Put(1), 1, 2, Ret::Done),
                 call(0, Delete, 3, 4, Ret::Existed(true)),
@@ -95,18 +96,18 @@ fn bad() -> Vec<Named> {
             ],
         ),
         (
-            "a delete that found nothing where there was something",
+            "a delete that misses an existing key",
             vec![call(0, Put(1), 1, 2, Ret::Done), call(1, Delete, 3, 4, Ret::Existed(false))],
         ),
         (
-            "two that were both first",
+            "two successful puts if absent",
             vec![
                 call(0, PutIf(Condition::Absent, 1), 1, 5, Ret::Taken(true)),
                 call(1, PutIf(Condition::Absent, 2), 2, 6, Ret::Taken(true)),
             ],
         ),
         (
-            "a comparison that held for two",
+            "two successful compare-and-sets of one value",
             vec![
                 call(0, Put(1), 1, 2, Ret::Done),
                 call(0, PutIf(Condition::Equal(1), 2), 3, 6, Ret::Taken(true)),
@@ -114,7 +115,7 @@ fn bad() -> Vec<Named> {
             ],
         ),
         (
-            "a refused write that was done",
+            "a rejected write that took effect",
             vec![
                 call(0, Put(1), 1, 2, Ret::Done),
                 call(0, PutIf(Condition::Absent, 2), 3, 4, Ret::Taken(false)),
@@ -122,19 +123,19 @@ fn bad() -> Vec<Named> {
             ],
         ),
         (
-            "a write if present that was done with nothing there",
+            "a successful put if present on an absent key",
             vec![call(0, PutIf(Condition::Present, 2), 3, 4, Ret::Taken(true))],
         ),
-        ("an answer of another kind", vec![call(0, Put(1), 1, 2, NOTHING)]),
+        ("a result of the wrong type", vec![call(0, Put(1), 1, 2, NOTHING)]),
     ]
 }
 
 fn good() -> Vec<Named> {
     use Op::*;
     vec![
-        ("nothing at all", vec![]),
+        ("an empty history", vec![]),
         (
-            "a read at once with a write sees either",
+            "a read concurrent with a write sees either value",
             vec![
                 call(0, Put(1), 1, 2, Ret::Done),
                 call(0, Put(2), 3, 10, Ret::Done),
@@ -143,7 +144,7 @@ fn good() -> Vec<Named> {
             ],
         ),
         (
-            "an unanswered write is seen long afterwards",
+            "an indeterminate write is observed much later",
             vec![
                 lost(0, Put(1), 1),
                 call(1, Put(2), 2, 3, Ret::Done),
@@ -151,21 +152,21 @@ fn good() -> Vec<Named> {
                 call(1, Get, 6, 7, value(1)),
             ],
         ),
-        ("an unanswered write is never seen", vec![lost(0, Put(1), 1), call(1, Get, 4, 5, NOTHING)]),
+        ("an indeterminate write is never observed", vec![lost(0, Put(1), 1), call(1, Get, 4, 5, NOTHING)]),
         (
-            "an unanswered delete explains what is gone",
+            "an indeterminate delete explains a missing value",
             vec![call(0, Put(1), 1, 2, Ret::Done), lost(1, Delete, 1), call(0, Get, 4, 5, NOTHING)],
         ),
         (
-            "an unanswered read says nothing",
+            "an indeterminate read adds no constraint",
             vec![lost(1, Get, 0), call(0, Put(1), 1, 2, Ret::Done), call(0, Get, 4, 5, value(1))],
         ),
         (
-            "the answers of the same moment are at once",
+            "events with equal times are concurrent",
             vec![call(0, Put(1), 1, 3, Ret::Done), call(1, Get, 3, 4, NOTHING)],
         ),
         (
-            "additions in any order",
+            "increments in any order",
             vec![
                 call(0, Incr(1), 1, 9, Ret::Sum(6)),
                 call(1, Incr(5), 1, 9, Ret::Sum(5)),
@@ -175,7 +176,7 @@ fn good() -> Vec<Named> {
             ],
         ),
         (
-            "a comparison fails because of an unanswered write",
+            "a compare-and-set fails because of an indeterminate write",
             vec![
                 call(0, Put(1), 1, 2, Ret::Done),
                 lost(1, Put(2), 1),
@@ -218,7 +219,8 @@ fn a_search_that_gives_up_says_so() {
     assert!(refusal.undecided && refusal.to_string().contains("could not be decided"), "{refusal}");
 }
 
-/// What a correct register answers, each call at a moment of its own between its asking and its answer.
+/// A generated call on a correct register. It takes effect at a distinct time between its
+/// invocation and its completion.
 #[derive(Clone, Debug)]
 struct Made {
     client: u32,
@@ -226,7 +228,7 @@ struct Made {
     before: u64,
     after: u64,
     answered: bool,
-    /// Of those without an answer.
+    /// Whether a call without a reply took effect.
     done: bool,
 }
 
@@ -245,7 +247,7 @@ fn made() -> impl Strategy<Value = Vec<Made>> {
     prop::collection::vec(one, 1..60)
 }
 
-/// In the order of the list, ten units apart.
+/// Applies the calls in list order, ten time units apart.
 fn play(made: &[Made]) -> History<Op, Ret> {
     let mut state = None;
     let mut history = Vec::new();
@@ -264,7 +266,7 @@ fn play(made: &[Made]) -> History<Op, Ret> {
     history
 }
 
-/// All orders, tried one by one: for histories small enough.
+/// Tries every order. Only for small histories.
 fn brute_force(history: &[Call<Op, Ret>], left: u32, state: Option<i64>) -> bool {
     let is_left = |n: &usize| left & 1 << n != 0;
     let answer = |n: usize| match history[n].end {
@@ -297,7 +299,7 @@ proptest! {
         }
     }
 
-    /// A sum or a value that no sequence of these calls can have.
+    /// Changes a result to a sum or value that no order of these calls can produce.
     #[test]
     fn an_impossible_answer_is_refused(made in made(), at in any::<prop::sample::Index>()) {
         let mut history = play(&made);
@@ -312,7 +314,7 @@ proptest! {
         prop_assert!(matches!(check(history), Err(refusal) if !refusal.undecided), "changed at {}", at);
     }
 
-    /// Any answer changed: the verdict is the one of trying every order.
+    /// After any result is changed, the verdict matches that of brute force.
     #[test]
     fn the_verdict_is_that_of_trying_every_order(
         made in prop::collection::vec(made(), 1..2).prop_map(|mut all| { let mut one = all.remove(0); one.truncate(7); one }),

@@ -1,4 +1,4 @@
-//! The judges of histories, against histories of which the answer is known.
+//! Tests the history checkers against histories with known verdicts.
 
 mod linear;
 mod txn;

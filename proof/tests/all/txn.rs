@@ -1,5 +1,6 @@
-//! The transaction check: each anomaly of the catalogue is found under its name, good histories show none, and another checker
-//! (the crate `adya`) agrees, on these and on random ones.
+//! Tests of the transaction checker. Each anomaly in the catalogue is found and named correctly,
+//! and valid histories show none. A second checker (the `adya` crate) agrees on these and on random
+//! histories.
 
 use corering_proof::txn::second_opinion::{Opinion, strictly_serializable};
 use corering_proof::txn::{Action, Kind, Outcome, Txn, check, check_serializable};
@@ -9,7 +10,7 @@ fn txn(asked: u64, at: u64, actions: Vec<Action>) -> Txn {
     Txn { client: 0, actions, asked, outcome: Outcome::Committed { at } }
 }
 
-/// All at once.
+/// A transaction that is concurrent with all others.
 fn at_once(actions: Vec<Action>) -> Txn {
     txn(1, 100, actions)
 }
@@ -37,7 +38,7 @@ fn empty(key: u64) -> Action {
 struct Bad {
     name: &'static str,
     kind: Kind,
-    /// Only because of real time.
+    /// It is an anomaly only in real time.
     real_time: bool,
     history: Vec<Txn>,
 }
@@ -112,7 +113,7 @@ fn of_lists() -> Vec<Bad> {
             ],
         ),
         bad(
-            "write skew that nobody read",
+            "write skew that no read observes",
             Kind::G2,
             vec![
                 at_once(vec![list(1, &[]), list(2, &[]), append(1, 1)]),
@@ -159,17 +160,17 @@ fn of_lists() -> Vec<Bad> {
         ),
         late("lost write", Kind::GSingle, vec![txn(1, 2, vec![append(1, 1)]), txn(3, 4, vec![list(1, &[])])]),
         late(
-            "a write of unknown outcome that was seen and is gone",
+            "a write of unknown outcome that was observed and then lost",
             Kind::GSingle,
             vec![unknown(1, vec![append(1, 1)]), txn(3, 4, vec![list(1, &[1])]), txn(5, 6, vec![list(1, &[])])],
         ),
         late(
-            "writes in an order against time",
+            "writes ordered against real time",
             Kind::G0,
             vec![txn(1, 2, vec![append(1, 1)]), txn(3, 4, vec![append(1, 2)]), txn(5, 6, vec![list(1, &[2, 1])])],
         ),
         late(
-            "a read of what is yet to be written",
+            "a read of a future write",
             Kind::G1c,
             vec![txn(1, 2, vec![list(1, &[1])]), txn(3, 4, vec![append(1, 1)])],
         ),
@@ -234,7 +235,7 @@ fn of_registers() -> Vec<Bad> {
             ],
         ),
         late(
-            "a write of unknown outcome that was seen and is gone",
+            "a write of unknown outcome that was observed and then lost",
             Kind::GSingle,
             vec![unknown(1, vec![write(1, 1)]), txn(3, 4, vec![read(1, 1)]), txn(5, 6, vec![empty(1)])],
         ),
@@ -247,12 +248,13 @@ fn every_anomaly_is_found_under_its_name() {
         let found = check(&history);
         let named = |a: &&corering_proof::txn::Anomaly| a.kind == kind && a.real_time == real_time;
         assert!(found.iter().any(|a| named(&a)), "{name}: {found:?}");
-        // Without real time the late ones are nothing, and the others the same.
+        // Without real time, the real-time anomalies disappear and the others remain.
         assert_eq!(check_serializable(&history).is_empty(), real_time, "{name}");
     }
 }
 
-/// What the other checker passes over: it takes a value that nobody wrote for one written before the history began.
+/// The cases that the second checker misses: it assumes that an unknown value was written before
+/// the history started.
 const BEYOND_THE_OTHER: [&str; 2] = ["out of thin air", "out of thin air"];
 
 #[test]
@@ -268,10 +270,10 @@ fn good_histories_show_none() {
     let good = [
         vec![],
         vec![at_once(vec![append(1, 1), list(1, &[1])]), at_once(vec![list(1, &[1]), append(1, 2), list(1, &[1, 2])])],
-        // An unknown one that was not done, and one that was.
+        // An indeterminate transaction that did not commit, and one that did.
         vec![unknown(1, vec![append(1, 1)]), txn(3, 4, vec![list(1, &[])])],
         vec![unknown(1, vec![append(1, 1)]), txn(3, 4, vec![list(1, &[])]), txn(5, 6, vec![list(1, &[1])])],
-        // What an aborted one read is its own affair.
+        // The reads of an aborted transaction are not checked.
         vec![aborted(vec![list(1, &[7]), append(1, 1)]), txn(3, 4, vec![list(1, &[])])],
         vec![txn(1, 9, vec![append(1, 1)]), txn(2, 3, vec![list(1, &[])]), txn(4, 5, vec![list(1, &[1])])],
         vec![txn(1, 2, vec![write(1, 1)]), txn(3, 4, vec![read(1, 1), write(1, 2)]), txn(5, 6, vec![read(1, 2)])],
@@ -290,7 +292,7 @@ struct Made {
     actions: Vec<(bool, u64)>,
     before: u64,
     after: u64,
-    /// 0: aborted; 1: unknown and done; 2: unknown and not done; else committed.
+    /// 0: aborted; 1: unknown and applied; 2: unknown and not applied; otherwise committed.
     fate: u8,
 }
 
@@ -305,7 +307,7 @@ fn made() -> impl Strategy<Value = Vec<Made>> {
     prop::collection::vec(one, 1..40)
 }
 
-/// One after the other, ten units apart; so the history is strictly serializable.
+/// Runs the transactions serially, ten time units apart, so the history is strictly serializable.
 fn play(made: &[Made], lists: bool) -> Vec<Txn> {
     let mut state: std::collections::BTreeMap<u64, Vec<i64>> = Default::default();
     let mut value = 0;
@@ -341,7 +343,7 @@ fn play(made: &[Made], lists: bool) -> Vec<Txn> {
         .collect()
 }
 
-/// Make one read show less than it did: the list or the register as it was one write earlier.
+/// Makes one list read stale by dropping its last element.
 fn set_back(history: &mut [Txn], at: prop::sample::Index) -> bool {
     let mut reads: Vec<&mut Action> = history
         .iter_mut()
@@ -370,7 +372,7 @@ proptest! {
         prop_assert!(!matches!(strictly_serializable(&history), Opinion::Bad(_)));
     }
 
-    /// A read set back may still be explained, where transactions were at once. Then both checkers say so.
+    /// A stale read may still be valid if transactions were concurrent. Both checkers must agree.
     #[test]
     fn both_checkers_say_the_same_of_a_read_that_was_set_back(made in made(), at in any::<prop::sample::Index>()) {
         let mut history = play(&made, true);
@@ -381,7 +383,7 @@ proptest! {
         }
     }
 
-    /// One after the other without overlap, a read set back has no explanation.
+    /// Without concurrency, a stale read is always an anomaly.
     #[test]
     fn a_read_that_was_set_back_is_found_where_time_leaves_no_choice(
         made in made(),

@@ -1,4 +1,5 @@
-//! A small closed database that holds something of every kind, and what every look at it must show.
+//! The fixture for bit rot: a small closed database with every kind of data, and the expected
+//! result of reading it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,21 +19,21 @@ const EPHEMERAL: &[u8] = b"ephemeral";
 const EXPIRING: &[u8] = b"expiring";
 const HOUR: Duration = Duration::from_secs(3_600);
 
-/// A closed database.
+/// A closed database and its expected contents.
 pub struct Closed {
     pub disk: Disk,
     pub right: Seen,
     transaction: TransactionId,
 }
 
-/// All that can be asked of it.
+/// Everything that can be read from the database.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Seen {
     values: BTreeMap<Vec<u8>, (Vec<u8>, Expiry)>,
     sessions: Vec<(SessionId, Vec<u8>)>,
-    /// Who holds the lock, how, and by which token.
+    /// The lock's holders, with their modes and tokens.
     holds: Vec<(SessionId, Mode, FencingToken)>,
-    /// Whose the ephemeral key is.
+    /// The session that owns the ephemeral key.
     owner: Option<SessionId>,
     fate: Option<CommitTs>,
 }
@@ -45,19 +46,19 @@ fn name(key: u64) -> Vec<u8> {
     format!("key:{key:04}").into_bytes()
 }
 
-/// Long enough to be told from all else, in whatever log.
+/// A value that is long enough to be found unambiguously in any log.
 fn part(of: &[u8]) -> Vec<u8> {
     [b"a part of a commit over two shards, of ".as_slice(), of].concat()
 }
 
-/// Two keys of different shards.
+/// Two keys on different shards.
 fn apart(client: &Client) -> [Vec<u8>; 2] {
     let other = |n: &u64| client.shard_of(&name(*n)) != client.shard_of(&name(KEYS));
     [KEYS, (KEYS + 1..).find(other).expect("the ring has two shards")].map(name)
 }
 
-/// Two shards with tables of several runs, deletes and values of all sizes, and a log that was trimmed; then what is no plain value,
-/// with a commit over both shards.
+/// Builds two shards with several sorted runs, tombstones, values of all sizes and a trimmed log.
+/// Then adds everything that is not a plain value, and a cross-shard commit.
 pub fn closed() -> Result<Closed, String> {
     let sim = Sim::with(3, SimConfig::of_seed(3), Disk::new());
     let host = sim.host();
@@ -73,7 +74,7 @@ pub fn closed() -> Result<Closed, String> {
     let disk = sim.disk(|disk| disk.clone());
     sim.power_off();
     if !parts.iter().all(|value| is_logged(&disk, value)) {
-        return Err("a part of the commit is in no log".to_owned());
+        return Err("a part of the cross-shard commit is not in any log".to_owned());
     }
     let again = Sim::with(3, SimConfig::of_seed(3), disk.clone());
     let right = again.block_on(look(again.clone(), transaction)).map_err(text)?.map_err(text)?;
@@ -81,7 +82,7 @@ pub fn closed() -> Result<Closed, String> {
     let is_whole = right.sessions.len() == 1 && right.holds.len() == 1 && right.owner.is_some() && right.fate.is_some();
     let has = |key: &[u8]| right.values.contains_key(key);
     if !is_whole || ![EPHEMERAL, EXPIRING].into_iter().all(has) || right.values.len() < KEYS as usize {
-        return Err(format!("something is missing: {right:?}"));
+        return Err(format!("the fixture is incomplete: {right:?}"));
     }
     Ok(Closed { disk, right, transaction })
 }
@@ -94,7 +95,8 @@ async fn fill(engine: &Engine, client: &Client) -> Result<(), Error> {
                 client.delete(KS, &name(key), options).await?;
             } else {
                 let len = [9, 60, 300, 1_500, 5_000][((key + round) % 5) as usize];
-                // The second tables have packed blocks, the first plain ones.
+                // The tables of the second round have compressed blocks, those of the first
+                // uncompressed ones.
                 let (mut rng, kinds) = (Rng::new(key * 3 + round), if round == 1 { 1 } else { 256 });
                 let value: Vec<u8> = (0..len).map(|_| (key * 3 + round + rng.below(kinds)) as u8).collect();
                 client.put(KS, &name(key), &value, options).await?;
@@ -107,7 +109,7 @@ async fn fill(engine: &Engine, client: &Client) -> Result<(), Error> {
     Ok(())
 }
 
-/// Gives the transaction that committed, and what it wrote on each shard.
+/// Returns the ID of the committed transaction and the value that it wrote on each shard.
 async fn add_all_kinds(client: &Client) -> Result<(TransactionId, [Vec<u8>; 2]), Error> {
     let session = client.create_session(NewSession { ttl: HOUR, label: b"of the rot".to_vec() }).await?;
     let (mode, wait, lease) = (Mode::Exclusive, Wait::No, Some(HOUR));
@@ -129,7 +131,7 @@ fn sync() -> WriteOptions {
     WriteOptions { durability: Some(Durability::Sync), ..WriteOptions::default() }
 }
 
-/// Whether a log has these bytes.
+/// Whether any log segment contains these bytes.
 fn is_logged(disk: &Disk, bytes: &[u8]) -> bool {
     disk.files().into_iter().any(|(path, _)| {
         let content = disk.read(&path).unwrap_or_default();
@@ -138,7 +140,7 @@ fn is_logged(disk: &Disk, bytes: &[u8]) -> bool {
 }
 
 impl Closed {
-    /// Everything in what is left of it; a view of the machine that it is on.
+    /// Opens the possibly corrupted database on `sim` and reads everything.
     pub async fn look(&self, sim: Sim) -> Result<Seen, Error> {
         look(sim, self.transaction).await
     }
@@ -151,7 +153,7 @@ async fn look(sim: Sim, transaction: TransactionId) -> Result<Seen, Error> {
     seen.and_then(|seen| closed.map(|()| seen))
 }
 
-/// By key, and by scans in both directions, which must agree.
+/// Reads by key and by scans in both directions, which must agree.
 async fn look_at_all(client: &Client, transaction: TransactionId) -> Result<Seen, Error> {
     let mut values = BTreeMap::new();
     let keys = (0..KEYS).map(name).chain(apart(client)).chain([EPHEMERAL.to_vec(), EXPIRING.to_vec()]);

@@ -1,8 +1,11 @@
-//! What watches must tell, and what they told, over all lives.
+//! The oracle for watches: which events they must deliver and which they delivered, across all
+//! epochs.
 //!
-//! Guards: a watch tells of commits in their order, each change once, as it was written and with the number that its writer was told;
-//! of no write that was refused; of every write answered since it began, over deaths too if that was durable.
-//! Leaves out: which deletes there are that nobody answered a number for: ends by time, ends of sessions.
+//! Guards: a watch delivers commits in order and each change once, with the value written and the
+//! commit timestamp that the writer received. It delivers no rejected write. It delivers every
+//! write acknowledged since it started, across crashes too if the write was durable.
+//! Does not check: deletes for which no client received a commit timestamp (expiry, end of a
+//! session).
 
 use std::collections::BTreeMap;
 
@@ -13,24 +16,24 @@ use super::model::number_of;
 
 pub type Key = (Keyspace, Vec<u8>);
 
-/// A write that was answered: the number of its value; none for a delete.
+/// An acknowledged write. `number` identifies its value and is `None` for a delete.
 #[derive(Clone, Copy, Debug)]
 struct Answered {
     number: Option<u64>,
     durable: bool,
 }
 
-/// Somebody who watches a prefix, and goes on where it was.
+/// A client's watch on a prefix, which resumes from its last position.
 #[derive(Clone, Debug)]
 pub struct Watcher {
     pub keyspace: Keyspace,
     pub prefix: Vec<u8>,
-    /// Everything up to here was told; none: it has not begun.
+    /// Everything up to this commit was delivered; `None` if the watch has not started.
     pub reached: Option<CommitTs>,
-    /// Everything after this must be told.
+    /// Everything after this commit must be delivered.
     since: CommitTs,
     told: BTreeMap<(CommitTs, Vec<u8>), Option<u64>>,
-    /// By the numbers of values.
+    /// The commit at which each value was delivered, by value number.
     numbers: BTreeMap<u64, CommitTs>,
 }
 
@@ -49,28 +52,28 @@ impl Watcher {
 
 #[derive(Clone, Default, Debug)]
 pub struct Changes {
-    /// Of each value that was tried, its key, or the beginning of that.
+    /// The key, or key prefix, of each attempted write, by value number.
     tried: BTreeMap<u64, Key>,
     answered: BTreeMap<(CommitTs, Key), Answered>,
-    /// The commits of values, as far as they were answered.
+    /// The commit of each acknowledged value.
     commits: BTreeMap<u64, CommitTs>,
     watchers: BTreeMap<usize, Watcher>,
-    /// The disk lost a write of a log in this life: what was answered may be gone after it.
+    /// The disk lost a log write in this epoch, so acknowledged writes may be gone afterwards.
     lied: bool,
 }
 
 impl Changes {
-    /// A value is about to be written.
+    /// Records that a value is about to be written.
     pub fn tried(&mut self, number: u64, keyspace: Keyspace, key: Vec<u8>) {
         self.tried.insert(number, (keyspace, key));
     }
 
-    /// The write was refused and did nothing.
+    /// Records that the write was rejected and had no effect.
     pub fn refused(&mut self, number: u64) -> Result<(), String> {
         self.tried.remove(&number);
         match self.watchers.values().find_map(|watcher| watcher.numbers.get(&number)) {
             None => Ok(()),
-            Some(at) => Err(format!("a watch told of #{number} at {at}, which was refused")),
+            Some(at) => Err(format!("a watch delivered #{number} at {at}, but that write was rejected")),
         }
     }
 
@@ -87,17 +90,17 @@ impl Changes {
             self.commits.insert(number, at);
             let told = self.watchers.values().find_map(|watcher| watcher.numbers.get(&number));
             if let Some(told) = told.filter(|told| **told != at) {
-                return Err(format!("#{number} was answered as commit {at}, and a watch told of it at {told}"));
+                return Err(format!("#{number} was acknowledged as commit {at}, but a watch delivered it at {told}"));
             }
         }
         if let Some(watcher) = self.watchers.values().find(|watcher| watcher.lacks(at, &key, &answered)) {
-            return Err(format!("commit {at} of {key:?}, {answered:?}, was left out by a watch: {watcher:?}"));
+            return Err(format!("a watch missed commit {at} of {key:?}, {answered:?}: {watcher:?}"));
         }
         self.answered.insert((at, key), answered);
         Ok(())
     }
 
-    /// The watcher of this number, made if there is none.
+    /// Returns the watcher with this number, creating it if needed.
     pub fn watcher(&mut self, number: usize, make: impl FnOnce() -> (Keyspace, Vec<u8>)) -> &mut Watcher {
         self.watchers.entry(number).or_insert_with(|| {
             let (keyspace, prefix) = make();
@@ -107,10 +110,10 @@ impl Changes {
     }
 
     fn get(&mut self, number: usize) -> &mut Watcher {
-        self.watchers.get_mut(&number).expect("a watcher that was made")
+        self.watchers.get_mut(&number).expect("the watcher exists")
     }
 
-    /// It begins at `from`, or goes on there with a gap before it.
+    /// Records that the watch starts at `from`, or resumes there after a gap.
     pub fn begins(&mut self, number: usize, from: CommitTs) {
         let watcher = self.get(number);
         (watcher.reached, watcher.since) = (Some(from), from);
@@ -118,7 +121,7 @@ impl Changes {
 
     pub fn told(&mut self, number: usize, event: &WatchEvent) -> Result<(), String> {
         let (tried, commits) = (&self.tried, &self.commits);
-        let watcher = self.watchers.get_mut(&number).expect("a watcher that was made");
+        let watcher = self.watchers.get_mut(&number).expect("the watcher exists");
         if watcher.reached.is_none_or(|reached| event.at <= reached) {
             return Err(format!("commit {} came after {:?} had been reached", event.at, watcher.reached));
         }
@@ -128,36 +131,36 @@ impl Changes {
                 What::Put { value, .. } => Some(number_of(value)),
                 What::Deleted => None,
             };
-            let wrong = |why: &str| Err(format!("at {} a watch told of {key:?} with {value:?}: {why}", event.at));
+            let wrong = |why: &str| Err(format!("at {} a watch delivered {key:?} with {value:?}: {why}", event.at));
             if !watcher.concerns(&key) {
-                return wrong("it is not watched");
+                return wrong("the key is not watched");
             }
             if let Some(number) = value {
                 let is_tried = tried.get(&number).is_some_and(|of| of.0 == key.0 && key.1.starts_with(&of.1));
                 if !is_tried {
-                    return wrong("nobody tried that, or it was refused");
+                    return wrong("the write was never attempted, or was rejected");
                 }
                 if commits.get(&number).is_some_and(|at| *at != event.at) {
-                    return wrong("it was answered as another commit");
+                    return wrong("the write was acknowledged as another commit");
                 }
                 if watcher.numbers.insert(number, event.at).is_some() {
-                    return wrong("it was told before");
+                    return wrong("the value was already delivered");
                 }
             }
             if watcher.told.insert((event.at, key.1.clone()), value).is_some() {
-                return wrong("the key comes twice in it");
+                return wrong("the key occurs twice in the event");
             }
         }
         watcher.reached = Some(event.at);
         Ok(())
     }
 
-    /// The watch says that everything up to `at` was told.
+    /// Records the watch's claim that everything up to `at` was delivered, and checks it.
     pub fn reached(&mut self, number: usize, at: CommitTs) -> Result<(), String> {
         let watcher = self.get(number);
-        let Some(before) = watcher.reached.replace(at) else { return Err("a watch got on before it began".to_owned()) };
+        let Some(before) = watcher.reached.replace(at) else { return Err("a watch reported progress before it started".to_owned()) };
         if at < before {
-            return Err(format!("the progress of a watch fell from {before} to {at}"));
+            return Err(format!("the progress of a watch went back from {before} to {at}"));
         }
         self.is_complete(number)
     }
@@ -168,12 +171,12 @@ impl Changes {
         match lacking {
             None => Ok(()),
             Some(((at, key), answered)) => {
-                Err(format!("commit {at} of {key:?}, {answered:?}, was left out by a watch"))
+                Err(format!("a watch missed commit {at} of {key:?}, {answered:?}"))
             }
         }
     }
 
-    /// The disk lost a write of a log.
+    /// Records that the disk lost a log write.
     pub fn lied(&mut self) {
         self.lied = true;
     }
@@ -188,12 +191,12 @@ impl Changes {
         }
     }
 
-    /// An opening has read everything back.
+    /// Marks all acknowledged writes durable, after recovery has read them back.
     pub fn recovered(&mut self) {
         self.answered.values_mut().for_each(|answered| answered.durable = true);
     }
 
-    /// What was answered when a call is made that promises durability of all before it.
+    /// Returns the acknowledged writes that a sync starting now must make durable.
     pub fn sync_begins(&self) -> Vec<(CommitTs, Key)> {
         self.answered.iter().filter(|(_, answered)| !answered.durable).map(|(of, _)| of.clone()).collect()
     }

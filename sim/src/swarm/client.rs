@@ -1,9 +1,12 @@
-//! One client: does what the mix lets it, and shows every answer to the models.
+//! A simulated client: runs the operations that the swarm configuration enables and checks every
+//! result against the oracles.
 //!
-//! Guards: an error is taken only if a fault, a limit or a close explains it (`world.rs`); what was refused must have done nothing.
+//! Guards: an error is accepted only if a fault, a limit or a close explains it (`world.rs`). A
+//! rejected operation must have had no effect.
 //!
-//! `write.rs` and `read.rs` are its acts on keys of a shard, `over.rs` those over several shards, `locking.rs` sessions and locks,
-//! `owning.rs` keys of sessions and numbered keys, `watching.rs` watches.
+//! `write.rs` and `read.rs` have the single-shard operations, `cross_shard.rs` the cross-shard
+//! ones, `locking.rs` sessions and locks, `ephemeral.rs` ephemeral and sequential keys, and
+//! `watching.rs` watches.
 
 mod locking;
 mod over;
@@ -27,7 +30,7 @@ use super::mix::Act;
 use super::model::{Content, State, View, WriteId};
 use super::world::{Outcome, World};
 
-/// One client's hands.
+/// The state of one simulated client.
 pub struct Hands {
     pub world: Rc<World>,
     pub engine: Engine,
@@ -39,10 +42,10 @@ pub struct Hands {
     number: usize,
     views: Vec<(Snapshot, View)>,
     sessions: Vec<SessionKey>,
-    /// Keys of sessions of which nobody knows what they hold.
+    /// Ephemeral keys whose value is indeterminate.
     shut: BTreeSet<Vec<u8>>,
     watch: Option<Watch>,
-    /// The age of the transaction whose commit was refused last.
+    /// The number (age) of the transaction that last lost a conflict.
     lost: Option<TxNumber>,
 }
 
@@ -94,16 +97,16 @@ impl Hands {
             Act::Put => self.put(Expiry::NEVER).await.map(|()| "put"),
             Act::PutExpiring => {
                 let expiry = self.soon();
-                self.put(expiry).await.map(|()| "put that expires")
+                self.put(expiry).await.map(|()| "put with expiry")
             }
             Act::PutIf => self.put_if().await.map(|()| "put_if"),
             Act::Delete => self.delete().await.map(|()| "delete"),
             Act::Batch => self.batch().await.map(|()| "batch"),
             Act::Run => self.run().await.map(|()| "run"),
-            Act::BatchOver => self.batch_over().await.map(|()| "batch over shards"),
-            Act::RunOver => self.run_over().await.map(|()| "run over shards"),
+            Act::BatchOver => self.batch_over().await.map(|()| "cross-shard batch"),
+            Act::RunOver => self.run_over().await.map(|()| "cross-shard program"),
             Act::Transact => self.transact().await.map(|()| "transaction"),
-            Act::ReadOver => self.read_over().await.map(|()| "transaction that reads"),
+            Act::ReadOver => self.read_over().await.map(|()| "read-only transaction"),
             Act::Burst => self.burst().await.map(|()| "burst"),
             Act::Count => self.count().await.map(|()| "incr"),
             Act::Get => self.get().map(|()| "get"),
@@ -119,8 +122,8 @@ impl Hands {
             Act::Session => self.session_act().await.map(|()| "session"),
             Act::Lock => self.lock_act().await.map(|()| "lock"),
             Act::Guarded => self.guarded().await.map(|()| "guarded write"),
-            Act::Own => self.own_act().await.map(|()| "key of a session"),
-            Act::Number => self.number_act().await.map(|()| "numbered key"),
+            Act::Own => self.own_act().await.map(|()| "ephemeral key"),
+            Act::Number => self.number_act().await.map(|()| "sequential key"),
             Act::Watch => self.watch_act().await.map(|()| "watch"),
         }?;
         self.world.account.borrow_mut().act(name);
@@ -167,7 +170,7 @@ impl Hands {
 
     fn begin(&mut self, level: Durability, changes: Vec<(usize, State)>) -> WriteId {
         let shards: BTreeSet<u16> = changes.iter().map(|(key, _)| self.shard_of(*key)).collect();
-        // Over several shards it is always durable when it is answered, and when it is seen.
+        // A cross-shard write is always durable before it is acknowledged or visible.
         let at_sync = level == Durability::Sync || shards.len() > 1;
         for (key, state) in &changes {
             if let Some(content) = state {
@@ -178,7 +181,7 @@ impl Hands {
         self.world.model.borrow_mut().begin(shards.into_iter().collect(), at_sync, changes)
     }
 
-    /// Wait for an answer, now and then as a thread would that flushes by itself.
+    /// Waits for a result. Sometimes helps to flush first, as a blocking caller would.
     async fn answer<T>(&mut self, mut pending: Pending<T>) -> Result<T, Error> {
         if self.rng.one_in(self.world.mix.help_one_in) {
             pending.help();
@@ -191,7 +194,8 @@ impl Hands {
             Outcome::Done(commit) => self.answered(id, commit).map_err(|e| format!("{what}: {e}")),
             Outcome::Refused => self.refused(id).map_err(|e| format!("{what}: {e}")),
             Outcome::Unknown => {
-                // What such a key holds is not known any more, so that nothing can be said of the next write to it.
+                // The values of these keys are now indeterminate, so later writes to them could not
+                // be checked.
                 let keys = self.world.model.borrow_mut().unsure(id);
                 self.own.retain(|key| !keys.contains(key));
                 Ok(())
@@ -210,7 +214,7 @@ impl Hands {
         })
     }
 
-    /// It was refused and did nothing.
+    /// Records that the write was rejected and had no effect.
     fn refused(&self, id: WriteId) -> Result<(), String> {
         let (_, changes) = self.world.model.borrow().changes_of(id);
         self.world.model.borrow_mut().refused(id)?;

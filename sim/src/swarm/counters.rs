@@ -1,17 +1,20 @@
-//! Keys that all clients write at once: of counters no count is given twice, none goes back, and none that was answered is lost; in a
-//! lock's register, which holds the token under which it was written last, tokens never fall.
+//! Oracles for keys that all clients write concurrently.
+//!
+//! Guards: a counter never returns the same count twice, never goes back and never loses an
+//! acknowledged increment. A lock's register holds the fencing token of its last write, and that
+//! token never decreases.
 
 use std::collections::BTreeSet;
 
 use corering_engine::Value;
 use corering_simulator::CrashKind;
 
-/// What only grows: how far it must have come.
+/// Lower bounds for a value that only increases.
 #[derive(Clone, Copy, Default, Debug)]
 struct Reached<T> {
     floor: T,
     durable: T,
-    /// What was durable when the disk lost a write of a log in this life.
+    /// The durable value at the time when the disk lost a log write in this epoch.
     owed: Option<T>,
 }
 
@@ -31,13 +34,13 @@ impl<T: Ord + Copy + Default> Reached<T> {
         self.durable = self.durable.max(floor);
     }
 
-    /// The disk lost a write of some log: nothing that becomes durable from now on need be found again.
+    /// Records a lost log write: nothing that becomes durable from now on is guaranteed to survive.
     fn lied(&mut self, astray: bool) {
         let owed = self.owed.get_or_insert(self.durable);
         *owed = if astray { T::default() } else { *owed };
     }
 
-    /// A life ended, by a death or a close.
+    /// Records the end of an epoch, by a crash or a close.
     fn ended(&mut self, death: Option<CrashKind>) {
         if death == Some(CrashKind::Machine) {
             self.floor = self.durable;
@@ -50,16 +53,17 @@ impl<T: Ord + Copy + Default> Reached<T> {
 
 #[derive(Clone, Default, Debug)]
 pub struct Counter {
-    /// What the last opening found, or less if a crash may have taken some of it.
+    /// The value found by the last open, or less if a crash may have lost part of it.
     base: i64,
-    /// Increments tried since and not refused.
+    /// Increments attempted since then and not rejected.
     tried: i64,
     reached: Reached<i64>,
     answers: BTreeSet<i64>,
 }
 
 impl Counter {
-    /// An increment by one is about to be submitted; its answer will be above what is returned.
+    /// Records that an increment by one is about to be submitted. Its result must exceed the
+    /// returned value.
     pub fn begin(&mut self) -> i64 {
         self.tried += 1;
         self.reached.floor
@@ -71,7 +75,7 @@ impl Counter {
 
     pub fn answered(&mut self, count: i64, above: i64, at_sync: bool) -> Result<(), String> {
         if !self.answers.insert(count) || count <= above || count > self.base + self.tried {
-            return Err(format!("an increment was answered {count}, asked for above {above}; {self:?}"));
+            return Err(format!("an increment returned {count}, expected a new count above {above}; {self:?}"));
         }
         self.reached.answered(count, at_sync);
         Ok(())
@@ -80,7 +84,7 @@ impl Counter {
     pub fn read(&mut self, found: Option<&Value>) -> Result<(), String> {
         let count = count_of(found)?;
         if !(self.reached.floor..=self.base + self.tried).contains(&count) {
-            return Err(format!("a counter shows {count}; {self:?}"));
+            return Err(format!("unexpected counter value {count}; {self:?}"));
         }
         self.reached.floor = count;
         Ok(())
@@ -94,17 +98,17 @@ impl Counter {
         self.reached.synced(floor);
     }
 
-    /// The disk lost a write of some log: nothing that becomes durable from now on need be found again.
+    /// Records a lost log write: nothing that becomes durable from now on is guaranteed to survive.
     pub fn lied(&mut self, astray: bool) {
         self.reached.lied(astray);
     }
 
-    /// A life ended, by a death or a close.
+    /// Records the end of an epoch, by a crash or a close.
     pub fn ended(&mut self, death: Option<CrashKind>) {
         self.reached.ended(death);
     }
 
-    /// As an opening found it.
+    /// Checks the value found after recovery and makes it the new base.
     pub fn recovered(&mut self, found: Option<&Value>) -> Result<(), String> {
         self.read(found)?;
         *self = Counter { base: self.reached.floor, reached: Reached::of(self.reached.floor), ..Counter::default() };
@@ -112,7 +116,7 @@ impl Counter {
     }
 }
 
-/// The largest tokens under which a register was written.
+/// The highest fencing tokens with which a register was written.
 #[derive(Clone, Default, Debug)]
 pub struct Register {
     tried: u64,
@@ -120,15 +124,15 @@ pub struct Register {
 }
 
 impl Register {
-    /// A write under this token is about to be submitted.
+    /// Records that a write with this token is about to be submitted.
     pub fn begin(&mut self, token: u64) {
         self.tried = self.tried.max(token);
     }
 
-    /// It was done, and found the token of the one before.
+    /// Records an acknowledged write that overwrote the token `before`.
     pub fn answered(&mut self, token: u64, before: u64, at_sync: bool) -> Result<(), String> {
         if before > token {
-            return Err(format!("a write of token {token} came behind that of {before}; {self:?}"));
+            return Err(format!("a write with token {token} succeeded after one with token {before}; {self:?}"));
         }
         self.reached.answered(token, at_sync);
         Ok(())
@@ -150,10 +154,10 @@ impl Register {
         self.reached.ended(death);
     }
 
-    /// As an opening found it.
+    /// Checks the token found after recovery.
     pub fn recovered(&mut self, found: u64) -> Result<(), String> {
         if !(self.reached.floor..=self.tried).contains(&found) {
-            return Err(format!("a register has {found}; {self:?}"));
+            return Err(format!("unexpected register value {found}; {self:?}"));
         }
         self.reached = Reached { owed: self.reached.owed, ..Reached::of(found) };
         Ok(())

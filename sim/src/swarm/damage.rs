@@ -1,6 +1,8 @@
-//! Damage in the middle of a log that a killed process left: the opening is refused with the file's name, or all is there.
+//! Corrupts the middle of a write-ahead log left by a killed process. Either the open fails with
+//! the file's name, or no data is lost.
 //!
-//! Only batches below the durable mark are damaged: what a crash may tear cannot be told from what it tore.
+//! Only batches below the durable mark are corrupted. Above it, corruption is indistinguishable
+//! from a torn write.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -15,7 +17,7 @@ use super::world::World;
 use super::{Slot, close, open_once, verify};
 use crate::support::text;
 
-/// A batch of which a later one, of the same shard, knew that it was durable.
+/// A batch that a later batch of the same shard records as durable.
 struct Settled {
     path: String,
     offset: usize,
@@ -38,7 +40,8 @@ fn settled_batches(disk: &Disk) -> Vec<Settled> {
     found.into_iter().zip(marks).filter_map(|((_, batch), settled)| settled.then_some(batch)).collect()
 }
 
-/// Damage a copy of the disk, if there is such a batch, and see what an opening says.
+/// Corrupts a durable batch, if there is one, on a copy of the disk, and checks the result of
+/// opening it.
 pub fn strike(world: &World, seed: u64) -> Result<(), String> {
     let mut rng = Rng::stream(seed, "damage");
     let mut disk = world.sim.disk(|disk| disk.clone());
@@ -57,19 +60,20 @@ pub fn strike(world: &World, seed: u64) -> Result<(), String> {
         disk.write(path, &bytes).map_err(text)?;
         format!("zeros at byte {offset} of {path}")
     };
-    world.account.borrow_mut().act("damage of a log");
+    world.account.borrow_mut().act("log corruption");
     let sim = Sim::with(seed, world.mix.machine.clone(), disk);
-    // Its wall clock begins anew, and what has expired stays so.
+    // The copy's wall clock starts over. Advance it so that expired keys stay expired.
     sim.jump_wall_ms(i64::try_from(world.sim.now_ns() / 1_000_000 + world.jumped_ms.get()).unwrap_or(i64::MAX));
     let copy = Rc::new(world.copied_to(&sim));
     let seen = sim.block_on(look(Rc::clone(&copy), path.clone(), rng)).map_err(text).and_then(|seen| seen);
     sim.power_off();
     let refused = seen.map_err(|e| format!("{what}: {e}"))?;
-    world.account.borrow_mut().act(if refused { "damage that was refused" } else { "damage that did not matter" });
+    world.account.borrow_mut().act(if refused { "log corruption detected" } else { "harmless log corruption" });
     Ok(())
 }
 
-/// Whether the opening was refused; an error if it served something wrong, or refused without the place.
+/// Returns whether the open failed. Fails on wrong data, or on an error that does not name the
+/// damaged file.
 async fn look(world: Rc<World>, path: String, mut rng: Rng) -> Result<bool, String> {
     let host = world.sim.host();
     let report = check_on(host.clone(), &mut |_| ()).await.map_err(text)?;
@@ -85,9 +89,9 @@ async fn look(world: Rc<World>, path: String, mut rng: Rng) -> Result<bool, Stri
             if named {
                 Ok(true)
             } else {
-                Err(format!("refused with '{error}', but the check found no damage there: {report}"))
+                Err(format!("the open failed with '{error}', but the check found no damage in that file: {report}"))
             }
         }
-        Err(error) => Err(format!("refused, but not by its name: {error}")),
+        Err(error) => Err(format!("the error does not name the damaged file: {error}")),
     }
 }

@@ -1,33 +1,35 @@
-//! What the world outside knows of sessions and locks, and whether an answer agrees with it.
+//! The oracle for sessions and locks.
 //!
-//! Guards: the tokens of a name grow for ever; no two believe at once in holds that exclude each other; a session and a hold last as
-//! long as their owner may count on them, over deaths too if they were durable; a token is worth nothing once somebody was told of a
-//! later hold that excludes it.
-//! Leaves out: the order in which a line is served.
+//! Guards: the fencing tokens of a lock always increase. No two clients believe at the same time
+//! that they have conflicting holds. A session or hold lasts as long as its owner may rely on it,
+//! across crashes too if it was durable. A token is invalid once a later conflicting grant has been
+//! acknowledged.
+//! Does not check: the order in which waiters are granted the lock.
 //!
-//! An owner counts from before it asked, in whole milliseconds as the engine does, so that it never believes for longer than it may.
+//! An owner measures time from before its request, in whole milliseconds like the engine, so it
+//! never overestimates its lease.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use corering_engine::{FencingToken, Hold, LockInfo, LockLost, Mode, SessionId, SessionKey};
 use corering_simulator::CrashKind;
 
-/// The last is a semaphore, mostly.
+/// The last lock is usually acquired as a semaphore.
 pub const NAMES: [&[u8]; 4] = [b"lock:a", b"lock:b", b"{0}:lock", b"permits"];
 
-/// A session, as its owner knows it.
+/// A session as seen by its owner.
 #[derive(Clone, Copy, Debug)]
 pub struct Known {
     pub key: SessionKey,
     pub ttl_ms: u64,
     until_ms: u64,
-    /// Of a client of this life.
+    /// Used by a client in this epoch.
     in_use: bool,
-    /// A crash may have taken it, or locks that it was told of.
+    /// A crash may have lost the session, or locks that were granted to it.
     doubtful: bool,
 }
 
-/// Somebody was told that it holds a lock.
+/// A hold that a client believes it has, because its grant was acknowledged.
 #[derive(Clone, Copy, Debug)]
 pub struct Belief {
     pub name: usize,
@@ -35,13 +37,13 @@ pub struct Belief {
     pub token: u64,
     pub mode: Mode,
     lease_ms: Option<u64>,
-    /// `u64::MAX`: only with its session.
+    /// `u64::MAX` if the hold ends only with its session.
     until_ms: u64,
-    /// It is on disk, and so long a lease with it.
+    /// The hold is on disk, with a lease of this length.
     pub durable: bool,
-    /// A crash may have taken it, since when its session was not heard of.
+    /// A crash may have lost the hold, and its session has not been confirmed since.
     doubtful: bool,
-    /// A change was asked for and not answered: the token may be a later one.
+    /// A change was requested but not acknowledged, so the token may be newer.
     changing: bool,
 }
 
@@ -63,34 +65,34 @@ impl Belief {
     }
 }
 
-/// A hold that somebody was told of, whoever has it now.
+/// An acknowledged grant, whether or not it is still held.
 #[derive(Clone, Copy, Debug)]
 struct Told {
     name: usize,
     token: u64,
     session: SessionId,
     granted: Mode,
-    /// What it may have become by a downgrade.
+    /// The weakest mode to which it may have been downgraded.
     weakest: Mode,
 }
 
 #[derive(Clone, Default, Debug)]
 pub struct Locks {
     sessions: BTreeMap<SessionId, Known>,
-    /// Sessions whose end was answered.
+    /// Sessions whose end was acknowledged.
     ended: BTreeSet<SessionId>,
     beliefs: Vec<Belief>,
     told: Vec<Told>,
-    /// Requests of which their session did not hear what became.
+    /// Acquire requests whose outcome the session does not know.
     unheard: BTreeSet<(usize, SessionId)>,
     last_tokens: [u64; NAMES.len()],
-    /// A lock was asked for below `sync`: a crash of the machine may cost sessions.
+    /// A lock was requested with durability below `sync`, so a machine crash may lose sessions.
     unsynced: bool,
-    /// The disk lost a write of a log in this life: what was told then may be gone after it.
+    /// The disk lost a log write in this epoch, so acknowledged grants may be gone afterwards.
     lied: bool,
 }
 
-/// Whether two sessions cannot hold a lock at once in these modes.
+/// Whether these modes conflict between two sessions.
 fn exclude(a: Mode, b: Mode) -> bool {
     match (a, b) {
         (Mode::Shared, Mode::Shared) => false,
@@ -99,7 +101,7 @@ fn exclude(a: Mode, b: Mode) -> bool {
     }
 }
 
-/// Whether all these can hold a lock at once.
+/// Whether a lock can be held in all these modes at the same time.
 fn are_compatible(modes: &[Mode]) -> bool {
     let taken: u32 = modes.iter().map(|mode| if let Mode::Semaphore { units, .. } = mode { *units } else { 0 }).sum();
     let pairs = modes.iter().enumerate().all(|(at, a)| modes[at + 1..].iter().all(|b| !exclude(*a, *b)));
@@ -119,11 +121,11 @@ impl Locks {
             known.until_ms = known.until_ms.max(asked_ms + known.ttl_ms);
             (known.in_use, known.doubtful) = (true, false);
         }
-        // Had a crash taken what it was told of, it would not be known any more.
+        // If a crash had lost one of its grants, the session would no longer exist.
         self.beliefs.iter_mut().filter(|belief| belief.session == id).for_each(|belief| belief.doubtful = false);
     }
 
-    /// Whether its owner cannot count on it any more.
+    /// Whether the session's owner can no longer rely on it.
     pub fn may_be_over(&self, id: SessionId, now_ms: u64) -> bool {
         self.sessions.get(&id).is_none_or(|known| known.doubtful || known.until_ms <= now_ms)
     }
@@ -136,12 +138,12 @@ impl Locks {
         self.sessions.get(&id).copied()
     }
 
-    /// Sessions of earlier lives, with which nobody goes on so far.
+    /// Sessions from earlier epochs that no client has resumed yet.
     pub fn free(&self) -> Vec<Known> {
         self.sessions.values().filter(|known| !known.in_use).copied().collect()
     }
 
-    /// Its owner does not count on it any more, nor on what it holds.
+    /// Records that the owner no longer relies on the session or its holds.
     pub fn forget(&mut self, id: SessionId) {
         self.sessions.remove(&id);
         self.beliefs.retain(|belief| belief.session != id);
@@ -169,13 +171,13 @@ impl Locks {
         self.beliefs.iter_mut().find(|belief| belief.name == name && belief.session == session)
     }
 
-    /// All holds that these sessions were told of.
+    /// All holds that these sessions believe they have.
     pub fn of(&self, sessions: &[SessionKey]) -> Vec<Belief> {
         let own = |belief: &&Belief| sessions.iter().any(|session| session.id == belief.session);
         self.beliefs.iter().filter(own).copied().collect()
     }
 
-    /// Whether it must be there, with the token that its owner was told.
+    /// Whether the hold must exist, with the token that its owner received.
     fn runs(&self, belief: &Belief, now_ms: u64) -> bool {
         !belief.changing
             && !belief.doubtful
@@ -187,12 +189,13 @@ impl Locks {
         self.beliefs.iter().any(|b| b.name == name && b.token == token && self.runs(b, now_ms))
     }
 
-    /// Whether the session must hold the lock, by whatever token.
+    /// Whether the session must hold the lock, with any token.
     pub fn must_hold_any(&self, name: usize, session: SessionId, now_ms: u64) -> bool {
         self.beliefs.iter().any(|b| b.name == name && b.session == session && self.runs(b, now_ms))
     }
 
-    /// Whether the session may hold the lock already: it was told so once, or never heard what became of a request.
+    /// Whether the session may already hold the lock: it was granted once, or a request has an
+    /// unknown outcome.
     pub fn may_hold(&self, name: usize, session: SessionId) -> bool {
         let told = self.told.iter().any(|told| told.name == name && told.session == session);
         told || self.unheard.contains(&(name, session))
@@ -206,7 +209,7 @@ impl Locks {
         self.unheard.remove(&(name, session));
     }
 
-    /// Whether the time of a hold that was let go is not over.
+    /// Whether a released hold would still be valid by time.
     pub fn could_run(&self, belief: &Belief, now_ms: u64) -> bool {
         self.runs(belief, now_ms)
     }
@@ -217,22 +220,23 @@ impl Locks {
         }
     }
 
-    /// `before`: the largest token that anybody had been told of when this grant was asked for.
+    /// Checks and records a grant. `before` is the highest token that any client had received when
+    /// it was requested.
     pub fn granted(&mut self, mut new: Belief, count: u32, before: u64, now_ms: u64) -> Result<(), String> {
         let own = self.beliefs.iter().position(|other| other.name == new.name && other.session == new.session);
         if count == 1 && own.is_some_and(|at| self.runs(&self.beliefs[at], now_ms)) {
             return Err(format!(
-                "at {now_ms} a session that holds it was granted it anew: {new:?}, {:?}",
+                "at {now_ms} a session that holds the lock got a fresh grant: {new:?}, {:?}",
                 self.beliefs
             ));
         }
         let own = own.map(|at| self.beliefs.swap_remove(at));
         let is_new = count == 1 || own.is_some_and(|own| own.token != new.token);
         if is_new && new.token <= before {
-            return Err(format!("token {} was given after {before}: {new:?}", new.token));
+            return Err(format!("token {} was granted after {before}: {new:?}", new.token));
         }
         if let Some(own) = own.filter(|_| count > 1) {
-            // Taken again: the longer lease, the stronger mode.
+            // A re-entrant acquire keeps the longer lease and the stronger mode.
             if own.token == new.token {
                 new.durable |= own.durable && own.until_ms >= new.until_ms;
                 if own.mode == Mode::Exclusive {
@@ -255,7 +259,7 @@ impl Locks {
             .collect();
         let modes: Vec<Mode> = others.iter().map(|other| other.mode).chain([new.mode]).collect();
         if self.until_ms(&new) > now_ms && !are_compatible(&modes) {
-            return Err(format!("at {now_ms} {new:?} was granted while others believe in {others:?}"));
+            return Err(format!("at {now_ms} {new:?} was granted while others hold {others:?}"));
         }
         self.beliefs.push(new);
         Ok(())
@@ -269,7 +273,7 @@ impl Locks {
         }
     }
 
-    /// A downgrade is asked for: from now on its owner counts on a share only.
+    /// Records a downgrade request: from now on the owner relies only on a shared hold.
     pub fn weakens(&mut self, name: usize, session: SessionId) {
         if let Some(belief) = self.find(name, session) {
             belief.mode = Mode::Shared;
@@ -278,36 +282,36 @@ impl Locks {
         self.told.iter_mut().filter(own).for_each(|told| told.weakest = Mode::Shared);
     }
 
-    /// A release is asked for: from now on its owner does not believe in it.
+    /// Records a release request: from now on the owner does not rely on the hold.
     pub fn let_go(&mut self, name: usize, session: SessionId) {
         self.beliefs.retain(|belief| belief.name != name || belief.session != session);
     }
 
-    /// Tokens under which somebody may write, or once could, each with its session.
+    /// Tokens that permit writes or once did, each with the index of its lock.
     pub fn writers(&self) -> Vec<(usize, u64)> {
         let alone = |told: &&Told| told.weakest == Mode::Exclusive;
         self.told.iter().filter(alone).map(|told| (told.name, told.token)).collect()
     }
 
-    /// Whether somebody was told of a later hold that excludes the one of this token.
+    /// Whether a later grant that conflicts with this token's hold was acknowledged.
     pub fn is_stale(&self, name: usize, token: u64) -> bool {
         let Some(of) = self.told.iter().find(|told| told.name == name && told.token == token) else { return false };
         let after = self.told.iter().filter(|told| told.name == name && told.token > token);
         after.into_iter().any(|later| later.session == of.session || exclude(later.granted, of.weakest))
     }
 
-    /// The engine says that a hold has ended by time.
+    /// Checks the engine's notification that a hold has expired.
     pub fn lost(&self, lost: &LockLost, now_ms: u64) -> Result<(), String> {
         let name = NAMES.iter().position(|name| *name == lost.name);
         match name.filter(|name| self.must_hold(*name, lost.token.0, now_ms)) {
             None => Ok(()),
-            Some(_) => Err(format!("at {now_ms}: told to be lost while it runs: {lost:?}")),
+            Some(_) => Err(format!("at {now_ms} a valid hold was reported as lost: {lost:?}")),
         }
     }
 
-    // -- lives
+    // -- epochs
 
-    /// The disk lost a write of a log.
+    /// Records that the disk lost a log write.
     pub fn lied(&mut self) {
         self.lied = true;
     }
@@ -316,7 +320,7 @@ impl Locks {
         let lied = std::mem::take(&mut self.lied);
         if lied {
             self.beliefs.clear();
-            // What they were told may have been before the lie, and stand.
+            // These grants may precede the lost write and still exist.
             self.unheard.extend(self.told.drain(..).map(|told| (told.name, told.session)));
             self.ended.clear();
         }
@@ -329,7 +333,7 @@ impl Locks {
         }
     }
 
-    /// What was told when a call is made that promises durability of all before it.
+    /// Returns the holds that a sync starting now must make durable.
     pub fn sync_begins(&self) -> Vec<Belief> {
         self.beliefs.clone()
     }
@@ -340,7 +344,7 @@ impl Locks {
         }
     }
 
-    /// A lock as an opening found it.
+    /// Checks the state of a lock after recovery.
     pub fn found(&mut self, name: usize, info: Option<&LockInfo>, now_ms: u64) -> Result<(), String> {
         let holds = info.map_or(&[][..], |info| &info.holds[..]);
         for belief in self.beliefs.iter().filter(|b| b.name == name && !b.doubtful && self.until_ms(b) > now_ms) {
@@ -350,7 +354,7 @@ impl Locks {
             }
         }
         if let Some(hold) = holds.iter().find(|hold| self.ended.contains(&hold.session)) {
-            return Err(format!("{hold:?} is of a session whose end was answered"));
+            return Err(format!("{hold:?} belongs to a session whose end was acknowledged"));
         }
         for belief in self.beliefs.iter_mut().filter(|belief| belief.name == name) {
             let is_same =
@@ -360,10 +364,10 @@ impl Locks {
             }
         }
         let modes: Vec<Mode> = holds.iter().map(|hold| hold.mode).collect();
-        if are_compatible(&modes) { Ok(()) } else { Err(format!("holds exclude each other: {holds:?}")) }
+        if are_compatible(&modes) { Ok(()) } else { Err(format!("conflicting holds: {holds:?}")) }
     }
 
-    /// Sessions that must live, whatever crash there was.
+    /// Sessions that must exist, regardless of any crash.
     pub fn must_live(&self, now_ms: u64) -> Vec<SessionId> {
         self.sessions.keys().copied().filter(|id| !self.may_be_over(*id, now_ms)).collect()
     }

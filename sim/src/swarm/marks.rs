@@ -1,10 +1,11 @@
-//! What must hold at every step of a run, and is cheap to ask.
+//! Invariants that are cheap enough to check after every step of a run.
 //!
-//! Guards: the marks of each log stand in order and only move forward; what is visible never goes back.
+//! Guards: the watermarks of each log are ordered and only advance, and the visible commit never
+//! goes back.
 
 use corering_engine::{Engine, ShardStats, Stats};
 
-/// The numbers of the step before.
+/// Keeps the statistics of the previous step for comparison.
 #[derive(Default)]
 pub struct Marks {
     before: Option<Stats>,
@@ -26,14 +27,14 @@ impl Marks {
 
 fn in_order(shard: &ShardStats) -> Result<(), &'static str> {
     let marks = [shard.appended_lsn, shard.written_lsn, shard.durable_lsn, shard.applied_lsn, shard.trimmed_lsn];
-    if marks.is_sorted_by(|a, b| a >= b) { Ok(()) } else { Err("the marks of the log are out of order") }
+    if marks.is_sorted_by(|a, b| a >= b) { Ok(()) } else { Err("the log's watermarks are out of order") }
 }
 
 fn moved_on(before: &ShardStats, now: &ShardStats) -> Result<(), &'static str> {
     let marks =
         |s: &ShardStats| [s.appended_lsn, s.written_lsn, s.durable_lsn, s.applied_lsn, s.trimmed_lsn, s.visible.0];
     if marks(before).iter().zip(marks(now)).any(|(before, now)| now < *before) {
-        return Err("a mark went back");
+        return Err("a watermark went back");
     }
     Ok(())
 }

@@ -1,14 +1,15 @@
-//! What a seed draws: a machine, limits, operations, faults and ends of its own.
+//! The swarm configuration that a seed selects: the machine, limits, operations, faults and ways to
+//! end an epoch.
 //!
-//! A mix of everything at once makes every path as rare as its rarest ingredient; a mix that leaves most things out makes a
-//! few paths common (Groce and others, "Swarm Testing", 2012).
+//! Enabling everything at once makes every path as rare as its rarest ingredient. Leaving most
+//! things out makes a few paths common (Groce and others, "Swarm Testing", 2012).
 
 use std::time::Duration;
 
 use corering_engine::{Durability, MEMTABLE_BYTES_MIN, Options, SEGMENT_BYTES_MIN};
 use corering_simulator::{Fault, FaultRow, FaultRule, Faults, Rng, SimConfig, When, faults};
 
-/// What a client may do next.
+/// A kind of client operation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Act {
     Put,
@@ -16,17 +17,17 @@ pub enum Act {
     PutIf,
     Delete,
     Batch,
-    /// A program: reads and writes of two keys in one step.
+    /// A program: reads and writes two keys atomically.
     Run,
-    /// A batch of keys of any shards.
+    /// A batch with keys on any shards.
     BatchOver,
-    /// A program that reads and writes keys of any shards.
+    /// A program that reads and writes keys on any shards.
     RunOver,
-    /// A transaction that reads, keeps, scans and writes keys of any shards.
+    /// A transaction that reads, locks, scans and writes keys on any shards.
     Transact,
-    /// One that only reads.
+    /// A read-only transaction.
     ReadOver,
-    /// Several writes under way at once.
+    /// Several writes in flight at once.
     Burst,
     Count,
     Get,
@@ -39,22 +40,22 @@ pub enum Act {
     Checkpoint,
     Compact,
     Pause,
-    /// Makes a session, keeps one alive, ends it.
+    /// Creates a session, keeps one alive or ends one.
     Session,
-    /// Takes a lock or changes what is held.
+    /// Acquires a lock or changes a hold.
     Lock,
-    /// Writes under a token, held or lost.
+    /// Writes with a fencing token, valid or stale.
     Guarded,
-    /// Puts, deletes or reads a key of a session.
+    /// Puts, deletes or reads an ephemeral key.
     Own,
-    /// Makes a key for its number.
+    /// Creates a sequential key.
     Number,
-    /// Watches a prefix, or takes what a watch has to tell.
+    /// Watches a prefix, or consumes a watch's events.
     Watch,
 }
 
 impl Act {
-    /// Whether it is one of the client's own keys that it writes.
+    /// Whether the operation writes one of the client's own keys.
     pub fn writes(self) -> bool {
         match self {
             Act::Put | Act::PutExpiring | Act::PutIf | Act::Delete | Act::Batch | Act::Run => true,
@@ -98,14 +99,14 @@ const ACTS: [(Act, u64); 28] = [
     (Act::Watch, 4),
 ];
 
-/// How clients and engine part.
+/// How an epoch ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum End {
-    /// All is answered, then it is closed.
+    /// The database is closed after all clients have finished.
     Close,
-    /// It is closed while clients are at work.
+    /// The database is closed while clients are running.
     CloseAtWork,
-    /// The process ends as it is.
+    /// The process is killed without a close.
     Kill,
 }
 
@@ -113,7 +114,7 @@ pub enum End {
 pub struct Mix {
     pub machine: SimConfig,
     pub options: Options,
-    /// Shard counts that openings ask for.
+    /// Shard counts to open the database with.
     pub shard_counts: Vec<u16>,
     pub clients: usize,
     pub keys_per_client: usize,
@@ -121,20 +122,20 @@ pub struct Mix {
     pub acts: Vec<(Act, u64)>,
     pub levels: Vec<Durability>,
     pub value_lens: Vec<usize>,
-    /// Lives, each ended by a death or a close.
+    /// The number of epochs, each ended by a crash or a close.
     pub lives: u64,
-    /// An operation at which a life dies is drawn below this.
+    /// Exclusive upper bound for the index of the operation at which an epoch crashes.
     pub death_within: u64,
-    /// One life in so many has faults.
+    /// One in this many epochs has injected faults.
     pub faults_one_in: u64,
-    /// In one life in so many a write is lost or goes astray.
+    /// One in this many epochs has a lost or misdirected write.
     pub lies_one_in: u64,
-    /// One life in so many meets a full disk for a while.
+    /// One in this many epochs has a temporarily full disk.
     pub full_one_in: u64,
     pub ends: Vec<End>,
-    /// One write in so many is waited for by a thread that helps to flush it.
+    /// For one in this many writes, the waiting thread helps to flush.
     pub help_one_in: u64,
-    /// One pause in so many sets the wall clock forward.
+    /// One in this many pauses moves the wall clock forward.
     pub jump_one_in: u64,
 }
 
@@ -147,7 +148,7 @@ impl Mix {
         Mix {
             machine: SimConfig { step_budget: 400_000, ..SimConfig::of_seed(seed) },
             options: Options {
-                // The first has one block for records beside its header's.
+                // The smallest size has one block for records after the header block.
                 segment_bytes: *rng.pick(&[SEGMENT_BYTES_MIN, 16 << 10, 64 << 10, 64 << 10, 128 << 10, 1 << 20]),
                 memtable_bytes: *rng.pick(&[MEMTABLE_BYTES_MIN, 16 << 10, 64 << 10, 64 << 10, 256 << 10, 8 << 20]),
                 inbox_len: *rng.pick(&[2, 2, 4, 64]),
@@ -172,7 +173,7 @@ impl Mix {
     }
 }
 
-/// A few of them, at least one, on the average `wanted`.
+/// Picks a random non-empty subset, with `wanted` elements on average.
 fn some<T: Copy>(rng: &mut Rng, from: &[T], wanted: u64) -> Vec<T> {
     let chance = u32::try_from(wanted * 1_000_000 / from.len() as u64).unwrap_or(u32::MAX);
     let mut chosen: Vec<T> = from.iter().copied().filter(|_| rng.per_million(chance)).collect();
@@ -186,56 +187,57 @@ const fn row(kind: &'static str, files: &'static str, fault: Fault, why_we_survi
     FaultRow { kind, files, fault, chance: 20_000, why_we_survive }
 }
 
-/// What may strike a running engine or an opening, and why it survives. Bits that rot are `rot.rs`'s and `damage.rs`'s, which
-/// know what was in the block; `LIES` are below.
+/// The faults injected into a running or opening engine, each with the reason why it survives. Bit
+/// rot is left to `rot.rs` and `log_corruption.rs`, which know the block's contents. See also
+/// `SILENT_FAULTS`.
 pub const FAULTS: [FaultRow; 34] = [
-    row("log segment", "*.seg", Fault::WriteError, "the shard stops; nobody who waits is answered"),
-    row("log segment", "*.seg", Fault::SyncError, "the same; the sync is not tried again"),
-    row("log segment", "*.seg", Fault::ShortWrite, "a failure like any other"),
-    row("log segment", "*.seg", Fault::ReadError, "the opening is refused and can be tried again"),
-    row("log segment", "*.seg", Fault::NoSpace, "puts are refused; a spare is made later"),
+    row("log segment", "*.seg", Fault::WriteError, "the shard stops; no waiting write is acknowledged"),
+    row("log segment", "*.seg", Fault::SyncError, "the same; the sync is not retried"),
+    row("log segment", "*.seg", Fault::ShortWrite, "treated as a write error"),
+    row("log segment", "*.seg", Fault::ReadError, "the open fails and can be retried"),
+    row("log segment", "*.seg", Fault::NoSpace, "puts are rejected; a segment is preallocated later"),
     row(
         "log segment",
         "*.seg",
         Fault::NameError,
-        "a spare is made later, a trimmed segment removed at the next opening",
+        "a segment is preallocated later; a trimmed one is removed at the next open",
     ),
-    row("log directory", "*/wal", Fault::SyncDirError, "the new segment is removed and made again"),
-    row("table", "*.table", Fault::WriteError, "the checkpoint is tried again; the log still has all"),
+    row("log directory", "*/wal", Fault::SyncDirError, "the new segment is removed and created again"),
+    row("table", "*.table", Fault::WriteError, "the flush is retried; the log still has all data"),
     row("table", "*.table", Fault::ShortWrite, "the same"),
     row("table", "*.table", Fault::SyncError, "the same, in another file"),
     row("table", "*.table", Fault::NameError, "the same"),
     row("table", "*.table", Fault::NoSpace, "the same"),
-    row("table", "*.table", Fault::ReadError, "the same: it was not named yet; or the opening is refused"),
-    row("table directory", "*/tables", Fault::SyncDirError, "the shard stops; no manifest names them"),
-    row("manifest", "*/manifest", Fault::WriteError, "the other copy stands; the checkpoint is tried again"),
+    row("table", "*.table", Fault::ReadError, "the same: no manifest lists it yet; or the open fails"),
+    row("table directory", "*/tables", Fault::SyncDirError, "the shard stops; no manifest lists the tables"),
+    row("manifest", "*/manifest", Fault::WriteError, "the other copy is intact; the flush is retried"),
     row("manifest", "*/manifest", Fault::ShortWrite, "the same"),
     row("manifest", "*/manifest", Fault::SyncError, "the shard stops"),
-    row("manifest", "*/manifest", Fault::ReadError, "the opening is refused and can be tried again"),
-    row("superblock", "superblock", Fault::WriteError, "the opening is refused; the other copy stands"),
+    row("manifest", "*/manifest", Fault::ReadError, "the open fails and can be retried"),
+    row("superblock", "superblock", Fault::WriteError, "the open fails; the other copy is intact"),
     row("superblock", "superblock", Fault::SyncError, "the same"),
     row("superblock", "superblock", Fault::ReadError, "the same"),
-    row("stage", "*/stage", Fault::ReadError, "the opening is refused and can be tried again"),
+    row("log buffer", "*/stage", Fault::ReadError, "the open fails and can be retried"),
     row(
         "journal",
         "journal*",
         Fault::WriteError,
-        "it is not used any more; each log has in memory what it should have taken",
+        "the journal is no longer used; each log still has its records in memory",
     ),
     row("journal", "journal*", Fault::SyncError, "the same"),
     row("journal", "journal*", Fault::ShortWrite, "the same"),
-    row("journal", "journal*", Fault::NoSpace, "there is none in that life"),
-    row("journal", "journal*", Fault::ReadError, "the opening is refused and can be tried again"),
+    row("journal", "journal*", Fault::NoSpace, "that epoch runs without a journal"),
+    row("journal", "journal*", Fault::ReadError, "the open fails and can be retried"),
     row("journal", "journal*", Fault::ShortRead, "the same"),
-    row("log segment", "*.seg", Fault::ShortRead, "the opening is refused and can be tried again"),
-    row("manifest", "*/manifest", Fault::ShortRead, "the same: it is not taken for a damaged copy"),
+    row("log segment", "*.seg", Fault::ShortRead, "the open fails and can be retried"),
+    row("manifest", "*/manifest", Fault::ShortRead, "the same: it is not mistaken for a damaged copy"),
     row("superblock", "superblock", Fault::ShortRead, "the same"),
-    row("stage", "*/stage", Fault::ShortRead, "the same: what it holds is not taken for less"),
+    row("log buffer", "*/stage", Fault::ShortRead, "the same: its contents are not treated as truncated"),
     row("names", "*", Fault::NameError, "an error; nothing is lost"),
-    row("anything", "*", Fault::Slow, "nobody is answered earlier, and nothing hangs"),
+    row("anything", "*", Fault::Slow, "no write is acknowledged early, and nothing hangs"),
 ];
 
-/// The faults of one life; none for most.
+/// Draws the faults of one epoch. Most epochs have none.
 pub fn faults_of_life(mix: &Mix, rng: &mut Rng) -> Option<Faults> {
     if !rng.one_in(mix.faults_one_in) {
         return None;
@@ -243,47 +245,48 @@ pub fn faults_of_life(mix: &Mix, rng: &mut Rng) -> Option<Faults> {
     if rng.coin() {
         return Some(faults::draw(&FAULTS, rng));
     }
-    // One strike, at a place of its own.
+    // A single fault at a random operation.
     let row = rng.pick(&FAULTS);
     Some(Faults::new([FaultRule::new(row.files, row.fault, When::Nth(rng.below(60)))]))
 }
 
-/// Writes that are reported done and were not, or not there: at most one in a life, and what is owed then. The stage is not
-/// written but stored to.
+/// Lost and misdirected writes, which the disk reports as successful, each with the guarantee that
+/// remains. At most one is injected per epoch. The log buffer is absent because it is memory-mapped
+/// and not written.
 pub const LIES: [FaultRow; 10] = [
     row(
         "log segment",
         LOG,
         Fault::LostWrite,
-        "a later batch or segment knows that it was durable: refused with file and byte; at the end of the log it is as if never \
-         written, and all before it is there, unless another shard knows of a commit that stood there",
+        "if a later batch or segment records it as durable, the open fails with file and offset; at the log's tail it counts as \
+         never written and all earlier data survives, unless another shard knows of a commit in it",
     ),
-    row("log segment", LOG, Fault::MisdirectedWrite, "the same; a batch that lies at another place tells too"),
+    row("log segment", LOG, Fault::MisdirectedWrite, "the same; a batch at the wrong offset is detected too"),
     row(
         "journal",
         "journal",
         Fault::LostWrite,
-        "a later record needs it: refused with file and byte; the last one is as if never written, as the end of a log",
+        "if a later record needs it, the open fails with file and offset; the last record counts as never written, like a log's tail",
     ),
     row("journal", "journal", Fault::MisdirectedWrite, "the same"),
     row(
         "table",
         "*.table",
         Fault::LostWrite,
-        "all of it is read back and verified before a manifest names it, and it is made again",
+        "the table is read back and verified before a manifest lists it, and is then rewritten",
     ),
     row("table", "*.table", Fault::MisdirectedWrite, "the same"),
-    row("manifest", "*/manifest", Fault::LostWrite, "the other copy stands, and repairs it at the next opening"),
+    row("manifest", "*/manifest", Fault::LostWrite, "the other copy is intact and repairs it at the next open"),
     row("manifest", "*/manifest", Fault::MisdirectedWrite, "the same"),
     row("superblock", "superblock", Fault::LostWrite, "the same"),
     row("superblock", "superblock", Fault::MisdirectedWrite, "the same"),
 ];
 
-/// The files of the log. What an opening itself writes there is spared: whatever it found counts from then on as known, and the
-/// end of a log that is lost is as if never written.
+/// The log's files. Writes that recovery itself makes to them get no silent faults: the model
+/// treats all recovered data as durable, but a lost log tail counts as never written.
 pub const LOG: &str = "*.seg";
 
-/// The lie of one life; none for most.
+/// Draws the silent fault of one epoch. Most epochs have none.
 pub fn lie_of_life(mix: &Mix, rng: &mut Rng) -> Option<FaultRule> {
     if !rng.one_in(mix.lies_one_in) {
         return None;

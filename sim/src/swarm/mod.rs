@@ -1,8 +1,10 @@
-//! Swarms: each seed runs the whole engine through several lives with a mix of its own, and a shadow model checks every answer.
+//! Swarm testing: each seed runs the whole engine through several epochs with its own
+//! configuration, and a model (the oracle) checks every result.
 //!
-//! A life opens the database (with a shard count of its own), compares everything with the model, lets the clients work while
-//! faults strike, and ends: closed in order, closed at work, killed, or dead at an operation that the seed chose. Before each
-//! opening `check` looks at what was left; at every step of every task the cheap invariants are asked.
+//! An epoch opens the database with a random shard count, compares its contents with the model, and
+//! runs the clients under fault injection. It ends with a clean close, a close under load, a kill,
+//! or a crash at an operation that the seed selects. `check` verifies the files before each open,
+//! and the cheap invariants are checked after every step of every task.
 
 mod changes;
 mod client;
@@ -47,7 +49,8 @@ pub fn run(seed: u64, replay: Option<&str>) -> Result<Account, String> {
     outcome
 }
 
-/// The open engine and what was seen of it; out of the reach of tasks, so that the last handle does not go while they run.
+/// The open engine and its invariant checker. Kept outside the tasks, so that the last handle is
+/// not dropped while they run.
 type Slot = Rc<RefCell<Option<(Engine, Marks)>>>;
 
 fn live_all(sim: &Sim, mix: Mix, seed: u64) -> Result<Account, String> {
@@ -83,7 +86,7 @@ fn live_all(sim: &Sim, mix: Mix, seed: u64) -> Result<Account, String> {
             return Ok(what_was_done(&world));
         }
     }
-    // Of one damage at a time it is known what is owed.
+    // The guarantees are defined for only one corruption at a time.
     if world.lied_of.borrow().is_empty() {
         damage::strike(&world, seed)?;
     }
@@ -91,10 +94,10 @@ fn live_all(sim: &Sim, mix: Mix, seed: u64) -> Result<Account, String> {
     Ok(what_was_done(&world))
 }
 
-/// What a life leaves.
+/// How an epoch ended.
 enum After {
     GoesOn,
-    /// It was not opened, because the disk had lost a write and the opening says of what.
+    /// The open failed because the disk had lost a write, and the error names the affected file.
     Refused,
 }
 
@@ -106,7 +109,8 @@ fn what_was_done(world: &World) -> Account {
     account
 }
 
-/// Keys of all clients: in two keyspaces, some of them tied to one shard by a tag, some sharing prefixes.
+/// The keys of all clients, in two keyspaces. Some have a hash tag that ties them to one shard, and
+/// some share prefixes.
 fn names(mix: &Mix, rng: &mut Rng) -> Vec<(Keyspace, Vec<u8>)> {
     let name = |client: usize, key: usize, style: u64| match style {
         0 => format!("{{{client}}}:{key}"),
@@ -136,13 +140,13 @@ fn one_life(world: &Rc<World>, slot: &Slot, rng: &mut Rng, seed: u64, number: u6
     let ran = sim.block_on(life(Rc::clone(world), Rc::clone(slot), hands, end, late));
     let died = match ran {
         Ok(done) => {
-            if let After::Refused = done.map_err(|e| format!("life {number}: {e}"))? {
+            if let After::Refused = done.map_err(|e| format!("epoch {number}: {e}"))? {
                 return Ok(After::Refused);
             }
             end == End::Kill || rng.one_in(3)
         }
         Err(Stop::Crashed { .. }) => true,
-        Err(stop) => return Err(format!("life {number}: {stop}")),
+        Err(stop) => return Err(format!("epoch {number}: {stop}")),
     };
     sim.crash_nowhere();
     world.notice_lies();
@@ -156,12 +160,12 @@ fn one_life(world: &Rc<World>, slot: &Slot, rng: &mut Rng, seed: u64, number: u6
     world.life_ended(death);
     sim.set_faults(Default::default());
     sim.set_capacity(None);
-    // Its tasks are gone by now, or it was closed.
+    // The engine's tasks are gone by now, or it was closed.
     drop(slot.borrow_mut().take());
     Ok(After::GoesOn)
 }
 
-/// `late` are faults that strike once it is open.
+/// Runs one epoch. The `late` faults are armed only after the database is open.
 async fn life(world: Rc<World>, slot: Slot, mut rng: Rng, end: End, late: Vec<FaultRule>) -> Result<After, String> {
     let host = world.sim.host();
     world.sim.faults_enabled(false);
@@ -209,7 +213,8 @@ async fn check_what_was_left(world: &World, host: &Arc<dyn Host>) -> Result<(), 
     check_but_for(host, &|said| lied_of.iter().any(|place| said.contains(&place.named))).await
 }
 
-/// No faults any more: everything is there, and the database is whole once it is closed.
+/// Runs a final epoch without faults: all data must be present, and the database must be intact
+/// after the close.
 async fn last_life(world: Rc<World>, slot: Slot, mut rng: Rng) -> Result<(), String> {
     world.faulty.set(false);
     world.full.set(false);
@@ -218,30 +223,31 @@ async fn last_life(world: Rc<World>, slot: Slot, mut rng: Rng) -> Result<(), Str
     check_what_was_left(&world, &host).await?;
     let Some(engine) = open(&world, &host, &mut rng).await? else { return Ok(()) };
     *slot.borrow_mut() = Some((engine.clone(), Marks::default()));
-    verify(&world, &engine).await.map_err(|e| format!("at last: {e}"))?;
+    verify(&world, &engine).await.map_err(|e| format!("final epoch: {e}"))?;
     world.closing.set(true);
     close(&world, &slot, &engine).await?;
     if world.lied_of.borrow().is_empty() { check_closed(&host).await } else { check_what_was_left(&world, &host).await }
 }
 
-/// Open with a shard count of the seed's choice.
+/// Opens the database with a random shard count.
 async fn open_once(world: &World, host: &Arc<dyn Host>, rng: &mut Rng) -> Result<Engine, Error> {
     let options = Options { shards: Some(*rng.pick(&world.mix.shard_counts)), ..world.mix.options.clone() };
     let engine = Engine::open_on(Arc::clone(host), options).await?;
-    // As a server does whose connections are all served by one thread.
+    // Mimics a server that serves all connections on one thread.
     if rng.one_in(3) {
         engine.make_durable_on(Some(ShardId(rng.below(engine.shard_count().into()) as u16)));
     }
     Ok(engine)
 }
 
-/// As [`open_once`], and once more without faults if they kept it closed. None: it is refused for good, by the name of something
-/// of which the disk lost a write.
+/// Like [`open_once`], but retries without faults if they made the open fail. Returns `None` if the
+/// open fails permanently with an error that names a file affected by a lost write.
 async fn open(world: &World, host: &Arc<dyn Host>, rng: &mut Rng) -> Result<Option<Engine>, String> {
     match open_once(world, host, rng).await {
         Ok(engine) => return Ok(Some(engine)),
         Err(Error::Io { .. } | Error::NoSpace { .. }) if world.faulty.get() => {}
-        // It found out that a table which it wrote is not right; or it is refused for good, as will be seen.
+        // The engine detected that a table it just wrote is corrupt, or the failure is permanent,
+        // which the retry will show.
         Err(error) if world.tells_of_a_lie(&error, false) => {}
         Err(error) => return Err(format!("opening: {error}")),
     }
@@ -252,16 +258,16 @@ async fn open(world: &World, host: &Arc<dyn Host>, rng: &mut Rng) -> Result<Opti
         Err(error) if world.tells_of_a_lie(&error, true) => {
             let report = check_on(Arc::clone(host), &mut |_| ()).await;
             if report.is_ok_and(|report| report.is_clean()) {
-                return Err(format!("refused with '{error}', and the check finds nothing"));
+                return Err(format!("the open failed with '{error}', but the check finds no damage"));
             }
-            world.account.borrow_mut().act("lie that was refused");
+            world.account.borrow_mut().act("silent fault detected at open");
             Ok(None)
         }
         Err(error) => Err(format!("opening again, with no faults: {error}")),
     }
 }
 
-/// Everything, by key and by scans in both directions, is as the model has it.
+/// Checks by key and by scans in both directions that the database matches the model.
 async fn verify(world: &Rc<World>, engine: &Engine) -> Result<(), String> {
     let client = engine.client();
     let names = world.model.borrow().names().to_vec();
@@ -284,7 +290,7 @@ async fn verify(world: &Rc<World>, engine: &Engine) -> Result<(), String> {
     Ok(())
 }
 
-/// The disk has little room from now on, and enough again later.
+/// Leaves the disk little free space, and lifts the limit after a random delay.
 fn fill_up(world: &Rc<World>, rng: &mut Rng) {
     let used = world.sim.disk(|disk| disk.bytes_used());
     world.full.set(true);

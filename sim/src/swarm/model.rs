@@ -1,12 +1,15 @@
-//! What the world outside knows of a database, and whether an answer agrees with it.
+//! The key-value model: the oracle that decides whether a result is consistent with the history so
+//! far.
 //!
-//! Guards: a strong read shows the last write answered, or one under way, and never goes back; a view shows exactly the commits
-//! up to its number, each with all its keys; so does what a commit read, of the numbers before its own; after a crash each shard
-//! has a prefix of its writes that holds all it must, each whole on all its shards or not at all.
-//! Leaves out: several writers of one key (`counters.rs` has those).
+//! Guards: a strong read returns the last acknowledged write or one in flight, and never goes back.
+//! A view shows exactly the commits up to its timestamp, each with all its keys. The reads of a
+//! commit show exactly the commits before it. After a crash, each shard has a prefix of its writes
+//! that includes all guaranteed ones, and each write is present on all its shards or on none.
+//! Does not check: keys with several writers (see `counters.rs`).
 //!
-//! Each key has one writer and at most one write under way, so its past is a list: what recovery found, then each write
-//! that was tried. An answer agrees if the key stands at one of the places that are still possible.
+//! Each key has one writer and at most one write in flight, so its history is a list: the recovered
+//! value, then each attempted write. A result is consistent if it matches one of the positions in
+//! that list that are still possible.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -14,7 +17,7 @@ use std::rc::Rc;
 use corering_engine::{CommitTs, Expiry, Keyspace, Value};
 use corering_simulator::CrashKind;
 
-/// What a key holds.
+/// The value of a key, with its expiry time.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Content {
     pub bytes: Rc<[u8]>,
@@ -22,40 +25,40 @@ pub struct Content {
 }
 
 impl Content {
-    /// The number by which it can be told from all others.
+    /// The number that uniquely identifies this value.
     pub fn number(&self) -> u64 {
         number_of(&self.bytes)
     }
 }
 
-/// The number in a value that a client wrote.
+/// Extracts the identifying number from a value that a client wrote.
 pub fn number_of(bytes: &[u8]) -> u64 {
     bytes.first_chunk().map_or(0, |head| u64::from_le_bytes(*head))
 }
 
 pub type State = Option<Content>;
 
-/// A write that was tried; all keys that it changes, change together.
+/// Identifies an attempted write. All of its keys change atomically.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct WriteId(u64);
 
 #[derive(Clone, Debug)]
 struct Write {
-    /// All that it changes keys of, ascending.
+    /// The shards of its keys, in ascending order.
     shards: Vec<u16>,
-    /// A read that sees it, and its answer, promise that it is durable.
+    /// The write is durable once it is acknowledged or visible to a read.
     at_sync: bool,
     keys: Vec<usize>,
     commit: Option<CommitTs>,
-    /// When it was tried and answered, counted in events of the model.
+    /// When it was invoked and acknowledged, in the model's logical time.
     tried: u64,
     answered: Option<u64>,
-    /// It was answered that nobody knows, and nothing of it was seen so far.
+    /// Its outcome is indeterminate, and no read has observed it yet.
     unsure: bool,
 }
 
 impl Write {
-    /// Whether a shard of both must have done it before the other.
+    /// Whether a shard that both writes touch must have applied this one first.
     fn is_before(&self, other: &Write) -> bool {
         self.shards.iter().any(|shard| other.shards.contains(shard))
             && match (self.commit, other.commit) {
@@ -65,15 +68,15 @@ impl Write {
     }
 }
 
-/// One key's past. Place 0 is `base`, place `n` is after `steps[n - 1]`.
+/// The history of one key. Position 0 is `base`; position `n` is the state after `steps[n - 1]`.
 #[derive(Clone, Default, Debug)]
 struct History {
     base: State,
     base_commit: Option<CommitTs>,
     steps: Vec<(WriteId, State)>,
-    /// No strong read may show an earlier place.
+    /// No strong read may return an earlier position.
     floor: usize,
-    /// No crash may take the key to an earlier place.
+    /// No crash may roll the key back to an earlier position.
     durable: usize,
 }
 
@@ -87,27 +90,27 @@ impl History {
     }
 }
 
-/// The places that a view may show of each key, narrowed by what it has shown.
+/// The positions that a view may show for each key, narrowed by its reads so far.
 #[derive(Clone, Debug)]
 pub struct View {
-    /// None: it is one state, and nobody says which.
+    /// `None` if the view is consistent but its timestamp is unknown.
     at: Option<CommitTs>,
     floors: Vec<usize>,
     shown: BTreeMap<usize, Vec<usize>>,
-    /// Whether a write is in it, as far as that was seen.
+    /// Whether the view includes a write, where reads have revealed that.
     holds: BTreeMap<WriteId, bool>,
-    /// The time by which it judges expiry, once it is taken.
+    /// The time against which the view evaluates expiry, once it is taken.
     taken_ms: Option<u64>,
 }
 
 impl View {
-    /// The engine takes the view now, unless it has done so before.
+    /// Records that the engine takes the view now, unless it already has.
     pub fn take_at(&mut self, now_ms: u64) {
         self.taken_ms.get_or_insert(now_ms);
     }
 }
 
-/// What was answered when a call was made that promises durability of all before it.
+/// The acknowledged position of each key at the start of a sync.
 #[derive(Clone, Debug)]
 pub struct Answered(Vec<usize>);
 
@@ -116,12 +119,14 @@ pub struct Model {
     names: Vec<(Keyspace, Vec<u8>)>,
     keys: Vec<History>,
     writes: BTreeMap<WriteId, Write>,
-    /// Of each key, the places that views at a number may have shown. Commits that are learnt later must agree.
+    /// For each key, the positions that views at a known timestamp may have shown. Commit
+    /// timestamps learned later must agree.
     observed: BTreeMap<usize, Vec<(CommitTs, Vec<usize>)>>,
     events: u64,
-    /// For each shard of whose log the disk lost a write in this life: the places that were durable then.
+    /// For each shard that lost a log write in this epoch: the positions that were durable at that
+    /// time.
     owed: BTreeMap<u16, Vec<usize>>,
-    /// Those shards, once the life has ended: the end of their logs may be gone.
+    /// Those shards, after the epoch has ended. The tails of their logs may be gone.
     ends_lost: BTreeSet<u16>,
 }
 
@@ -152,12 +157,12 @@ impl Model {
         self.events
     }
 
-    /// What the key's writer knows it to hold: everything it tried has been answered.
+    /// The key's value as its writer knows it, when all its writes have completed.
     pub fn current(&self, key: usize) -> &State {
         self.keys[key].state(self.keys[key].last())
     }
 
-    /// The commit of what the key holds now, if the model knows it.
+    /// The commit timestamp of the key's current value, if the model knows it.
     pub fn current_commit(&self, key: usize) -> Option<CommitTs> {
         self.commit(&self.keys[key], self.keys[key].last())
     }
@@ -169,7 +174,7 @@ impl Model {
         }
     }
 
-    /// A write is about to be submitted.
+    /// Records that a write is about to be submitted.
     pub fn begin(&mut self, shards: Vec<u16>, at_sync: bool, changes: Vec<(usize, State)>) -> WriteId {
         let tried = self.event();
         let id = WriteId(tried);
@@ -182,31 +187,31 @@ impl Model {
         id
     }
 
-    /// What the key held before a write that is under way.
+    /// The key's value before the in-flight write `id`.
     pub fn before(&self, key: usize, id: WriteId) -> &State {
         self.keys[key].state(self.place_of(key, id) - 1)
     }
 
-    /// Whether a write that is under way is durable when it is seen, and what it changes.
+    /// Whether an in-flight write is durable once visible, and its changes.
     pub fn changes_of(&self, id: WriteId) -> (bool, Vec<(usize, State)>) {
         let write = &self.writes[&id];
         let state = |key: &usize| (*key, self.keys[*key].state(self.place_of(*key, id)).clone());
         (write.at_sync, write.keys.iter().map(state).collect())
     }
 
-    /// A watch told of a write: whoever reads from now on sees it, or what came behind it.
+    /// Records a write that a watch delivered. Every later read must see it or a newer one.
     pub fn told(&mut self, name: &(Keyspace, Vec<u8>), bytes: &[u8], at: CommitTs) -> Result<(), String> {
         let Some(key) = self.names.iter().position(|other| other == name) else { return Ok(()) };
         let of_step = |(_, state): &(WriteId, State)| state.as_ref().is_some_and(|c| c.number() == number_of(bytes));
-        // Of what an earlier life wrote nothing is new.
+        // A write from an earlier epoch adds no information.
         let Some(step) = self.keys[key].steps.iter().position(of_step) else { return Ok(()) };
         let place = step + 1;
         if self.keys[key].state(place).as_ref().is_none_or(|content| *content.bytes != *bytes) {
-            return Err(format!("{}: a watch told of {}, written otherwise", self.name(key), tell_bytes(bytes)));
+            return Err(format!("{}: a watch delivered {}, which differs from the value written", self.name(key), tell_bytes(bytes)));
         }
         match self.commit(&self.keys[key], place) {
             Some(commit) if commit != at => {
-                return Err(format!("{}: a watch told of commit {commit} as of {at}", self.name(key)));
+                return Err(format!("{}: a watch delivered commit {commit} at timestamp {at}", self.name(key)));
             }
             Some(_) => {}
             None => {
@@ -218,10 +223,10 @@ impl Model {
         Ok(())
     }
 
-    /// It was answered.
+    /// Records that the write was acknowledged.
     pub fn answered(&mut self, id: WriteId, commit: Option<CommitTs>) -> Result<(), String> {
         let answered = self.event();
-        let write = self.writes.get_mut(&id).expect("a write that was begun");
+        let write = self.writes.get_mut(&id).expect("the write was invoked");
         write.answered = Some(answered);
         let keys = write.keys.clone();
         for key in &keys {
@@ -234,27 +239,27 @@ impl Model {
         keys.into_iter().try_for_each(|key| self.agrees_with_what_was_observed(key))
     }
 
-    /// It was answered that nobody knows what became of it.
-    /// The keys of which nobody knows what they hold.
+    /// Records that the write's outcome is indeterminate. Returns its keys, whose values are now
+    /// unknown.
     pub fn unsure(&mut self, id: WriteId) -> Vec<usize> {
-        let write = self.writes.get_mut(&id).expect("a write that was begun");
+        let write = self.writes.get_mut(&id).expect("the write was invoked");
         write.unsure = true;
         write.keys.clone()
     }
 
     fn place_of(&self, key: usize, id: WriteId) -> usize {
         let at = self.keys[key].steps.iter().position(|(step, _)| *step == id);
-        at.expect("a write stands in the past of its keys") + 1
+        at.expect("a write is in the history of each of its keys") + 1
     }
 
-    /// It was refused and nothing was done.
+    /// Records that the write was rejected and had no effect.
     pub fn refused(&mut self, id: WriteId) -> Result<(), String> {
-        let write = self.writes.remove(&id).expect("a write that was begun");
+        let write = self.writes.remove(&id).expect("the write was invoked");
         for key in write.keys {
             let place = self.place_of(key, id);
             let history = &mut self.keys[key];
             if place <= history.floor {
-                return Err(format!("{} showed a write that was then refused", self.name(key)));
+                return Err(format!("{}: a read observed a write that was later rejected", self.name(key)));
             }
             history.steps.remove(place - 1);
             for (_, places) in self.observed.entry(key).or_default() {
@@ -265,7 +270,8 @@ impl Model {
         Ok(())
     }
 
-    /// The key was seen at or behind `place`: it never goes back, and what was to be durable when seen, is.
+    /// Records that the key was observed at or after `position`. It may never go back, and writes
+    /// that are durable once visible are now durable.
     fn raise_floor(&mut self, key: usize, place: usize) {
         let history = &mut self.keys[key];
         history.floor = history.floor.max(place);
@@ -276,11 +282,12 @@ impl Model {
         }
     }
 
-    /// One of these places of the key was seen: the write there became visible with all its keys at one moment.
+    /// Records that the key was observed at one of these positions. That write became visible
+    /// atomically with all its keys.
     fn seen(&mut self, key: usize, places: &[usize]) {
         let Some(first) = places.first().copied() else { return };
         if let Some((id, _)) = first.checked_sub(1).map(|step| self.keys[key].steps[step].clone()) {
-            let write = self.writes.get_mut(&id).expect("a write that was begun");
+            let write = self.writes.get_mut(&id).expect("the write was invoked");
             if places.len() == 1 {
                 write.unsure = false;
             }
@@ -303,7 +310,7 @@ impl Model {
             0 => self.keys[key].base_commit = Some(commit),
             n => {
                 let id = self.keys[key].steps[n - 1].0;
-                self.writes.get_mut(&id).expect("a write that was begun").commit = Some(commit);
+                self.writes.get_mut(&id).expect("the write was invoked").commit = Some(commit);
             }
         }
         Ok(())
@@ -314,7 +321,7 @@ impl Model {
         format!("key {}/{}", keyspace.0, String::from_utf8_lossy(name))
     }
 
-    /// The places at or behind `floor` that show what was found.
+    /// The positions at or after `floor` that match the value found.
     fn places(&self, key: usize, floor: usize, found: Option<&Value>, now_ms: u64) -> Vec<usize> {
         let history = &self.keys[key];
         let is_there = |place: &usize| match (shows(history.state(*place), now_ms), found) {
@@ -344,14 +351,14 @@ impl Model {
             .collect();
         let found = found.map(|v| format!("{}@{} until {:?}", tell_bytes(&v.bytes), v.version, v.expiry.unix_ms()));
         format!(
-            "{what}: {} shows {found:?}; its past, of which place {} is the first that may be shown and {} durable: {past:?}",
+            "{what}: {} returned {found:?}; history (first allowed position {}, durable position {}): {past:?}",
             self.name(key),
             history.floor,
             history.durable
         )
     }
 
-    /// A strong read.
+    /// Checks a strong read.
     pub fn read(&mut self, key: usize, found: Option<&Value>, now_ms: u64) -> Result<(), String> {
         let places = self.places(key, self.keys[key].floor, found, now_ms);
         if places.is_empty() {
@@ -367,22 +374,23 @@ impl Model {
         Ok(())
     }
 
-    /// Everything answered so far will be in a view that is asked for now.
+    /// Returns the floor of each key: a view requested now must include everything acknowledged so
+    /// far.
     pub fn view_begins(&self) -> Vec<usize> {
         self.keys.iter().map(|history| history.floor).collect()
     }
 
-    /// `at`: its number, if that is known.
+    /// Creates a view. `at` is its timestamp, if known.
     pub fn view(&self, floors: Vec<usize>, at: Option<CommitTs>) -> View {
         View { at, floors, shown: BTreeMap::new(), holds: BTreeMap::new(), taken_ms: None }
     }
 
-    /// What a commit read, if nothing came between its reads and its number.
+    /// The view that a commit must have read, if no write came between its reads and its timestamp.
     pub fn view_before(&self, floors: Vec<usize>, commit: CommitTs) -> View {
         self.view(floors, Some(CommitTs(commit.0.saturating_sub(1))))
     }
 
-    /// Whether the key stands at this place for whoever sees all commits up to a number and no others.
+    /// Whether the key can be at this position in a view of exactly the commits up to `at`.
     fn is_place_at(&self, key: usize, place: usize, at: CommitTs) -> bool {
         let history = &self.keys[key];
         self.commit(history, place).is_none_or(|commit| commit <= at)
@@ -394,14 +402,15 @@ impl Model {
         match observed.iter().find(|(at, places)| !places.iter().any(|place| self.is_place_at(key, *place, *at))) {
             None => Ok(()),
             Some((at, places)) => Err(format!(
-                "at {at}, {} was seen at places {places:?} of its past, and what was learnt since says otherwise: {:?}",
+                "at {at}, {} was observed at positions {places:?} of its history, which contradicts the commit timestamps learned since: {:?}",
                 self.name(key),
                 (0..=self.keys[key].last()).map(|place| self.commit(&self.keys[key], place)).collect::<Vec<_>>()
             )),
         }
     }
 
-    /// A read in a view: exactly the commits up to its number, each with all its keys, and the same whenever it is asked.
+    /// Checks a read in a view. It must be repeatable and show exactly the commits up to the view's
+    /// timestamp, each with all its keys.
     pub fn read_view(&mut self, view: &mut View, key: usize, found: Option<&Value>, now_ms: u64) -> Result<(), String> {
         let now_ms = view.taken_ms.unwrap_or(now_ms);
         let mut places = self.places(key, view.floors[key], found, now_ms);
@@ -419,12 +428,12 @@ impl Model {
         }
         if places.is_empty() {
             let what =
-                format!("a view at {:?} that began at place {}, with {:?}", view.at, view.floors[key], view.holds);
+                format!("a view at {:?} that started at position {}, with {:?}", view.at, view.floors[key], view.holds);
             return Err(self.wrong(key, &what, found, now_ms));
         }
         for (before, (id, _)) in steps.iter().enumerate() {
             let is_in = if self.writes[id].unsure {
-                // It may have been overwritten without ever having been done.
+                // An indeterminate write may have been superseded without ever taking effect.
                 places == [before + 1]
             } else {
                 places.iter().all(|place| *place > before)
@@ -443,7 +452,7 @@ impl Model {
         Ok(())
     }
 
-    /// A call is made whose answer says that all writes answered before are durable.
+    /// Records the start of a call whose success makes all previously acknowledged writes durable.
     pub fn sync_begins(&self) -> Answered {
         Answered(self.view_begins())
     }
@@ -454,9 +463,10 @@ impl Model {
         }
     }
 
-    /// The disk lost a write of this shard's log, or put it elsewhere: nothing that becomes durable there from now on need be
-    /// found again, for no reader can tell a lost end of a log from one that was never written. Nor what was before, if one that went
-    /// astray may have come down on the last of it.
+    /// Records a lost or misdirected write to this shard's log. Nothing that becomes durable there
+    /// from now on is guaranteed to survive, because a lost log tail is indistinguishable from one
+    /// that was never written. A misdirected write also voids the guarantee for earlier data, whose
+    /// tail it may have overwritten.
     pub fn lied(&mut self, shard: u16, astray: bool) {
         let durable = || self.keys.iter().map(|history| history.durable).collect();
         let owed = self.owed.entry(shard).or_insert_with(durable);
@@ -465,15 +475,17 @@ impl Model {
         }
     }
 
-    /// A life ended, by a death or a close. Noted at once: the next one may come before the recovery ends, and be of the milder kind.
+    /// Records the end of an epoch, by a crash or a close. It must be recorded at once, because a
+    /// milder crash may follow before recovery finishes.
     pub fn ended(&mut self, death: Option<CrashKind>) {
         if death == Some(CrashKind::Machine) {
             self.keys.iter_mut().for_each(|history| history.floor = history.durable);
         }
         let owed = std::mem::take(&mut self.owed);
         self.ends_lost.extend(owed.keys());
-        // What fell with a lost part on one shard takes along what stood behind it on others: also a write under a token, or of a key
-        // of a session, of which this model knows nothing.
+        // A cross-shard commit that loses its part on one shard also rolls back later writes on the
+        // others. That commit may be a guarded write or an ephemeral key's, which this model does
+        // not track.
         for (key, history) in self.keys.iter_mut().enumerate() {
             for places in owed.values() {
                 history.floor = history.floor.min(places[key]);
@@ -482,38 +494,41 @@ impl Model {
         }
     }
 
-    /// All keys as an opening found them. From here on this is what the world knows, and no crash may take it back.
+    /// Checks all keys after recovery. Their values become the new base, which no crash may roll
+    /// back.
     pub fn recovered(&mut self, found: Vec<Option<Value>>, now_ms: u64) -> Result<(), String> {
         let (mut kept, mut lost) = (BTreeMap::new(), BTreeMap::new());
         for (key, value) in found.iter().enumerate() {
             let places = self.places(key, self.keys[key].floor, value.as_ref(), now_ms);
             let (Some(first), Some(last)) = (places.first(), places.last()) else {
-                return Err(self.wrong(key, "after an opening", value.as_ref(), now_ms));
+                return Err(self.wrong(key, "after recovery", value.as_ref(), now_ms));
             };
             if let ([only], Some(value)) = (&places[..], value) {
                 self.learn(key, *only, value.version)?;
             }
             let steps = &self.keys[key].steps;
-            // What nobody knew of may have been overwritten without ever having been done.
+            // An indeterminate write may have been superseded without ever taking effect.
             let is_sure = |at: usize| !self.writes[&steps[at].0].unsure || places == [at + 1];
             kept.extend((0..*first).filter(|at| is_sure(*at)).map(|at| (steps[at].0, key)));
             lost.extend(steps[*last..].iter().map(|(id, _)| (*id, key)));
         }
-        // If its part was at the end of a log that the disk lost, and the others have theirs in tables, nobody can tell.
+        // The loss is undetectable if one part was in a lost log tail and the other shards have
+        // flushed theirs to tables.
         let cannot_tell =
             |write: &Write| write.shards.len() > 1 && write.shards.iter().any(|shard| self.ends_lost.contains(shard));
         for (gone, key) in lost.iter().filter(|(gone, _)| !cannot_tell(&self.writes[gone])) {
             if let Some(other) = kept.get(gone) {
-                return Err(format!("one write is in {} and not in {}", self.name(*other), self.name(*key)));
+                return Err(format!("a write is present in {} but missing from {}", self.name(*other), self.name(*key)));
             }
-            // It may be kept on another shard, and be lost with this one on theirs.
+            // Such a write may survive on another shard and yet be lost on the one that it shares
+            // with this write.
             let is_kept_behind = |(id, _): &(&WriteId, &usize)| {
                 self.writes[gone].is_before(&self.writes[*id]) && !cannot_tell(&self.writes[*id])
             };
             if let Some((id, other)) = kept.iter().find(is_kept_behind) {
                 let (gone, kept) = (&self.writes[gone], &self.writes[id]);
                 return Err(format!(
-                    "of shards {:?} one lost a write to {} and kept a later one to {}: {gone:?}, {kept:?}",
+                    "one of shards {:?} lost a write to {} but kept a later one to {}: {gone:?}, {kept:?}",
                     gone.shards,
                     self.name(*key),
                     self.name(*other)

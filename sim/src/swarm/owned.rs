@@ -1,9 +1,11 @@
-//! Keys that go with their sessions, and keys made for their numbers, as the world outside knows them.
+//! The oracle for ephemeral keys, which end with their session, and for sequential keys.
 //!
-//! Guards: such a key is there as long as its session may be counted on, over deaths too if it was durable, and is never seen once the
-//! end of its session was answered; numbers never come twice, and those of one prefix grow, over all lives.
+//! Guards: an ephemeral key exists as long as its session can be relied on, across crashes too if
+//! it was durable. It is never visible after the end of its session was acknowledged. Sequence
+//! numbers are unique and increase within a prefix, across all epochs.
 //!
-//! Each key has one writer, whose writes are a list; a read agrees if the key stands at a place that is still possible.
+//! Each key has one writer, so its history is a list. A read is consistent if it matches a position
+//! that is still possible.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +19,8 @@ pub const OWNED: Keyspace = Keyspace(4);
 pub const PREFIXES: [&[u8]; 2] = [b"numbered:", b"{1}-"];
 const DIGITS: usize = 20;
 
-/// What one write left: nothing, or a value that is told by its number, and whose it is.
+/// The result of one write: the number that identifies the value (`None` for a delete), and the
+/// owning session.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Left {
     pub number: Option<u64>,
@@ -27,13 +30,13 @@ pub struct Left {
 
 #[derive(Clone, Debug)]
 struct Past {
-    /// The first is what the last opening found.
+    /// The first entry is the value found by the last open.
     steps: Vec<Left>,
-    /// No read may show an earlier one.
+    /// No read may return an earlier position.
     floor: usize,
-    /// No crash may take the key to an earlier one.
+    /// No crash may roll the key back to an earlier position.
     durable: usize,
-    /// What was durable when the disk lost a write of a log in this life.
+    /// The durable position at the time when the disk lost a log write in this epoch.
     owed: Option<usize>,
 }
 
@@ -54,7 +57,8 @@ pub struct Owned {
     keys: BTreeMap<Vec<u8>, Past>,
     numbers: BTreeSet<u64>,
     last_numbers: [u64; PREFIXES.len()],
-    /// The disk lost a write of a log in this life: nothing that was made since need be found again.
+    /// The disk lost a log write in this epoch, so keys created since then are not guaranteed to
+    /// survive.
     lied: bool,
 }
 
@@ -63,7 +67,7 @@ impl Owned {
         self.keys.keys().cloned().collect()
     }
 
-    /// A write is about to be submitted.
+    /// Records that a write is about to be submitted.
     pub fn begin(&mut self, key: &[u8], left: Left) {
         let owed = self.lied.then_some(0);
         let new = || Past { owed, ..Past::of(Left::default()) };
@@ -71,38 +75,39 @@ impl Owned {
     }
 
     fn past(&mut self, key: &[u8]) -> &mut Past {
-        self.keys.get_mut(key).expect("a key that was written")
+        self.keys.get_mut(key).expect("the key was written")
     }
 
-    /// The key's last write was answered.
+    /// Records that the key's last write was acknowledged.
     pub fn answered(&mut self, key: &[u8]) {
         let past = self.past(key);
         past.raise_floor(past.steps.len() - 1);
     }
 
-    /// The key's last write was refused and did nothing.
+    /// Records that the key's last write was rejected and had no effect.
     pub fn refused(&mut self, key: &[u8]) -> Result<(), String> {
         let past = self.past(key);
         past.steps.pop();
         if past.floor < past.steps.len() {
             Ok(())
         } else {
-            Err(format!("{} showed a write that was refused", shown(key)))
+            Err(format!("{}: a read observed a write that was later rejected", shown(key)))
         }
     }
 
-    /// The largest number given so far.
+    /// The highest sequence number assigned so far.
     pub fn last_number(&self, prefix: usize) -> u64 {
         self.last_numbers[prefix]
     }
 
-    /// A key was made, asked for when `before` was the last number of its prefix.
+    /// Checks and records a new sequential key. `before` was the prefix's last number at the time
+    /// of the request.
     pub fn made(&mut self, prefix: usize, made: &Made, before: u64, left: Left) -> Result<(), String> {
         let digits = made.key.strip_prefix(PREFIXES[prefix]).filter(|digits| digits.len() == DIGITS);
         let number = digits.and_then(|digits| std::str::from_utf8(digits).ok()?.parse().ok());
-        let Some(number) = number else { return Err(format!("{:?} is no numbered key", made.key)) };
+        let Some(number) = number else { return Err(format!("{:?} is not a sequential key", made.key)) };
         if number <= before || !self.numbers.insert(number) || number >= made.version.0 {
-            return Err(format!("number {number} of commit {} was given after {before}", made.version));
+            return Err(format!("number {number} of commit {} was assigned after {before}", made.version));
         }
         self.last_numbers[prefix] = number.max(self.last_numbers[prefix]);
         self.begin(&made.key, left);
@@ -110,11 +115,11 @@ impl Owned {
         Ok(())
     }
 
-    /// A read of a key.
+    /// Checks a read of a key.
     pub fn read(&mut self, key: &[u8], found: Option<&Value>, locks: &Locks, now_ms: u64) -> Result<(), String> {
         let Some(past) = self.keys.get_mut(key) else { return Ok(()) };
         let number = found.map(|value| number_of(&value.bytes));
-        let wrong = |past: &Past| Err(format!("at {now_ms} {} shows {number:?}: {past:?}", shown(key)));
+        let wrong = |past: &Past| Err(format!("at {now_ms} {} returned {number:?}: {past:?}", shown(key)));
         match number {
             None => {
                 let may_be_gone = |left: &Left| match (left.number, left.owner) {
@@ -128,7 +133,7 @@ impl Owned {
                 let place = past.steps.iter().position(|left| left.number == Some(number));
                 let Some(place) = place.filter(|place| *place >= past.floor) else { return wrong(past) };
                 if past.steps[place].owner.is_some_and(|owner| locks.has_ended(owner)) {
-                    return Err(format!("{} is there, and the end of its session was answered: {past:?}", shown(key)));
+                    return Err(format!("{} exists after the end of its session was acknowledged: {past:?}", shown(key)));
                 }
                 past.raise_floor(place);
                 Ok(())
@@ -136,12 +141,12 @@ impl Owned {
         }
     }
 
-    /// Whose the key is, if it has this value.
+    /// The key's owner when it has the value with this number.
     pub fn owner(&self, key: &[u8], number: u64) -> Option<SessionId> {
         self.keys.get(key)?.steps.iter().find(|left| left.number == Some(number))?.owner
     }
 
-    /// How far each key is when a call is made that promises durability of all before it.
+    /// Returns the position of each key that a sync starting now must make durable.
     pub fn sync_begins(&self) -> BTreeMap<Vec<u8>, usize> {
         self.keys.iter().map(|(key, past)| (key.clone(), past.floor)).collect()
     }
@@ -153,7 +158,7 @@ impl Owned {
         }
     }
 
-    /// The disk lost a write of a log.
+    /// Records that the disk lost a log write.
     pub fn lied(&mut self, astray: bool) {
         self.lied = true;
         for past in self.keys.values_mut() {
@@ -174,7 +179,7 @@ impl Owned {
         }
     }
 
-    /// A key as an opening found it.
+    /// Checks a key after recovery and makes its value the new base.
     pub fn recovered(&mut self, key: &[u8], found: Option<&Value>, locks: &Locks, now_ms: u64) -> Result<(), String> {
         self.read(key, found, locks, now_ms)?;
         let past = self.past(key);

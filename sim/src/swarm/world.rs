@@ -1,6 +1,6 @@
-//! What the clients of one seed share over all its lives, and what explains an error.
+//! State that the clients of one seed share across epochs, and the classification of errors.
 //!
-//! Guards: an error is taken only if a fault, a limit or a close explains it.
+//! Guards: an error is accepted only if a fault, a limit or a close explains it.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -17,46 +17,47 @@ use super::model::{Answered, Content, Model};
 use super::owned::Owned;
 use crate::account::Account;
 
-/// Where the counters are.
+/// The keyspace of the counters.
 pub const COUNTERS: Keyspace = Keyspace(2);
 pub const COUNTER_NAMES: [&[u8]; 3] = [b"count:a", b"count:b", b"{c}:c"];
 
-/// What the clients of one seed share, over all its lives.
+/// The oracles and fault state that the clients of one seed share across epochs.
 pub struct World {
     pub sim: Sim,
     pub mix: Mix,
     pub model: RefCell<Model>,
     pub counters: RefCell<Vec<Counter>>,
     pub locks: RefCell<Locks>,
-    /// What was written under the guard of each lock.
+    /// For each lock, the register that is written under its guard.
     pub registers: RefCell<Vec<Register>>,
     pub owned: RefCell<Owned>,
     pub changes: RefCell<Changes>,
-    /// Holds that ended by time, as the engine tells of them from within.
+    /// Expired holds, as reported by the engine's callback.
     pub lost: Arc<Mutex<Vec<LockLost>>>,
     pub account: RefCell<Account>,
     pub next_number: Cell<u64>,
-    /// Faults may strike in this life.
+    /// Faults may be injected in this epoch.
     pub faulty: Cell<bool>,
-    /// The disk is full, or was in this life.
+    /// The disk is full, or was earlier in this epoch.
     pub full: Cell<bool>,
     pub closing: Cell<bool>,
-    /// How far the wall clock was set forward.
+    /// How far the wall clock was moved forward.
     pub jumped_ms: Cell<u64>,
-    /// How far the clock of the machine is behind that of the one from which it was copied.
+    /// How far this machine's clock is behind that of the machine it was copied from.
     pub behind_ms: u64,
-    /// Lies of the disk that the model knows of.
+    /// The number of silent faults that the oracles have been notified of.
     pub lies_noticed: Cell<usize>,
-    /// Where they were told, in all lives.
+    /// The locations of the silent faults of all epochs.
     pub lied_of: RefCell<Vec<Place>>,
 }
 
-/// A part of a database of which a write was lost.
+/// A part of the database that lost a write.
 #[derive(Clone, Debug)]
 pub struct Place {
-    /// What a refusal for it names.
+    /// The path fragment that an error about it must contain.
     pub named: String,
-    /// It may keep the database closed for good. Of a table the engine finds out before a manifest names it.
+    /// The fault may make every later open fail. A damaged table cannot, because it is verified
+    /// before a manifest lists it.
     pub may_refuse: bool,
 }
 
@@ -66,19 +67,20 @@ impl Place {
         let shard = dir.split('/').next().unwrap_or("");
         match (dir.ends_with("/tables"), file) {
             (true, _) => Place { named: path.to_owned(), may_refuse: false },
-            // A manifest that a later crash took back names what is no more, in its shard.
+            // A manifest that a later crash rolled back lists files of its shard that no longer
+            // exist.
             (false, "manifest") => Place { named: format!("{shard}/"), may_refuse: true },
-            // As does the superblock, anywhere.
+            // The same holds for the superblock, for any file.
             (false, "superblock") => Place { named: String::new(), may_refuse: true },
-            // What it lost, a log lacks.
+            // A record that the journal lost is missing from some log.
             (false, "journal") => Place { named: String::new(), may_refuse: true },
-            // A log is one thing over its segments.
+            // A log spans all its segments.
             (false, _) => Place { named: dir.to_owned(), may_refuse: true },
         }
     }
 }
 
-/// What was answered when a call was made that promises durability of all before it.
+/// Everything acknowledged at the start of a sync, which the sync must make durable.
 pub struct Promise {
     writes: Answered,
     counts: Vec<i64>,
@@ -88,17 +90,17 @@ pub struct Promise {
     changes: Vec<(CommitTs, Key)>,
 }
 
-/// What became of a call.
+/// The outcome of a call.
 pub enum Outcome<T> {
     Done(T),
-    /// Nothing was done.
+    /// The call had no effect.
     Refused,
-    /// It may have been done.
+    /// The call may have taken effect.
     Unknown,
 }
 
 impl World {
-    /// The same knowledge, of a copy of the disk in another machine.
+    /// Clones the oracles for another machine that has a copy of the disk.
     pub fn copied_to(&self, sim: &Sim) -> World {
         World {
             sim: sim.clone(),
@@ -122,7 +124,7 @@ impl World {
         }
     }
 
-    /// A call is made whose answer says that all that was answered before is durable.
+    /// Records the start of a call whose success makes everything acknowledged so far durable.
     pub fn promises(&self) -> Promise {
         Promise {
             writes: self.model.borrow().sync_begins(),
@@ -144,12 +146,12 @@ impl World {
         self.changes.borrow_mut().synced(promise.changes);
     }
 
-    /// The monotonic time, by which leases and sessions are counted.
+    /// The monotonic time that leases and sessions are measured in.
     pub fn now_ms(&self) -> u64 {
         self.behind_ms + self.sim.now_ns() / 1_000_000
     }
 
-    /// Have all holds noted that end by time.
+    /// Registers a callback that records every hold that expires.
     pub fn listen(&self, engine: &Engine) {
         let lost = Arc::clone(&self.lost);
         engine
@@ -161,7 +163,7 @@ impl World {
         std::mem::take(&mut *self.lost.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// A life ended, by a death or a close.
+    /// Records the end of an epoch, by a crash or a close.
     pub fn life_ended(&self, death: Option<CrashKind>) {
         self.model.borrow_mut().ended(death);
         self.counters.borrow_mut().iter_mut().for_each(|counter| counter.ended(death));
@@ -172,16 +174,17 @@ impl World {
         drop(self.take_lost());
     }
 
-    /// Before anything is shown to the model: what was durable when the disk lied.
+    /// Notifies the oracles of new silent faults. Call it before they see any result, so that they
+    /// record what was durable at the time of the fault.
     pub fn notice_lies(&self) {
         for (path, fault) in self.sim.lies(self.lies_noticed.get()) {
             self.lies_noticed.set(self.lies_noticed.get() + 1);
             let of_log = path.strip_prefix("shard-").filter(|_| path.ends_with(".seg"));
-            let of_log = of_log.map(|shard| shard[..4].parse().expect("a shard's directory has its number"));
-            // The journal has the end of any log.
+            let of_log = of_log.map(|shard| shard[..4].parse().expect("a shard directory's name contains its number"));
+            // The journal may hold the tail of any log.
             let all = if path == "journal" { 0..*self.mix.shard_counts.iter().max().unwrap_or(&0) } else { 0..0 };
             for shard in of_log.into_iter().chain(all) {
-                // It may have destroyed what was durable, where it came down.
+                // A misdirected write may have overwritten durable data.
                 let astray = fault == Fault::MisdirectedWrite;
                 self.model.borrow_mut().lied(shard, astray);
                 self.counters.borrow_mut().iter_mut().for_each(|counter| counter.lied(astray));
@@ -194,7 +197,7 @@ impl World {
         }
     }
 
-    /// Whether an error names a place of which the disk lied.
+    /// Whether the error names a location that had a silent fault.
     pub fn tells_of_a_lie(&self, error: &Error, for_good: bool) -> bool {
         self.notice_lies();
         let said = error.to_string();
@@ -215,17 +218,18 @@ impl World {
                 account.refusal("no space");
                 Ok(Outcome::Refused)
             }
-            // Segments or tables cannot be made for long: whoever would wait for them is told why.
+            // Segments or tables could not be created for a long time. Writes that would wait for
+            // them get the cause.
             Err(error @ Error::Io { .. }) if self.faulty.get() && !error.may_have_committed() => {
-                account.refusal("the background's failure");
+                account.refusal("background failure");
                 Ok(Outcome::Refused)
             }
-            // A table that does not verify is not used, and made again.
+            // A table that fails verification is discarded and rewritten.
             Err(error @ Error::Corrupt { .. }) if self.tells_of_a_lie(&error, false) => {
-                account.refusal("a lie found out");
+                account.refusal("silent fault detected");
                 Ok(Outcome::Refused)
             }
-            // Another transaction came between, or it was open for too long.
+            // The transaction conflicted with another, or was open for too long.
             Err(Error::Tx(refusal)) if refusal.is_retryable() || matches!(refusal, TxError::TooOld { .. }) => {
                 account.refusal("conflict");
                 Ok(Outcome::Refused)
@@ -242,7 +246,8 @@ impl World {
         }
     }
 
-    /// Of a call that may fail as a whole while the disk does: a checkpoint.
+    /// Classifies the result of a call that disk faults may fail as a whole, such as a checkpoint.
+    /// Returns whether it succeeded.
     pub fn excuse(&self, what: &str, result: Result<(), Error>) -> Result<bool, String> {
         match result {
             Err(error @ Error::Io { .. }) if self.faulty.get() || (self.full.get() && error.is_no_space()) => {

@@ -1,21 +1,22 @@
-//! Proof that the simulation can fail: mistakes planted in the engine, each of which its ordinary seeds must find.
+//! Canaries prove that the simulation can fail: the regular seeds must find each bug planted in the
+//! engine.
 
 use corering_engine::canary::{Canary, plant};
 use corering_sim::scenario;
 use corering_simulator::harness::run_seeds;
 
-/// The seeds that `make test` runs anyway, and through which scenarios: all of them through one, then through the next. Races of leases
-/// come first, for mistakes that need one. A script that dies at each of its points takes as long as hundreds of seeds of the swarm, so
-/// that comes last. What flips bits is aimed at other mistakes.
+/// The seeds that `make test` runs anyway. All seeds run through one scenario before the next.
+/// Lease races come first, for the bugs that need one. Crash enumeration comes last, because one
+/// script takes as long as hundreds of swarm seeds. The bit rot scenarios target other bugs.
 const SEEDS: std::ops::Range<u64> = 0..400;
 const SCENARIOS: [&str; 3] = ["fence", "swarm", "crashes"];
 const NEED_A_RACE: [Canary; 2] = [Canary::GuardOutlivesLease, Canary::GrantBesideHolder];
 
-/// The first seed that fails with the mistake planted, and what it says.
+/// Returns the first seed that fails with the bug planted, and its message.
 fn find(canary: Canary) -> Option<(u64, String)> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let scenarios: Vec<_> = SCENARIOS.iter().filter_map(|name| scenario::find(name)).collect();
-    assert_eq!(scenarios.len(), SCENARIOS.len(), "a scenario has another name");
+    assert_eq!(scenarios.len(), SCENARIOS.len(), "a scenario was renamed");
     scenarios.into_iter().skip(usize::from(!NEED_A_RACE.contains(&canary))).find_map(|scenario| {
         let run = |seed| {
             plant(Some(canary));
@@ -25,7 +26,7 @@ fn find(canary: Canary) -> Option<(u64, String)> {
         };
         let (_, failures) = run_seeds(SEEDS, threads, 1, run, |_, _| ());
         let failure = failures.into_iter().next()?;
-        // The failure is the canary's only if the same run passes without it.
+        // The canary caused the failure only if the same run passes without it.
         if let Err(message) = scenario::run_seed(&[scenario], failure.seed) {
             panic!("seed {} fails without the canary: {message}", failure.seed);
         }
@@ -39,7 +40,7 @@ macro_rules! found {
         fn $test() {
             match find(Canary::$canary) {
                 Some((seed, message)) => println!("found by seed {seed}: {message}"),
-                None => panic!("no seed of {SEEDS:?} finds it"),
+                None => panic!("no seed in {SEEDS:?} finds the bug"),
             }
         })*
 

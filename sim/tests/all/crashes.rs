@@ -1,4 +1,4 @@
-//! Each script dies at a part of its points; `make sim` at all of them.
+//! Crashes each script at a sample of its crash points. `make sim` covers all of them.
 
 use corering_sim::account::Account;
 use corering_sim::crashes::{SCRIPTS, run};

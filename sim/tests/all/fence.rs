@@ -1,4 +1,5 @@
-//! Races of expiry against guarded writes, as many as `CORERING_TEST_FENCE_RACES` says; a million by
+//! Races lease expiry against guarded writes. `CORERING_TEST_FENCE_RACES` sets the number of races.
+//! To run a million:
 //! `cargo run --release -p corering-sim -- run 0..50000 --only fence`.
 
 use corering_sim::fence::RACES_EACH;
@@ -9,7 +10,7 @@ fn no_write_of_a_stale_holder_gets_in() {
     let races: u64 =
         std::env::var("CORERING_TEST_FENCE_RACES").ok().and_then(|text| text.parse().ok()).unwrap_or(4_000);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let fence = find("fence").expect("it has this name");
+    let fence = find("fence").expect("the scenario exists");
     let seeds = 0..races.div_ceil(RACES_EACH) * fence.one_in;
     let (account, failures) = run_range(&[fence], seeds, threads, 1, |_, _| ());
     if let Some(failure) = failures.first() {

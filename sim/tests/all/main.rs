@@ -1,4 +1,4 @@
-//! What `make test` runs of the scenarios.
+//! The part of the simulation scenarios that `make test` runs.
 
 #[cfg(feature = "canaries")]
 mod canaries;
@@ -7,6 +7,7 @@ mod fence;
 mod rot;
 mod swarm;
 
-/// The simulation copies disks and models at each point, which is a third of the time with glibc's allocator.
+/// The simulation clones disks and models at each crash point, which takes a third of the run time
+/// with glibc's allocator.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

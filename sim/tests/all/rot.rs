@@ -1,4 +1,5 @@
-//! A part of all flipped bits and exchanged blocks of a closed database, drawn over all of it; `make sim` does the whole.
+//! A random sample of bit flips and block swaps in a closed database. `make sim` covers all of
+//! them.
 
 use corering_sim::rot::{exchanges_between_tables, sample};
 

@@ -1,4 +1,4 @@
-//! A few hundred seeds of the swarm, and that a seed does the same in every build.
+//! Runs a few hundred swarm seeds, and checks that a seed is deterministic across builds.
 
 use corering_sim::scenario::{find, pins_hold, run_range};
 use corering_simulator::harness::seeds_asked;
@@ -6,7 +6,7 @@ use corering_simulator::harness::seeds_asked;
 #[test]
 fn every_answer_agrees_with_the_model_in_every_life() {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let chosen = ["swarm", "twice"].map(|name| find(name).expect("it is in the list"));
+    let chosen = ["swarm", "twice"].map(|name| find(name).expect("the scenario exists"));
     let (account, failures) = run_range(&chosen, seeds_asked(0..400), threads, 1, |_, _| ());
     if let Some(failure) = failures.first() {
         panic!("{}", failure.message);

@@ -1,4 +1,4 @@
-//! Lists: the longest read of a key is the order of its versions.
+//! Inference for lists: the longest read of a key gives its version order.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -7,7 +7,7 @@ use crate::txn::cycles::Kind;
 use crate::txn::graph::Edge;
 use crate::txn::history::{Action, Outcome};
 
-/// What one transaction saw of a list that others had made, before its own appends.
+/// The part of a list that a transaction read and others wrote, without its own appends.
 struct Seen {
     reader: usize,
     values: Vec<i64>,
@@ -42,10 +42,11 @@ pub fn infer(work: &mut Work<'_>) {
     }
 }
 
-/// What the transaction read first of each key, without what it had appended itself; contradictions within it are reported.
+/// Returns the transaction's first read of each key, without its own appends. Reports internal
+/// inconsistencies.
 fn read_alone(work: &mut Work<'_>, n: usize) -> Vec<(u64, Vec<i64>)> {
     struct Key {
-        /// All that is known of the list, once it was read.
+        /// The whole list, known once it has been read.
         known: Option<Vec<i64>>,
         own: Vec<i64>,
     }
@@ -64,7 +65,7 @@ fn read_alone(work: &mut Work<'_>, n: usize) -> Vec<(u64, Vec<i64>)> {
                     None => values.ends_with(&state.own),
                 };
                 if !fits {
-                    wrong.push(format!("T{n} read {values:?} of key {key}, which it knew otherwise"));
+                    wrong.push(format!("T{n} read {values:?} from key {key}, which contradicts its own earlier operations"));
                 } else if state.known.is_none() {
                     first.push((*key, values[..values.len() - state.own.len()].to_vec()));
                 }
@@ -80,12 +81,12 @@ fn read_alone(work: &mut Work<'_>, n: usize) -> Vec<(u64, Vec<i64>)> {
 fn check_reads(work: &mut Work<'_>, key: u64, reads: &[(usize, Vec<i64>)], longest: &[i64]) {
     for (reader, values) in reads {
         if !longest.starts_with(values) {
-            let why = format!("T{reader} read {values:?} of key {key}, and another {longest:?}");
+            let why = format!("T{reader} read {values:?} from key {key}, but another transaction read {longest:?}");
             work.report(Kind::Incompatible, vec![*reader], why);
         }
         let distinct: BTreeSet<_> = values.iter().collect();
         if distinct.len() < values.len() {
-            work.report(Kind::Duplicate, vec![*reader], format!("T{reader} read {values:?} of key {key}"));
+            work.report(Kind::Duplicate, vec![*reader], format!("T{reader} read {values:?} from key {key}"));
         }
         for (at, value) in values.iter().enumerate() {
             work.writer_read(*reader, key, *value, at + 1 == values.len());
@@ -93,7 +94,8 @@ fn check_reads(work: &mut Work<'_>, key: u64, reads: &[(usize, Vec<i64>)], longe
     }
 }
 
-/// For each key, committed transactions with an append that no read shows: it comes after all that was read.
+/// For each key, the committed transactions with an append that no read observed. Such an append
+/// follows all observed ones.
 fn unread(work: &Work<'_>, longest: &BTreeMap<u64, Vec<i64>>) -> HashMap<u64, Vec<usize>> {
     let mut unread: HashMap<u64, Vec<usize>> = HashMap::new();
     let read: BTreeSet<(u64, i64)> =
@@ -135,7 +137,7 @@ fn draw(work: &mut Work<'_>, key: u64, order: &[i64], beyond: &[usize], seen: &[
             None => beyond.iter().for_each(|next| work.graph.add(*reader, *next, Edge::Rw)),
         }
     }
-    // An aborted one has no edges: what it wrote was reported when it was read.
+    // An aborted transaction has no edges. Reads of its writes were already reported.
     debug_assert!(beyond.iter().all(|n| work.history[*n].outcome != Outcome::Aborted));
     work.report_lost_updates(key, &readers);
 }

@@ -1,5 +1,5 @@
-//! Registers: a version follows another where a transaction read the one and wrote the other, or where time says so; every
-//! version follows the empty one.
+//! Inference for registers. A version follows another if a transaction read the first and wrote the
+//! second, or by real time. Every version follows the initial empty one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,18 +8,20 @@ use crate::txn::cycles::Kind;
 use crate::txn::graph::Edge;
 use crate::txn::history::{Action, Outcome};
 
-/// A version of a register: what was written, or that nothing was yet.
+/// A version of a register: the value written, or `None` for the initial state.
 type Version = Option<i64>;
 
 #[derive(Default)]
 struct Key {
-    /// Who read a version that it had not written itself.
+    /// For each version, the transactions that read it without having written it.
     readers: BTreeMap<Version, BTreeSet<usize>>,
-    /// Committed last writes.
+    /// The final writes of committed transactions.
     written: BTreeMap<i64, usize>,
-    /// A version that was there no later than this, because somebody who met it was answered then.
+    /// Versions that existed by the given time, because a transaction that read or wrote them
+    /// completed then.
     answered: Vec<(u64, Version)>,
-    /// A version that was the newest at some time after this, because somebody who was asked then met it.
+    /// Versions that were current at some point after the given time, because a transaction invoked
+    /// then read or wrote them.
     asked: Vec<(u64, Version)>,
 }
 
@@ -59,7 +61,7 @@ fn gather(work: &mut Work<'_>, n: usize, keys: &mut BTreeMap<u64, Key>) {
             }
             Action::Read { key, value } if end.is_some() => match known.insert(key, value) {
                 Some(before) if before != value => {
-                    let why = format!("T{n} read {value:?} of key {key}, which it knew as {before:?}");
+                    let why = format!("T{n} read {value:?} from key {key}, after it had read or written {before:?}");
                     work.report(Kind::Internal, vec![n], why);
                 }
                 Some(_) => {}
@@ -87,7 +89,8 @@ fn gather(work: &mut Work<'_>, n: usize, keys: &mut BTreeMap<u64, Key>) {
     }
 }
 
-/// Whatever was met by somebody answered before another was asked is no newer than what the other met.
+/// Adds real-time version order: a version seen by a transaction that completed before another was
+/// invoked is no newer than the version that the other saw.
 fn by_time(found: &Key, follows: &mut BTreeSet<(Version, i64)>) {
     for (asked, later) in &found.asked {
         let Some(later) = *later else { continue };

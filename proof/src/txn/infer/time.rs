@@ -1,13 +1,15 @@
-//! Real time: who was answered before another was asked for comes before it.
+//! Real-time edges: a transaction that completed before another was invoked precedes it.
 //!
-//! Only edges that no others imply: to each newcomer from those answered before it that nobody answered since has behind him.
+//! Only the transitive reduction is added. A new transaction gets edges from the frontier: the
+//! completed transactions that no other completed transaction follows.
 
 use super::Work;
 use crate::txn::graph::Edge;
 use crate::txn::history::Outcome;
 
 pub fn infer(work: &mut Work<'_>) {
-    // Askings before answers of the same moment: those two are at once.
+    // At equal times, invocations sort before completions, so the two transactions count as
+    // concurrent.
     let mut events: Vec<(u64, bool, usize)> = Vec::new();
     for (n, txn) in work.history.iter().enumerate() {
         if !work.committed[n] {

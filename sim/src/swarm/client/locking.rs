@@ -1,4 +1,5 @@
-//! Sessions and locks, and writes under their tokens: each answer shown to what the world knows of them.
+//! Client operations on sessions and locks, and guarded writes. Each result is checked against the
+//! lock oracle.
 
 use std::time::Duration;
 
@@ -12,22 +13,23 @@ use crate::swarm::locks::{Belief, NAMES};
 use crate::swarm::model::number_of;
 use crate::swarm::world::Outcome;
 
-/// Where the registers of the locks are.
+/// The keyspace of the locks' registers.
 const REGISTERS: Keyspace = Keyspace(3);
 const TTLS_MS: [u64; 4] = [60, 500, 5_000, 60_000];
-/// Who waits as long as its session lives, waits no longer than this.
+/// Only sessions with at most this TTL wait for a lock for as long as they live.
 const PATIENT_MS_MAX: u64 = 5_000;
 const PERMITS: u32 = 3;
 
-/// What became of a request about a session or a lock.
+/// The outcome of a session or lock request.
 pub(super) enum Answer<T> {
     Done(T),
     Said(LockError),
-    /// A fault or a limit came between; it may have been done.
+    /// A fault or a limit intervened. The request may have taken effect.
     Unclear,
 }
 
-/// Beside the lock, or wherever its key falls.
+/// The key of a lock's register: on the lock's shard for every second lock, otherwise wherever it
+/// hashes to.
 fn register_of(name: usize) -> Vec<u8> {
     let lock = String::from_utf8_lossy(NAMES[name]);
     if name.is_multiple_of(2) { format!("{{{lock}}}register") } else { format!("register of {lock}") }.into_bytes()
@@ -44,12 +46,12 @@ impl Hands {
         }
     }
 
-    /// A refusal that is not to be explained.
+    /// Fails with an error that the oracle cannot explain.
     fn wrong<T>(&self, what: &str, said: &LockError) -> Result<T, String> {
         Err(format!("{what} at {}: {said}; {:?}", self.world.now_ms(), self.world.locks.borrow()))
     }
 
-    /// The engine knows a session no more: its owner cannot have counted on it.
+    /// Handles `NoSession`, which is legal only if the owner could no longer rely on the session.
     pub(super) fn no_session(&mut self, what: &str, id: SessionId) -> Result<(), String> {
         if !self.world.locks.borrow().may_be_over(id, self.world.now_ms()) {
             return self.wrong(what, &LockError::NoSession { id });
@@ -73,7 +75,7 @@ impl Hands {
         if self.rng.one_in(5) { self.end_session(session).await } else { self.keep_alive(session) }
     }
 
-    /// One of an earlier life, or a new one.
+    /// Resumes a session from an earlier epoch, or creates one.
     async fn new_session(&mut self) -> Result<(), String> {
         let free = self.world.locks.borrow().free();
         if !free.is_empty() && self.rng.coin() {
@@ -97,7 +99,7 @@ impl Hands {
             Answer::Done(()) => {
                 self.world.locks.borrow_mut().kept_alive(session.id, asked_ms);
                 if !self.sessions.contains(&session) {
-                    self.world.account.borrow_mut().act("session taken up after a death");
+                    self.world.account.borrow_mut().act("session resumed after a restart");
                     self.sessions.push(session);
                 }
                 Ok(())
@@ -127,7 +129,7 @@ impl Hands {
         }
     }
 
-    /// One to work with; none if there cannot be one now.
+    /// Returns a session to use, or `None` if none can be created now.
     pub(super) async fn a_session(&mut self) -> Result<Option<SessionKey>, String> {
         if self.sessions.is_empty() {
             self.new_session().await?;
@@ -162,7 +164,7 @@ impl Hands {
         }
     }
 
-    /// The level of a step on a lock: that of locks, or one of the seed's.
+    /// The durability of a lock operation: the default for locks, or one of the seed's levels.
     fn lock_level(&mut self) -> Option<Durability> {
         if self.rng.coin() { None } else { Some(self.level()) }
     }
@@ -212,7 +214,7 @@ impl Hands {
             }
         }
         match answer {
-            Answer::Done(_) if cancelled => Err("a wait that was cancelled was granted".to_owned()),
+            Answer::Done(_) if cancelled => Err("a cancelled acquire was granted".to_owned()),
             Answer::Done(Grant { token, count }) => {
                 self.world.account.borrow_mut().act("grant");
                 let mut belief = Belief::new(name, session.id, token.0, mode, lease_ms, asked_ms);
@@ -222,7 +224,7 @@ impl Hands {
             Answer::Said(said) => {
                 self.world.account.borrow_mut().refusal("lock");
                 let may_be_said = match &said {
-                    // In a mode that the session's own hold does not become.
+                    // The session's own hold cannot be converted to the requested mode.
                     LockError::Held => wait == Wait::No || had,
                     LockError::NotYet { .. } => wait == Wait::No,
                     LockError::TimedOut => {
@@ -246,7 +248,8 @@ impl Hands {
         Some(LockHandle { name: NAMES[belief.name], session: *session, token })
     }
 
-    /// What a step on a hold may be refused with: the hold cannot have been counted on.
+    /// Handles an error from an operation on a hold, which is legal only if the hold could no
+    /// longer be relied on.
     fn refused_hold(&mut self, what: &str, belief: Belief, ran: bool, said: LockError) -> Result<(), String> {
         match said {
             LockError::NoSession { id } => self.no_session(what, id),
@@ -298,33 +301,33 @@ impl Hands {
         let Some(lock) = Hands::handle(&belief, &self.sessions) else { return Ok(()) };
         let level = self.lock_level();
         let released = self.client.release(lock, level);
-        // It was sent, and may be answered by now.
+        // The request was sent and may already have completed.
         let ran = self.runs(&belief);
         self.world.locks.borrow_mut().let_go(belief.name, belief.session);
         let released = self.answer(released).await;
         match self.judge_lock("release", released)? {
             Answer::Done(released) if released.expired && ran && self.could_run(&belief) => {
-                Err(format!("released as expired while it ran: {belief:?}"))
+                Err(format!("a valid hold was released as expired: {belief:?}"))
             }
             Answer::Done(_) | Answer::Unclear => Ok(()),
             Answer::Said(said) => self.refused_hold("release", belief, ran && self.could_run(&belief), said),
         }
     }
 
-    /// Whether its time is not over, whatever else became of it.
+    /// Whether the hold is still valid by time, whatever else happened to it.
     fn could_run(&self, belief: &Belief) -> bool {
         self.world.locks.borrow().could_run(belief, self.world.now_ms())
     }
 
-    // -- writes under tokens
+    // -- guarded writes
 
-    /// Writes a token to its lock's register, under its own guard.
+    /// Writes a token to its lock's register, guarded by that token.
     pub(super) async fn guarded(&mut self) -> Result<(), String> {
         let writers = self.world.locks.borrow().writers();
         if writers.is_empty() {
             return self.lock_act().await;
         }
-        // The last is more often held than others.
+        // The newest token is the most likely to be valid.
         let (name, token) = if self.rng.coin() { writers[writers.len() - 1] } else { *self.rng.pick(&writers) };
         let is_stale = self.world.locks.borrow().is_stale(name, token);
         let level = self.level();
@@ -336,10 +339,10 @@ impl Hands {
         };
         match self.judge_lock("a guarded write", written)? {
             Answer::Done(_) if is_stale => {
-                Err(format!("a write of {token} got in behind a later grant: {:?}", self.world.locks.borrow()))
+                Err(format!("a write with token {token} succeeded after a later grant: {:?}", self.world.locks.borrow()))
             }
             Answer::Done(before) => {
-                self.world.account.borrow_mut().act("write under a token");
+                self.world.account.borrow_mut().act("guarded write accepted");
                 self.world.registers.borrow_mut()[name].answered(token, before, level == Durability::Sync)
             }
             Answer::Said(LockError::Fenced { .. }) => {
@@ -355,7 +358,7 @@ impl Hands {
         }
     }
 
-    /// Gives the token that stood there before.
+    /// Returns the token that the register held before.
     async fn write_in_step(&mut self, name: usize, token: u64, level: Durability) -> Result<u64, Error> {
         let key = register_of(name);
         let own = key.clone();
@@ -379,9 +382,9 @@ impl Hands {
         self.answer(commit).await.map(|_| before)
     }
 
-    // -- openings
+    // -- recovery
 
-    /// Every session, hold and register is as the world has it.
+    /// Checks every session, hold and register against the oracles.
     pub async fn verify_locks(&mut self) -> Result<(), String> {
         for (name, lock) in NAMES.iter().enumerate() {
             let info = self.client.lock_info(lock).await;
@@ -399,7 +402,7 @@ impl Hands {
         }
         match locks.answered_ends().find(|id| self.client.session(*id).is_some()) {
             None => Ok(()),
-            Some(id) => Err(format!("session {id} is there, and its end was answered")),
+            Some(id) => Err(format!("session {id} exists after its end was acknowledged")),
         }
     }
 }

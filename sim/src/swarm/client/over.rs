@@ -1,6 +1,7 @@
-//! What a client does over several shards at once: batches, programs and transactions.
+//! Cross-shard client operations: batches, programs and transactions.
 //!
-//! Guards: what a commit read was so just before its number; what a transaction reads is one state; a refusal did nothing.
+//! Guards: a commit's reads match the state just before its timestamp. A transaction reads one
+//! consistent state. A rejected operation has no effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,29 +15,29 @@ use super::{Found, Hands};
 use crate::swarm::model::{Content, State, View};
 use crate::swarm::world::Outcome;
 
-/// A read, and the time by which it judged what had expired.
+/// A read, with the time against which it evaluated expiry.
 struct Read {
     key: usize,
     found: Found,
     now_ms: u64,
-    /// The key was kept: whatever the isolation, it must still be so at the commit.
+    /// The key was locked, so at any isolation level the value must be unchanged at commit.
     kept: bool,
 }
 
-/// A transaction that is open, as its client knows it.
+/// An open transaction as seen by its client.
 struct Open {
     tx: Transaction,
-    /// One state, not of a number that is known.
+    /// A consistent state whose timestamp is unknown.
     view: View,
-    /// What must still be so at the commit.
+    /// Reads that must still be valid at commit.
     reads: Vec<Read>,
-    /// Keys that are read as they are now, and not in the view.
+    /// Locked keys, which are read at their latest value and not from the view.
     kept: BTreeSet<usize>,
     writes: BTreeMap<usize, State>,
     savepoints: Vec<(Savepoint, BTreeMap<usize, State>)>,
 }
 
-/// Whether a transaction goes on after one of its steps.
+/// Whether a transaction continues after one of its steps.
 #[derive(PartialEq, Eq)]
 enum Goes {
     On,
@@ -44,7 +45,7 @@ enum Goes {
 }
 
 impl Hands {
-    /// Some of this client's keys, on any shards.
+    /// A random subset of this client's keys, on any shards.
     fn own_some(&mut self) -> Vec<usize> {
         let first = self.own_key();
         let others: Vec<usize> = self.own.iter().copied().filter(|key| *key != first).collect();
@@ -56,7 +57,7 @@ impl Hands {
         self.batch_of(keys).await
     }
 
-    /// Reads keys of all clients and changes own ones, in one step.
+    /// Atomically reads keys of any client and writes this client's keys.
     pub(super) async fn run_over(&mut self) -> Result<(), String> {
         let level = self.level();
         let changes: Vec<(usize, State)> = self.own_some().into_iter().map(|key| (key, self.new_state())).collect();
@@ -95,25 +96,26 @@ impl Hands {
         );
         let result = self.answer(answer).await;
         let done = result.as_ref().ok().cloned();
-        self.settle(id, "run over shards", result.map(|(_, _, commit)| Some(commit)))?;
+        self.settle(id, "cross-shard program", result.map(|(_, _, commit)| Some(commit)))?;
         let Some((found, now_ms, commit)) = done else { return Ok(()) };
         let reads = read.into_iter().zip(found).map(|(key, found)| Read { key, found, now_ms, kept: false });
-        self.check_reads_of(commit, floors, reads.collect()).map_err(|e| format!("run over shards: {e}"))
+        self.check_reads_of(commit, floors, reads.collect()).map_err(|e| format!("cross-shard program: {e}"))
     }
 
-    /// What was read must be what the commits before this one left.
+    /// Checks that the reads match the state left by the commits before this one.
     fn check_reads_of(&self, commit: CommitTs, floors: Vec<usize>, reads: Vec<Read>) -> Result<(), String> {
         let mut model = self.world.model.borrow_mut();
         let mut before = model.view_before(floors, commit);
         let now_ms = self.now_ms();
         reads.iter().try_for_each(|read| {
-            // What was written since and had expired again by the commit, is no change.
+            // A value that was written after the read and had expired by the commit is not a
+            // change.
             let now_ms = if read.found.is_none() { now_ms } else { read.now_ms };
             model.read_view(&mut before, read.key, read.found.as_ref(), now_ms)
         })
     }
 
-    /// A new value, or none.
+    /// A new value, or `None` for a delete.
     fn new_state(&mut self) -> State {
         if self.rng.one_in(3) {
             return None;
@@ -132,11 +134,11 @@ impl Hands {
         Ok(Some((open, floors)))
     }
 
-    /// Some steps, and the commit, or not.
+    /// Runs a transaction of a few steps, then commits or rolls back.
     pub(super) async fn transact(&mut self) -> Result<(), String> {
         let level = self.level();
         let isolation = *self.rng.pick(&[Isolation::StrictSerializable, Isolation::Snapshot]);
-        // One that lost is run again, or not.
+        // Sometimes retries a transaction that lost a conflict.
         let again = self.lost.take().filter(|_| self.rng.one_in(2));
         let options = TransactionOptions { isolation, durability: Some(level), again, ..TransactionOptions::default() };
         let Some((mut open, floors)) = self.begin_transaction(options)? else { return Ok(()) };
@@ -169,7 +171,7 @@ impl Hands {
         if writes.is_empty() {
             let answer = tx.commit();
             let result = self.answer(answer).await;
-            return self.world.judge("commit of nothing", result).map(drop);
+            return self.world.judge("read-only commit", result).map(drop);
         }
         let id = self.begin(level, writes.into_iter().collect());
         let answer = tx.commit();
@@ -178,7 +180,7 @@ impl Hands {
         let done = result.as_ref().ok().copied();
         self.settle(id, "commit", result.map(Some))?;
         let Some(commit) = done else { return Ok(()) };
-        // At the weaker isolation it may have read what was changed since.
+        // Under snapshot isolation, unlocked reads may be stale by the commit.
         let held = |read: &Read| read.kept || isolation == Isolation::StrictSerializable;
         let reads = reads.into_iter().filter(held).collect();
         self.check_reads_of(commit, floors, reads).map_err(|e| format!("a commit: {e}"))
@@ -238,21 +240,22 @@ impl Hands {
 
     fn check_kept_in(&self, open: &mut Open, read: Read) -> Result<(), String> {
         if let Some(own) = open.writes.get(&read.key) {
-            return is_own(own, read.found.as_ref()).map_err(|e| format!("a kept key: {e}"));
+            return is_own(own, read.found.as_ref()).map_err(|e| format!("a locked key: {e}"));
         }
         self.world.model.borrow_mut().read(read.key, read.found.as_ref(), read.now_ms)?;
         open.reads.push(read);
         Ok(())
     }
 
-    /// Keeps a key, of any client, and reads it as it is now.
+    /// Locks a key of any client and reads its latest value.
     async fn keep_in(&mut self, open: &mut Open) -> Result<Goes, String> {
         let key = self.any_key();
         let (keyspace, name) = self.name(key);
         let kept = open.tx.get_for_update_async(keyspace, &name).await;
         let now_ms = self.now_ms();
         let Outcome::Done(found) = self.world.judge("get_for_update", kept)? else { return Ok(Goes::Ended) };
-        // Behind a write of its own the key is not read, so a rollback to a savepoint leaves it to the view.
+        // A key that the transaction has written is not read here, so after a rollback to a
+        // savepoint it is read from the view.
         if !open.writes.contains_key(&key) {
             open.kept.insert(key);
         }
@@ -260,7 +263,7 @@ impl Hands {
         Ok(Goes::On)
     }
 
-    /// All of a keyspace, own writes among it.
+    /// Scans a whole keyspace, including the transaction's own writes.
     async fn scan_in(&mut self, open: &mut Open) -> Result<Goes, String> {
         let keyspace = Keyspace(self.rng.below(2) as u16);
         let reverse = self.rng.coin();
@@ -305,7 +308,8 @@ impl Hands {
         Ok(Goes::On)
     }
 
-    /// A transaction that only reads: one state, whatever is committed meanwhile.
+    /// Runs a read-only transaction, which must see one consistent state despite concurrent
+    /// commits.
     pub(super) async fn read_over(&mut self) -> Result<(), String> {
         let options = TransactionOptions { read_only: true, ..TransactionOptions::default() };
         let Some((mut open, _)) = self.begin_transaction(options)? else { return Ok(()) };
@@ -325,9 +329,9 @@ impl Hands {
     }
 }
 
-/// Whether a transaction reads what it wrote.
+/// Checks that a transaction reads its own write.
 fn is_own(own: &State, found: Option<&Value>) -> Result<(), String> {
     let bytes = |content: &Content| content.bytes.to_vec();
     let (wanted, found) = (own.as_ref().map(bytes), found.map(|value| value.bytes.clone()));
-    if wanted == found { Ok(()) } else { Err(format!("{found:?}, not {wanted:?}")) }
+    if wanted == found { Ok(()) } else { Err(format!("found {found:?}, expected {wanted:?}")) }
 }

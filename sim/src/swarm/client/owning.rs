@@ -1,4 +1,4 @@
-//! Keys that go with their sessions, and keys made for their numbers.
+//! Client operations on ephemeral keys and sequential keys.
 
 use corering_engine::{Durability, Error, Expiry, LockError, Made, SessionKey, WriteOptions};
 
@@ -7,7 +7,7 @@ use crate::swarm::model::number_of;
 use crate::swarm::owned::{Left, OWNED, PREFIXES};
 use crate::swarm::world::Outcome;
 
-/// Keys of sessions that each client writes.
+/// The number of ephemeral keys that each client writes.
 const KEYS_EACH: u64 = 3;
 
 impl Hands {
@@ -45,7 +45,7 @@ impl Hands {
         self.look_at(key)
     }
 
-    /// The engine knows whose the key is, as long as it is there.
+    /// Checks that the engine reports the key's owner for as long as the key exists.
     async fn whose(&mut self, key: &[u8]) -> Result<(), String> {
         let Outcome::Done(before) = self.world.judge("get", self.client.get(OWNED, key))? else { return Ok(()) };
         let owner = self.client.ephemeral_owner(OWNED, key);
@@ -56,7 +56,7 @@ impl Hands {
         if owner == wanted || (owner.is_none() && wanted.is_some_and(may_be_gone)) {
             return Ok(());
         }
-        Err(format!("{key:?} is of {owner:?}, not of {wanted:?}"))
+        Err(format!("{key:?} is owned by {owner:?}, expected {wanted:?}"))
     }
 
     fn owned_options(&self, level: Durability, session: Option<SessionKey>) -> WriteOptions {
@@ -71,7 +71,7 @@ impl Hands {
         self.world.owned.borrow_mut().begin(&key, left);
         let put = self.client.put(OWNED, &key, &content.bytes, self.owned_options(level, session));
         let put = self.answer(put).await;
-        match self.judge_owned("put for a session", put)? {
+        match self.judge_owned("ephemeral put", put)? {
             Outcome::Done(commit) => {
                 self.world.owned.borrow_mut().answered(&key);
                 self.world.changes.borrow_mut().answered(commit, OWNED, key, Some(number), at_sync)
@@ -80,7 +80,7 @@ impl Hands {
                 self.world.owned.borrow_mut().refused(&key)?;
                 self.world.changes.borrow_mut().refused(number)
             }
-            // What it holds is not known any more, so that nothing can be said of the next write to it.
+            // The key's value is now indeterminate, so later writes to it could not be checked.
             Outcome::Unknown => {
                 self.shut.insert(key);
                 Ok(())
@@ -99,7 +99,7 @@ impl Hands {
                 self.world.owned.borrow_mut().answered(&key);
                 Ok(())
             }
-            // It was not there, and nothing was done.
+            // The key did not exist, so nothing was written.
             Outcome::Done(false) | Outcome::Refused => self.world.owned.borrow_mut().refused(&key),
             Outcome::Unknown => {
                 self.shut.insert(key);
@@ -108,7 +108,7 @@ impl Hands {
         }
     }
 
-    /// Make a key for its number, for a session or for good.
+    /// Creates a sequential key, either ephemeral or permanent.
     pub(super) async fn number_act(&mut self) -> Result<(), String> {
         let session = if self.rng.coin() { self.a_session().await? } else { None };
         let (level, content) = (self.level(), self.new_content(Expiry::NEVER));
@@ -145,7 +145,7 @@ impl Hands {
         }
     }
 
-    /// Every such key is as the world has it.
+    /// Checks every ephemeral and sequential key against the oracle after recovery.
     pub fn verify_owned(&mut self) -> Result<(), String> {
         let names = self.world.owned.borrow().names();
         for key in names {

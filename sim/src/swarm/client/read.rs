@@ -1,4 +1,4 @@
-//! Reads: by key, in snapshots that are held, by scans; each answer shown to the model.
+//! Client reads: point reads, snapshot reads and scans. Each result is checked against the model.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -60,7 +60,7 @@ impl Hands {
         })
     }
 
-    /// Take a view, to be read from now on; or let one go.
+    /// Takes a snapshot for later reads. Drops a random one first if three are held.
     pub(super) async fn take_view(&mut self) -> Result<(), String> {
         if self.views.len() >= 3 {
             let old = self.rng.index(self.views.len());
@@ -102,7 +102,7 @@ impl Hands {
         Ok(())
     }
 
-    /// Scan all of a range at once.
+    /// Scans a whole range.
     pub async fn scan_all(&mut self, range: ScanRange) -> Result<(), String> {
         let Some((snapshot, mut view)) = self.new_view().await? else { return Ok(()) };
         self.scan_range(&snapshot, &mut view, range, usize::MAX).await
@@ -133,7 +133,8 @@ impl Hands {
         ScanRange { reverse, ..range }
     }
 
-    /// Scan a range, some of it, now and then stopping on the way, and compare each key it passed.
+    /// Scans all or part of a random range, yielding now and then, and checks every key in the
+    /// scanned part.
     pub(super) async fn scan(&mut self, snapshot: &Snapshot, view: &mut View) -> Result<(), String> {
         let range = self.range();
         let limit = if self.rng.coin() { usize::MAX } else { self.rng.index(6) };

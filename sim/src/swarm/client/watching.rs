@@ -1,4 +1,4 @@
-//! Watches: made, taken from, left and taken up again, over all lives.
+//! Client operations on watches: creating, consuming, dropping and resuming them, across epochs.
 
 use std::time::Duration;
 
@@ -7,12 +7,12 @@ use corering_engine::{CommitTs, Error, Keyspace, WatchEvent, WatchKeys, WatchOpt
 use super::Hands;
 use crate::swarm::owned::{OWNED, PREFIXES};
 
-/// Within this time a watch has told of everything, unless a fault or a limit is in the way.
+/// A watch must catch up within this time, unless a fault or a limit prevents it.
 const GETS_ON_MS: u64 = 30_000;
 const LIMITS: [u64; 3] = [600, 6_000, 1 << 20];
 
 impl Hands {
-    /// What this client watches, all its lives.
+    /// Picks the keyspace and prefix that this client watches in all epochs.
     fn what_to_watch(&mut self) -> (Keyspace, Vec<u8>) {
         let keyspace = *self.rng.pick(&[Keyspace(0), Keyspace(1), OWNED]);
         let prefixes: [&[u8]; 2] = if keyspace == OWNED { [b"", PREFIXES[0]] } else { [b"", b"key:"] };
@@ -30,7 +30,7 @@ impl Hands {
         let watch = self.client.watch(keyspace, WatchKeys::Prefix(prefix), options);
         if let super::Outcome::Done(watch) = self.world.judge("watch", watch)? {
             match from {
-                Some(_) => self.world.account.borrow_mut().act("watch taken up"),
+                Some(_) => self.world.account.borrow_mut().act("watch resumed"),
                 None => self.world.changes.borrow_mut().begins(self.number, watch.progress()),
             }
             self.watch = Some(watch);
@@ -50,19 +50,19 @@ impl Hands {
         Ok(())
     }
 
-    /// Take what is there still, at the end of all acts.
+    /// Consumes the remaining events after the client's last operation.
     pub(super) async fn end_watch(&mut self) -> Result<(), String> {
         self.take_changes(Some(self.client.last_commit())).await
     }
 
-    /// Whether something may keep a watch from getting on.
+    /// Whether a fault, a limit or a close may keep a watch from making progress.
     fn is_hindered(&self) -> bool {
         self.world.notice_lies();
         let lied = !self.world.lied_of.borrow().is_empty();
         self.world.faulty.get() || self.world.full.get() || self.world.closing.get() || lied
     }
 
-    /// Take what the watch has to tell; everything up to a commit, if that is asked for.
+    /// Consumes a watch's events. With `up_to`, waits for all events up to that commit.
     async fn take_changes(&mut self, upto: Option<CommitTs>) -> Result<(), String> {
         let give_up_ms = self.world.now_ms() + GETS_ON_MS;
         let mut taken = 0;
@@ -86,7 +86,7 @@ impl Hands {
                         return Ok(());
                     }
                     if self.world.now_ms() > give_up_ms {
-                        return Err(format!("a watch does not get on from {progress} to {upto:?}"));
+                        return Err(format!("a watch is stuck at {progress}, expected to reach {upto:?}"));
                     }
                     self.executor.sleep(Duration::from_millis(2)).await;
                 }
@@ -117,7 +117,7 @@ impl Hands {
 
     fn cut_off(&self, error: Error) -> Result<(), String> {
         let mut changes = self.world.changes.borrow_mut();
-        let reached = changes.watcher(self.number, || unreachable!("it was made")).reached;
+        let reached = changes.watcher(self.number, || unreachable!("the watcher exists")).reached;
         match error {
             Error::Lagged { resume } => {
                 self.world.account.borrow_mut().refusal("lagged");

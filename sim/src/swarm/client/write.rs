@@ -1,4 +1,4 @@
-//! Writes to keys of one shard, each answer shown to the model; and counters.
+//! Single-shard client writes and counter increments. Each result is checked against the model.
 
 use corering_engine::{CommitTs, Condition, Durability, Error, Expiry, Keyspace, Kind, Pending, PutIf, WriteBatch};
 
@@ -6,7 +6,7 @@ use super::Hands;
 use crate::swarm::model::WriteId;
 use crate::swarm::world::{COUNTER_NAMES, COUNTERS, Outcome};
 
-/// A write under way.
+/// A write in flight.
 struct UnderWay {
     id: WriteId,
     what: &'static str,
@@ -29,7 +29,7 @@ impl Hands {
         self.settle(id, what, result.map(Some))
     }
 
-    /// Writes of different keys, submitted together and waited for in any order.
+    /// Submits writes to different keys together and awaits them in random order.
     pub(super) async fn burst(&mut self) -> Result<(), String> {
         let mut under_way = Vec::new();
         for key in self.own.clone() {
@@ -40,7 +40,7 @@ impl Hands {
                 self.executor.yield_now().await;
             }
             if self.rng.one_in(3) {
-                // What is under way must not be seen yet.
+                // Writes in flight must not be visible too early.
                 self.get()?;
             }
         }
@@ -53,7 +53,7 @@ impl Hands {
         Ok(())
     }
 
-    /// Own keys of the same shard as `key`, `key` first.
+    /// `key`, followed by a random subset of this client's other keys on the same shard.
     fn neighbours(&mut self, key: usize) -> Vec<usize> {
         let shard = self.shard_of(key);
         let others = self.own.clone().into_iter().filter(|other| *other != key && self.shard_of(*other) == shard);
@@ -73,7 +73,7 @@ impl Hands {
         let mut changes = Vec::new();
         for key in keys {
             let (keyspace, name) = self.name(key);
-            // The last write of a key in a batch counts.
+            // The last write to a key in a batch wins.
             if self.rng.one_in(4) {
                 batch.put(keyspace, &name, b"is overwritten in the same batch");
             }
@@ -93,7 +93,7 @@ impl Hands {
         self.settle(id, "batch", result.map(Some))
     }
 
-    /// Whether the key's writer may have found it there, between two moments.
+    /// Whether the key exists and is unexpired at each of the two times.
     fn was_there(&self, key: usize, moments: [u64; 2]) -> [bool; 2] {
         let model = self.world.model.borrow();
         moments.map(|now| model.current(key).as_ref().is_some_and(|content| !content.expiry.is_past(now)))
@@ -108,14 +108,14 @@ impl Hands {
         let answer = self.client.delete(keyspace, &name, self.options(level, Expiry::NEVER));
         let result = self.answer(answer).await;
         if let Ok(existed) = &result {
-            // Expired meanwhile, at the most.
+            // The key can only have expired in the meantime, not appeared.
             if *existed && !before {
-                return Err(format!("delete says that key {key} existed"));
+                return Err(format!("delete wrongly reports that key {key} existed"));
             }
             if !existed {
                 self.refused(id)?;
                 return match self.was_there(key, [then, self.now_ms()]) {
-                    [true, true] => Err(format!("delete says that key {key} did not exist")),
+                    [true, true] => Err(format!("delete wrongly reports that key {key} did not exist")),
                     _ => Ok(()),
                 };
             }
@@ -155,10 +155,10 @@ impl Hands {
         let may = [holds(before), holds(after)];
         match result {
             Ok(PutIf::Done(_)) if !may.contains(&true) => {
-                Err(format!("put_if with {condition:?} was done on {current:?}"))
+                Err(format!("put_if with {condition:?} succeeded on {current:?}"))
             }
             Ok(PutIf::Refused { .. }) if !may.contains(&false) => {
-                Err(format!("put_if with {condition:?} was refused on {current:?}"))
+                Err(format!("put_if with {condition:?} was rejected on {current:?}"))
             }
             Ok(PutIf::Refused { current: found }) => {
                 if found.is_some() && commit.is_some() && found != commit {
@@ -171,7 +171,7 @@ impl Hands {
         }
     }
 
-    /// Reads two keys and changes both, in one step.
+    /// Runs a program that atomically reads two keys and changes both.
     pub(super) async fn run(&mut self) -> Result<(), String> {
         let (key, level) = (self.own_key(), self.level());
         let keys = self.neighbours(key);
@@ -209,7 +209,7 @@ impl Hands {
         self.settle(id, "run", result.map(|(_, commit)| Some(commit)))
     }
 
-    /// What a program of the key's writer read before it wrote.
+    /// Checks what a program of the key's writer read before it wrote.
     fn check_read_before(
         &self,
         key: usize,
@@ -220,7 +220,7 @@ impl Hands {
         let model = self.world.model.borrow();
         let state = model.before(key, id);
         let may = moments.map(|now| state.as_ref().filter(|c| !c.expiry.is_past(now)).map(|c| &*c.bytes));
-        if may.contains(&found) { Ok(()) } else { Err(format!("a program read {found:?} of key {key}, not {may:?}")) }
+        if may.contains(&found) { Ok(()) } else { Err(format!("a program read {found:?} from key {key}, expected one of {may:?}")) }
     }
 
     pub(super) async fn count(&mut self) -> Result<(), String> {
