@@ -1,14 +1,14 @@
 #!/usr/bin/env python3
-"""Walks a newcomer's way through the manual: runs the commands of docs/start.md and docs/operations.md as they stand there.
+"""Runs the commands of docs/start.md, docs/backup.md and docs/operations.md verbatim, in that order and with shared state.
 
-Every ```sh block is one script. What a comment `# prints: ...` says must be printed. What a page gives to cron must run there, too, and
-print nothing, since cron would mail it. A ```yaml block with alerts must name metrics that the server has, and promtool must take it, where
-that is installed.
+Each ```sh block runs as one script, and must print the text of its `# prints: ...` comments. Cron jobs that a page installs must succeed
+without output, because cron would mail it. A ```yaml block with alerts must use only metrics that the server exports, and must pass
+promtool if that is installed. A page without any tested block fails.
 
-Nothing outside of a temporary directory is touched. Places of the system (/etc/corering, /usr/local, ...) are directories in it, and the
-ports are free ones. `make` installs the build that is there, `sudo` runs the command, and `systemctl` runs the unit's ExecStart.
+Everything runs in a temporary directory. System paths (/etc/corering, /usr/local, ...) are mapped into it, and ports are replaced by free
+ones. Stubs replace `make` (installs the existing build), `sudo` (runs the command) and `systemctl` (runs the unit's ExecStart).
 
-Usage: python3 scripts/manual-test.py      CARGO_TARGET_DIR as one would think.
+Usage: python3 scripts/manual-test.py      The debug build is taken from CARGO_TARGET_DIR, by default target/.
 """
 
 from __future__ import annotations
@@ -26,13 +26,14 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 BUILT = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "debug"
-PAGES = ("docs/start.md", "docs/operations.md")
-# What the pages name of the system.
+# The order matters: later pages use the service that the first one starts.
+PAGES = ("docs/start.md", "docs/backup.md", "docs/operations.md")
+# System paths that the pages use.
 PLACES = ("/etc/corering", "/etc/cron.d", "/usr/local", "/var/lib", "/var/backups", "/run/corering", "/tmp/restored")
 PORTS = ("6380", "9121")
 PATIENCE_SECONDS = 120
 
-# Programs that ask for rights or for the machine's own systemd, in the words of the test.
+# Stubs for programs that need root or the host's systemd.
 SUDO = """#!/bin/bash
 while [[ $1 == -* ]]; do [[ $1 == -u ]] && shift; shift; done
 exec "$@"
@@ -101,11 +102,11 @@ esac
 
 
 class Wrong(Exception):
-    """What the manual says is not so."""
+    """The manual does not match the actual behaviour."""
 
 
 def free_ports(count: int) -> list[str]:
-    """Ports that nobody has; taken together, so that they differ."""
+    """Returns unused ports. They are bound at the same time, so that they differ."""
     sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
     ports = [str(taken.getsockname()[1]) for taken in sockets]
     for taken in sockets:
@@ -120,7 +121,7 @@ def blocks(text: str) -> Iterator[tuple[str, int, str]]:
 
 
 class Place:
-    """A directory in which the system's places lie, and programs that know it."""
+    """A temporary root that holds the mapped system paths and the stubs."""
 
     def __init__(self, place: Path) -> None:
         self.place = place
@@ -134,13 +135,13 @@ class Place:
         self.environment = {**kept, "PATH": paths, "HOME": str(place / "home")}
 
     def here(self, text: str) -> str:
-        """The text with the places and ports of the test."""
+        """Replaces system paths and ports with those of the test."""
         for old, new in self.changes:
             text = re.sub(rf"(?<![\w/.]){re.escape(old)}(?!\d)", new, text)
         return text
 
     def program(self, name: str, text: str) -> None:
-        # As sed would have it done to the files that were installed.
+        # The same replacements as sed arguments, for the installed files.
         sed = " ".join(f"-e 's|{old}|{new}|g'" for old, new in self.changes if old in ("/var/lib", "/run/corering", "/var/backups", *PORTS))
         values = {
             "PLACE": str(self.place),
@@ -156,7 +157,7 @@ class Place:
         path.chmod(0o755)
 
     def run(self, code: str) -> None:
-        """One block, in a shell that goes on where the last one ended."""
+        """Runs one block with the variables that earlier blocks exported."""
         before = f"[ ! -e {self.place}/env ] || . {self.place}/env\nset -e\ncd {self.place}/home\n"
         after = f"\nexport -p > {self.place}/env\n"
         done = subprocess.run(
@@ -187,17 +188,17 @@ class Place:
             subprocess.run(["promtool", "check", "rules", str(rules)], check=True, timeout=PATIENCE_SECONDS)
 
     def run_cron(self) -> None:
-        """What cron was given, as it would run it."""
+        """Runs the installed cron jobs as cron would."""
         for table in (self.place / "etc/cron.d").iterdir():
             for line in table.read_text().splitlines():
-                # Five words are the time, the sixth the user.
+                # The first five fields are the schedule, and the sixth is the user.
                 command = ["env", "-i", "PATH=/usr/bin:/bin", "sh", "-c", line.split(maxsplit=6)[6]]
                 done = subprocess.run(command, check=False, capture_output=True, text=True, timeout=PATIENCE_SECONDS)
                 if done.returncode != 0 or done.stdout or done.stderr:
                     raise Wrong(f"cron would mail of `{line}`: status {done.returncode}, {done.stdout}{done.stderr}")
 
     def end(self) -> None:
-        """Ends the server that a page has started."""
+        """Kills the server that a page has started."""
         pid = self.place / "pid"
         if pid.exists():
             os.kill(int(pid.read_text()), signal.SIGKILL)
@@ -209,14 +210,16 @@ def main() -> int:
         place = Place(Path(work))
         try:
             for page in PAGES:
-                for language, line, code in blocks((ROOT / page).read_text()):
+                tested = [block for block in blocks((ROOT / page).read_text()) if block[0] == "sh" or "alert:" in block[2]]
+                if not tested:
+                    failures += 1
+                    print(f"{page}: no block to test", file=sys.stderr)
+                for language, line, code in tested:
                     try:
                         if language == "sh":
                             place.run(code)
-                        elif "alert:" in code:
-                            place.check_alerts(code)
                         else:
-                            continue
+                            place.check_alerts(code)
                         if "/etc/cron.d/" in code:
                             place.run_cron()
                         print(f"{page}:{line}: ok")
