@@ -1,30 +1,30 @@
-# Thin: each line is a command one could type. `make help` tells what there is.
+# Each recipe is a command that you can also run directly. `make help` lists the targets.
 
 .PHONY: build help run check t quick test soak bench bench-micro lint references sim sim-copies install uninstall
 
-# The daemon and the libraries, for `make install`.
+# Builds the daemon and the libraries for `make install`.
 build:
 	bash scripts/build.sh
 
 help:
 	@sed -n 's/^#: //p' $(MAKEFILE_LIST)
 
-#: make             build the daemon and the libraries, optimised as released; some ten minutes the first time
-#: make install     install what was built: PREFIX (/usr/local), LIBDIR, INCLUDEDIR, SYSCONFDIR, DESTDIR
-#: make uninstall   remove that again, but for the configuration
-#: make run         serve ./corering-data on 127.0.0.1:6380: the release build if there is one, else one without LTO
-#: make check       format and lints of what is not committed, or of what differs from BASE=main~3
-#: make t           the tests of one crate: P=engine, with a filter F=torn, of one program T=lib|sim|real|all
-#: make quick       the tests of engine, daemon and C library without the slow ones; before each commit
-#: make test        build and run all tests; installs by apt-get what they need, or says what is missing
-#: make soak        the README from a fresh clone, then new seeds, fuzzing and failovers for MINUTES=60
-#: make lint        format and lints of everything
-#: make references  write what is made from the code anew: include/corering.h, docs/commands.md, docs/settings.md
-#: make sim         the engine in the simulation, on all cores: SEEDS=0..20000
-#: make sim-copies  three machines in the simulation: SEEDS=0..100000, COURSE=joining::empty for another test of it
-#: make bench       beside other engines: SIZE=full WORKLOADS="put_durable_1 server" RESUME=1
-#: make bench-micro each step of a put and a get
-#: make fuzz        every decoder guided by coverage: SECONDS=60 each
+#: make             build the daemon and the libraries in release mode; about ten minutes the first time
+#: make install     install the build; variables: PREFIX (/usr/local), LIBDIR, INCLUDEDIR, SYSCONFDIR, DESTDIR
+#: make uninstall   remove the installed files, except for a modified configuration
+#: make run         serve ./corering-data on 127.0.0.1:6380, with the release build if it exists, else a build without LTO
+#: make check       check formatting and lints of uncommitted changes, or of changes since BASE=main~3
+#: make t           test one crate: P=engine; optional name filter F=torn and test binary T=lib|sim|real|all
+#: make quick       test the engine, daemon and C library, skipping slow tests; run it before each commit
+#: make test        build and run all tests; installs their dependencies with apt-get, or lists the missing ones
+#: make soak        run the README's commands in a fresh clone, then new seeds, fuzzing and failovers for MINUTES=60
+#: make lint        check formatting and lints of the whole repository
+#: make references  regenerate include/corering.h and docs/{commands,settings,metrics}.md from the code
+#: make sim         run the deterministic simulation of the engine on all cores: SEEDS=0..20000
+#: make sim-copies  simulate a three-node cluster: SEEDS=0..100000; COURSE=joining::empty selects another test
+#: make bench       benchmark against other engines: SIZE=full WORKLOADS="put_durable_1 server" RESUME=1
+#: make bench-micro run microbenchmarks of each step of a put and a get
+#: make fuzz        run coverage-guided fuzzing of every decoder, for SECONDS=60 each
 
 run:
 	bash scripts/run.sh
