@@ -1,7 +1,7 @@
 //! TLS for connections to a server.
 //!
-//! Guards: the server's certificate is verified. It is accepted if it is itself in the file of `--cacert`, as a
-//! self-signed one is, or if an authority in that file has issued it for the host.
+//! Guards: the server's certificate is verified. It is accepted if the `--cacert` file contains it,
+//! as for a self-signed one, or if a CA in that file issued it for the host.
 
 use std::net::TcpStream;
 use std::path::Path;
@@ -18,13 +18,13 @@ use rustls::{
     ClientConfig, ClientConnection, DigitallySignedStruct, Error, RootCertStore, SignatureScheme, StreamOwned,
 };
 
-/// Where distributions keep the authorities that the system trusts.
+/// Where Linux distributions keep the system's CA bundle.
 const SYSTEM_BUNDLES: [&str; 3] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/ca-bundle.pem"];
 
 /// Errors name these files by their flags: `--cacert`, `--cert` and `--key`.
 pub struct TlsOptions<'a> {
-    /// The server's certificate or its authority. Without it, the system's authorities are trusted.
+    /// The server's certificate or its CA. Without it, the system's CAs are trusted.
     pub cacert: Option<&'a Path>,
     /// The client's certificate and private key.
     pub identity: Option<(&'a Path, &'a Path)>,
@@ -34,7 +34,8 @@ pub struct TlsOptions<'a> {
 
 #[derive(Debug)]
 struct Verifier {
-    /// The standard verifier refuses a certificate that is its own authority, as `openssl req -x509` makes them.
+    /// Certificates accepted as they are. The standard verifier rejects a certificate that is its
+    /// own CA, as `openssl req -x509` creates.
     pinned: Vec<CertificateDer<'static>>,
     standard: Arc<WebPkiServerVerifier>,
 }
@@ -79,7 +80,7 @@ impl ServerCertVerifier for Verifier {
 
 fn config(options: &TlsOptions<'_>) -> Result<ClientConfig, String> {
     let system = SYSTEM_BUNDLES.into_iter().map(Path::new).find(|path| path.exists());
-    let bundle = options.cacert.or(system).ok_or("this system has no certificate authorities: give --cacert")?;
+    let bundle = options.cacert.or(system).ok_or("no system CA bundle was found: pass --cacert")?;
     let trusted = certificates("--cacert", bundle)?;
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let mut roots = RootCertStore::empty();

@@ -1,4 +1,4 @@
-//! The flags that name a running server, and the subcommands' connection to it.
+//! The connection flags of the subcommands, and their connection to a running server.
 
 use std::path::Path;
 use std::time::Duration;
@@ -15,34 +15,34 @@ pub fn flag(name: &'static str, value: &'static str, help: &'static str) -> Arg 
     Arg::new(name).long(name).value_name(value).help(help)
 }
 
-/// The flags that say where a running server is.
+/// Adds the flags for the server's address, user and TLS.
 pub fn with_address(command: Command) -> Command {
     command
-        .after_help(format!("A password is read from the environment variable {PASSWORD_VARIABLE}, or from the URL."))
+        .after_help(format!("The password is read from the URL, or else from the environment variable {PASSWORD_VARIABLE}."))
         .arg(
             flag("url", "URL", "redis://[:PASSWORD@]HOST[:PORT], or rediss:// for TLS")
                 .conflicts_with_all(["port", "socket", "host"]),
         )
-        .arg(flag("host", "HOST", "Host of the server").default_value("127.0.0.1"))
-        .arg(flag("port", "N", "Port of the server").value_parser(value_parser!(u16)).default_value("6380"))
-        .arg(flag("socket", "PATH", "Unix socket of the server").conflicts_with("port"))
-        .arg(flag("user", "NAME", "User whose password is given [default: default]"))
+        .arg(flag("host", "HOST", "Server host").default_value("127.0.0.1"))
+        .arg(flag("port", "N", "Server port").value_parser(value_parser!(u16)).default_value("6380"))
+        .arg(flag("socket", "PATH", "Path of the server's Unix socket").conflicts_with("port"))
+        .arg(flag("user", "NAME", "ACL user to authenticate as [default: default]"))
         .arg(Arg::new("tls").long("tls").action(ArgAction::SetTrue).help("Connect with TLS").conflicts_with("socket"))
         .arg(flag(
             "cacert",
             "FILE",
-            "The server's certificate or its authority; implies --tls [default: the system's authorities]",
+            "CA certificate, or the server's own certificate; implies --tls [default: the system's CAs]",
         ))
         .arg(flag("cert", "FILE", "Client certificate; implies --tls").requires("key"))
         .arg(flag("key", "FILE", "Private key of the client certificate").requires("cert"))
 }
 
-/// A connection to the server that the flags name, greeted.
+/// Connects to the server that the flags specify and sends HELLO.
 pub fn connect(matches: &ArgMatches) -> Result<Connection, Failure> {
     connect_as(matches, None)
 }
 
-/// As [`connect`]. The client's name is in the first bytes, so that a follower can recognise it.
+/// Like [`connect`]. Sends the client name in the first bytes, so that a follower can recognise it.
 pub fn connect_as(matches: &ArgMatches, name: Option<&str>) -> Result<Connection, Failure> {
     let text = |name: &str| matches.get_one::<String>(name).cloned();
     let (address, password) = match (text("url"), text("socket")) {
@@ -65,7 +65,7 @@ pub fn connect_as(matches: &ArgMatches, name: Option<&str>) -> Result<Connection
     Ok(connection)
 }
 
-/// Host and port, and the password.
+/// Returns `HOST:PORT` and the password.
 fn parse_url(url: &str) -> Result<(String, Option<String>), Failure> {
     let bad = || Failure::usage("--url must look like redis://[:PASSWORD@]HOST[:PORT], or begin with rediss://");
     let rest = url.strip_prefix("redis://").or_else(|| url.strip_prefix("rediss://")).ok_or_else(bad)?;
@@ -99,7 +99,7 @@ impl Connection {
         self.0.send(arguments).map_err(connection_failed)?;
         match self.0.read_reply().map_err(connection_failed)? {
             Value::Error(text) => {
-                Err(Failure::usage(format!("the server answered: {}", String::from_utf8_lossy(&text))))
+                Err(Failure::usage(format!("the server replied: {}", String::from_utf8_lossy(&text))))
             }
             value => Ok(value),
         }

@@ -1,4 +1,4 @@
-//! `corering locks`: who holds what in a running server, and who waits for it.
+//! `corering locks`: lists the lock holders and waiters of a running server.
 
 use std::fmt::Write as _;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -13,10 +13,10 @@ use super::connect::{connect, flag, with_address};
 
 pub fn command() -> Command {
     with_address(Command::new("locks"))
-        .about("Tell who holds which locks of a running server, and who waits for them")
-        .arg(flag("match", "GLOB", "Only locks whose names match"))
+        .about("List the locks of a running server, with their holders and waiters")
+        .arg(flag("match", "GLOB", "Show only locks whose names match this pattern"))
         .arg(
-            flag("count", "N", "At most so many locks")
+            flag("count", "N", "Maximum number of locks to show")
                 .value_parser(value_parser!(u32).range(1..))
                 .default_value("1000"),
         )
@@ -44,7 +44,7 @@ fn items<'a>(value: &'a Value, name: &str) -> &'a [Value] {
     field(value, name).as_array().unwrap_or_default()
 }
 
-/// Text that cannot write over a terminal.
+/// Formats a value with control characters escaped, so that it is safe to print to a terminal.
 fn shown(value: &Value) -> String {
     match value {
         Value::Integer(n) => n.to_string(),
@@ -74,7 +74,7 @@ fn who(entry: &Value) -> String {
     if label.is_empty() { format!("session {session}") } else { format!("session {session} ({label})") }
 }
 
-/// How many there are beyond those that are told of.
+/// Returns how many holders or waiters the reply counts but does not list.
 fn more(lock: &Value, count: &str, told: &str) -> Option<i64> {
     let all = field(lock, count).as_integer()?;
     Some(all - items(lock, told).len() as i64).filter(|more| *more > 0)
@@ -90,11 +90,11 @@ fn as_text(list: &Value, now_ms: u64) -> String {
             let since = ms(field(hold, "since-unix-ms")).map(|since| time(now_ms.saturating_sub(since)));
             let lease = match ms(field(hold, "lease-left-ms")) {
                 Some(left) => format!("lease ends in {}", time(left)),
-                None => "as long as its session".to_owned(),
+                None => "held until the session ends".to_owned(),
             };
             let _ = writeln!(
                 text,
-                "  held {} by {}: for {}, token {}, {} times, {lease}",
+                "  held {} by {}: for {}, token {}, hold count {}, {lease}",
                 shown(field(hold, "mode")),
                 who(hold),
                 since.unwrap_or_default(),
@@ -103,15 +103,15 @@ fn as_text(list: &Value, now_ms: u64) -> String {
             );
         }
         if let Some(more) = more(lock, "holder-count", "holders") {
-            let _ = writeln!(text, "  and {more} holders more");
+            let _ = writeln!(text, "  and {more} more holders");
         }
         for (place, waiter) in items(lock, "waiting").iter().enumerate() {
             let waited = time(ms(field(waiter, "waited-ms")).unwrap_or(0));
             let _ =
-                writeln!(text, "  {}. waits {waited} for {}: {}", place + 1, shown(field(waiter, "mode")), who(waiter));
+                writeln!(text, "  {}. waiting {waited} for {}: {}", place + 1, shown(field(waiter, "mode")), who(waiter));
         }
         if let Some(more) = more(lock, "waiting-count", "waiting") {
-            let _ = writeln!(text, "  and {more} waiters more");
+            let _ = writeln!(text, "  and {more} more waiters");
         }
     }
     let waiting: i64 = locks.iter().filter_map(|lock| field(lock, "waiting-count").as_integer()).sum();

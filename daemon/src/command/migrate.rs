@@ -1,9 +1,10 @@
-//! MIGRATE: keys on their way to another server, ours or Redis's.
+//! MIGRATE: moves keys to another Corering or Redis server.
 //!
-//! Guards: a key is deleted here only after the other server has confirmed it, and only if it is still what was sent; what was changed in
-//! between is sent again. So whoever dies, and whenever, a key is here or there, or in both places, with all that was written to it.
-//! A key that is deleted here while it is on its way is deleted there, too.
-//! Does not: hold up anybody. The exchange has a thread of its own.
+//! Guards: a key is deleted here only after the target has acknowledged it, and only if it is
+//! unchanged since it was sent. A changed key is sent again. So if either server crashes at any
+//! point, the key is on the source, the target or both, with all its writes. A key that is deleted
+//! here during the transfer is deleted on the target, too.
+//! Does not: block other clients on network I/O. The transfer runs on its own thread.
 
 use std::collections::HashSet;
 use std::io;
@@ -38,18 +39,18 @@ pub const COMMANDS: &[Command] = &[Command::new("migrate", -6, Group::Generic, "
          [KEYS <key> [<key> ...]]",
     )
     .complexity("O(N) where N is the size of the values")
-    .differs("Neither between `MULTI` and `EXEC` nor in scripts. Others are served meanwhile; a key that they change is sent again, and in the end they wait. A key that they delete is deleted at the target, too.")
+    .differs("Not allowed in `MULTI` or in scripts. Other clients are served during the transfer. A key that they change is sent again, and after three attempts they have to wait for the transfer. A key that they delete is deleted on the target, too.")
     .summary("Moves keys to another server.")];
 
-/// How often keys are sent that others change.
+/// Maximum number of attempts to send keys that other clients keep changing.
 const TRIES: usize = 16;
-/// After so many tries others have to wait for the next one, as for a script that others undo.
+/// After this many attempts other clients are blocked, as for a script that keeps conflicting.
 const TRIES_BESIDE_OTHERS: usize = 3;
-/// If a client names none.
+/// Used if the timeout argument is zero or negative.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The position of the key, unless the option KEYS is given.
 const SINGLE_KEY: Range<usize> = 3..4;
-/// How long to wait before looking again whether another MIGRATE is done with a key.
+/// Polling interval while another MIGRATE is moving one of the keys.
 const RESERVATION_PAUSE: Duration = Duration::from_millis(5);
 
 #[derive(Clone, Default)]
@@ -58,7 +59,7 @@ struct Target {
     port: u16,
     database: i64,
     timeout: Duration,
-    /// What AUTH is given.
+    /// The arguments of AUTH.
     login: Vec<Vec<u8>>,
 }
 
@@ -122,12 +123,12 @@ fn parse(request: Request<'_>) -> Result<Options, CommandError> {
     Ok(options)
 }
 
-/// A key as it was, on its way.
+/// A snapshot of a key that is being migrated.
 #[derive(Clone)]
 struct Sent {
     key: Vec<u8>,
     payload: Vec<u8>,
-    /// Zero: for ever.
+    /// Zero means no expiry.
     ttl_ms: u64,
     state: Watched,
 }
@@ -141,7 +142,7 @@ fn take(tx: &Tx<'_>, keyspace: Keyspace, key: &[u8]) -> Result<Option<Sent>, Com
     Ok(Some(Sent { key: key.to_vec(), payload: value.dump(), ttl_ms, state }))
 }
 
-/// Those of the keys that there are.
+/// Snapshots those of the keys that exist.
 async fn look_at(session: &Session, keys: &[Vec<u8>]) -> Result<Vec<Sent>, CommandError> {
     let (keyspace, own) = (session.keyspace(), keys.to_vec());
     let named: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
@@ -151,7 +152,7 @@ async fn look_at(session: &Session, keys: &[Vec<u8>]) -> Result<Vec<Sent>, Comma
     Ok(found.into_iter().flatten().collect())
 }
 
-/// Delete what is still as it was sent; gives the keys that are not.
+/// Deletes the keys that are unchanged since they were sent, and returns the others.
 async fn delete(session: &Session, sent: Vec<Sent>) -> Result<Vec<Vec<u8>>, CommandError> {
     if sent.is_empty() {
         return Ok(Vec::new());
@@ -209,12 +210,12 @@ fn migrate<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a
             let (sender, mut answered) = oneshot::channel();
             let (to, going) = (to.clone(), sent.clone());
             let exchange = move || {
-                // Nobody waits for it any more if the client has gone: then nothing is deleted.
+                // If the client has disconnected, the receiver is gone and nothing is deleted.
                 let _ = sender.send(exchange(&to, &deleted, &going, replace));
             };
             std::thread::Builder::new().name("migrate".to_owned()).spawn(exchange).map_err(failed("starting"))?;
             let Some(answered) = session.wait_watching(&mut answered).await else { return Ok(()) };
-            let answers = answered.unwrap_or_else(|_| Err(CommandError::fixed("IOERR the exchange was given up")))?;
+            let answers = answered.unwrap_or_else(|_| Err(CommandError::fixed("IOERR the transfer to the target instance was aborted")))?;
             let mut confirmed = Vec::new();
             for (sent, answer) in sent.into_iter().zip(answers) {
                 match answer {
@@ -227,7 +228,7 @@ fn migrate<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a
                 keys = delete(session, confirmed).await?;
             }
             moved |= count > keys.len();
-            // What stands there is what we have sent.
+            // The target's values are now from this MIGRATE, so a retry may replace them.
             replace = true;
             if keys.is_empty() {
                 break;
@@ -237,7 +238,7 @@ fn migrate<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a
             Some(refusal) => return Err(refusal),
             None if !keys.is_empty() => {
                 return Err(CommandError::fixed(
-                    "TRYAGAIN others change the keys all the time: they are here still, and an older state of them is there",
+                    "TRYAGAIN other clients keep changing the keys: they remain on this server, and the target has older values",
                 ));
             }
             None if moved => session.reply().ok(),
@@ -251,7 +252,7 @@ fn failed(doing: &'static str) -> impl Fn(io::Error) -> CommandError {
     move |error| CommandError::text(format!("IOERR error or timeout {doing} to target instance: {error}"))
 }
 
-/// What the other server said of each key.
+/// The target's result for each key.
 type Answers = Vec<Result<(), CommandError>>;
 
 /// The connection to the target, with Redis's error texts.
@@ -286,7 +287,8 @@ impl Link {
     }
 }
 
-/// Have the other server drop the `deleted` keys and take `keys`. Whatever it does not confirm counts as not taken.
+/// Deletes the `deleted` keys on the target and restores `keys` there. An unacknowledged key counts
+/// as not transferred.
 fn exchange(to: &Target, deleted: &[Vec<u8>], keys: &[Sent], replace: bool) -> Result<Answers, CommandError> {
     let mut link = Link::open(to)?;
     if !to.login.is_empty() {
@@ -300,7 +302,7 @@ fn exchange(to: &Target, deleted: &[Vec<u8>], keys: &[Sent], replace: bool) -> R
     let mut server = rdb::Target::UNKNOWN;
     if keys.iter().any(|sent| rdb::depends_on_target(&sent.payload)) {
         link.send(&[b"INFO", b"server"])?;
-        // The user may not be allowed to ask.
+        // The target's ACL may deny INFO.
         if let Ok(info) = link.answer()? {
             server = rdb::Target::from_info(info.as_bytes().unwrap_or_default());
         }
@@ -317,14 +319,15 @@ fn exchange(to: &Target, deleted: &[Vec<u8>], keys: &[Sent], replace: bool) -> R
         if replace {
             words.push(b"REPLACE");
         }
-        // One after the other: a server that answers while it is sent more than it takes would never be heard.
+        // Not pipelined: if the target replied while its input was full, the reply would never be
+        // read.
         let answer = link.send(&words).and_then(|()| {
             link.0.set_deadline(Instant::now() + to.timeout);
             link.answer()
         });
         match answer {
             Ok(answer) => answers.push(answer.map(drop)),
-            // Those before it were confirmed.
+            // The earlier keys keep their results.
             Err(error) => {
                 answers.resize(keys.len(), Err(error));
                 break;

@@ -1,4 +1,4 @@
-//! A server behind a socket: ours, or any that speaks the protocol.
+//! Benchmarks Corering or any other RESP server over a socket.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ use super::open_loop::{Answered, Pace, Schedule};
 use super::plan::{Plan, Workload};
 use crate::cli::connect::connection_failed;
 
-/// A server that answers nothing for so long has failed.
+/// A server that sends no reply for this long has failed.
 const PATIENCE: Duration = Duration::from_secs(60);
 const FILL_LEN: u64 = 256;
 
@@ -28,8 +28,8 @@ pub fn run(plan: &Plan, address: &str) -> Result<Vec<Measured>, Failure> {
         }
         let made = |thread| Worker::new(plan, address, thread);
         results.push(run_threads(plan, workload, made, |worker, thread, run| match Pace::of(plan, thread) {
-            // A scan needs the answer of the one before for its cursor.
-            Some(_) if workload == Workload::Scan => Err(Failure::usage("a scan over a socket cannot have a rate")),
+            // Each SCAN needs the cursor from the previous reply.
+            Some(_) if workload == Workload::Scan => Err(Failure::usage("the scan workload cannot run at a fixed rate over a socket")),
             Some(pace) => worker.work_paced(workload, run, pace),
             None => worker.work(workload, run).map(Worked::from),
         })?);
@@ -64,12 +64,12 @@ fn connect(address: &str) -> Result<Connection, Failure> {
 /// Discards the next reply. An error reply fails the benchmark.
 fn expect_success(connection: &mut Connection) -> Result<(), Failure> {
     if connection.skip_reply().map_err(connection_failed)? {
-        return Err(Failure::new(exit::DISK, "the server answered with an error"));
+        return Err(Failure::new(exit::DISK, "the server replied with an error"));
     }
     Ok(())
 }
 
-/// Take the replies in the order of their requests, each of which was due at a known time.
+/// Reads the replies in request order and records each latency from the time its request was due.
 fn take_replies(
     mut connection: Connection,
     schedule: Schedule,
@@ -80,7 +80,7 @@ fn take_replies(
     let mut taken = 0;
     while taken < all.load(Ordering::Acquire) {
         if taken == sent.load(Ordering::Acquire) {
-            // Nothing is to come before the next is sent.
+            // No reply can arrive until the next request is sent.
             std::thread::sleep(Duration::from_micros(50));
             continue;
         }
@@ -113,7 +113,7 @@ impl<'a> Worker<'a> {
     }
 
     fn work(mut self, workload: Workload, run: &Run) -> Result<Histogram<u64>, Failure> {
-        // A scan needs the answer of the one before for its cursor.
+        // Each SCAN needs the cursor from the previous reply.
         let pipeline = if workload == Workload::Scan { 1 } else { u64::from(self.plan.pipeline.max(1)) };
         loop {
             let mut claimed = run.claim();
@@ -129,11 +129,12 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Send requests when they are due, all that are due together; another thread takes the replies.
+    /// Sends each request when it is due, batching those that are due together. Another thread
+    /// reads the replies.
     fn work_paced(mut self, workload: Workload, run: &Run, mut pace: Pace) -> Result<Worked, Failure> {
         let replies = self.connection.try_clone().map_err(connection_failed)?;
         let (sent, schedule) = (AtomicU64::new(0), pace.schedule());
-        // All that will be sent; not known before the end.
+        // The total number of requests, unknown until sending ends.
         let all = AtomicU64::new(u64::MAX);
         std::thread::scope(|scope| {
             let receiving = scope.spawn(|| take_replies(replies, schedule, &sent, &all));
@@ -219,10 +220,10 @@ impl<'a> Worker<'a> {
     fn take_cursor(&mut self) -> Result<(), Failure> {
         let reply = self.connection.read_reply().map_err(connection_failed)?;
         if let Value::Error(text) = &reply {
-            return Err(Failure::new(exit::DISK, format!("the server answered: {}", String::from_utf8_lossy(text))));
+            return Err(Failure::new(exit::DISK, format!("the server replied: {}", String::from_utf8_lossy(text))));
         }
         let cursor = reply.as_array().and_then(|items| items.first()?.as_bytes());
-        self.cursor = cursor.ok_or_else(|| Failure::new(exit::DISK, "SCAN was answered without a cursor"))?.to_vec();
+        self.cursor = cursor.ok_or_else(|| Failure::new(exit::DISK, "the reply to SCAN has no cursor"))?.to_vec();
         Ok(())
     }
 }
