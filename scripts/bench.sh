@@ -1,15 +1,21 @@
 #!/usr/bin/env bash
 # The comparison with peers and with the machine's limits: builds what is measured, makes the Python environment, measures, prints the
-# table, and writes benches/results/*.json, a drawing of each, and benches/results/REPORT.md.
+# table, and writes benches/results/*.json, benches/results/REPORT.md and the tables of docs/performance.md.
 #
-# Usage: bash scripts/bench.sh quick|full [--resume] [--rounds N] [the name of a workload or group ...]
+# Usage: bash scripts/bench.sh [--no-build] quick|full [--resume] [--free-only] [--rounds N] [embedded | a workload or group ...]
 #        bash scripts/bench.sh quick changes      only the daemon's instructions and benches/results/CHANGES.md
 #
+# --no-build measures what target/release holds.
 # What cannot be measured (a library, a server or the network is missing) is said in the table, and the rest goes on.
 # CORERING_BENCH_DIR: where databases lie meanwhile; on a real disk.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 root=$PWD
+build=yes
+if [ "${1:-}" = --no-build ]; then
+    build=no
+    shift
+fi
 size=${1:-quick}
 shift || true
 
@@ -17,12 +23,11 @@ target=${CARGO_TARGET_DIR:-$root/target}
 # Several engines at once lock memory for their rings.
 ulimit -S -l "$(ulimit -H -l)" 2> /dev/null || true
 # Settings of the daemon that happen to be in the environment must not reach the servers that are measured.
-for name in $(compgen -e CORERING_); do
-    case $name in CORERING_BENCH_*) ;; *) unset "$name" ;; esac
-done
+# shellcheck source=scripts/test-env.sh
+source scripts/test-env.sh
 
 # All at once: alone, each would choose other features of what they share, and compile the engine again.
-cargo build --release -p corering -p corering-ffi -p corering-peers || {
+[ $build = no ] || cargo build --release -p corering -p corering-ffi -p corering-peers || {
     echo "bench: the peers need RocksDB's and LMDB's libraries: apt-get install librocksdb-dev liblmdb-dev" >&2
     exit 1
 }
@@ -33,22 +38,36 @@ if [ $# = 0 ] || [ "$*" = changes ]; then
     [ $# = 0 ] || exit 0
 fi
 
-# Our binding beside those of the peers. Made anew only when ours has changed, and something of it is measured: nothing was named, or Python was.
+# Our binding beside those of the peers. Its extension module is linked with the libcorering.so built above: a wheel would compile the
+# engine again.
+prepare_python() {
+    local python=$environment/bin/python packages headers
+    if [ ! -e "$environment/ready" ]; then
+        "${PYTHON:-python3}" -m venv "$environment" &&
+            timeout 900 "$python" -m pip --disable-pip-version-check --quiet install lmdb rocksdict cffi &&
+            touch "$environment/ready" || return
+    fi
+    packages=$("$python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
+    headers=$("$python" -c 'import sysconfig; print(sysconfig.get_path("include"))')
+    mkdir -p "$packages/corering" && cp bindings/python/python/corering/*.py "$packages/corering/" || return
+    [ "$target/release/libcorering.so" -nt "$packages/corering/_native.so" ] || [ $build = yes ] || return 0
+    # The library is looked up by its soname, which the build directory has no file for.
+    ln -sf "$(realpath "$target/release/libcorering.so")" \
+        "$environment/$(objdump -p "$target/release/libcorering.so" | awk '$1 == "SONAME" { print $2 }')" &&
+        "$python" bindings/python/emit.py include bindings/python/src "$environment/_native.c" &&
+        "${CC:-cc}" -O3 -w -shared -fPIC -I"$headers" -Iinclude -Ibindings/python/src "$environment/_native.c" \
+            -L"$target/release" -lcorering -Wl,-rpath,"$(realpath "$environment")" -o "$packages/corering/_native.so"
+}
+
+# Only if something of it is measured: nothing was named, or Python was.
 names=" $* "
 environment=$target/bench-python
-built=$environment/corering-$(git rev-parse HEAD:engine HEAD:ffi HEAD:bindings 2> /dev/null | sha1sum | cut -c1-12)
-if [[ ! -e $built && ($names == *python* || ! $names =~ \ [a-z][a-z0-9_]*\ ) ]]; then
-    echo "bench: making the Python environment"
-    if "${PYTHON:-python3}" -m venv "$environment" &&
-        timeout 900 "$environment/bin/pip" --disable-pip-version-check --quiet install lmdb rocksdict &&
-        CARGO_TARGET_DIR=$target timeout 1800 "$environment/bin/pip" --disable-pip-version-check --quiet install --force-reinstall --no-deps "$root/bindings/python" &&
-        timeout 900 "$environment/bin/pip" --disable-pip-version-check --quiet install cffi; then
-        rm -f "$environment"/corering-*
-        touch "$built"
+if [[ $names == *python* || $names == *embedded* || ! $names =~ \ [a-z][a-z0-9_]*\  ]]; then
+    if prepare_python; then
+        export CORERING_BENCH_PYTHON=$environment/bin/python
     else
-        echo "bench: no Python environment; its workloads are left out" >&2
+        echo "bench: no Python environment; its workloads fail" >&2
     fi
 fi
-[ ! -e "$built" ] || export CORERING_BENCH_PYTHON=$environment/bin/python
 
 exec "$target/release/peers" run --size "$size" "$@"

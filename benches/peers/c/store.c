@@ -20,12 +20,10 @@ static int64_t touch(const uint8_t *bytes, size_t len) {
     return len ? (int64_t)bytes[0] + bytes[len - 1] + (int64_t)len : 0;
 }
 
-void *store_open(const char *path, uint64_t memtable_bytes, char *error, size_t error_len) {
+void *store_open(const char *path, char *error, size_t error_len) {
     corering_options options;
     corering_db *db = NULL;
     corering_options_init(&options, sizeof options);
-    options.memtable_bytes = memtable_bytes;
-    options.flags = CORERING_OPEN_COMPRESS_NONE; /* as the peers */
     if (corering_open(CORERING_ABI_VERSION, path, &options, &db) != CORERING_OK) {
         size_t needed;
         corering_error_message(error, error_len, &needed);
@@ -36,18 +34,20 @@ void *store_open(const char *path, uint64_t memtable_bytes, char *error, size_t 
 
 int64_t store_close(void *db) { return corering_close(db); }
 
+int64_t store_compact(void *db) { return corering_compact(db); }
+
 int64_t store_put(void *db, const void *key, size_t key_len, const void *value, size_t value_len, int durable) {
     corering_write_options options = at(durable);
     return corering_put(db, key, key_len, value, value_len, &options, NULL);
 }
 
-int64_t store_batch(void *db, const uint8_t *keys, size_t count, const void *value, size_t value_len, int durable) {
+int64_t store_batch(void *db, const uint8_t *keys, size_t count, const uint8_t *values, size_t value_len, int durable) {
     corering_write_options options = at(durable);
     corering_batch *batch;
     int64_t status = corering_batch_new(db, &batch);
     if (status != CORERING_OK) return status;
     for (size_t i = 0; i < count && status == CORERING_OK; i++)
-        status = corering_batch_put(batch, keys + i * KEY_LEN, KEY_LEN, value, value_len, NULL);
+        status = corering_batch_put(batch, keys + i * KEY_LEN, KEY_LEN, values + i * value_len, value_len, NULL);
     if (status == CORERING_OK) status = corering_batch_commit(batch, &options, NULL);
     corering_batch_free(batch);
     return status;

@@ -1,16 +1,19 @@
 """One workload of one Python library; prints its result as a line of JSON.
 
-Usage: bench.py corering|lmdb|rocksdict put_durable|put_nowait|get DIR KEYS WARM_SECONDS SECONDS
+Usage: bench.py corering|lmdb|rocksdict put_durable|put_nowait|get DIR VALUES_FILE KEYS WARM_SECONDS SECONDS
+
+VALUES_FILE holds distinct values of 100 bytes, concatenated.
 """
 
 import collections
 import json
+import pathlib
 import random
 import struct
 import sys
 import time
 
-VALUE = random.Random(7).randbytes(100)
+VALUE_LEN = 100
 SCATTER = 0x9E3779B97F4A7C15
 
 
@@ -26,6 +29,9 @@ class Corering:
         self.db = corering.open(directory, durability="sync" if durable else "none")
         self.put, self.get = self.db.put, self.db.get
 
+    def compact(self) -> None:
+        self.db.compact()
+
     def close(self) -> None:
         self.db.close()
 
@@ -34,9 +40,9 @@ class Lmdb:
     def __init__(self, directory: str, durable: bool) -> None:
         import lmdb
 
-        self.settings = "sync=True" if durable else "sync=False, writemap=True"
+        self.settings = "sync=True" if durable else "sync=False"
         self.settings += "; a write transaction for each put, a read transaction for each get"
-        self.env = lmdb.open(directory, map_size=8 << 30, sync=durable, writemap=not durable)
+        self.env = lmdb.open(directory, map_size=8 << 30, sync=durable)
 
     def put(self, name: bytes, value: bytes) -> None:
         with self.env.begin(write=True) as transaction:
@@ -45,6 +51,9 @@ class Lmdb:
     def get(self, name: bytes) -> bytes:
         with self.env.begin() as transaction:
             return transaction.get(name)
+
+    def compact(self) -> None:
+        """A B-tree has nothing to compact."""
 
     def close(self) -> None:
         self.env.close()
@@ -61,30 +70,37 @@ class Rocksdict:
         self.db.set_write_options(options)
         self.put, self.get = self.db.put, self.db.get
 
+    def compact(self) -> None:
+        self.db.flush()
+        self.db.compact_range(None, None)
+
     def close(self) -> None:
         self.db.close()
 
 
 def main() -> None:
     system, what, directory = sys.argv[1:4]
-    keys, warm, seconds = int(sys.argv[4]), float(sys.argv[5]), float(sys.argv[6])
+    pool = pathlib.Path(sys.argv[4]).read_bytes()
+    values = [pool[at : at + VALUE_LEN] for at in range(0, len(pool), VALUE_LEN)]
+    keys, warm, seconds = int(sys.argv[5]), float(sys.argv[6]), float(sys.argv[7])
     db = {"corering": Corering, "lmdb": Lmdb, "rocksdict": Rocksdict}[system](directory, what == "put_durable")
     numbers = random.Random(1)
     # Drawing keys is not what is measured.
-    names = [key(numbers.randrange(keys)) for _ in range(min(keys, 100_000))]
+    rows = [(key(numbers.randrange(keys)), values[i % len(values)]) for i in range(min(keys, 100_000))]
     if what == "get":
-        for i in range(keys):
-            db.put(key(i), VALUE)
+        for i, name in enumerate(sorted(map(key, range(keys)))):
+            db.put(name, values[i % len(values)])
+        db.compact()
         get = db.get
 
-        def step(name: bytes) -> None:
-            if len(get(name)) != len(VALUE):
+        def step(name: bytes, value: bytes) -> None:
+            if len(get(name)) != VALUE_LEN:
                 raise AssertionError("a key that was put is not there")
     else:
         put = db.put
 
-        def step(name: bytes) -> None:
-            put(name, VALUE)
+        def step(name: bytes, value: bytes) -> None:
+            put(name, value)
 
     counts: collections.Counter[int] = collections.Counter()
     clock = time.perf_counter_ns
@@ -92,8 +108,8 @@ def main() -> None:
     counting_from, until = began + int(warm * 1e9), began + int((warm + seconds) * 1e9)
     operations, cpu, first, before = 0, 0.0, 0, began
     while before < until or operations == 0:
-        for name in names:
-            step(name)
+        for name, value in rows:
+            step(name, value)
             now = clock()
             if first:
                 operations += 1

@@ -26,9 +26,8 @@ pub enum Condition {
 impl Condition {
     pub const ALL: [Condition; 3] = [Condition::Free, Condition::Busy, Condition::RealTime];
 
-    /// Those that one process is measured under: its priority is given when it starts.
-    pub fn of(real_time: bool) -> &'static [Condition] {
-        if real_time { &[Condition::RealTime] } else { &[Condition::Free, Condition::Busy] }
+    pub fn parse(name: &str) -> Option<Condition> {
+        Condition::ALL.into_iter().find(|condition| condition.name() == name)
     }
 
     pub fn name(self) -> &'static str {
@@ -48,14 +47,14 @@ pub struct Order {
     pub dir: PathBuf,
     /// Names of workloads; all of the group if there are none.
     pub only: Vec<String>,
-    /// This process was started at real-time priority.
-    pub real_time: bool,
+    /// The priority that they need is given when the process starts.
+    pub conditions: Vec<Condition>,
 }
 
 /// Prints results.
 pub struct Reporter {
     only: Vec<String>,
-    conditions: &'static [Condition],
+    conditions: Vec<Condition>,
 }
 
 impl Reporter {
@@ -68,7 +67,7 @@ impl Reporter {
         if !self.wants(workload) {
             return;
         }
-        for &condition in self.conditions {
+        for &condition in &self.conditions {
             await_turn(workload, condition);
             let spinners = (condition != Condition::Free).then(Spinners::start).transpose();
             let result = spinners.and_then(|_spinning| measure());
@@ -102,8 +101,8 @@ fn print(line: &Value) {
 }
 
 pub fn run(order: Order) -> Outcome<()> {
-    let Order { group, system, size, dir, only, real_time } = order;
-    let mut reporter = Reporter { only, conditions: Condition::of(real_time) };
+    let Order { group, system, size, dir, only, conditions } = order;
+    let mut reporter = Reporter { only, conditions };
     match (group, system.as_str()) {
         (Group::Server, _) => server::measure(&system, size, &dir, &mut reporter),
         (Group::Python, _) => python::measure(&system, size, &dir, &mut reporter),

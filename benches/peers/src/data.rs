@@ -1,5 +1,7 @@
 //! Keys and values, the same for every system, and which key comes next.
 
+use std::sync::Arc;
+
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use rand_distr::{Distribution as _, Zipf};
@@ -30,11 +32,85 @@ pub fn tagged_key(tag: u64, i: u64) -> Key {
     key
 }
 
-/// Bytes that do not compress.
-pub fn value(len: usize) -> Vec<u8> {
-    let mut bytes = vec![0; len];
-    SmallRng::seed_from_u64(7).fill(&mut bytes[..]);
-    bytes
+/// The keys below `count`, in key order.
+pub fn sorted_keys(count: u64) -> Vec<Key> {
+    let mut keys: Vec<Key> = (0..count).map(key).collect();
+    keys.sort_unstable_by_key(|key| u128::from_be_bytes(*key));
+    keys
+}
+
+/// What values consist of.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Content {
+    /// Generated JSON records, which compress.
+    Json,
+    /// Random bytes, which do not.
+    Random,
+}
+
+/// Values in a pool. Far more than a compression block holds, so no system gains from repeats.
+pub const POOL_VALUES: usize = 1 << 16;
+
+/// A cursor over a pool of distinct values of one length, generated before anything is timed.
+pub struct Values {
+    pool: Arc<[u8]>,
+    len: usize,
+    at: usize,
+}
+
+impl Values {
+    pub fn new(content: Content, len: usize) -> Values {
+        let mut rng = SmallRng::seed_from_u64(7);
+        let mut pool = vec![0; POOL_VALUES * len];
+        match content {
+            Content::Json => pool.chunks_exact_mut(len).for_each(|value| fill_json(value, &mut rng)),
+            Content::Random => rng.fill(&mut pool[..]),
+        }
+        Values { pool: pool.into(), len, at: 0 }
+    }
+
+    /// A cursor over the same pool that starts at another value for each thread.
+    pub fn for_thread(&self, thread: u64) -> Values {
+        let at = (thread.wrapping_mul(SCATTER) >> 32) as usize % POOL_VALUES;
+        Values { pool: Arc::clone(&self.pool), len: self.len, at }
+    }
+
+    /// The next `count` values, concatenated. `count` is at most [`POOL_VALUES`].
+    pub fn take(&mut self, count: usize) -> &[u8] {
+        let first = if self.at + count > POOL_VALUES { 0 } else { self.at };
+        self.at = first + count;
+        &self.pool[first * self.len..self.at * self.len]
+    }
+}
+
+/// An order record of exactly the length of `value`, which is at least [`VALUE_LEN`].
+fn fill_json(value: &mut [u8], rng: &mut SmallRng) {
+    const STATUSES: [&str; 4] = ["new", "paid", "shipped", "returned"];
+    const WORDS: [&str; 16] = [
+        "leave", "parcel", "at", "the", "door", "call", "before", "noon", "gift", "wrap", "fragile", "second", "floor",
+        "ring", "twice", "invoice",
+    ];
+    let mut text = format!(
+        r#"{{"id":{},"customer":"c{}","status":"{}","cents":{},"note":""#,
+        rng.random::<u32>(),
+        rng.random_range(0..1_000_000),
+        STATUSES[rng.random_range(0..STATUSES.len())],
+        rng.random_range(100..100_000),
+    );
+    while text.len() < value.len() {
+        text.push_str(WORDS[rng.random_range(0..WORDS.len())]);
+        text.push(' ');
+    }
+    text.truncate(value.len() - 2);
+    text.push_str("\"}");
+    value.copy_from_slice(text.as_bytes());
+}
+
+/// Random lower-case letters, new at each call.
+pub fn letters(len: usize) -> Vec<u8> {
+    let mut bytes = vec![0_u8; len];
+    SmallRng::seed_from_u64(random()).fill(&mut bytes[..]);
+    bytes.iter().map(|byte| b'a' + byte % 26).collect()
 }
 
 /// A number that no other call gives, for names and pauses.
@@ -100,6 +176,21 @@ mod tests {
         assert_eq!(keys.len(), 10_000);
         assert_eq!(&tagged_key(123, 1)[..8], b"{000123}");
         assert_ne!(tagged_key(1, 1), tagged_key(1, 2));
+    }
+
+    #[test]
+    fn values_differ_from_each_other_and_json_parses() {
+        for (content, len) in [(Content::Json, VALUE_LEN), (Content::Json, 384), (Content::Random, VALUE_LEN)] {
+            let mut values = Values::new(content, len);
+            let distinct: std::collections::HashSet<_> = (0..POOL_VALUES).map(|_| values.take(1).to_vec()).collect();
+            assert_eq!(distinct.len(), POOL_VALUES);
+            assert!(distinct.iter().all(|value| value.len() == len));
+            if content == Content::Json {
+                assert!(distinct.iter().all(|value| serde_json::from_slice::<serde_json::Value>(value).is_ok()));
+            }
+            assert_eq!(values.take(1000).len(), 1000 * len, "the cursor wraps around");
+            assert_ne!(values.for_thread(0).take(1), values.for_thread(1).take(1));
+        }
     }
 
     #[test]

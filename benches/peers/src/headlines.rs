@@ -2,12 +2,17 @@
 
 use std::fmt::Write as _;
 
-use crate::results::{Results, Series};
+use crate::page::machine_of;
+use crate::results::{OUTDATED, Results, Series};
 use crate::store::Outcome;
 use crate::text::{rate, ratio, time};
 
-/// A table stands behind this mark and its number.
+/// A table and its caption stand between this mark, with the table's number, and [`END`].
 const MARK: &str = "<!-- made by `make bench`, table ";
+const END: &str = "<!-- end of the table -->";
+
+/// Where this system was measured, it gets a row under that of the defaults.
+const TUNED: (&str, &str) = ("corering-tuned", "↳ tuned: Corering's memtables hold all keys");
 
 /// Workloads and what they are called there.
 const TABLES: [&[(&str, &str)]; 2] = [
@@ -15,19 +20,22 @@ const TABLES: [&[(&str, &str)]; 2] = [
         ("put_durable_1", "durable puts, 1 thread"),
         ("put_durable_8", "durable puts, 8 threads"),
         ("put_durable_64", "durable puts, 64 threads"),
-        ("put_durable_async64", "durable puts, 1 thread with 64 under way"),
-        ("batch100_durable", "durable batches of 100 puts"),
+        ("put_durable_async64", "durable puts, 1 thread with 64 in flight"),
+        ("batch100_durable", "durable puts in batches of 100"),
         ("put_nowait_1", "puts that do not wait for the disk"),
-        ("get_1m_uniform_1", "gets, a million keys"),
-        ("get_10m_uniform_1", "gets, ten million keys"),
-        ("multi_get16_1m", "16 gets at once, a million keys"),
+        ("get_1m_uniform_1", "gets, 1 million keys"),
+        ("get_1m_random_uniform_1", "gets, 1 million keys, values of random bytes"),
+        ("get_10m_uniform_1", "gets, 10 million keys"),
+        ("multi_get16_1m", "gets in batches of 16, 1 million keys"),
         ("get_scarce_1", "gets, memory for a quarter of the data"),
-        ("scan_1m", "rows of a scan"),
-        ("ycsb_e", "short scans with insertions (YCSB E)"),
-        ("tpcc", "transactions (TPC-C's new order and payment)"),
+        ("scan_1m", "rows of a full scan, 1 million keys"),
+        ("scan_first", "rows of the first scan after 1 million unsorted writes"),
+        ("queue_fresh", "a queue: delete the first key, append a new one"),
+        ("ycsb_e", "short scans with inserts (YCSB E), 4 threads"),
+        ("tpcc", "durable transactions (TPC-C new-order and payment), 8 threads"),
         ("python_put_durable", "Python: durable puts"),
         ("python_put_nowait", "Python: puts that do not wait"),
-        ("python_get", "Python: gets"),
+        ("python_get", "Python: gets, 200,000 keys"),
     ],
     &[
         ("server_set_p1", "`SET`"),
@@ -40,23 +48,76 @@ const TABLES: [&[(&str, &str)]; 2] = [
     ],
 ];
 
+/// The workloads of the first table.
+pub fn embedded() -> impl Iterator<Item = &'static str> {
+    TABLES[0].iter().map(|(name, _)| *name)
+}
+
 fn table(all: &[Results], rows: &[(&str, &str)]) -> String {
-    let mut table =
-        "| workload | a second | p50 | p99.9 | best peer | ours is |\n|---|---|---|---|---|---|\n".to_owned();
-    for (name, called) in rows {
-        let Some(results) = all.iter().find(|results| results.workload.name == *name) else { continue };
-        let Some((_, ours)) = results.ours("free") else { continue };
-        let median = |series: &Series, field| series.median(field).unwrap_or_default();
-        let peer = results.best_peer("free").and_then(|(peer, series)| {
-            let times = ours.times("per_second", series)?;
-            Some((format!("{peer} {}", rate(median(series, "per_second"))), ratio(times)))
-        });
-        let (peer, times) = peer.unwrap_or_else(|| ("none has this".to_owned(), String::new()));
-        let (p50, p999) = (time(median(ours, "p50_ns")), time(median(ours, "p999_ns")));
-        let _ =
-            writeln!(table, "| {called} | {} | {p50} | {p999} | {peer} | {times} |", rate(median(ours, "per_second")));
+    let mut table = "| workload | per second | p50 | p99.9 | best peer | ratio | ratio by round |\n".to_owned();
+    table.push_str("|---|---|---|---|---|---|---|\n");
+    // Each run that the figures come from, with its rows.
+    let mut runs: Vec<(String, Vec<&str>)> = Vec::new();
+    let mut has_outdated = false;
+    for (name, label) in rows {
+        let results = all.iter().find(|results| results.workload.name == *name);
+        let Some((results, (_, ours))) = results
+            .and_then(|results| Some((results, results.ours("free")?)))
+            .filter(|(_, (system, _))| *system != TUNED.0)
+        else {
+            let _ = writeln!(table, "| {label} | not measured | | | | | |");
+            continue;
+        };
+        row(&mut table, label, ours, results);
+        if let Some(tuned) = results.series("free", TUNED.0) {
+            row(&mut table, TUNED.1, tuned, results);
+        }
+        has_outdated |= results.is_outdated();
+        let run = describe_run(results, ours.len());
+        match runs.iter_mut().find(|(known, _)| *known == run) {
+            Some((_, labels)) => labels.push(label),
+            None => runs.push((run, vec![label])),
+        }
+    }
+    runs.sort_by_key(|(_, labels)| std::cmp::Reverse(labels.len()));
+    for (index, (run, labels)) in runs.iter().enumerate() {
+        let which =
+            if index == 0 { "Measured".to_owned() } else { format!("Except \"{}\": measured", labels.join("\", \"")) };
+        let _ = writeln!(table, "\n{which} {run}.");
+    }
+    if has_outdated {
+        let _ = writeln!(table, "\n{OUTDATED}");
     }
     table
+}
+
+fn row(table: &mut String, label: &str, ours: &Series, results: &Results) {
+    let median = |series: &Series, field| series.median(field).unwrap_or_default();
+    let comparison = results.best_peer("free").and_then(|(peer, theirs)| {
+        let (times, rounds) = (ours.times("per_second", theirs)?, ours.times_by_round("per_second", theirs)?);
+        let peer_rate = rate(median(theirs, "per_second"));
+        Some(format!("{peer} {peer_rate} | {} | {} to {}", ratio(times), ratio(rounds.min), ratio(rounds.max)))
+    });
+    let _ = writeln!(
+        table,
+        "| {label}{} | {} | {} | {} | {} |",
+        results.footnote_mark(),
+        rate(median(ours, "per_second")),
+        time(median(ours, "p50_ns")),
+        time(median(ours, "p999_ns")),
+        comparison.as_deref().unwrap_or("none | |")
+    );
+}
+
+fn describe_run(results: &Results, rounds: usize) -> String {
+    let fact = |name: &str| results.machine[name].as_str().unwrap_or("?");
+    format!(
+        "at commit {}, size `{}`, {rounds} {}, on {}",
+        fact("commit"),
+        results.size.name(),
+        if rounds == 1 { "round" } else { "rounds" },
+        machine_of(results)
+    )
 }
 
 /// The page with its tables as the results are now.
@@ -64,11 +125,50 @@ pub fn renewed(page: &str, all: &[Results]) -> Outcome<String> {
     let mut page = page.to_owned();
     for (number, rows) in TABLES.iter().enumerate() {
         let mark = format!("{MARK}{} -->\n", number + 1);
-        let start =
-            page.find(&mark).ok_or_else(|| format!("docs/performance.md has no line {}", mark.trim()))? + mark.len();
-        let old: usize =
-            page[start..].split_inclusive('\n').take_while(|line| line.starts_with('|')).map(str::len).sum();
-        page.replace_range(start..start + old, &table(all, rows));
+        let missing = |line: &str| format!("docs/performance.md has no line {}", line.trim());
+        let start = page.find(&mark).ok_or_else(|| missing(&mark))? + mark.len();
+        let len = page[start..].find(END).ok_or_else(|| missing(END))?;
+        page.replace_range(start..start + len, &table(all, rows));
     }
     Ok(page)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::work::{Size, find};
+
+    fn results(name: &str, commit: &str, rates: &[(&str, f64)]) -> Results {
+        let mut results = Results::new(find(name).expect("a workload"), Size::Quick, &json!({ "commit": commit }));
+        for (system, rate) in rates {
+            let mut series = Series::default();
+            series.push(&json!({ "per_second": rate }));
+            results.add("free", system, series);
+        }
+        results
+    }
+
+    #[test]
+    fn a_tuned_row_stands_under_its_default_row_and_never_in_its_place() {
+        let all = [
+            results("get_1m_uniform_1", "a", &[("corering", 40.0), ("corering-tuned", 500.0), ("lmdb", 100.0)]),
+            results("get_10m_uniform_1", "a", &[("corering-tuned", 500.0), ("lmdb", 100.0)]),
+        ];
+        let table = table(&all, &[("get_1m_uniform_1", "small"), ("get_10m_uniform_1", "large")]);
+        let rows: Vec<&str> = table.lines().skip(2).collect();
+        assert!(rows[0].starts_with("| small | 40 |") && rows[0].contains("| lmdb 100 | 0.40x |"), "{table}");
+        assert!(rows[1].contains("tuned") && rows[1].contains("| lmdb 100 | 5.00x |"), "{table}");
+        assert!(rows[2].starts_with("| large | not measured |"), "{table}");
+    }
+
+    #[test]
+    fn rows_of_another_run_are_named() {
+        let ours = [("corering", 1.0)];
+        let all = [results("scan_1m", "old", &ours), results("tpcc", "new", &ours), results("ycsb_e", "new", &ours)];
+        let table = table(&all, &[("scan_1m", "scan"), ("tpcc", "orders"), ("ycsb_e", "ranges")]);
+        assert!(table.contains("\nMeasured at commit new,"), "{table}");
+        assert!(table.contains("\nExcept \"scan\": measured at commit old,"), "{table}");
+    }
 }

@@ -53,10 +53,13 @@ fn versions() -> Value {
         let after = lock.split_once(&format!("name = \"{name}\"\nversion = \"")).map(|(_, after)| after);
         after.and_then(|after| after.split('"').next()).unwrap_or_default().to_owned()
     };
+    let valkey = said(&crate::server::valkey().to_string_lossy(), &["--version"]);
+    let valkey = valkey.split_whitespace().find_map(|word| word.strip_prefix("v=")).unwrap_or_default();
     json!({
         "rocksdb": package("librocksdb7.8"),
         "lmdb": package("liblmdb0"),
         "redis": package("redis-server"),
+        "valkey": valkey,
         "redb": krate("redb"),
         "fjall": krate("fjall"),
     })

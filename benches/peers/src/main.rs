@@ -45,12 +45,13 @@ fn command() -> Command {
         .subcommand_required(true)
         .subcommand(
             Command::new("run")
-                .about("Measure, print the table, write the results, their drawings and the page")
-                .arg(Arg::new("names").value_name("WORKLOAD|GROUP").num_args(0..).help("Only these [default: all of the size]"))
+                .about("Measure, print the table, write the results and the pages")
+                .arg(Arg::new("names").value_name("WORKLOAD|GROUP").num_args(0..).help("Only these; `embedded` is the first table of docs/performance.md [default: all of the size]"))
                 .arg(Arg::new("size").long("size").default_value("quick").value_parser(["tiny", "quick", "full"]).help(
                     "quick takes some minutes, full more than an hour; tiny shows that it works",
                 ))
                 .arg(Arg::new("resume").long("resume").action(ArgAction::SetTrue).help("Leave out what has results of this commit and size"))
+                .arg(Arg::new("free-only").long("free-only").action(ArgAction::SetTrue).help("Skip the measurements on busy processors"))
                 .arg(Arg::new("rounds").long("rounds").value_parser(value_parser!(u32).range(1..=100)).help("Turns of each system"))
                 .arg(Arg::new("results").long("results").value_parser(value_parser!(PathBuf)).help("Where results go [default: benches/results]"))
                 .arg(Arg::new("page").long("page").value_parser(value_parser!(PathBuf)).help("The page [default: benches/results/REPORT.md]"))
@@ -64,12 +65,18 @@ fn command() -> Command {
                 .arg(Arg::new("results").long("results").value_parser(value_parser!(PathBuf)))
                 .arg(Arg::new("page").long("page").value_parser(value_parser!(PathBuf))),
         )
+        .subcommand(
+            Command::new("plot")
+                .about("Draw an SVG chart of each workload's results")
+                .arg(path("dir").help("Where the charts go"))
+                .arg(Arg::new("results").long("results").value_parser(value_parser!(PathBuf))),
+        )
         .subcommand(Command::new("list").about("The workloads"))
         .subcommand(
             hidden("child")
                 .args([word("group"), word("system"), word("size"), path("dir")])
                 .arg(Arg::new("only").num_args(0..))
-                .arg(Arg::new("real-time").long("real-time").action(ArgAction::SetTrue)),
+                .arg(word("condition").long("condition").action(ArgAction::Append)),
         )
         .subcommand(hidden("spin").arg(word("parent")))
         .subcommand(hidden("loopback").args([
@@ -89,6 +96,7 @@ fn main() {
     let done = match matches.subcommand() {
         Some(("run", matches)) => measure(matches),
         Some(("page", matches)) => write_page(&results_dir(matches), &page_path(matches)),
+        Some(("plot", matches)) => write_charts(&results_dir(matches), dir(matches)),
         Some(("list", _)) => list(),
         Some(("child", matches)) => one_child(matches),
         Some(("spin", matches)) => {
@@ -140,7 +148,10 @@ fn data_dir(matches: &ArgMatches) -> Outcome<PathBuf> {
 }
 
 fn measure(matches: &ArgMatches) -> Outcome<()> {
-    let names: Vec<String> = matches.get_many("names").into_iter().flatten().cloned().collect();
+    let mut names: Vec<String> = matches.get_many("names").into_iter().flatten().cloned().collect();
+    if names.extract_if(.., |name| name == "embedded").count() > 0 {
+        names.extend(headlines::embedded().map(str::to_owned));
+    }
     for name in &names {
         if work::find(name).is_none() && !Group::ALL.iter().any(|group| group.name() == name) {
             return Err(format!("there is no workload or group {name}; peers list tells them"));
@@ -153,6 +164,7 @@ fn measure(matches: &ArgMatches) -> Outcome<()> {
         results: results_dir(matches),
         data: data_dir(matches)?,
         rounds: matches.get_one("rounds").copied(),
+        free_only: matches.get_flag("free-only"),
     };
     eprintln!("peers: about {} minutes", run::estimate(&plan).as_secs().div_ceil(60));
     let done = run::run(&plan);
@@ -180,6 +192,14 @@ fn write_page(results: &Path, page: &Path) -> Outcome<()> {
     Ok(())
 }
 
+fn write_charts(results: &Path, dir: &Path) -> Outcome<()> {
+    std::fs::create_dir_all(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
+    Results::read_all(results)?.iter().try_for_each(|results| {
+        let path = dir.join(format!("{}.svg", results.workload.name));
+        std::fs::write(&path, plot::draw(results)).map_err(|error| format!("{}: {error}", path.display()))
+    })
+}
+
 fn list() -> Outcome<()> {
     let mut text = String::new();
     for group in Group::ALL {
@@ -196,13 +216,15 @@ fn list() -> Outcome<()> {
 fn one_child(matches: &ArgMatches) -> Outcome<()> {
     let name = text(matches, "group");
     let group = Group::ALL.into_iter().find(|group| group.name() == name).ok_or("there is no such group")?;
+    let conditions = matches.get_many::<String>("condition").into_iter().flatten();
+    let conditions: Option<Vec<_>> = conditions.map(|name| child::Condition::parse(name)).collect();
     child::run(child::Order {
         group,
         system: text(matches, "system").to_owned(),
         size: size(matches)?,
         dir: dir(matches).to_path_buf(),
         only: matches.get_many("only").into_iter().flatten().cloned().collect(),
-        real_time: matches.get_flag("real-time"),
+        conditions: conditions.ok_or("there is no such condition")?,
     })
 }
 

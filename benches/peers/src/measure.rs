@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 use serde_json::{Value, json};
 
-use crate::data::Key;
+use crate::data::{Key, Values};
 use crate::store::{AsyncRun, Outcome, Store};
 
 const WARM: u8 = 0;
@@ -163,6 +163,7 @@ pub fn run_async(
     store: &dyn Store,
     depth: usize,
     times: Times,
+    values: &mut Values,
     key: impl FnMut() -> Key + Send,
 ) -> Option<Outcome<Measured>> {
     let phase = AtomicU8::new(WARM);
@@ -170,7 +171,7 @@ pub fn run_async(
     let mut run = Async { depth, phase: &phase, key, counted };
     let watched = std::thread::scope(|scope| {
         let watching = scope.spawn(|| watch(&phase, times));
-        let done = store.put_async(&mut run);
+        let done = store.put_async(&mut run, values);
         // Whoever has no such call is done at once.
         let watched = watching.join().map_err(|_| "a thread panicked".to_owned());
         done.map(|done| done.and(watched))

@@ -7,7 +7,7 @@ use std::path::Path;
 use serde::Deserialize;
 
 use crate::child::Condition;
-use crate::results::{Results, Series};
+use crate::results::{OUTDATED, Results, Series};
 use crate::store::Outcome;
 use crate::text::{rate, ratio, time};
 use crate::work::WORKLOADS;
@@ -114,11 +114,12 @@ impl Verdict {
 
 impl Goal {
     fn standing(&self, here: &Results, all: &[Results]) -> Option<Standing> {
-        let (_, ours) = here.ours("free")?;
+        // Goals are for default settings.
+        let (_, ours) = here.ours("free").filter(|_| !here.is_outdated())?;
         Some(match self {
             Goal::Rate { at_least, of, beside } => {
                 let there = match beside {
-                    Some(name) => all.iter().find(|results| results.workload.name == name)?,
+                    Some(name) => all.iter().find(|results| results.workload.name == name && !results.is_outdated())?,
                     None => here,
                 };
                 let (peer, series) = match of {
@@ -201,19 +202,21 @@ pub fn page(all: &[Results], remarks: &Remarks) -> String {
 fn machine(page: &mut String, all: &[Results]) {
     let Some(first) = all.first() else { return };
     let _ = writeln!(page, "\n{}.", machine_of(first));
-    let version = |name: &str| first.machine["versions"][name].as_str().unwrap_or("?");
+    let version =
+        |name: &str| first.machine["versions"][name].as_str().filter(|it| !it.is_empty()).unwrap_or("(not measured)");
     let _ = writeln!(
         page,
-        "Peers: RocksDB {}, LMDB {}, redb {}, fjall {}, Redis {}.",
+        "Peers: RocksDB {}, LMDB {}, redb {}, fjall {}, Redis {}, Valkey {}.",
         version("rocksdb"),
         version("lmdb"),
         version("redb"),
         version("fjall"),
-        version("redis")
+        version("redis"),
+        version("valkey")
     );
 }
 
-fn machine_of(results: &Results) -> String {
+pub fn machine_of(results: &Results) -> String {
     let it = |name: &str| match &results.machine[name] {
         serde_json::Value::String(text) => text.clone(),
         other => other.to_string(),
@@ -232,8 +235,8 @@ fn machine_of(results: &Results) -> String {
 fn overview(page: &mut String, all: &[Results], remarks: &Remarks) {
     let _ = writeln!(
         page,
-        "\n## The table\n\nEach figure is the median of its rounds. *Ours is*: our rate as a multiple of the best peer's, in the same \
-         round, in which each workload is measured with one system right after the other.\n\n\
+        "\n## The table\n\nEach figure is the median of its rounds. *Ours is*: our median rate divided by the best peer's. \
+         Each workload's section names its machine if that is another one.\n\n\
          | workload | processors | ours, per second | p50 | p99.9 | best peer, per second | ours is | the machine's limit: per second, p50, p99.9 | goals |\n|---|---|---|---|---|---|---|---|---|"
     );
     for results in all {
@@ -243,7 +246,7 @@ fn overview(page: &mut String, all: &[Results], remarks: &Remarks) {
             let peer = results.best_peer(condition);
             let limit = results.limit(condition);
             let name = if condition == "free" {
-                format!("[{}](#{})", results.workload.name, results.workload.name)
+                format!("[{0}](#{0}){1}", results.workload.name, results.footnote_mark())
             } else {
                 String::new()
             };
@@ -264,6 +267,9 @@ fn overview(page: &mut String, all: &[Results], remarks: &Remarks) {
                 )),
             );
         }
+    }
+    if all.iter().any(Results::is_outdated) {
+        let _ = writeln!(page, "\n{OUTDATED} Their goals are not judged.");
     }
 }
 
@@ -300,15 +306,10 @@ fn details(page: &mut String, results: &Results, first: &Results, remark: Option
     let machine = machine_of(results);
     let elsewhere =
         if machine == machine_of(first) { String::new() } else { format!(" On another machine: {machine}.") };
-    let _ = writeln!(
-        page,
-        "\n## {}\n\n{}. Size: {}.{elsewhere}\n\n![{}]({}.svg)\n",
-        workload.name,
-        workload.what,
-        results.size.name(),
-        workload.what,
-        workload.name
-    );
+    let _ = writeln!(page, "\n## {}\n\n{}. Size: {}.{elsewhere}\n", workload.name, workload.what, results.size.name());
+    if results.is_outdated() {
+        let _ = writeln!(page, "{OUTDATED}\n");
+    }
     let _ = writeln!(
         page,
         "| processors | system | {} per second (runs: least–most) | p50 | p99 | p99.9 | max | CPU each |\n|---|---|---|---|---|---|---|---|",
@@ -348,8 +349,8 @@ fn settings(page: &mut String, all: &[Results]) {
     let mut seen = std::collections::BTreeSet::new();
     for results in all {
         for (system, series) in results.conditions().flat_map(|(_, systems)| systems) {
-            let group = results.workload.group.name();
-            if !series.settings().is_empty() && seen.insert((group, system.clone())) {
+            let group = format!("{}{}", results.workload.group.name(), results.footnote_mark());
+            if !series.settings().is_empty() && seen.insert((group.clone(), system.clone())) {
                 let _ = writeln!(page, "| {group} | {system} | {} |", series.settings());
             }
         }

@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 use serde_json::Value;
 
 use crate::child::Reporter;
+use crate::data::{Content, POOL_VALUES, VALUE_LEN, Values};
 use crate::measure::{Measured, histogram};
 use crate::store::Outcome;
 use crate::work::{Group, Size};
@@ -42,10 +43,13 @@ fn interpreter() -> Outcome<PathBuf> {
 
 fn program(python: &Path, system: &str, what: &str, size: Size, dir: &Path) -> Outcome<Value> {
     let times = size.times();
+    let (values, dir) = (dir.join("values"), dir.join("database"));
+    std::fs::write(&values, Values::new(Content::Json, VALUE_LEN).take(POOL_VALUES))
+        .map_err(|error| error.to_string())?;
     let done = Command::new(python)
         .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("python/bench.py"))
         .args([system, what])
-        .arg(dir)
+        .args([dir, values])
         .arg(size.keys(Group::Python).to_string())
         .args([times.warm.as_secs_f64().to_string(), times.count.as_secs_f64().to_string()])
         .stdin(Stdio::null())

@@ -77,12 +77,17 @@ impl Series {
         Some(self.of(field)?.median)
     }
 
-    /// A field in multiples of another system's, the median of the rounds: what is measured one after the other has the machine alike fast, which some
-    /// machines are not from one minute to the next.
+    /// The median of a field as a multiple of another system's median, so that a ratio agrees with
+    /// the figures beside it.
     pub fn times(&self, field: &str, other: &Series) -> Option<f64> {
+        Some(self.median(field)? / other.median(field)?)
+    }
+
+    /// The same ratio within each round.
+    pub fn times_by_round(&self, field: &str, other: &Series) -> Option<Spread> {
         let of = |run: &Value| run[field].as_f64();
         let rounds = self.runs.iter().zip(&other.runs).filter_map(|(ours, theirs)| Some(of(ours)? / of(theirs)?));
-        Some(Spread::of(rounds.collect())?.median)
+        Spread::of(rounds.collect())
     }
 
     fn to_json(&self) -> Value {
@@ -98,17 +103,25 @@ impl Series {
     }
 }
 
+/// The footnote of rows whose results are [outdated](Results::is_outdated).
+pub const OUTDATED: &str = "† Measured by an earlier method, which used one value for all keys and tuned the embedded systems (no compression, \
+    large caches and memtables). Do not compare these rows with the others.";
+
+/// Stored with results. Raise it, and reword [`OUTDATED`], when old and new figures cease to be comparable.
+const METHOD: u64 = 2;
+
 pub struct Results {
     pub workload: &'static Workload,
     pub size: Size,
     pub machine: Value,
+    method: u64,
     /// By condition, the systems in their order.
     conditions: BTreeMap<String, Vec<(String, Series)>>,
 }
 
 impl Results {
     pub fn new(workload: &'static Workload, size: Size, machine: &Value) -> Results {
-        Results { workload, size, machine: machine.clone(), conditions: BTreeMap::new() }
+        Results { workload, size, machine: machine.clone(), method: METHOD, conditions: BTreeMap::new() }
     }
 
     pub fn add(&mut self, condition: &str, system: &str, series: Series) {
@@ -149,6 +162,16 @@ impl Results {
         self.best(condition, is_limit)
     }
 
+    /// Whether an earlier method measured it.
+    pub fn is_outdated(&self) -> bool {
+        self.method < METHOD
+    }
+
+    /// What follows the name of its row.
+    pub fn footnote_mark(&self) -> &'static str {
+        if self.is_outdated() { " †" } else { "" }
+    }
+
     /// Whether it was measured with this size and of what is there now.
     pub fn is_of(&self, size: Size, machine: &Value) -> bool {
         self.size == size && self.machine["commit"] == machine["commit"]
@@ -173,16 +196,14 @@ impl Results {
             "what": self.workload.what,
             "unit": self.workload.unit,
             "size": self.size.name(),
+            "method": self.method,
             "machine": self.machine,
             "conditions": conditions,
         });
         let text = serde_json::to_string_pretty(&json).map_err(|error| error.to_string())?;
         std::fs::create_dir_all(dir).map_err(|error| error.to_string())?;
-        let write = |name: String, text: String| {
-            std::fs::write(dir.join(&name), text).map_err(|error| format!("{name}: {error}"))
-        };
-        write(format!("{}.json", self.workload.name), text + "\n")?;
-        write(format!("{}.svg", self.workload.name), crate::plot::draw(self))
+        let name = format!("{}.json", self.workload.name);
+        std::fs::write(dir.join(&name), text + "\n").map_err(|error| format!("{name}: {error}"))
     }
 
     pub fn read(dir: &Path, name: &str) -> Outcome<Results> {
@@ -191,6 +212,7 @@ impl Results {
         let workload = find(name).ok_or_else(|| format!("there is no workload {name}"))?;
         let size = json["size"].as_str().and_then(Size::parse).ok_or_else(|| format!("{name}.json has no size"))?;
         let mut results = Results::new(workload, size, &json["machine"]);
+        results.method = json["method"].as_u64().unwrap_or(1);
         for (condition, systems) in json["conditions"].as_object().into_iter().flatten() {
             for one in systems.as_array().into_iter().flatten() {
                 results.add(condition, one["system"].as_str().unwrap_or_default(), Series::from_json(one));
@@ -225,10 +247,10 @@ mod tests {
     }
 
     #[test]
-    fn what_was_measured_together_is_compared() {
-        // The machine was slow in the first round for us, and in the last for them.
+    fn a_ratio_is_that_of_the_medians() {
         let (ours, theirs) = (series(&[10.0, 20.0, 20.0]), series(&[5.0, 10.0, 5.0]));
-        assert_eq!(ours.times("per_second", &theirs), Some(2.0));
+        assert_eq!(ours.times("per_second", &theirs), Some(4.0));
+        assert_eq!(ours.times_by_round("per_second", &theirs), Some(Spread { median: 2.0, min: 2.0, max: 4.0 }));
         assert_eq!(ours.times("cpu_us", &theirs), None);
     }
 
@@ -251,5 +273,8 @@ mod tests {
             read.is_of(Size::Tiny, &json!({ "commit": "abc" })) && !read.is_of(Size::Full, &json!({ "commit": "abc" }))
         );
         assert!(read.best_peer("busy").is_none());
+        assert!(!read.is_outdated());
+        std::fs::write(dir.path().join("scan_1m.json"), r#"{"size":"quick"}"#).expect("a writable directory");
+        assert!(Results::read(dir.path(), "scan_1m").is_ok_and(|old| old.is_outdated()));
     }
 }

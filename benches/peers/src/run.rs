@@ -27,6 +27,19 @@ pub struct Plan {
     pub data: PathBuf,
     /// Rounds, instead of what the size says.
     pub rounds: Option<u32>,
+    /// Skip the measurements on busy processors.
+    pub free_only: bool,
+}
+
+impl Plan {
+    /// The conditions that one process is measured under.
+    fn conditions(&self, real_time: bool) -> &'static [Condition] {
+        match (real_time, self.free_only) {
+            (true, _) => &[Condition::RealTime],
+            (false, true) => &[Condition::Free],
+            (false, false) => &[Condition::Free, Condition::Busy],
+        }
+    }
 }
 
 /// What one system was found to do in one group: by workload and condition.
@@ -45,7 +58,7 @@ pub fn run(plan: &Plan) -> Outcome<Vec<Results>> {
         let rounds = plan.rounds.unwrap_or(plan.size.rounds(group));
         measure(plan, group, &wanted, rounds, false, &mut found);
         // Where latency is what counts. A server would have to be told apart from the load that is put on it.
-        if group == Group::Durable {
+        if group == Group::Durable && !plan.free_only {
             match may_be_real_time() {
                 Ok(()) => measure(plan, group, &wanted, rounds, true, &mut found),
                 Err(why) => eprintln!("peers: nothing at real-time priority: {why}"),
@@ -100,7 +113,7 @@ fn measure(plan: &Plan, group: Group, wanted: &[&Workload], rounds: u32, real_ti
                 eprintln!("peers: {} is skipped: {why}", systems[place]);
                 failed[place] = true;
                 for workload in wanted {
-                    for condition in Condition::of(real_time) {
+                    for condition in plan.conditions(real_time) {
                         let key = (workload.name.to_owned(), condition.name().to_owned());
                         found[place].entry(key).or_default().fail(&why);
                     }
@@ -201,8 +214,8 @@ fn begin(
     let program = std::env::current_exe().map_err(|error| error.to_string())?;
     let mut command = at_priority(is_real_time);
     command.arg(program).args(["child", group.name(), system, plan.size.name()]).arg(&dir);
-    if is_real_time {
-        command.arg("--real-time");
+    for condition in plan.conditions(is_real_time) {
+        command.args(["--condition", condition.name()]);
     }
     command.args(wanted.iter().map(|workload| workload.name));
     let mut turns = Turns::start(&mut command, plan.size.patience(group))?;
@@ -238,13 +251,13 @@ pub fn estimate(plan: &Plan) -> Duration {
             return Duration::ZERO;
         }
         let loading = match (group, plan.size) {
-            (Group::Large, _) => 25.0,
-            (Group::Small | Group::Cold, _) => 4.0,
+            (Group::Large, _) => 8.0,
+            (Group::Cold, _) => 4.0,
             (Group::Ycsb | Group::Recovery, Size::Full) => 12.0,
             (Group::Python, _) => 4.0,
             _ => 1.0,
         };
-        let conditions = if group == Group::Durable { 3 } else { 2 };
+        let conditions = plan.conditions(false).len() as u32 + u32::from(group == Group::Durable && !plan.free_only);
         let each = (times.warm + times.count) * conditions * workloads + Duration::from_secs_f64(loading);
         each * group.systems().len() as u32 * plan.rounds.unwrap_or(plan.size.rounds(group))
     });

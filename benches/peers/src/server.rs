@@ -1,4 +1,4 @@
-//! Servers, ours and redis-server, under redis-benchmark: rate, latency, and what a request costs the server.
+//! Servers, ours, Redis and Valkey, under redis-benchmark: rate, latency, and what a request costs the server.
 
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
@@ -13,6 +13,10 @@ use crate::work::{Size, is_ours};
 /// Nothing but answers (`loopback.rs`).
 const LOOPBACK: &str = "loopback";
 const CONNECTIONS: &str = "50";
+/// A JSON record of 100 bytes. redis-benchmark replaces each placeholder with 12 random digits.
+const VALUE: &str =
+    r#"{"id":"__rand_int__","customer":"__rand_int__","status":"paid","cents":"__rand_int__","note":"gift"}"#;
+const _: () = assert!(VALUE.len() == crate::data::VALUE_LEN);
 /// A server that does not answer so long after its start has failed.
 const PATIENCE: Duration = Duration::from_secs(20);
 
@@ -79,6 +83,11 @@ pub fn free_port() -> Outcome<u16> {
     Ok(listener.local_addr().map_err(|error| error.to_string())?.port())
 }
 
+/// The Valkey that scripts/test-env.sh found, or the one on the path.
+pub fn valkey() -> PathBuf {
+    std::env::var_os("CORERING_TEST_VALKEY").unwrap_or("valkey-server".into()).into()
+}
+
 fn command(system: &str) -> Outcome<(PathBuf, Vec<&'static str>)> {
     let ours = || {
         let here = std::env::current_exe().map_err(|error| error.to_string())?;
@@ -92,6 +101,8 @@ fn command(system: &str) -> Outcome<(PathBuf, Vec<&'static str>)> {
         "redis-always" => (redis(), vec!["--save", "", "--appendonly", "yes", "--appendfsync", "always"]),
         "redis-everysec" => (redis(), vec!["--save", "", "--appendonly", "yes", "--appendfsync", "everysec"]),
         "redis-none" => (redis(), vec!["--save", "", "--appendonly", "no"]),
+        "valkey-always" => (valkey(), command("redis-always")?.1),
+        "valkey-none" => (valkey(), command("redis-none")?.1),
         LOOPBACK => (std::env::current_exe().map_err(|error| error.to_string())?, Vec::new()),
         _ => return Err(format!("there is no server {system}")),
     })
@@ -99,7 +110,7 @@ fn command(system: &str) -> Outcome<(PathBuf, Vec<&'static str>)> {
 
 pub fn measure(system: &str, size: Size, dir: &Path, reporter: &mut Reporter) -> Outcome<()> {
     let (_, arguments) = command(system)?;
-    reporter.settings(format!("{}; redis-benchmark -c {CONNECTIONS} -d 100", arguments.join(" ")));
+    reporter.settings(format!("{}; redis-benchmark -c {CONNECTIONS}, JSON values of 100 bytes", arguments.join(" ")));
     let server = Server::start(system, dir)?;
     let keys = size.keys(crate::work::Group::Python);
     // So that gets find something.
@@ -117,13 +128,25 @@ pub fn measure(system: &str, size: Size, dir: &Path, reporter: &mut Reporter) ->
     Ok(())
 }
 
+/// The request of a test. The built-in tests of redis-benchmark would write one value to all keys.
+fn request(test: &str) -> Vec<&'static str> {
+    const KEY: &str = "key:__rand_int__";
+    match test {
+        "set" => vec!["SET", KEY, VALUE],
+        "get" => vec!["GET", KEY],
+        "mset" => [vec!["MSET"], [KEY, VALUE].repeat(10)].concat(),
+        _ => vec!["INCR", "counter:__rand_int__"],
+    }
+}
+
 fn benchmark(server: &Server, test: &str, pipeline: u32, keys: u64, requests: u64) -> Outcome<Measured> {
     let pid = server.child.id().to_string();
     let before = cpu_time_of(&pid).ok_or("the server is gone")?;
     let done = Command::new("redis-benchmark")
-        .args(["-h", "127.0.0.1", "-c", CONNECTIONS, "-d", "100", "-t", test])
+        .args(["-h", "127.0.0.1", "-c", CONNECTIONS])
         .args(["-p", &server.port.to_string(), "-P", &pipeline.to_string()])
         .args(["-n", &requests.to_string(), "-r", &keys.to_string()])
+        .args(request(test))
         .stdin(Stdio::null())
         .output()
         .map_err(|error| format!("redis-benchmark: {error}"))?;

@@ -10,7 +10,7 @@ fn every_system_is_measured_and_a_page_is_made() {
     let page = dir.path().join("page.md");
     let done = Command::new(env!("CARGO_BIN_EXE_peers"))
         .args(["run", "--size", "tiny", "--rounds", "1", "put_durable_1", "scan_1m", "multi_get16_1m", "recovery"])
-        .args(["ycsbt", "tpcc", "scan_first", "queue_fresh"])
+        .args(["ycsbt", "tpcc", "scan_first", "queue_fresh", "get_1m_uniform_1", "get_1m_random_uniform_1", "ycsb_e"])
         .arg("--results")
         .arg(dir.path().join("results"))
         .arg("--page")
@@ -28,9 +28,11 @@ fn every_system_is_measured_and_a_page_is_made() {
     for (workload, system) in [
         ("put_durable_1", "corering"),
         ("put_durable_1", "disk"),
-        ("scan_1m", "corering-tables"),
+        ("scan_1m", "corering"),
         ("scan_1m", "lmdb"),
-        ("scan_1m", "corering-lz4"),
+        ("get_1m_uniform_1", "corering-tuned"),
+        ("get_1m_random_uniform_1", "fjall"),
+        ("ycsb_e", "redb"),
         ("scan_first", "rocksdb"),
         ("queue_fresh", "lmdb"),
         ("multi_get16_1m", "rocksdb"),
@@ -54,7 +56,13 @@ fn every_system_is_measured_and_a_page_is_made() {
     }
     let page = std::fs::read_to_string(page).expect("a page");
     assert!(page.contains("| put_durable_1 | 1 x ") && page.contains("## recovery"), "{page}");
-    let drawing = std::fs::read_to_string(dir.path().join("results/scan_1m.svg")).expect("a drawing");
+    assert!(!dir.path().join("results/scan_1m.svg").exists(), "charts are drawn on demand only");
+    let plot = Command::new(env!("CARGO_BIN_EXE_peers"))
+        .args(["plot", "charts", "--results", "results"])
+        .current_dir(&dir)
+        .status();
+    assert!(plot.expect("the program starts").success());
+    let drawing = std::fs::read_to_string(dir.path().join("charts/scan_1m.svg")).expect("a drawing");
     assert!(drawing.starts_with("<svg") && drawing.contains("rocksdb"));
     assert_eq!(std::fs::read_dir(dir.path().join("data")).expect("it was made").count(), 0, "databases are removed");
 }

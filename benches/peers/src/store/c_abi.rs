@@ -9,14 +9,15 @@ use std::process::Command;
 use std::ptr;
 use std::time::Instant;
 
-use super::{AsyncRun, Level, Opening, Outcome, Session, Store};
-use crate::data::{Key, key};
+use super::{AsyncRun, Level, Outcome, Session, Store};
+use crate::data::{Key, Values};
 
 /// What `store_get` gives for a key that is not there.
 const ABSENT: i64 = -1000;
 
-type Open = unsafe extern "C" fn(*const c_char, u64, *mut c_char, usize) -> *mut c_void;
+type Open = unsafe extern "C" fn(*const c_char, *mut c_char, usize) -> *mut c_void;
 type Close = unsafe extern "C" fn(*mut c_void) -> i64;
+type Compact = unsafe extern "C" fn(*mut c_void) -> i64;
 type Put = unsafe extern "C" fn(*mut c_void, *const c_void, usize, *const c_void, usize, c_int) -> i64;
 type Get = unsafe extern "C" fn(*mut c_void, *const c_void, usize) -> i64;
 type MultiGet = unsafe extern "C" fn(*mut c_void, *const Key, usize) -> i64;
@@ -32,6 +33,7 @@ type Scan = unsafe extern "C" fn(*mut c_void, *const c_void, usize, u64) -> i64;
 struct Calls {
     open: Open,
     close: Close,
+    compact: Compact,
     put: Put,
     batch: Batch,
     get: Get,
@@ -46,7 +48,6 @@ struct Calls {
 pub struct CoreringC {
     db: *mut c_void,
     calls: Calls,
-    memtable_bytes: u64,
 }
 
 // SAFETY: corering.h says that a database may be used by any number of threads at once.
@@ -55,20 +56,17 @@ unsafe impl Send for CoreringC {}
 unsafe impl Sync for CoreringC {}
 
 impl CoreringC {
-    pub fn open(dir: &Path, opening: Opening) -> Outcome<Box<dyn Store>> {
+    pub fn open(dir: &Path) -> Outcome<Box<dyn Store>> {
         let calls = load(&compile()?)?;
-        let shards = std::thread::available_parallelism().map_or(1, |n| n.get() as u64);
-        // Zero is the default.
-        let memtable_bytes = if opening.resident { opening.memory / shards } else { 0 };
         let path = CString::new(dir.as_os_str().as_encoded_bytes()).map_err(|error| error.to_string())?;
         let mut message = [0_u8; 512];
         // SAFETY: the path is a C string, and the message as long as said.
-        let db = unsafe { (calls.open)(path.as_ptr(), memtable_bytes, message.as_mut_ptr().cast(), message.len()) };
+        let db = unsafe { (calls.open)(path.as_ptr(), message.as_mut_ptr().cast(), message.len()) };
         if db.is_null() {
             let end = message.iter().position(|byte| *byte == 0).unwrap_or(message.len());
             return Err(String::from_utf8_lossy(&message[..end]).into_owned());
         }
-        Ok(Box::new(CoreringC { db, calls, memtable_bytes }))
+        Ok(Box::new(CoreringC { db, calls }))
     }
 }
 
@@ -138,6 +136,7 @@ fn load(library: &Path) -> Outcome<Calls> {
         Ok(Calls {
             open: std::mem::transmute::<*mut c_void, Open>(find(c"store_open")?),
             close: std::mem::transmute::<*mut c_void, Close>(find(c"store_close")?),
+            compact: std::mem::transmute::<*mut c_void, Compact>(find(c"store_compact")?),
             put: std::mem::transmute::<*mut c_void, Put>(find(c"store_put")?),
             batch: std::mem::transmute::<*mut c_void, Batch>(find(c"store_batch")?),
             get: std::mem::transmute::<*mut c_void, Get>(find(c"store_get")?),
@@ -164,27 +163,24 @@ impl Store for CoreringC {
     }
 
     fn settings(&self) -> String {
-        format!(
-            "durable: CORERING_DURABILITY_SYNC; not waiting: CORERING_DURABILITY_NONE; corering_get_into; memtable_bytes={}",
-            match self.memtable_bytes {
-                0 => "its default".to_owned(),
-                bytes => format!("{} MiB a shard", bytes >> 20),
-            }
-        )
+        "durable: CORERING_DURABILITY_SYNC; not waiting: CORERING_DURABILITY_NONE; corering_get_into; otherwise defaults"
+            .to_owned()
     }
 
-    fn load(&self, count: u64, value: &[u8]) -> Outcome<()> {
+    fn load(&self, keys: &[Key], values: &mut Values) -> Outcome<()> {
         let mut session = self.session()?;
-        (0..count).try_for_each(|i| session.put(&key(i), value, Level::NoWait))
+        keys.iter().try_for_each(|key| session.put(key, values.take(1), Level::NoWait))?;
+        // SAFETY: the database is open.
+        status(unsafe { (self.calls.compact)(self.db) }).map(drop)
     }
 
-    fn put_async(&self, run: &mut dyn AsyncRun) -> Option<Outcome<()>> {
+    fn put_async(&self, run: &mut dyn AsyncRun, values: &mut Values) -> Option<Outcome<()>> {
         // SAFETY: the database is open.
         let queue = unsafe { (self.calls.queue_new)(self.db, run.depth() as u32) };
         if queue.is_null() {
             return Some(Err("no queue".to_owned()));
         }
-        let done = self.put_through(queue, run);
+        let done = self.put_through(queue, run, values);
         // SAFETY: made above; not used after this.
         unsafe { (self.calls.queue_free)(queue) };
         Some(done)
@@ -193,8 +189,7 @@ impl Store for CoreringC {
 
 impl CoreringC {
     /// Puts are known by their place in `began`.
-    fn put_through(&self, queue: *mut c_void, run: &mut dyn AsyncRun) -> Outcome<()> {
-        let value = crate::data::value(crate::data::VALUE_LEN);
+    fn put_through(&self, queue: *mut c_void, run: &mut dyn AsyncRun, values: &mut Values) -> Outcome<()> {
         let mut began = vec![Instant::now(); run.depth()];
         let mut free: Vec<u64> = (0..began.len() as u64).collect();
         let mut reaped = vec![0_u64; began.len()];
@@ -206,6 +201,7 @@ impl CoreringC {
                     more = false;
                     break;
                 };
+                let value = values.take(1);
                 began[place as usize] = Instant::now();
                 // SAFETY: the bytes outlive the call, which copies them.
                 status(unsafe {
@@ -253,11 +249,12 @@ impl Session for Own<'_> {
         .map(drop)
     }
 
-    fn batch(&mut self, keys: &[Key], value: &[u8], level: Level) -> Outcome<()> {
+    fn batch(&mut self, keys: &[Key], values: &[u8], level: Level) -> Outcome<()> {
+        let value_len = values.len() / keys.len();
         let durable = c_int::from(level == Level::Durable);
         // SAFETY: the bytes outlive the call; keys are 16 bytes each, side by side.
         status(unsafe {
-            (self.calls.batch)(self.db, keys.as_ptr(), keys.len(), value.as_ptr().cast(), value.len(), durable)
+            (self.calls.batch)(self.db, keys.as_ptr(), keys.len(), values.as_ptr().cast(), value_len, durable)
         })
         .map(drop)
     }

@@ -5,42 +5,27 @@ use std::ops::Bound;
 use std::path::Path;
 use std::time::Instant;
 
-use corering_engine::{
-    Client, Compression, Durability, Engine, Keyspace, Options, Pending, ScanRange, WriteBatch, WriteOptions,
-};
+use corering_engine::{Client, Durability, Engine, Keyspace, Options, Pending, ScanRange, WriteBatch, WriteOptions};
 
-use super::{AsyncRun, Level, Opening, Outcome, Session, Store, touch};
-use crate::data::{Key, key};
+use super::{AsyncRun, Level, Outcome, Session, Store, Tuning, pairs, touch};
+use crate::data::{Key, Values};
 
 const KS: Keyspace = Keyspace::DEFAULT;
 
-/// Where what was loaded is.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Rest {
-    Memory,
-    Tables,
-    /// In compressed tables. Others are not compressed, as those of the peers are not.
-    Packed,
-}
-
 pub struct Corering {
     engine: Engine,
-    rest: Rest,
-    memtable_bytes: u64,
+    tuning: Tuning,
 }
 
 impl Corering {
-    pub fn open(dir: &Path, opening: Opening, rest: Rest) -> Outcome<Box<dyn Store>> {
-        let shards = std::thread::available_parallelism().map_or(1, |n| n.get() as u64);
-        let defaults = Options::default();
-        let memtable_bytes = match rest {
-            Rest::Memory if opening.resident => opening.memory / shards,
-            Rest::Memory | Rest::Tables | Rest::Packed => defaults.memtable_bytes,
-        };
-        let compression = if rest == Rest::Packed { Compression::Lz4 } else { Compression::None };
-        let engine = Engine::open(dir, Options { memtable_bytes, compression, ..defaults })
-            .map_err(|error| error.to_string())?;
-        Ok(Box::new(Corering { engine, rest, memtable_bytes }))
+    pub fn open(dir: &Path, tuning: Tuning) -> Outcome<Box<dyn Store>> {
+        let mut options = Options::default();
+        if let Tuning::Memtables(bytes) = tuning {
+            let processors = std::thread::available_parallelism().map_or(1, |n| n.get() as u64);
+            options.memtable_bytes = bytes / processors;
+        }
+        let engine = Engine::open(dir, options).map_err(|error| error.to_string())?;
+        Ok(Box::new(Corering { engine, tuning }))
     }
 }
 
@@ -59,25 +44,17 @@ impl Store for Corering {
 
     fn settings(&self) -> String {
         format!(
-            "durable: Durability::Sync; not waiting: Durability::None; {} shards; {}; {}",
+            "durable: Durability::Sync; not waiting: Durability::None; {} shards; {}",
             self.engine.shard_count(),
-            match self.memtable_bytes {
-                0 => "memtables as by default".to_owned(),
-                bytes => format!("memtable_bytes={} MiB a shard", bytes >> 20),
-            },
-            match self.rest {
-                Rest::Memory => "data where these leave it, compacted if that is in tables",
-                Rest::Tables => "data in tables (a compaction after loading)",
-                Rest::Packed => "data in tables that LZ4 has compressed",
-            }
+            self.tuning.describe()
         )
     }
 
-    fn load(&self, count: u64, value: &[u8]) -> Outcome<()> {
+    fn load(&self, keys: &[Key], values: &mut Values) -> Outcome<()> {
         let client = self.engine.client();
         let mut under_way = VecDeque::new();
-        for i in 0..count {
-            under_way.push_back(client.put(KS, &key(i), value, at(Level::NoWait)));
+        for key in keys {
+            under_way.push_back(client.put(KS, key, values.take(1), at(Level::NoWait)));
             if under_way.len() == 64 {
                 finish(under_way.pop_front())?;
             }
@@ -86,15 +63,15 @@ impl Store for Corering {
             finish(under_way.pop_front())?;
         }
         client.sync().wait().map_err(|error| error.to_string())?;
-        // What did not fit into memory would be merged sooner or later.
-        if self.rest != Rest::Memory || self.engine.stats().sum(|shard| shard.tables) > 0 {
-            self.engine.compact().map_err(|error| error.to_string())?;
+        match self.tuning {
+            Tuning::Defaults | Tuning::MemoryLimit => self.engine.compact().map_err(|error| error.to_string()),
+            Tuning::Memtables(_) if self.engine.stats().sum(|shard| shard.tables) == 0 => Ok(()),
+            Tuning::Memtables(_) => Err("the memtables did not hold all keys".to_owned()),
         }
-        Ok(())
     }
 
-    fn put_async(&self, run: &mut dyn AsyncRun) -> Option<Outcome<()>> {
-        Some(put_async(&self.engine.client(), run))
+    fn put_async(&self, run: &mut dyn AsyncRun, values: &mut Values) -> Option<Outcome<()>> {
+        Some(put_async(&self.engine.client(), run, values))
     }
 }
 
@@ -102,11 +79,10 @@ fn finish<T>(pending: Option<Pending<T>>) -> Outcome<()> {
     pending.map_or(Ok(()), |pending| pending.wait().map(drop).map_err(|error| error.to_string()))
 }
 
-fn put_async(client: &Client, run: &mut dyn AsyncRun) -> Outcome<()> {
+fn put_async(client: &Client, run: &mut dyn AsyncRun, values: &mut Values) -> Outcome<()> {
     let mut under_way: VecDeque<(Pending<_>, Instant)> = VecDeque::new();
-    let value = crate::data::value(crate::data::VALUE_LEN);
     while let Some(key) = run.next() {
-        under_way.push_back((client.put(KS, &key, &value, at(Level::Durable)), Instant::now()));
+        under_way.push_back((client.put(KS, &key, values.take(1), at(Level::Durable)), Instant::now()));
         // Whatever is there is taken, before somebody is waited for.
         while under_way.len() >= run.depth() || under_way.front().is_some_and(|(oldest, _)| oldest.is_ready()) {
             let Some((oldest, began)) = under_way.pop_front() else { break };
@@ -139,10 +115,10 @@ impl Session for Own {
         finish(Some(self.client.put(KS, key, value, at(level))))
     }
 
-    fn batch(&mut self, keys: &[Key], value: &[u8], level: Level) -> Outcome<()> {
+    fn batch(&mut self, keys: &[Key], values: &[u8], level: Level) -> Outcome<()> {
         // A batch is atomic on one shard; keys that do not share one go into a batch for each.
         let mut batches: Vec<WriteBatch> = Vec::new();
-        for key in keys {
+        for (key, value) in pairs(keys, values) {
             let shard = self.client.shard_of(key).index();
             batches.resize_with(batches.len().max(shard + 1), WriteBatch::new);
             batches[shard].put(KS, key, value);

@@ -4,14 +4,13 @@ use std::path::Path;
 
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode};
 
-use super::{Level, Opening, Outcome, Session, Store, touch};
-use crate::data::Key;
+use super::{Level, Opening, Outcome, Session, Store, Tuning, pairs, touch};
+use crate::data::{Key, Values};
 
 pub struct Fjall {
     db: Database,
     keys: Keyspace,
-    cache: u64,
-    memtable: u64,
+    tuning: Tuning,
 }
 
 fn fault(error: fjall::Error) -> String {
@@ -20,16 +19,14 @@ fn fault(error: fjall::Error) -> String {
 
 impl Fjall {
     pub fn open(dir: &Path, opening: Opening) -> Outcome<Box<dyn Store>> {
-        // Its default of 64 MiB, unless the journal has to hold everything.
-        let memtable = if opening.resident { opening.memory } else { 64 << 20 };
-        let db = Database::builder(dir.join("fjall"))
-            .cache_size(opening.memory)
-            .max_journaling_size((2 * opening.memory).max(512 << 20))
-            .open()
-            .map_err(fault)?;
-        let keys =
-            db.keyspace("keys", || KeyspaceCreateOptions::default().max_memtable_size(memtable)).map_err(fault)?;
-        Ok(Box::new(Fjall { db, keys, cache: opening.memory, memtable }))
+        let (mut builder, mut options) = (Database::builder(dir.join("fjall")), KeyspaceCreateOptions::default());
+        if let Tuning::Memtables(bytes) = opening.tuning {
+            builder = builder.max_journaling_size(2 * bytes);
+            options = options.max_memtable_size(bytes);
+        }
+        let db = builder.open().map_err(fault)?;
+        let keys = db.keyspace("keys", || options).map_err(fault)?;
+        Ok(Box::new(Fjall { db, keys, tuning: opening.tuning }))
     }
 }
 
@@ -40,22 +37,19 @@ impl Store for Fjall {
 
     fn settings(&self) -> String {
         format!(
-            "durable: persist(PersistMode::SyncData) after each write; not waiting: its default (to the kernel); cache_size={} MiB; max_memtable_size={} MiB",
-            self.cache >> 20,
-            self.memtable >> 20
+            "durable: persist(PersistMode::SyncData) after each write; not waiting: its default (to the kernel); {}",
+            self.tuning.describe()
         )
     }
 
-    fn load(&self, count: u64, value: &[u8]) -> Outcome<()> {
-        super::load_by_batches(self.session()?.as_mut(), count, value)?;
-        // What is left to do in the background would be measured otherwise.
-        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
-        while (self.db.outstanding_flushes() > 0 || self.db.active_compactions() > 0)
-            && std::time::Instant::now() < deadline
-        {
-            std::thread::sleep(std::time::Duration::from_millis(20));
+    fn load(&self, keys: &[Key], values: &mut Values) -> Outcome<()> {
+        // Bulk ingestion writes tables and no journal, which the next opening would replay.
+        let mut ingestion = self.keys.start_ingestion().map_err(fault)?;
+        for key in keys {
+            ingestion.write(key.as_slice(), values.take(1)).map_err(fault)?;
         }
-        Ok(())
+        ingestion.finish().map_err(fault)?;
+        self.keys.major_compact().map_err(fault)
     }
 }
 
@@ -78,10 +72,10 @@ impl Session for Own<'_> {
         self.settle(level)
     }
 
-    fn batch(&mut self, keys: &[Key], value: &[u8], level: Level) -> Outcome<()> {
+    fn batch(&mut self, keys: &[Key], values: &[u8], level: Level) -> Outcome<()> {
         let mut batch = self.store.db.batch();
-        for key in keys {
-            batch.insert(&self.store.keys, key.as_slice(), value);
+        for (key, value) in pairs(keys, values) {
+            batch.insert(&self.store.keys, key, value);
         }
         batch.commit().map_err(fault)?;
         self.settle(level)

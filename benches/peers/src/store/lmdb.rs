@@ -8,7 +8,7 @@ use std::ffi::{CStr, CString, c_char, c_int, c_uint, c_void};
 use std::path::Path;
 use std::ptr;
 
-use super::{Level, Opening, Outcome, Session, Store, touch};
+use super::{Level, Opening, Outcome, Session, Store, pairs, touch};
 use crate::data::Key;
 
 type Object = *mut c_void;
@@ -43,10 +43,8 @@ unsafe extern "C" {
 
 const NO_SYNC: c_uint = 0x10000;
 const READ_ONLY: c_uint = 0x20000;
-const WRITE_MAP: c_uint = 0x80000;
-/// Read transactions belong to their handle, not to the thread.
+/// Read transactions belong to their handle, not to the thread, as in the Python binding.
 const NO_TLS: c_uint = 0x20_0000;
-const NO_READ_AHEAD: c_uint = 0x80_0000;
 const NOT_FOUND: c_int = -30798;
 const FIRST: c_uint = 0;
 const NEXT: c_uint = 8;
@@ -93,10 +91,9 @@ impl Lmdb {
         std::fs::create_dir_all(&dir).map_err(|error| error.to_string())?;
         let path = CString::new(dir.into_os_string().into_encoded_bytes()).map_err(|e| e.to_string())?;
         let flags = NO_TLS
-            | NO_READ_AHEAD
             | match opening.level {
                 Level::Durable => 0,
-                Level::NoWait => NO_SYNC | WRITE_MAP,
+                Level::NoWait => NO_SYNC,
             };
         let mut store = Lmdb { env: ptr::null_mut(), dbi: 0, level: opening.level };
         // SAFETY: the environment is made here and closed once; the transaction is ended.
@@ -133,10 +130,10 @@ impl Store for Lmdb {
     fn settings(&self) -> String {
         let durability = match self.level {
             Level::Durable => "its default, a sync at each commit",
-            Level::NoWait => "MDB_NOSYNC|MDB_WRITEMAP (a crash of the machine may damage the file)",
+            Level::NoWait => "MDB_NOSYNC",
         };
         format!(
-            "{durability}; MDB_NOTLS|MDB_NORDAHEAD; read transactions are kept and renewed; one write transaction for each put"
+            "{durability}; MDB_NOTLS; read transactions are kept and renewed; one write transaction for each put; otherwise defaults"
         )
     }
 }
@@ -148,12 +145,12 @@ struct Own<'a> {
 }
 
 impl Own<'_> {
-    fn write<'k>(&mut self, keys: impl Iterator<Item = &'k [u8]>, value: &[u8]) -> Outcome<()> {
+    fn write<'k>(&mut self, rows: impl Iterator<Item = (&'k [u8], &'k [u8])>) -> Outcome<()> {
         let mut txn = ptr::null_mut();
         // SAFETY: the transaction is begun and ended here; the bytes outlive the calls.
         unsafe {
             checked(mdb_txn_begin(self.store.env, ptr::null_mut(), 0, &raw mut txn))?;
-            for key in keys {
+            for (key, value) in rows {
                 let (mut key, mut data) = (val(key), val(value));
                 if let Err(fault) = checked(mdb_put(txn, self.store.dbi, &raw mut key, &raw mut data, 0)) {
                     mdb_txn_abort(txn);
@@ -214,11 +211,11 @@ impl Session for Own<'_> {
     }
 
     fn put(&mut self, key: &[u8], value: &[u8], _level: Level) -> Outcome<()> {
-        self.write(std::iter::once(key), value)
+        self.write(std::iter::once((key, value)))
     }
 
-    fn batch(&mut self, keys: &[Key], value: &[u8], _level: Level) -> Outcome<()> {
-        self.write(keys.iter().map(|key| key.as_slice()), value)
+    fn batch(&mut self, keys: &[Key], values: &[u8], _level: Level) -> Outcome<()> {
+        self.write(pairs(keys, values))
     }
 
     fn get(&mut self, key: &[u8]) -> Outcome<Option<u64>> {

@@ -12,7 +12,7 @@ pub mod rocksdb;
 
 use std::path::Path;
 
-use crate::data::Key;
+use crate::data::{Key, Values};
 
 /// What went wrong, for the report.
 pub type Fault = String;
@@ -32,10 +32,28 @@ pub enum Level {
 pub struct Opening {
     /// Of the writes to come; some systems need to know it at the opening.
     pub level: Level,
-    /// Bytes of memory it may use for caches.
-    pub memory: u64,
-    /// Whether what is written is to stay in memory and in the log as far as `memory` reaches; else the system's default decides.
-    pub resident: bool,
+    pub tuning: Tuning,
+}
+
+/// Deviations from a system's default settings, other than durability.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Tuning {
+    Defaults,
+    /// The defaults under a memory limit. Only redb deviates: its default cache of 1 GiB would get
+    /// the process killed.
+    MemoryLimit,
+    /// Memtables of this many bytes in all, so that written data stays in memory and in the log.
+    Memtables(u64),
+}
+
+impl Tuning {
+    /// For the report.
+    pub fn describe(self) -> String {
+        match self {
+            Tuning::Defaults | Tuning::MemoryLimit => "otherwise defaults".to_owned(),
+            Tuning::Memtables(bytes) => format!("tuned: memtables of up to {} MiB in all", bytes >> 20),
+        }
+    }
 }
 
 /// An open database. Dropped, it is closed.
@@ -46,14 +64,15 @@ pub trait Store: Send + Sync {
     /// What it was told, beside its defaults.
     fn settings(&self) -> String;
 
-    /// Put all keys below `count`, as fast as it can, and bring them to rest: nothing is to be merged while it is measured.
-    fn load(&self, count: u64, value: &[u8]) -> Outcome<()> {
-        load_by_batches(self.session()?.as_mut(), count, value)
+    /// Write these keys, which are sorted, and leave them in fully compacted tables if the system has
+    /// tables. No background work is left for the measurement.
+    fn load(&self, keys: &[Key], values: &mut Values) -> Outcome<()> {
+        load_by_batches(self.session()?.as_mut(), keys, values)
     }
 
     /// Puts with many under way in one thread: `depth` at a time until `go_on` says no; `done` is told when each began.
     /// `None`: the system has no such call.
-    fn put_async(&self, _run: &mut dyn AsyncRun) -> Option<Outcome<()>> {
+    fn put_async(&self, _run: &mut dyn AsyncRun, _values: &mut Values) -> Option<Outcome<()>> {
         None
     }
 }
@@ -68,8 +87,8 @@ pub trait AsyncRun {
 
 pub trait Session {
     fn put(&mut self, key: &[u8], value: &[u8], level: Level) -> Outcome<()>;
-    /// All or nothing.
-    fn batch(&mut self, keys: &[Key], value: &[u8], level: Level) -> Outcome<()>;
+    /// All or nothing. `values` holds one value for each key, concatenated; see [`pairs`].
+    fn batch(&mut self, keys: &[Key], values: &[u8], level: Level) -> Outcome<()>;
     /// Some sum over the value, so that it was really read; `None` if there is no such key.
     fn get(&mut self, key: &[u8]) -> Outcome<Option<u64>>;
     /// How many of the keys were found.
@@ -89,27 +108,24 @@ pub fn touch(value: &[u8]) -> u64 {
         + value.len() as u64
 }
 
-/// Keys below `count` in batches of a thousand.
-pub fn load_by_batches(session: &mut dyn Session, count: u64, value: &[u8]) -> Outcome<()> {
-    let mut keys = Vec::with_capacity(1000);
-    for first in (0..count).step_by(1000) {
-        keys.clear();
-        keys.extend((first..(first + 1000).min(count)).map(crate::data::key));
-        session.batch(&keys, value, Level::NoWait)?;
-    }
-    Ok(())
+/// The keys of a batch, each with its value.
+fn pairs<'a>(keys: &'a [Key], values: &'a [u8]) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
+    keys.iter().map(Key::as_slice).zip(values.chunks_exact(values.len() / keys.len()))
+}
+
+/// Write the keys in batches of a thousand.
+pub fn load_by_batches(session: &mut dyn Session, keys: &[Key], values: &mut Values) -> Outcome<()> {
+    keys.chunks(1000).try_for_each(|keys| session.batch(keys, values.take(keys.len()), Level::NoWait))
 }
 
 /// The systems of this process, ours first.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum System {
-    /// Our engine by its Rust API, its memory as large as the peers' caches.
+    /// Our engine by its Rust API.
     Corering,
-    /// The same with all data in tables on disk, as after a restart.
-    CoreringTables,
-    /// The same in compressed tables. All values are alike, so this says nothing of what compression saves.
-    CoreringLz4,
-    /// The same through the C ABI of libcorering.so.
+    /// The same with memtables that hold all keys, so that no get reads a table.
+    CoreringTuned,
+    /// Our engine through the C ABI of libcorering.so.
     CoreringC,
     RocksDb,
     Lmdb,
@@ -118,10 +134,9 @@ pub enum System {
 }
 
 impl System {
-    pub const ALL: [System; 8] = [
+    pub const ALL: [System; 7] = [
         System::Corering,
-        System::CoreringTables,
-        System::CoreringLz4,
+        System::CoreringTuned,
         System::CoreringC,
         System::RocksDb,
         System::Lmdb,
@@ -132,8 +147,7 @@ impl System {
     pub fn name(self) -> &'static str {
         match self {
             System::Corering => "corering",
-            System::CoreringTables => "corering-tables",
-            System::CoreringLz4 => "corering-lz4",
+            System::CoreringTuned => "corering-tuned",
             System::CoreringC => "corering-c",
             System::RocksDb => "rocksdb",
             System::Lmdb => "lmdb",
@@ -148,16 +162,15 @@ impl System {
 
     /// Whether a loaded database can be closed and opened again for further runs as it was.
     pub fn reopens(self) -> bool {
-        !matches!(self, System::Corering | System::CoreringC)
+        self != System::CoreringTuned
     }
 
     pub fn open(self, dir: &Path, opening: Opening) -> Outcome<Box<dyn Store>> {
         std::fs::create_dir_all(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
         match self {
-            System::Corering => corering::Corering::open(dir, opening, corering::Rest::Memory),
-            System::CoreringTables => corering::Corering::open(dir, opening, corering::Rest::Tables),
-            System::CoreringLz4 => corering::Corering::open(dir, opening, corering::Rest::Packed),
-            System::CoreringC => c_abi::CoreringC::open(dir, opening),
+            System::Corering => corering::Corering::open(dir, opening.tuning),
+            System::CoreringTuned => corering::Corering::open(dir, Tuning::Memtables(4 << 30)),
+            System::CoreringC => c_abi::CoreringC::open(dir),
             System::RocksDb => rocksdb::RocksDb::open(dir, opening),
             System::Lmdb => lmdb::Lmdb::open(dir, opening),
             System::Redb => redb::Redb::open(dir, opening),

@@ -4,14 +4,17 @@ use std::path::Path;
 
 use redb::{Database, Durability, ReadableDatabase, TableDefinition};
 
-use super::{Level, Opening, Outcome, Session, Store, touch};
+use super::{Level, Opening, Outcome, Session, Store, Tuning, pairs, touch};
 use crate::data::Key;
 
 const TABLE: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("keys");
 
+/// The cache under a memory limit: as large as fjall's default.
+const LIMITED_CACHE_BYTES: usize = 32 << 20;
+
 pub struct Redb {
     db: Database,
-    cache: u64,
+    is_limited: bool,
 }
 
 fn fault(error: impl std::fmt::Display) -> String {
@@ -21,12 +24,15 @@ fn fault(error: impl std::fmt::Display) -> String {
 impl Redb {
     pub fn open(dir: &Path, opening: Opening) -> Outcome<Box<dyn Store>> {
         let mut builder = Database::builder();
-        builder.set_cache_size(usize::try_from(opening.memory).unwrap_or(usize::MAX));
+        let is_limited = opening.tuning == Tuning::MemoryLimit;
+        if is_limited {
+            builder.set_cache_size(LIMITED_CACHE_BYTES);
+        }
         let db = builder.create(dir.join("redb")).map_err(fault)?;
         let begun = db.begin_write().map_err(fault)?;
         begun.open_table(TABLE).map_err(fault)?;
         begun.commit().map_err(fault)?;
-        Ok(Box::new(Redb { db, cache: opening.memory }))
+        Ok(Box::new(Redb { db, is_limited }))
     }
 }
 
@@ -36,9 +42,10 @@ impl Store for Redb {
     }
 
     fn settings(&self) -> String {
+        let cache =
+            if self.is_limited { format!("cache_size={} MiB; ", LIMITED_CACHE_BYTES >> 20) } else { String::new() };
         format!(
-            "durable: Durability::Immediate; not waiting: Durability::None (a kill of the process loses it); cache_size={} MiB; one write transaction for each put",
-            self.cache >> 20
+            "durable: Durability::Immediate; not waiting: Durability::None (a kill of the process loses it); {cache}one write transaction for each put; otherwise defaults"
         )
     }
 }
@@ -48,7 +55,7 @@ struct Own<'a> {
 }
 
 impl Own<'_> {
-    fn write<'k>(&mut self, keys: impl Iterator<Item = &'k [u8]>, value: &[u8], level: Level) -> Outcome<()> {
+    fn write<'k>(&mut self, rows: impl Iterator<Item = (&'k [u8], &'k [u8])>, level: Level) -> Outcome<()> {
         let mut begun = self.db.begin_write().map_err(fault)?;
         let durability = match level {
             Level::Durable => Durability::Immediate,
@@ -57,7 +64,7 @@ impl Own<'_> {
         begun.set_durability(durability).map_err(fault)?;
         {
             let mut table = begun.open_table(TABLE).map_err(fault)?;
-            for key in keys {
+            for (key, value) in rows {
                 table.insert(key, value).map_err(fault)?;
             }
         }
@@ -67,11 +74,11 @@ impl Own<'_> {
 
 impl Session for Own<'_> {
     fn put(&mut self, key: &[u8], value: &[u8], level: Level) -> Outcome<()> {
-        self.write(std::iter::once(key), value, level)
+        self.write(std::iter::once((key, value)), level)
     }
 
-    fn batch(&mut self, keys: &[Key], value: &[u8], level: Level) -> Outcome<()> {
-        self.write(keys.iter().map(|key| key.as_slice()), value, level)
+    fn batch(&mut self, keys: &[Key], values: &[u8], level: Level) -> Outcome<()> {
+        self.write(pairs(keys, values), level)
     }
 
     fn get(&mut self, key: &[u8]) -> Outcome<Option<u64>> {

@@ -8,8 +8,8 @@ use std::ffi::{CStr, CString, c_char, c_int, c_uchar, c_void};
 use std::path::Path;
 use std::ptr;
 
-use super::{Level, Opening, Outcome, Session, Store, touch};
-use crate::data::Key;
+use super::{Level, Opening, Outcome, Session, Store, Tuning, pairs, touch};
+use crate::data::{Key, Values};
 
 /// Every object of the library.
 pub type Object = *mut c_void;
@@ -19,19 +19,8 @@ unsafe extern "C" {
     fn rocksdb_options_create() -> Object;
     fn rocksdb_options_destroy(options: Object);
     fn rocksdb_options_set_create_if_missing(options: Object, yes: c_uchar);
-    fn rocksdb_options_increase_parallelism(options: Object, threads: c_int);
     fn rocksdb_options_set_write_buffer_size(options: Object, bytes: usize);
     fn rocksdb_options_set_max_total_wal_size(options: Object, bytes: u64);
-    fn rocksdb_options_set_compression(options: Object, kind: c_int);
-    fn rocksdb_options_set_bytes_per_sync(options: Object, bytes: u64);
-    fn rocksdb_options_set_block_based_table_factory(options: Object, table: Object);
-    fn rocksdb_block_based_options_create() -> Object;
-    fn rocksdb_block_based_options_destroy(table: Object);
-    fn rocksdb_block_based_options_set_block_cache(table: Object, cache: Object);
-    fn rocksdb_block_based_options_set_filter_policy(table: Object, filter: Object);
-    fn rocksdb_cache_create_lru(bytes: usize) -> Object;
-    fn rocksdb_cache_destroy(cache: Object);
-    fn rocksdb_filterpolicy_create_bloom_full(bits: f64) -> Object;
     fn rocksdb_open_column_families(
         options: Object,
         path: *const c_char,
@@ -113,8 +102,7 @@ pub struct RocksDb {
     read: Object,
     durable: Object,
     no_wait: Object,
-    memory: u64,
-    resident: bool,
+    tuning: Tuning,
 }
 
 // SAFETY: the library says that a database may be used by several threads at once; the options are only read.
@@ -145,23 +133,12 @@ pub fn chars(bytes: &[u8]) -> *const c_char {
     bytes.as_ptr().cast()
 }
 
-/// What its guide ("Setup Options and Basic Tuning") begins with, and a cache of so many bytes.
-pub fn options(memory: usize) -> Object {
-    // SAFETY: each object is made here, used as its kind, and destroyed once; the options share the table's and its cache, and
-    // the table's take over the filter.
+/// The library's default options, with `create_if_missing`.
+pub fn options() -> Object {
+    // SAFETY: the object is made here and used as its kind; the caller destroys it.
     unsafe {
         let options = rocksdb_options_create();
         rocksdb_options_set_create_if_missing(options, 1);
-        rocksdb_options_increase_parallelism(options, 2);
-        rocksdb_options_set_bytes_per_sync(options, 1 << 20);
-        rocksdb_options_set_compression(options, 0);
-        let table = rocksdb_block_based_options_create();
-        let cache = rocksdb_cache_create_lru(memory);
-        rocksdb_block_based_options_set_block_cache(table, cache);
-        rocksdb_block_based_options_set_filter_policy(table, rocksdb_filterpolicy_create_bloom_full(10.0));
-        rocksdb_options_set_block_based_table_factory(options, table);
-        rocksdb_block_based_options_destroy(table);
-        rocksdb_cache_destroy(cache);
         options
     }
 }
@@ -170,13 +147,12 @@ impl RocksDb {
     pub fn open(dir: &Path, opening: Opening) -> Outcome<Box<dyn Store>> {
         let path =
             CString::new(dir.join("rocksdb").into_os_string().into_encoded_bytes()).map_err(|e| e.to_string())?;
-        let memory = usize::try_from(opening.memory).map_err(|e| e.to_string())?;
         // SAFETY: each object is made here, used as its kind, and destroyed once.
         unsafe {
-            let options = options(memory);
-            if opening.resident {
-                rocksdb_options_set_write_buffer_size(options, memory);
-                rocksdb_options_set_max_total_wal_size(options, 4 * opening.memory);
+            let options = options();
+            if let Tuning::Memtables(bytes) = opening.tuning {
+                rocksdb_options_set_write_buffer_size(options, bytes as usize);
+                rocksdb_options_set_max_total_wal_size(options, 4 * bytes);
             }
             let mut family = ptr::null_mut();
             let names = [c"default".as_ptr()];
@@ -200,8 +176,7 @@ impl RocksDb {
                 read: rocksdb_readoptions_create(),
                 durable,
                 no_wait: rocksdb_writeoptions_create(),
-                memory: opening.memory,
-                resident: opening.resident,
+                tuning: opening.tuning,
             }))
         }
     }
@@ -233,15 +208,11 @@ impl Store for RocksDb {
     }
 
     fn settings(&self) -> String {
-        format!(
-            "durable: sync=true; not waiting: sync=false (WAL to the kernel); LRU block cache {} MiB; bloom filter 10 bits; IncreaseParallelism(2); bytes_per_sync=1 MiB; no compression{}",
-            self.memory >> 20,
-            if self.resident { "; write_buffer_size as the cache" } else { "" }
-        )
+        format!("durable: sync=true; not waiting: sync=false (WAL to the kernel); {}", self.tuning.describe())
     }
 
-    fn load(&self, count: u64, value: &[u8]) -> Outcome<()> {
-        super::load_by_batches(self.session()?.as_mut(), count, value)?;
+    fn load(&self, keys: &[Key], values: &mut Values) -> Outcome<()> {
+        super::load_by_batches(self.session()?.as_mut(), keys, values)?;
         // SAFETY: the objects live; null bounds mean everything.
         unsafe {
             let options = rocksdb_flushoptions_create();
@@ -280,11 +251,11 @@ impl Session for Own<'_> {
         checked(|error| unsafe { rocksdb_put(db, options, chars(key), key.len(), chars(value), value.len(), error) })
     }
 
-    fn batch(&mut self, keys: &[Key], value: &[u8], level: Level) -> Outcome<()> {
+    fn batch(&mut self, keys: &[Key], values: &[u8], level: Level) -> Outcome<()> {
         // SAFETY: the batch is made here and destroyed once; the bytes outlive the calls.
         unsafe {
             let batch = rocksdb_writebatch_create();
-            for key in keys {
+            for (key, value) in pairs(keys, values) {
                 rocksdb_writebatch_put(batch, chars(key), key.len(), chars(value), value.len());
             }
             let written = checked(|error| rocksdb_write(self.store.db, self.store.write_options(level), batch, error));

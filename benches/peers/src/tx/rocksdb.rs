@@ -12,8 +12,6 @@ use super::{Access, Session, Step, Stopped, Store, Tx};
 use crate::store::Outcome;
 use crate::store::rocksdb::{Object, chars, checked, options as database_options};
 
-const MEMORY: usize = 1 << 30;
-
 #[link(name = "rocksdb")]
 unsafe extern "C" {
     fn rocksdb_options_destroy(options: Object);
@@ -100,7 +98,7 @@ impl RocksDb {
             CString::new(dir.join("rocksdb").into_os_string().into_encoded_bytes()).map_err(|e| e.to_string())?;
         // SAFETY: each object is made here, used as its kind, and destroyed once.
         unsafe {
-            let options = database_options(MEMORY);
+            let options = database_options();
             let (db, [tx, tx_reads]) = match manner {
                 Manner::Pessimistic => {
                     let all = rocksdb_transactiondb_options_create();
@@ -162,8 +160,7 @@ impl Store for RocksDb {
             Manner::Optimistic => "OptimisticTransactionDB",
         };
         format!(
-            "{manner}; sync=true; what a writing transaction reads, by GetForUpdate, what a read-only one reads, at a snapshot; LRU block cache {} MiB",
-            MEMORY >> 20
+            "{manner}; sync=true; what a writing transaction reads, by GetForUpdate, what a read-only one reads, at a snapshot; otherwise defaults"
         )
     }
 }

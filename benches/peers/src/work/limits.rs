@@ -65,7 +65,7 @@ pub fn disk(group: Group, size: Size, dir: &Path, reporter: &mut Reporter) -> Ou
         Group::Cold => {
             let bytes = if size == Size::Tiny { FILE_BYTES } else { READ_FILE_BYTES };
             let file = zeroed(&dir.join("raw"), bytes)?;
-            for (name, threads) in [("get_cold_1", 1), ("get_cold_4", 4), ("get_scarce_1", 1), ("get_scarce_4", 4)] {
+            for (name, threads) in [("get_scarce_1", 1), ("get_scarce_4", 4)] {
                 reporter.measure(name, || {
                     run(threads, size.times(), |thread| {
                         let mut buffer = Aligned::filled(BLOCK);

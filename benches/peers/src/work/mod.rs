@@ -19,6 +19,7 @@ pub enum Group {
     Durable,
     NoWait,
     Small,
+    Random,
     Large,
     Cold,
     Scans,
@@ -30,10 +31,11 @@ pub enum Group {
 }
 
 impl Group {
-    pub const ALL: [Group; 11] = [
+    pub const ALL: [Group; 12] = [
         Group::Durable,
         Group::NoWait,
         Group::Small,
+        Group::Random,
         Group::Large,
         Group::Cold,
         Group::Scans,
@@ -49,6 +51,7 @@ impl Group {
             Group::Durable => "durable",
             Group::NoWait => "nowait",
             Group::Small => "get1m",
+            Group::Random => "random",
             Group::Large => "get10m",
             Group::Cold => "cold",
             Group::Scans => "scans",
@@ -65,26 +68,25 @@ impl Group {
         match self {
             Group::Durable => &["corering", "corering-c", "rocksdb", "lmdb", "redb", "fjall", "disk"],
             Group::NoWait => &["corering", "corering-c", "rocksdb", "lmdb", "redb", "fjall"],
-            Group::Small | Group::Large => &[
-                "corering",
-                "corering-tables",
-                "corering-lz4",
-                "corering-c",
-                "rocksdb",
-                "lmdb",
-                "redb",
-                "fjall",
-                "memory",
-            ],
-            Group::Cold => &["corering-tables", "rocksdb", "lmdb", "redb", "fjall", "disk"],
-            Group::Scans => &["corering-tables", "rocksdb", "lmdb", "disk"],
+            Group::Small => &["corering", "corering-tuned", "corering-c", "rocksdb", "lmdb", "redb", "fjall", "memory"],
+            Group::Random => &["corering", "rocksdb", "lmdb", "redb", "fjall"],
+            Group::Large => &["corering", "corering-tuned", "rocksdb", "lmdb", "redb", "fjall", "memory"],
+            Group::Cold => &["corering", "rocksdb", "lmdb", "redb", "fjall", "disk"],
+            Group::Scans => &["corering", "rocksdb", "lmdb", "disk"],
             Group::Ycsb => &["corering", "rocksdb", "lmdb", "redb", "fjall"],
             Group::Transactions => &["corering", "corering-kept", "rocksdb", "rocksdb-optimistic", "etcd"],
             Group::Recovery => &["corering", "rocksdb", "lmdb", "redb", "fjall", "disk"],
             Group::Python => &["corering", "lmdb", "rocksdict"],
-            Group::Server => {
-                &["corering-sync", "corering-none", "redis-always", "redis-everysec", "redis-none", "loopback"]
-            }
+            Group::Server => &[
+                "corering-sync",
+                "corering-none",
+                "redis-always",
+                "redis-everysec",
+                "redis-none",
+                "valkey-always",
+                "valkey-none",
+                "loopback",
+            ],
         }
     }
 }
@@ -124,17 +126,38 @@ pub const WORKLOADS: &[Workload] = &[
     workload("get_1m_zipf_4", Group::Small, "gets", "hot gets of 1 million keys, Zipf 0.99, 4 threads"),
     workload("multi_get16_1m", Group::Small, "keys", "multi_get of 16 of 1 million keys, uniform, 1 thread"),
     workload("scan_1m", Group::Small, "rows", "scans of all of 1 million keys in order, 1 thread"),
+    workload(
+        "get_1m_random_uniform_1",
+        Group::Random,
+        "gets",
+        "hot gets of 1 million keys whose values are random bytes, uniform, 1 thread",
+    ),
     workload("get_10m_uniform_1", Group::Large, "gets", "hot gets of 10 million keys, uniform, 1 thread"),
     workload("get_10m_uniform_4", Group::Large, "gets", "hot gets of 10 million keys, uniform, 4 threads"),
     workload("get_10m_zipf_1", Group::Large, "gets", "hot gets of 10 million keys, Zipf 0.99, 1 thread"),
     workload("get_10m_zipf_4", Group::Large, "gets", "hot gets of 10 million keys, Zipf 0.99, 4 threads"),
     workload("multi_get16_10m", Group::Large, "keys", "multi_get of 16 of 10 million keys, uniform, 1 thread"),
     workload("scan_10m", Group::Large, "rows", "scans of all of 10 million keys in order, 1 thread"),
-    workload("get_cold_1", Group::Cold, "gets", "gets of what is not in the page cache, 1 thread"),
-    workload("get_cold_4", Group::Cold, "gets", "gets of what is not in the page cache, 4 threads"),
-    workload("get_scarce_1", Group::Cold, "gets", "gets from a database of which memory holds a part, 1 thread"),
-    workload("get_scarce_4", Group::Cold, "gets", "gets from a database of which memory holds a part, 4 threads"),
-    workload("scan_first", Group::Scans, "rows", "the first scan of all keys, right after a million puts"),
+    workload(
+        "get_cold_1",
+        Group::Cold,
+        "gets",
+        "gets while the page cache refills after it was emptied (mostly cache hits, not the rate of the disk), 1 thread",
+    ),
+    workload(
+        "get_cold_4",
+        Group::Cold,
+        "gets",
+        "gets while the page cache refills after it was emptied (mostly cache hits, not the rate of the disk), 4 threads",
+    ),
+    workload("get_scarce_1", Group::Cold, "gets", "gets with memory for a quarter of the keys and values, 1 thread"),
+    workload("get_scarce_4", Group::Cold, "gets", "gets with memory for a quarter of the keys and values, 4 threads"),
+    workload(
+        "scan_first",
+        Group::Scans,
+        "rows",
+        "the first scan of all keys, right after a million were written in random order",
+    ),
     workload(
         "queue_fresh",
         Group::Scans,
@@ -177,9 +200,14 @@ pub const WORKLOADS: &[Workload] = &[
         "recovery",
         Group::Recovery,
         "bytes",
-        "opening after a kill: keys and values in the log, values of 100 bytes",
+        "opening after a kill, with memtables tuned to hold all keys: keys and values in the log, values of 100 bytes",
     ),
-    workload("recovery_1000", Group::Recovery, "bytes", "opening after a kill, values of 1000 bytes"),
+    workload(
+        "recovery_1000",
+        Group::Recovery,
+        "bytes",
+        "opening after a kill, with the same tuning, values of 1000 bytes",
+    ),
     workload("python_put_durable", Group::Python, "puts", "Python: durable puts, 1 thread"),
     workload("python_put_nowait", Group::Python, "puts", "Python: puts that do not wait, 1 thread"),
     workload("python_get", Group::Python, "gets", "Python: hot gets of 200 thousand keys, uniform, 1 thread"),
@@ -245,7 +273,7 @@ impl Size {
     pub fn keys(self, group: Group) -> u64 {
         match group {
             Group::Large => self.pick(2000, 10_000_000, 10_000_000),
-            Group::Cold => self.pick(2000, 2_000_000, 10_000_000),
+            Group::Cold => self.pick(2000, 6_000_000, 10_000_000),
             Group::Scans => self.pick(2000, 2_000_000, 8_000_000),
             Group::Ycsb => self.pick(2000, 100_000, 1_000_000),
             Group::Python => self.pick(2000, 200_000, 200_000),

@@ -9,12 +9,13 @@ use std::time::Instant;
 
 use super::{Group, Size};
 use crate::child::Reporter;
-use crate::data::{Key, VALUE_LEN, key, value};
+use crate::data::{Content, Key, VALUE_LEN, Values, key};
 use crate::measure::{Measured, histogram};
-use crate::store::{Level, Opening, Outcome, System};
+use crate::store::{Level, Opening, Outcome, System, Tuning};
 
+/// Tuned, because at default settings a flush would trim the log long before it is this long.
 fn opening() -> Opening {
-    Opening { level: Level::NoWait, memory: 8 << 30, resident: true }
+    Opening { level: Level::NoWait, tuning: Tuning::Memtables(8 << 30) }
 }
 
 /// Workloads and the length of their values.
@@ -81,7 +82,7 @@ fn sync_all() {
 pub fn write_and_die(system: System, size: Size, value_len: usize, dir: &Path) -> Outcome<()> {
     let store = system.open(dir, opening())?;
     let mut session = store.session()?;
-    let bytes = value(value_len);
+    let mut values = Values::new(Content::Json, value_len);
     let mut keys = Vec::new();
     let all = rows(system, size, value_len);
     for first in (0..all).step_by(1000) {
@@ -89,7 +90,7 @@ pub fn write_and_die(system: System, size: Size, value_len: usize, dir: &Path) -
         keys.extend((first..(first + 1000).min(all)).map(key));
         // The last one is durable, and all before it: redb keeps nothing else over a kill.
         let level = if first + 1000 >= all { Level::Durable } else { Level::NoWait };
-        session.batch(&keys, &bytes, level)?;
+        session.batch(&keys, values.take(keys.len()), level)?;
     }
     let me = std::process::id().to_string();
     // As by an operator: no destructor runs.

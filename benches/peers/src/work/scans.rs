@@ -6,16 +6,16 @@ use super::store::forget;
 use super::{Group, Size};
 use crate::child::Reporter;
 use crate::cramped::Cramped;
-use crate::data::{Key, VALUE_LEN, key, value};
+use crate::data::{Content, Key, VALUE_LEN, Values, key, sorted_keys};
 use crate::measure::{Measured, timed};
-use crate::store::{Level, Opening, Outcome, Session, Store, System};
+use crate::store::{Level, Opening, Outcome, Session, Store, System, Tuning, load_by_batches};
 
 const ROW: usize = 400;
 const QUEUED: u64 = 1000;
 const TURNS: u64 = 3000;
 
 pub fn measure(system: System, size: Size, dir: &Path, reporter: &mut Reporter) -> Outcome<()> {
-    let opening = Opening { level: Level::NoWait, memory: 4 << 30, resident: false };
+    let opening = Opening { level: Level::NoWait, tuning: Tuning::Defaults };
     let empty = || {
         let _ = std::fs::remove_dir_all(dir);
         system.open(dir, opening)
@@ -31,12 +31,12 @@ pub fn measure(system: System, size: Size, dir: &Path, reporter: &mut Reporter) 
             return Ok(None);
         }
         if !std::mem::replace(&mut is_loaded, true) {
-            empty()?.load(rows, &value(ROW - size_of::<Key>()))?;
+            empty()?.load(&sorted_keys(rows), &mut Values::new(Content::Json, ROW - size_of::<Key>()))?;
         }
         forget(dir)?;
         let (bytes, memory) = (rows * ROW as u64, 64 << 20);
         let _cramped = Cramped::to(memory + bytes * 45 / 100)?;
-        let store = system.open(dir, Opening { memory, ..opening })?;
+        let store = system.open(dir, opening)?;
         let mut session = store.session()?;
         timed(1, bytes, || scan_all(&mut *session, rows)).map(Some)
     });
@@ -44,8 +44,8 @@ pub fn measure(system: System, size: Size, dir: &Path, reporter: &mut Reporter) 
 }
 
 fn first_scan(store: &dyn Store, rows: u64) -> Outcome<Measured> {
-    let (mut session, value) = (store.session()?, value(VALUE_LEN));
-    (0..rows).try_for_each(|row| session.put(&key(row), &value, Level::NoWait))?;
+    let (mut session, unsorted) = (store.session()?, (0..rows).map(key).collect::<Vec<Key>>());
+    load_by_batches(&mut *session, &unsorted, &mut Values::new(Content::Json, VALUE_LEN))?;
     timed(1, rows, || scan_all(&mut *session, rows))
 }
 
@@ -55,15 +55,15 @@ fn scan_all(session: &mut dyn Session, rows: u64) -> Outcome<()> {
 }
 
 fn queue(session: &mut dyn Session, turns_before: u64) -> Outcome<Option<Measured>> {
-    let (value, mut last) = (value(VALUE_LEN), QUEUED);
-    (0..=last).try_for_each(|number| session.put(&number.to_be_bytes(), &value, Level::NoWait))?;
+    let (mut values, mut last) = (Values::new(Content::Json, VALUE_LEN), QUEUED);
+    (0..=last).try_for_each(|number| session.put(&number.to_be_bytes(), values.take(1), Level::NoWait))?;
     if session.take_first().transpose()?.is_none() {
         return Ok(None);
     }
     let mut turn = || {
         last += 1;
         session.take_first().transpose()?;
-        session.put(&last.to_be_bytes(), &value, Level::NoWait)
+        session.put(&last.to_be_bytes(), values.take(1), Level::NoWait)
     };
     (0..turns_before).try_for_each(|_| turn())?;
     timed(TURNS, TURNS, turn).map(Some)

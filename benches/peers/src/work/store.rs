@@ -8,11 +8,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::{Group, Size};
 use crate::child::Reporter;
 use crate::cramped::Cramped;
-use crate::data::{Choice, Key, Numbers, VALUE_LEN, key, tagged_key, value};
+use crate::data::{Choice, Content, Key, Numbers, VALUE_LEN, Values, key, sorted_keys, tagged_key};
 use crate::measure::{Measured, Times, run, run_async};
-use crate::store::{Level, Opening, Outcome, Session, Store, System};
+use crate::store::{Level, Opening, Outcome, Session, Store, System, Tuning};
 
-const MEMORY: u64 = 4 << 30;
 /// Keys that are put again and again.
 const PUT_KEYS: u64 = 1_000_000;
 const BATCH: u64 = 100;
@@ -21,33 +20,25 @@ const TAGS: u64 = 1000;
 const MANY: usize = 16;
 const YCSB_VALUE_LEN: usize = 1000;
 const YCSB_THREADS: u64 = 4;
+const NO_WAIT: Opening = Opening { level: Level::NoWait, tuning: Tuning::Defaults };
 
 /// Measure a group of a system, its database below `dir`.
 pub fn measure(system: System, group: Group, size: Size, dir: &Path, reporter: &mut Reporter) -> Outcome<()> {
-    let opening = |level, resident| Opening { level, memory: MEMORY, resident };
     match group {
         Group::Durable => {
-            let store = system.open(dir, opening(Level::Durable, false))?;
+            let store = system.open(dir, Opening { level: Level::Durable, ..NO_WAIT })?;
             reporter.settings(store.settings());
             puts(&*store, Level::Durable, size, reporter)
         }
         Group::NoWait => {
-            let store = system.open(dir, opening(Level::NoWait, false))?;
+            let store = system.open(dir, NO_WAIT)?;
             reporter.settings(store.settings());
             puts(&*store, Level::NoWait, size, reporter)
         }
-        Group::Small | Group::Large => {
-            let store = loaded(system, group, size, dir, opening(Level::NoWait, true), VALUE_LEN)?;
-            reporter.settings(store.settings());
-            gets(&*store, group, size, dir, reporter)
-        }
+        Group::Small | Group::Random | Group::Large => gets(system, group, size, dir, reporter),
         Group::Cold => cold(system, size, dir, reporter),
         Group::Scans => super::scans::measure(system, size, dir, reporter),
-        Group::Ycsb => {
-            let store = loaded(system, group, size, dir, opening(Level::NoWait, false), YCSB_VALUE_LEN)?;
-            reporter.settings(store.settings());
-            ycsb(&*store, size, reporter)
-        }
+        Group::Ycsb => ycsb(system, size, dir, reporter),
         Group::Recovery | Group::Transactions | Group::Python | Group::Server => {
             Err("not a workload of stores".to_owned())
         }
@@ -55,32 +46,33 @@ pub fn measure(system: System, group: Group, size: Size, dir: &Path, reporter: &
 }
 
 /// A database with all its keys: one left by a former run where the system can be opened again, else a new one.
-fn loaded(
-    system: System,
-    group: Group,
-    size: Size,
-    dir: &Path,
-    opening: Opening,
-    value_len: usize,
-) -> Outcome<Box<dyn Store>> {
+fn loaded(system: System, group: Group, size: Size, dir: &Path) -> Outcome<Box<dyn Store>> {
     let mark = dir.join("loaded");
     let keep = system.reopens() && group != Group::Ycsb;
     if keep && mark.exists() {
-        return system.open(dir, opening);
+        return system.open(dir, NO_WAIT);
     }
     let _ = std::fs::remove_dir_all(dir);
-    let store = system.open(dir, opening)?;
-    store.load(size.keys(group), &value(value_len))?;
+    let store = system.open(dir, NO_WAIT)?;
+    store.load(&sorted_keys(size.keys(group)), &mut values_of(group))?;
     if !keep {
         return Ok(store);
     }
     drop(store);
     std::fs::write(&mark, "").map_err(|error| error.to_string())?;
-    system.open(dir, opening)
+    system.open(dir, NO_WAIT)
+}
+
+fn values_of(group: Group) -> Values {
+    match group {
+        Group::Random => Values::new(Content::Random, VALUE_LEN),
+        Group::Ycsb => Values::new(Content::Json, YCSB_VALUE_LEN),
+        _ => Values::new(Content::Json, VALUE_LEN),
+    }
 }
 
 fn puts(store: &dyn Store, level: Level, size: Size, reporter: &mut Reporter) -> Outcome<()> {
-    let bytes = value(VALUE_LEN);
+    let values = Values::new(Content::Json, VALUE_LEN);
     let threads: &[(&str, u64)] = match level {
         Level::Durable => &[("put_durable_1", 1), ("put_durable_8", 8), ("put_durable_64", 64)],
         Level::NoWait => &[("put_nowait_1", 1)],
@@ -90,8 +82,8 @@ fn puts(store: &dyn Store, level: Level, size: Size, reporter: &mut Reporter) ->
             run(*threads, size.times(), |thread| {
                 let mut session = store.session()?;
                 let mut numbers = Numbers::new(Choice::Uniform, PUT_KEYS, thread);
-                let bytes = &bytes;
-                Ok(move || session.put(&key(numbers.draw()), bytes, level).map(|()| 1))
+                let mut values = values.for_thread(thread);
+                Ok(move || session.put(&key(numbers.draw()), values.take(1), level).map(|()| 1))
             })
             .map(Some)
         });
@@ -99,7 +91,7 @@ fn puts(store: &dyn Store, level: Level, size: Size, reporter: &mut Reporter) ->
     if level == Level::Durable {
         reporter.measure("put_durable_async64", || {
             let mut numbers = Numbers::new(Choice::Uniform, PUT_KEYS, 0);
-            run_async(store, 64, size.times(), || key(numbers.draw())).transpose()
+            run_async(store, 64, size.times(), &mut values.for_thread(0), || key(numbers.draw())).transpose()
         });
     }
     let name = match level {
@@ -111,12 +103,12 @@ fn puts(store: &dyn Store, level: Level, size: Size, reporter: &mut Reporter) ->
             let mut session = store.session()?;
             let mut numbers = Numbers::new(Choice::Uniform, PUT_KEYS, thread);
             let mut keys: Vec<Key> = Vec::new();
-            let bytes = &bytes;
+            let mut values = values.for_thread(thread);
             Ok(move || {
                 let tag = numbers.below(TAGS);
                 keys.clear();
                 keys.extend((0..BATCH).map(|_| tagged_key(tag, numbers.draw())));
-                session.batch(&keys, bytes, level).map(|()| BATCH)
+                session.batch(&keys, values.take(keys.len()), level).map(|()| BATCH)
             })
         })
         .map(Some)
@@ -124,15 +116,26 @@ fn puts(store: &dyn Store, level: Level, size: Size, reporter: &mut Reporter) ->
     Ok(())
 }
 
-fn gets(store: &dyn Store, group: Group, size: Size, dir: &Path, reporter: &mut Reporter) -> Outcome<()> {
-    let label = if group == Group::Small { "1m" } else { "10m" };
+fn gets(system: System, group: Group, size: Size, dir: &Path, reporter: &mut Reporter) -> Outcome<()> {
+    let label = match group {
+        Group::Small => "1m",
+        Group::Random => "1m_random",
+        _ => "10m",
+    };
     let keys = size.keys(group);
+    let store = &*loaded(system, group, size, dir)?;
+    reporter.settings(store.settings());
+    touch_every_block(store, keys, dir)?;
     for (choice, choice_name) in [(Choice::Uniform, "uniform"), (Choice::Zipf, "zipf")] {
         for threads in [1, 4] {
             reporter.measure(&format!("get_{label}_{choice_name}_{threads}"), || {
                 read_through(dir);
                 get_from(store, threads, keys, choice, size.times()).map(Some)
             });
+            // Both are extra rows for single-threaded uniform gets only.
+            if system == System::CoreringTuned || group == Group::Random {
+                return Ok(());
+            }
         }
     }
     reporter.measure(&format!("multi_get16_{label}"), || {
@@ -150,11 +153,9 @@ fn gets(store: &dyn Store, group: Group, size: Size, dir: &Path, reporter: &mut 
         })
         .map(Some)
     });
-    let mut times = size.times();
-    times.warm *= FIRST_SCANS;
     reporter.measure(&format!("scan_{label}"), || {
         read_through(dir);
-        run(1, times, |_| {
+        run(1, size.times(), |_| {
             let mut session = store.session()?;
             Ok(move || match session.scan(&[], u64::MAX)? {
                 rows if rows == keys => Ok(rows),
@@ -166,6 +167,14 @@ fn gets(store: &dyn Store, group: Group, size: Size, dir: &Path, reporter: &mut 
     Ok(())
 }
 
+/// Fills block caches and page tables, which a timed warm-up is too short for: reads every 16th key
+/// in key order. A block of 4 KiB holds about 30.
+fn touch_every_block(store: &dyn Store, keys: u64, dir: &Path) -> Outcome<()> {
+    read_through(dir);
+    let mut session = store.session()?;
+    sorted_keys(keys).iter().step_by(16).try_for_each(|key| session.get(key).map(drop))
+}
+
 /// Has the kernel keep all files below `dir` in memory, where hot gets find them. A machine that shares its memory with others may have lost them at any time.
 fn read_through(dir: &Path) {
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
@@ -173,7 +182,7 @@ fn read_through(dir: &Path) {
         if path.is_dir() {
             read_through(&path);
         } else if let (Ok(about), Ok(file)) = (entry.metadata(), std::fs::File::open(&path)) {
-            // Of LMDB's file most is a hole at its end. What was removed meanwhile is not read by anybody else.
+            // A file may end in a hole. What was removed meanwhile is not read by anybody else.
             let _ = std::io::copy(&mut file.take(about.blocks() * 512), &mut std::io::sink());
         }
     }
@@ -190,16 +199,18 @@ fn get_from(store: &dyn Store, threads: u64, keys: u64, choice: Choice, times: T
     })
 }
 
-/// Besides what each system is given for its own, memory has room for a part of the keys and values: one in so many.
+/// The memory limit of a process, page cache included, is its keys and values divided by this.
 const SCARCE: u64 = 4;
+/// What the systems need to run at all. Only the tiny size is below it.
+const SCARCE_BYTES_MIN: u64 = 128 << 20;
 /// So many times as long as others a workload with little memory is warmed up.
 const SCARCE_WARM: u32 = 10;
 
 fn cold(system: System, size: Size, dir: &Path, reporter: &mut Reporter) -> Outcome<()> {
-    let opening = Opening { level: Level::NoWait, memory: 64 << 20, resident: false };
-    drop(loaded(system, Group::Cold, size, dir, opening, VALUE_LEN)?);
+    drop(loaded(system, Group::Cold, size, dir)?);
+    let opening = Opening { tuning: Tuning::MemoryLimit, ..NO_WAIT };
     let keys = size.keys(Group::Cold);
-    let scarce = Some(opening.memory + keys * (size_of::<Key>() + VALUE_LEN) as u64 / SCARCE);
+    let scarce = Some((keys * (size_of::<Key>() + VALUE_LEN) as u64 / SCARCE).max(SCARCE_BYTES_MIN));
     for (name, threads, memory) in
         [("get_cold_1", 1, None), ("get_cold_4", 4, None), ("get_scarce_1", 1, scarce), ("get_scarce_4", 4, scarce)]
     {
@@ -232,27 +243,29 @@ pub fn forget(dir: &Path) -> Outcome<()> {
     Ok(())
 }
 
-/// So many times as long as others scans of all keys are warmed up: the first have some systems bring in order what was loaded.
-const FIRST_SCANS: u32 = 20;
-/// The same for YCSB E, before which updates were left to be merged.
-const SCAN_WARM: u32 = 40;
-
-fn ycsb(store: &dyn Store, size: Size, reporter: &mut Reporter) -> Outcome<()> {
-    let rows = size.keys(Group::Ycsb);
-    let next = AtomicU64::new(rows);
-    for mix in Mix::ALL {
-        let name = format!("ycsb_{}", mix.name);
-        let mut times = size.times();
-        if mix.scan > 0 {
-            // What the mixes before it wrote lies in many places, and is merged now by those who merge. Others have nothing to wait for.
-            times.warm *= SCAN_WARM;
+fn ycsb(system: System, size: Size, dir: &Path, reporter: &mut Reporter) -> Outcome<()> {
+    // As in YCSB's own sequence, the database is loaded again before E.
+    let (before, after) = Mix::ALL.split_at(4);
+    for mixes in [before, after] {
+        if mixes.iter().any(|mix| reporter.wants(&format!("ycsb_{}", mix.name))) {
+            let store = loaded(system, Group::Ycsb, size, dir)?;
+            reporter.settings(store.settings());
+            run_mixes(&*store, mixes, size, reporter);
         }
-        reporter.measure(&name, || {
-            run(YCSB_THREADS, times, |thread| {
+    }
+    Ok(())
+}
+
+fn run_mixes(store: &dyn Store, mixes: &[Mix], size: Size, reporter: &mut Reporter) {
+    let rows = size.keys(Group::Ycsb);
+    let (next, values) = (AtomicU64::new(rows), values_of(Group::Ycsb));
+    for &mix in mixes {
+        reporter.measure(&format!("ycsb_{}", mix.name), || {
+            run(YCSB_THREADS, size.times(), |thread| {
                 Ok(Client {
                     session: store.session()?,
                     numbers: Numbers::new(Choice::Zipf, rows, thread),
-                    value: value(YCSB_VALUE_LEN),
+                    values: values.for_thread(thread),
                     mix,
                     next: &next,
                 })
@@ -260,7 +273,6 @@ fn ycsb(store: &dyn Store, size: Size, reporter: &mut Reporter) -> Outcome<()> {
             .map(Some)
         });
     }
-    Ok(())
 }
 
 /// Parts of a hundred of each operation (Cooper et al., Benchmarking Cloud Serving Systems with YCSB, 2010, table 2); what
@@ -291,7 +303,7 @@ impl Mix {
 struct Client<'a> {
     session: Box<dyn Session + 'a>,
     numbers: Numbers,
-    value: Vec<u8>,
+    values: Values,
     mix: Mix,
     /// The number of the next row to be inserted.
     next: &'a AtomicU64,
@@ -320,17 +332,17 @@ impl crate::measure::Worker for Client<'_> {
         };
         if is(self.mix.update) {
             let key = self.key();
-            self.session.put(&key, &self.value, Level::NoWait)?;
+            self.session.put(&key, self.values.take(1), Level::NoWait)?;
         } else if is(self.mix.insert) {
             let key = key(self.next.fetch_add(1, Ordering::Relaxed));
-            self.session.put(&key, &self.value, Level::NoWait)?;
+            self.session.put(&key, self.values.take(1), Level::NoWait)?;
         } else if is(self.mix.scan) {
             let (key, rows) = (self.key(), 1 + self.numbers.below(100));
             self.session.scan(&key, rows)?;
         } else if is(self.mix.read_modify_write) {
             let key = self.key();
             self.session.get(&key)?;
-            self.session.put(&key, &self.value, Level::NoWait)?;
+            self.session.put(&key, self.values.take(1), Level::NoWait)?;
         } else {
             let key = self.key();
             self.session.get(&key)?;

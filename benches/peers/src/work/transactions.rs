@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::Size;
 use crate::child::Reporter;
-use crate::data::{Choice, Numbers};
+use crate::data::{Choice, Numbers, letters};
 use crate::measure::run;
 use crate::store::Outcome;
 use crate::tx::{self, Access, Session, Step, Stopped, Store, Tx};
@@ -40,9 +40,9 @@ fn number(bytes: &[u8]) -> i64 {
     bytes.get(..8).and_then(|bytes| bytes.try_into().ok()).map_or(0, i64::from_le_bytes)
 }
 
-/// A row that begins with a number.
+/// A row that begins with a number and continues with random text.
 fn row(first: i64, len: usize) -> Vec<u8> {
-    let mut row = vec![b'.'; len];
+    let mut row = letters(len);
     row[..8].copy_from_slice(&first.to_le_bytes());
     row
 }
