@@ -26,7 +26,7 @@ pub fn is_backup(dir: &Path) -> bool {
 pub fn refuse_backup(dir: &Path) -> Result<(), Failure> {
     if is_backup(dir) {
         return Err(Failure::usage(format!(
-            "{} is a backup, not a database; `corering restore` makes a database of it, in another directory",
+            "{} is a backup, not a database; use `corering restore` to restore it into another directory",
             dir.display()
         )));
     }

@@ -1,7 +1,8 @@
-//! Log lines on standard error: text for people on a terminal, JSON with the field names of ECS for machines.
+//! Logging to standard error: text on a terminal, or JSON with Elastic Common Schema (ECS) field
+//! names.
 //!
-//! Guards: one event is one line, written at once; the level can change while the server runs. A warning or error that comes again and again is
-//! one line when it begins and one when it is over.
+//! Guards: each event is one line, written in a single write. The level can change at runtime. A
+//! repeated warning or error is logged once when it starts and once when it stops.
 
 use std::collections::HashMap;
 use std::fmt::{self, Write as _};
@@ -21,10 +22,10 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::registry::Registry;
 use tracing_subscriber::reload;
 
-/// The version of ECS whose names are used.
+/// The ECS version that the field names follow.
 const ECS_VERSION: &str = "8.11";
 
-/// Changes the level of a running log, and has it tell what it held back.
+/// Changes the log level at runtime, and reports suppressed repeats.
 #[derive(Clone)]
 pub struct LevelHandle {
     level: Option<reload::Handle<LevelFilter, Registry>>,
@@ -32,24 +33,24 @@ pub struct LevelHandle {
 }
 
 impl LevelHandle {
-    /// Without a log there is no level to change.
+    /// A handle that does nothing, for when logging is not started.
     pub fn none() -> LevelHandle {
         LevelHandle { level: None, repeats: Repeats::default() }
     }
 
     pub fn set(&self, level: LogLevel) {
         if let Some(handle) = &self.level {
-            // It fails only when the log is gone, and then there is no level any more.
+            // This fails only if the subscriber is gone, and then the level no longer matters.
             let _ = handle.reload(filter(level));
         }
     }
 
-    /// Called now and then: say what is over by now.
+    /// Logs a summary of each repeated warning that has stopped. Called periodically.
     pub fn tell_ended(&self) {
         self.repeats.tell_ended(Instant::now());
     }
 
-    /// The program ends: whatever was held back is told now.
+    /// Logs the summaries of all suppressed warnings. Called at shutdown.
     pub fn tell_all(&self) {
         self.repeats.tell_ended(Instant::now() + QUIET);
     }
@@ -65,7 +66,7 @@ fn filter(level: LogLevel) -> LevelFilter {
     }
 }
 
-/// Start the process's log. A second start leaves the first one in place.
+/// Installs the process-wide logger. A second call leaves the first logger in place.
 pub fn start(level: LogLevel, format: LogFormat) -> LevelHandle {
     let (filter, handle) = reload::Layer::new(filter(level));
     let terminal = std::io::stderr().is_terminal();
@@ -88,8 +89,8 @@ pub fn start(level: LogLevel, format: LogFormat) -> LevelHandle {
     LevelHandle { level: started.then_some(handle), repeats }
 }
 
-/// Writes one event of the text format, which arrives in one piece. Control characters in it are escaped, so that a client's text
-/// cannot begin a line of its own.
+/// Writes one text-format event, which arrives in a single write. Escapes control characters, so
+/// that client input cannot forge a log line.
 struct OneLine {
     has_colours: bool,
 }
@@ -114,12 +115,12 @@ impl std::io::Write for OneLine {
     }
 }
 
-/// A warning that did not come again for so long is over.
+/// A warning that has not recurred for this long has ended.
 const QUIET: Duration = Duration::from_secs(10);
-/// Different warnings that are remembered; others are shown each time.
+/// Maximum number of distinct warnings tracked. Further ones are logged every time.
 const REPEATS_MAX: usize = 1000;
 
-/// Holds back warnings that say the same again and again.
+/// Suppresses repeats of the same warning or error.
 #[derive(Clone, Default)]
 struct Repeats(Arc<Mutex<HashMap<String, Repeat>>>);
 
@@ -130,9 +131,10 @@ struct Repeat {
 }
 
 impl Repeats {
-    /// Whether a line with this text is to be written.
+    /// Records an occurrence, and returns whether it should be logged.
     fn is_new(&self, text: &str, now: Instant) -> bool {
-        // The same but for a number: a file's, a shard's, a time.
+        // Ignore digits, so that messages that differ only in a file number, shard or time count as
+        // the same.
         let key = text.replace(|letter: char| letter.is_ascii_digit(), "");
         let mut repeats = self.0.lock();
         if let Some(repeat) = repeats.get_mut(&key) {
@@ -172,7 +174,7 @@ impl<S: Subscriber> Layer<S> for Repeats {
     }
 }
 
-/// What a line says, without whom it is about.
+/// An event's message and error, without the fields that identify its subject.
 #[derive(Default)]
 struct Told {
     message: String,
@@ -196,7 +198,7 @@ impl<S: Subscriber> Layer<S> for EcsLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut line = render(event, &timestamp());
         line.push('\n');
-        // A log that cannot be written must not stop the server.
+        // A failure to write the log must not stop the server.
         let _ = std::io::stderr().lock().write_all(line.as_bytes());
     }
 }
@@ -243,7 +245,7 @@ struct Fields {
 
 impl Fields {
     fn insert(&mut self, field: &Field, value: Value) {
-        // Names with a point are ECS's own; others are ours, and stand in a name space of ours.
+        // Names with a dot are ECS fields. All others go into the `corering` namespace.
         let name = field.name();
         let name = if name.contains('.') { name.to_owned() } else { format!("corering.{name}") };
         self.others.insert(name, value);

@@ -1,4 +1,5 @@
-//! `corering`: reads the command line and ends with the status that `exit` promises.
+//! Entry point of `corering`: parses the command line, runs the subcommand, and exits with a status
+//! from `exit`.
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -8,7 +9,8 @@ use corering_daemon::{cli, logging, server};
 use corering_exec::exit::Failure;
 use corering_exec::{config, exit};
 
-/// Writes are made by one thread and freed by another, for which the C library's allocator takes locks.
+/// Writes are allocated on one thread and freed on another, which makes the C library's allocator
+/// take locks.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -16,7 +18,7 @@ fn main() {
     let matches = match cli::command().try_get_matches() {
         Ok(matches) => matches,
         Err(error) => {
-            // Help and version are errors to clap, and none to the user.
+            // clap returns `--help` and `--version` as errors, but they exit with success.
             let status = if error.use_stderr() { exit::USAGE } else { exit::OK };
             let _ = error.print();
             exit::now(status);
@@ -38,7 +40,7 @@ fn main() {
     let status = match result {
         Ok(()) => exit::OK,
         Err(failure) => {
-            // Standard error may be closed; the status still tells.
+            // Standard error may be closed; the exit status still reports the failure.
             let _ = writeln!(std::io::stderr(), "corering: {failure}");
             failure.status
         }
@@ -55,7 +57,7 @@ fn serve(matches: &clap::ArgMatches) -> Result<(), Failure> {
         warnings.iter().try_for_each(|warning| exit::print(format_args!("warning: {warning}\n")))?;
         server::check(&settings)?;
         backup::check_directories(&settings)?;
-        return exit::print(format_args!("the settings are right\n"));
+        return exit::print(format_args!("the settings are valid\n"));
     }
     let levels = logging::start(settings.log_level, settings.log_format);
     for warning in warnings {
@@ -71,14 +73,14 @@ fn serve(matches: &clap::ArgMatches) -> Result<(), Failure> {
     }
     let served = server::serve(settings, levels, file.as_deref());
     if let Err(failure) = served {
-        // The log has its own form; a line of another one would break it for whoever reads it.
+        // Use the logger, because a line in another format would break log parsers.
         tracing::error!(process.exit_code = failure.status, "{failure}");
         exit::now(failure.status);
     }
     Ok(())
 }
 
-/// Variables whose names and values are text; none of ours is anything else.
+/// The environment variables whose name and value are UTF-8, as all settings are.
 fn utf8_variables() -> impl Iterator<Item = (String, String)> {
     std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
 }

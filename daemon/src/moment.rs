@@ -1,4 +1,4 @@
-//! Moments as people write them: RFC 3339, or seconds since 1970.
+//! Parses and prints timestamps: RFC 3339, or Unix time in seconds.
 
 use jiff::SignedDuration;
 use jiff::civil::{Date, date};
@@ -8,14 +8,14 @@ const EPOCH: Date = date(1970, 1, 1);
 
 /// Days from 1970 to a date; `None` if the calendar has no such date.
 fn days_since_epoch(year: i64, month: i64, day: i64) -> Option<i64> {
-    // jiff ends with the year 9999. The calendar repeats after 400 years, or 146,097 days.
+    // jiff supports years up to 9999. The calendar repeats every 400 years, or 146,097 days.
     let date = Date::new((year % 400) as i16, month.try_into().ok()?, day.try_into().ok()?).ok()?;
     (year / 400).checked_mul(146_097)?.checked_add(date.duration_since(EPOCH).as_hours() / 24)
 }
 
-/// Milliseconds since 1970.
+/// Parses a timestamp into milliseconds since 1970.
 pub fn read_moment(text: &str) -> Result<u64, String> {
-    let wrong = || format!("{text}: give a time as 2026-01-31T14:05:09Z, or seconds since 1970");
+    let wrong = || format!("{text}: expected a time such as 2026-01-31T14:05:09Z, or Unix time in seconds");
     if let Ok(seconds) = text.parse::<f64>() {
         return if (0.0..1e12).contains(&seconds) { Ok((seconds * 1000.0).round() as u64) } else { Err(wrong()) };
     }
@@ -48,14 +48,15 @@ fn parse(text: &str) -> Option<i64> {
     days.checked_mul(DAY_MS)?.checked_add(((hour * 60 + minute - offset) * 60 + second) * 1000 + ms)
 }
 
-/// Exactly so many numbers between separators.
+/// Parses exactly `N` numbers between separators.
 fn numbers<const N: usize>(text: &str, separator: char) -> Option<[i64; N]> {
     let digits = |part: &str| part.bytes().all(|digit| digit.is_ascii_digit()).then(|| part.parse().ok())?;
     let parts: Option<Vec<i64>> = text.split(separator).map(digits).collect();
     parts?.try_into().ok()
 }
 
-/// As [`read_moment`] reads it: RFC 3339, or seconds after the year 9999, where that format ends.
+/// Formats a timestamp so that [`parse_timestamp`] accepts it: as RFC 3339, or as seconds after the
+/// year 9999, where that format ends.
 pub fn print_moment(ms: u64) -> String {
     let since_epoch = SignedDuration::from_millis(i64::try_from(ms).unwrap_or(i64::MAX));
     match EPOCH.at(0, 0, 0, 0).checked_add(since_epoch) {

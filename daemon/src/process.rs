@@ -1,4 +1,4 @@
-//! What the kernel knows about this process, for INFO. What it does not tell is shown as zero.
+//! Process statistics from the kernel, for INFO. Unavailable values are reported as zero.
 
 use std::fs;
 use std::path::Path;
@@ -6,27 +6,27 @@ use std::path::Path;
 use procfs_core::process::{Stat, Status};
 use procfs_core::{ExplicitSystemInfo, FromRead as _, FromReadSI as _, KernelStats, Meminfo};
 
-/// Bytes of memory.
+/// Memory usage, in bytes.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Memory {
     pub rss: u64,
     pub peak_rss: u64,
-    /// Without what is only a view of files, which the kernel takes back when it wants.
+    /// Anonymous resident memory. Excludes file mappings, which the kernel can reclaim at any time.
     pub own: u64,
-    /// Addresses, whether there is anything at them or not.
+    /// Virtual address space, whether or not it is backed by memory.
     pub addresses: u64,
     pub system: u64,
 }
 
-/// Bytes of the file system that the data is on.
+/// Space on the file system that holds the data, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct Disk {
-    /// What is left for us.
+    /// Space available to this process.
     pub free: u64,
     pub size: u64,
 }
 
-/// Open files.
+/// Open file descriptors, and their limit.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Descriptors {
     pub open: u64,
@@ -42,7 +42,7 @@ pub struct CpuTimes {
 
 pub struct Process;
 
-/// Ticks in a second of `/proc/self/stat`; the kernel's interface fixes it on all the machines we run on.
+/// Clock ticks per second in `/proc/self/stat`. The kernel ABI fixes it on all supported platforms.
 const TICKS_PER_SECOND: u64 = 100;
 
 impl Process {
@@ -64,7 +64,7 @@ impl Process {
         Stat::from_file("/proc/self/stat").map(times).unwrap_or_default()
     }
 
-    /// Seconds for which processors of this machine had nothing to do, all added up. `None` where the kernel does not tell.
+    /// Idle time in seconds, summed over all processors. `None` if the kernel does not report it.
     pub fn idle_seconds() -> Option<f64> {
         let total = kernel_stats()?.total;
         let idle = total.idle + total.iowait?;
@@ -81,7 +81,7 @@ impl Process {
         Descriptors { open, max: rlimit::Resource::NOFILE.get_soft().unwrap_or(0) }
     }
 
-    /// Seconds since 1970.
+    /// The start time of the process, in seconds since 1970.
     pub fn started() -> Option<f64> {
         Some(kernel_stats()?.btime as f64 + seconds(Stat::from_file("/proc/self/stat").ok()?.starttime))
     }
@@ -131,7 +131,7 @@ mod tests {
             std::hint::spin_loop();
         }
         assert!(Process::cpu_times().user > 0.0);
-        // The kernel's count of waits for a disk may fall.
+        // The kernel's iowait counter can decrease.
         assert!(Process::idle_seconds().is_none_or(|idle| idle > 0.0));
         assert!(Process::os().starts_with("Linux "));
     }

@@ -1,6 +1,7 @@
-//! The users in force, for all threads, and who each connection is.
+//! The active users, shared by all threads, and each connection's login.
 //!
-//! Guards: from the moment at which a change is answered, no connection runs another command by the rights it had before.
+//! Guards: once a change is acknowledged, no connection runs another command with its previous
+//! permissions.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,7 +13,7 @@ use super::{Catalog, DEFAULT_USER, Log, User, Users};
 
 pub struct Accounts {
     users: ArcSwap<Users>,
-    /// Grows with each change, so that connections need to look at this number alone.
+    /// Incremented on each change, so that connections only need to check this number.
     version: AtomicU64,
     changing: Mutex<()>,
     log: Mutex<Log>,
@@ -36,7 +37,7 @@ impl Accounts {
         self.log.lock()
     }
 
-    /// Put changed users in force, unless the change fails.
+    /// Applies `change` to a copy of the users, and activates the copy unless `change` fails.
     pub fn change<T, E>(&self, change: impl FnOnce(&mut Users) -> Result<T, E>) -> Result<T, E> {
         let _one_at_a_time = self.changing.lock();
         let mut users = Users::clone(&self.users.load());
@@ -46,33 +47,34 @@ impl Accounts {
         Ok(done)
     }
 
-    /// Whether anybody may come in, as `default`.
+    /// Whether any client may connect as `default`, without a password.
     pub fn are_open(&self) -> bool {
         self.users.load().default_user().is_open()
     }
 
-    /// The user of this name, if the password lets it in.
+    /// Returns the named user if the password authenticates it.
     pub fn admit(&self, name: &[u8], password: &[u8]) -> Option<Arc<User>> {
         self.users.load().get(name).filter(|user| user.admits(password)).cloned()
     }
 }
 
-/// What became of a connection's user when users changed.
+/// The effect of an ACL change on a connection's user.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Followed {
-    /// Its rights are what they were.
+    /// The permissions are unchanged.
     Same,
     Changed,
-    /// It was deleted.
+    /// The user was deleted.
     Gone,
 }
 
-/// Who a connection is. One that has not said so is `default`, and may be asked for a password.
+/// A connection's identity. A connection that has not authenticated is `default`, and may need a
+/// password.
 #[derive(Clone, Debug)]
 pub struct Login {
     user: Arc<User>,
     proved: bool,
-    /// Anybody may be `default`.
+    /// `default` needs no password.
     is_open: bool,
     version: u64,
     catalog: Arc<Catalog>,
@@ -80,7 +82,7 @@ pub struct Login {
 
 impl Login {
     pub fn new(accounts: &Accounts) -> Login {
-        // Before the users: if they change in between, they are looked at again.
+        // Load the version before the users, so that a change in between causes another refresh.
         let version = accounts.version.load(Ordering::Acquire);
         let users = accounts.users.load();
         let user = Arc::clone(users.default_user());
@@ -104,12 +106,13 @@ impl Login {
         (self.user, self.proved) = (user, true);
     }
 
-    /// Whether users have changed since [`follow`](Login::follow).
+    /// Whether the users have changed since the last [`refresh`](Login::refresh).
     pub fn is_outdated(&self, accounts: &Accounts) -> bool {
         self.version != accounts.version.load(Ordering::Acquire)
     }
 
-    /// Take the rights that are in force. Without its user the connection is nobody, and has to end.
+    /// Reloads the current permissions. If the user was deleted, the connection loses its
+    /// authentication and must be closed.
     pub fn follow(&mut self, accounts: &Accounts) -> Followed {
         let now = Login::new(accounts);
         let known = accounts.users.load().get(self.user.name()).filter(|user| user.is_same(&self.user)).cloned();
@@ -123,12 +126,12 @@ impl Login {
         followed
     }
 
-    /// Whether it may do whatever there is.
+    /// Whether the user has all permissions.
     pub fn is_unbounded(&self) -> bool {
         self.user.is_unbounded()
     }
 
-    /// Whether no rule holds it up.
+    /// Whether the connection is authenticated and unrestricted, so that no check is needed.
     pub fn may_do_all(&self) -> bool {
         self.is_authenticated() && self.is_unbounded()
     }

@@ -2,14 +2,14 @@
 
 use std::collections::HashMap;
 
-/// A command or subcommand. Its place in the catalog is its number.
+/// A command or subcommand. Its index in the catalog is its number.
 #[derive(Clone, Debug)]
 pub struct Row {
     /// `get`, or `client|id`.
     pub name: String,
-    /// Categories by their bits in [`Catalog::new`]'s list.
+    /// A bit mask of the categories passed to [`Catalog::new`].
     pub categories: u32,
-    /// Nobody needs a right for it: `AUTH`, for instance.
+    /// The command needs no permission, like `AUTH`.
     pub is_free: bool,
 }
 
@@ -21,7 +21,7 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// `categories` are names without `@`, in the order in which they are listed, each with its bit.
+    /// `categories` are the names without `@`, in listing order, each with its bit.
     pub fn new(rows: Vec<Row>, categories: Vec<(&'static str, u32)>) -> Catalog {
         let places = rows.iter().enumerate().map(|(place, row)| (row.name.clone(), place as u32)).collect();
         Catalog { rows, places, categories }
@@ -35,7 +35,7 @@ impl Catalog {
         self.rows.is_empty()
     }
 
-    /// The command with this full name, in any case.
+    /// Finds a command by its full name, ignoring case.
     pub fn find(&self, name: &str) -> Option<u32> {
         self.places.get(&name.to_ascii_lowercase()).copied()
     }
@@ -45,7 +45,7 @@ impl Catalog {
     }
 
     pub fn category_names(&self) -> impl Iterator<Item = &'static str> {
-        // One without a bit exists only so that rules can name it.
+        // A category without a bit exists only so that rules can name it.
         self.categories.iter().filter(|(_, bit)| *bit != 0).map(|(name, _)| *name)
     }
 
@@ -54,7 +54,7 @@ impl Catalog {
         (0..).zip(&self.rows).filter(|(_, row)| row.name.starts_with(prefix)).map(|(place, _)| place).collect()
     }
 
-    /// The bit of a category, in any case and without `@`.
+    /// The bit of a category. The name has no `@`, and case is ignored.
     pub fn category(&self, name: &str) -> Option<u32> {
         self.categories.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, bit)| *bit)
     }
@@ -64,7 +64,7 @@ impl Catalog {
         self.rows.iter().filter(move |row| row.categories & category != 0).map(|row| row.name.as_str())
     }
 
-    /// The commands whose rights a rule about `command` changes: itself, and its subcommands.
+    /// The commands that a rule about `command` affects: itself and its subcommands.
     pub(super) fn family(&self, command: u32) -> impl Iterator<Item = u32> {
         let name = self.rows.get(command as usize).map_or("", |row| row.name.as_str());
         let is_sub = move |row: &Row| row.name.strip_prefix(name).is_some_and(|rest| rest.starts_with('|'));
@@ -76,7 +76,7 @@ impl Catalog {
         self.family(command).nth(1).is_some()
     }
 
-    /// As [`family`](Catalog::family), of all commands in a category.
+    /// Like [`family`](Catalog::family), for all commands in a category.
     pub(super) fn families(&self, category: u32) -> impl Iterator<Item = u32> {
         let members = self.rows.iter().enumerate().filter(move |(_, row)| row.categories & category != 0);
         members.flat_map(|(place, _)| self.family(place as u32))

@@ -1,7 +1,7 @@
-//! Which commands a selector grants: a bit for each, and the rules that set them.
+//! The commands that a selector allows: one bit per command, and the rules that set the bits.
 //!
-//! Guards: the rules, read again, give the same bits. They are kept as they were given, not worked out of the bits: in a later version with more
-//! commands, `-@dangerous` holds for these too.
+//! Guards: parsing the rules again yields the same bits. The rules are stored as given, not derived
+//! from the bits, so `-@dangerous` also covers commands that a later version adds.
 
 use std::fmt;
 
@@ -17,13 +17,13 @@ struct Rule {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Commands {
-    /// No rule has taken anything from `+@all`: nothing has to be looked up.
+    /// `+@all` applies without exceptions, so no lookup is needed.
     all: bool,
-    /// They began with `+@all`, not with `-@all`.
+    /// The rules start with `+@all`, not `-@all`.
     from_all: bool,
     bits: Vec<u64>,
     rules: Vec<Rule>,
-    /// First arguments with which a command is granted that is not granted in general.
+    /// First arguments with which an otherwise denied command is allowed.
     first_words: Vec<(u32, Vec<u8>)>,
 }
 
@@ -66,7 +66,7 @@ impl Commands {
         self.all || self.has(command) || !self.first_words.is_empty() && first_word.is_some_and(with)
     }
 
-    /// Take a rule without its sign.
+    /// Applies a rule. `name` is the rule without its sign.
     pub fn apply(&mut self, catalog: &Catalog, grants: bool, name: &str) -> Result<(), RuleError> {
         if let Some(category) = name.strip_prefix('@') {
             let bit = catalog.category(category).ok_or(RuleError::Unknown)?;
@@ -78,7 +78,7 @@ impl Commands {
             if command.contains('|') {
                 return Err(RuleError::FirstWordOfSubcommand);
             }
-            // With a blank in it, the rule could not be read back from a file.
+            // A rule with whitespace could not be read back from a file.
             if word.is_empty() || has_blank(word.as_bytes()) {
                 return Err(RuleError::Syntax);
             }
@@ -100,7 +100,8 @@ impl Commands {
         Ok(())
     }
 
-    /// Earlier rules about the same, or a part of it, have no effect any more.
+    /// Records a rule, and drops the earlier rules that it supersedes: those about the same name or
+    /// a part of it.
     fn remember(&mut self, rule: Rule) {
         let is_part =
             |other: &str| other.strip_prefix(&rule.name).is_some_and(|rest| rest.is_empty() || rest.starts_with('|'));

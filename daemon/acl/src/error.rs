@@ -1,10 +1,10 @@
-//! Why a rule was not taken, in Redis's words.
+//! Errors in ACL rules, with Redis's messages.
 
 use std::fmt;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RuleError {
-    /// No such rule, or a pattern with a blank in it.
+    /// An unknown rule, or a pattern that contains whitespace.
     Syntax,
     /// No such command or category.
     Unknown,

@@ -1,6 +1,7 @@
-//! Users as lines of a file: `user NAME RULE ...`, as `ACL SAVE` writes and `ACL LOAD` reads them.
+//! The ACL file: one `user NAME RULE ...` per line, as `ACL SAVE` writes and `ACL LOAD` reads.
 //!
-//! Guards: a file with a mistake changes nothing, and all of its mistakes are told at once, in Redis's words.
+//! Guards: a file with an error changes nothing. All of its errors are reported together, with
+//! Redis's messages.
 
 use std::fmt::{self, Write as _};
 use std::io::Write as _;
@@ -11,7 +12,7 @@ use crate::redact::redacted_path;
 
 const HIDDEN: &str = "(not shown: it may be a password)";
 
-/// What is wrong with a file, each mistake with its line.
+/// All errors in an ACL file, each with its line number.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LoadError(pub String);
 
@@ -23,7 +24,7 @@ impl fmt::Display for LoadError {
 }
 
 impl Users {
-    /// The text of a file that makes these users again.
+    /// Serializes the users in the ACL file format.
     pub fn to_text(&self) -> Vec<u8> {
         let mut text = Vec::new();
         for user in self.iter() {
@@ -33,7 +34,8 @@ impl Users {
         text
     }
 
-    /// The users of a file's text. Users that are here too stay who they are, with other rights; `file` is its name in messages.
+    /// Parses an ACL file. Users that already exist keep their identity and get the new
+    /// permissions. `file` is the name for error messages.
     pub fn read(&self, text: &[u8], file: &str) -> Result<Users, LoadError> {
         let (mut users, mut mistakes) = (self.emptied(), String::new());
         let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
@@ -45,7 +47,7 @@ impl Users {
         if mistakes.is_empty() { Ok(users.completed(self)) } else { Err(LoadError(mistakes)) }
     }
 
-    /// The users of a file, as [`read`](Users::read) gives them.
+    /// Reads an ACL file and parses it with [`read`](Users::read).
     pub fn read_file(&self, path: &Path) -> Result<Users, String> {
         let name = redacted_path(path);
         let text =
@@ -53,7 +55,7 @@ impl Users {
         self.read(&text, &name).map_err(|error| error.to_string())
     }
 
-    /// Put these users into a file, whole or not at all. Only its owner can read it.
+    /// Writes the users to a file atomically. Only the owner can read the file.
     pub fn write_file(&self, path: &Path) -> std::io::Result<()> {
         let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let mut file = tempfile::NamedTempFile::new_in(dir)?;
@@ -68,7 +70,7 @@ impl Users {
         if line.is_empty() || line.starts_with(b"#") {
             return Ok(());
         }
-        // As Redis does it, two blanks have an empty word between them.
+        // As in Redis, two consecutive spaces enclose an empty word.
         let mut words = line.split(|byte| matches!(byte, b' ' | b'\t'));
         let (Some(b"user"), Some(name)) = (words.next(), words.next()) else {
             return Err(format!("{file}:{number} should start with user keyword followed by the username. "));
@@ -85,7 +87,8 @@ impl Users {
         let Some(rules) = join_selectors(&words[..comment.unwrap_or(words.len())]) else {
             return Err(format!("{file}:{number}: Unmatched parenthesis in selector definition."));
         };
-        // The user is there even if none of its rules can be taken: another line of the same name is a mistake of its own.
+        // Create the user even if all of its rules are invalid, so that a duplicate line is still
+        // reported.
         let _ = self.set::<&[u8]>(name, &[]);
         let mut mistakes = String::new();
         for (position, rule) in (1..).zip(&rules) {
@@ -110,19 +113,20 @@ impl Users {
     }
 }
 
-/// Whether the word starts with `#` and is no attempt at a password hash.
+/// Whether the word starts with `#` and does not look like a password hash.
 fn starts_comment(word: &[u8]) -> bool {
     word.trim_ascii().strip_prefix(b"#").is_some_and(|rest| rest.is_empty() || !rest.iter().all(u8::is_ascii_hexdigit))
 }
 
-/// Quotes a name or a rule, with control characters escaped. `None`: a missing blank may have joined a password to it.
+/// Quotes a name or a rule, with control characters escaped. `None` if a missing space may have
+/// joined a password to it.
 fn quoted(text: &[u8]) -> Option<String> {
     let escape = |c: char| if c.is_control() { c.escape_default().to_string() } else { c.to_string() };
     let text = String::from_utf8_lossy(text);
     (!text.contains(['>', '<', '#', '!'])).then(|| format!("'{}'", text.chars().map(escape).collect::<String>()))
 }
 
-/// Makes one rule of the words of each selector. `None`: one is not closed.
+/// Joins the words of each selector into one rule. `None` if a selector is not closed.
 ///
 /// A pattern inside a selector may end with `)`, too. A saved selector ends with a command rule, so the last of these closes it.
 fn join_selectors(mut words: &[&[u8]]) -> Option<Vec<Vec<u8>>> {
@@ -141,7 +145,8 @@ fn join_selectors(mut words: &[&[u8]]) -> Option<Vec<Vec<u8>>> {
     Some(rules)
 }
 
-/// Quotes a wrong rule. One that may be a password, or a part of one, is named by its position.
+/// Quotes an invalid rule. A rule that may be a password, or part of one, is identified by its
+/// position instead.
 fn name_rule(rule: &[u8], position: usize, why: RuleError) -> String {
     let words = rule.strip_prefix(b"(").unwrap_or(rule).split(|byte| *byte == b' ');
     let has_sign = |word: &[u8]| matches!(word, [] | [b'+' | b'-' | b'~' | b'%' | b'&' | b')', ..]);

@@ -1,19 +1,19 @@
-//! Patterns as KEYS, SCAN and CONFIG GET take them: `*`, `?`, `[a-z]`, `[^…]`, `\x`.
+//! Glob patterns of KEYS, SCAN and CONFIG GET: `*`, `?`, `[a-z]`, `[^…]`, `\x`.
 //!
-//! Guards: time is at most length of the pattern times length of the text, whatever the pattern (only the last `*`
-//! is ever taken up again), and no call recurses.
+//! Guards: matching takes at most pattern length times text length steps for any pattern, because
+//! it backtracks only to the last `*`. No call recurses.
 
 /// Whether all of `text` matches `pattern`.
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     matches_folded(pattern, text, |byte| byte)
 }
 
-/// The same, where upper and lower case ASCII letters are equal.
+/// Like [`matches()`], but ignores ASCII case.
 pub fn matches_ignoring_case(pattern: &[u8], text: &[u8]) -> bool {
     matches_folded(pattern, text, |byte| byte.to_ascii_lowercase())
 }
 
-/// The bytes that every text must begin with to match.
+/// The prefix that every matching text starts with.
 pub fn literal_prefix(pattern: &[u8]) -> Vec<u8> {
     let mut prefix = Vec::new();
     let mut rest = pattern;
@@ -28,7 +28,7 @@ pub fn literal_prefix(pattern: &[u8]) -> Vec<u8> {
     }
 }
 
-/// Whether the pattern is its own only match.
+/// Whether the pattern has no special characters, and so matches only itself.
 pub fn is_literal(pattern: &[u8]) -> bool {
     !pattern.iter().any(|byte| matches!(byte, b'*' | b'?' | b'[' | b'\\'))
 }
@@ -36,7 +36,8 @@ pub fn is_literal(pattern: &[u8]) -> bool {
 fn matches_folded(pattern: &[u8], text: &[u8], fold: impl Fn(u8) -> u8) -> bool {
     let mut pattern_rest = pattern;
     let mut text_rest = text;
-    // Where to go on when the part after the last `*` does not fit here: the same part, one byte further on.
+    // The backtrack point. If the part after the last `*` does not match, it is retried one byte
+    // later.
     let mut retry: Option<(&[u8], &[u8])> = None;
     loop {
         let stepped = match (pattern_rest, text_rest) {
@@ -46,7 +47,7 @@ fn matches_folded(pattern: &[u8], text: &[u8], fold: impl Fn(u8) -> u8) -> bool 
             }
             ([], []) => return true,
             ([], _) => None,
-            // Only stars match nothing, and they were taken above.
+            // Only stars match the empty text, and they were handled above.
             (_, []) => return false,
             (_, [byte, text_tail @ ..]) => one(pattern_rest, *byte, &fold).map(|tail| (tail, text_tail)),
         };
@@ -62,7 +63,7 @@ fn matches_folded(pattern: &[u8], text: &[u8], fold: impl Fn(u8) -> u8) -> bool 
     }
 }
 
-/// Match one byte with the first element of `pattern`, and give what follows that element.
+/// Matches one byte against the first element of `pattern`, and returns the rest of the pattern.
 fn one<'p>(pattern: &'p [u8], byte: u8, fold: &impl Fn(u8) -> u8) -> Option<&'p [u8]> {
     match pattern {
         [b'?', tail @ ..] => Some(tail),
@@ -75,7 +76,8 @@ fn one<'p>(pattern: &'p [u8], byte: u8, fold: &impl Fn(u8) -> u8) -> Option<&'p 
     }
 }
 
-/// A class after its `[`; one that is never closed ends with the pattern. Bytes order as C's signed `char`, as in Redis.
+/// Matches a character class, given without its `[`. An unclosed class ends with the pattern. Bytes
+/// compare as C's signed `char`, as in Redis.
 fn class_matches<'p>(class: &'p [u8], byte: u8, fold: &impl Fn(u8) -> u8) -> (bool, &'p [u8]) {
     let (negated, mut rest) = match class {
         [b'^', tail @ ..] => (true, tail),
@@ -166,7 +168,7 @@ mod tests {
         assert!(!matches(&pattern, &text));
     }
 
-    /// The textbook definition, exponential, for short texts only.
+    /// The textbook definition. It is exponential, so it suits only short texts.
     fn slow(pattern: &[u8], text: &[u8]) -> bool {
         match pattern {
             [] => text.is_empty(),

@@ -1,7 +1,10 @@
-//! Users, and what each of them may do: commands, keys and channels, by the rules of Redis's `ACL`.
+//! Access control lists (ACL): users and their permissions for commands, keys and channels, with
+//! the rules of Redis's `ACL`.
 //!
-//! Guards: a refusal leaves nothing done, since [`User::may`] is asked before a command runs; a password is kept as its SHA-256 alone.
-//! Knows no socket, no client and no command's code: commands are rows of a [`Catalog`], and what one wants is an [`Attempt`].
+//! Guards: a denied command has no effect, because [`User::check_permission`] runs first. A
+//! password is stored only as its SHA-256.
+//! Does not: know about sockets, connections or command handlers. Commands are entries of a
+//! [`Catalog`], and a request is an [`AclRequest`].
 
 #![deny(unsafe_code)]
 
@@ -41,7 +44,8 @@ pub enum DefaultChannels {
     All,
 }
 
-/// What a command does with a key, as far as rights are concerned. One that does neither asks only whether the key is there.
+/// The access that a command needs to a key. A command that neither reads nor writes only tests
+/// whether the key exists.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Need {
     pub reads: bool,
@@ -54,15 +58,15 @@ impl Need {
     pub const BOTH: Need = Need { reads: true, writes: true };
 }
 
-/// The keys that an argument is about.
+/// The keys that an argument refers to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Target<'a> {
     Key(&'a [u8]),
-    /// All keys that begin so; an empty prefix means all keys.
+    /// All keys with this prefix; an empty prefix means all keys.
     Prefix(&'a [u8]),
 }
 
-/// What an argument at `place` wants of keys.
+/// The key access that the argument at `position` requires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Wanted<'a> {
     pub place: usize,
@@ -80,7 +84,7 @@ impl<'a> Wanted<'a> {
     }
 }
 
-/// A channel, or a pattern of channels, at `place` among the arguments.
+/// A channel or channel pattern at `position` among the arguments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Channel<'a> {
     pub place: usize,
@@ -88,17 +92,19 @@ pub struct Channel<'a> {
     pub is_pattern: bool,
 }
 
-/// A command with its arguments, as rights see it. Keys and channels are asked for only if the user has not all of them.
+/// A command with its arguments, as the permission check sees it. Keys and channels are queried
+/// only if the user is restricted in them.
 pub trait Attempt {
-    /// The command's place in the catalog.
+    /// The command's index in the catalog.
     fn command(&self) -> u32;
-    /// The first argument behind the command's name.
+    /// The first argument after the command name.
     fn first_word(&self) -> Option<&[u8]>;
     fn keys(&self) -> impl Iterator<Item = Wanted<'_>>;
     fn channels(&self) -> impl Iterator<Item = Channel<'_>>;
 }
 
-/// What a user has no right to: the command, or the argument at this place. The greater of two tells more.
+/// What the user lacks permission for: the command, or the argument at this position. Of two
+/// values, the greater is more specific.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Refused {
     Command,

@@ -1,7 +1,9 @@
-//! Permissions for what outlasts a command's admission: blocked requests, subscriptions, watches and client tracking.
+//! Permissions for state that outlasts a command's admission: blocked requests, subscriptions,
+//! watches and client tracking.
 //!
-//! Guards: whoever changes users refreshes every connection's [`LiveRights`] before it replies. From then on no other thread serves
-//! a blocked request, or sends an invalidation, by the old rules.
+//! Guards: a command that changes users refreshes every connection's [`LivePermissions`] before it
+//! replies. From then on, no other thread serves a blocked request or sends an invalidation under
+//! the old rules.
 //!
 //! | state of a wait | event | next state |
 //! |---|---|---|
@@ -22,7 +24,7 @@ pub type WaitCheck = Box<dyn Fn(&User, &Catalog) -> Result<(), Refused> + Send>;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum WaitKind {
-    /// For an element of a collection, which the writer's thread hands over.
+    /// A wait for an element of a collection, which the writer's thread delivers.
     Element,
     Other,
 }
@@ -38,7 +40,7 @@ enum Wait {
 
 #[derive(Default)]
 struct State {
-    /// `None`: it was deleted.
+    /// `None` if the user was deleted.
     user: Option<Arc<User>>,
     wait: Wait,
 }
@@ -47,12 +49,13 @@ struct State {
 #[derive(Default)]
 pub struct LiveRights {
     state: Mutex<State>,
-    /// Mirrors `Wait::Revoked`, for those who serve waiters.
+    /// Mirrors `Wait::Revoked`, for the threads that serve waiters.
     revoked: AtomicBool,
 }
 
 impl LiveRights {
-    /// Applies `change`, and then the rules in force. They are loaded under the lock, so that older rules never replace newer ones.
+    /// Applies `change`, and then the current rules. They are loaded under the lock, so that older
+    /// rules never replace newer ones.
     fn update(&self, accounts: &Accounts, change: impl FnOnce(&mut State)) {
         let mut state = self.state.lock();
         change(&mut state);
@@ -114,7 +117,7 @@ impl LiveRights {
     }
 }
 
-/// A subscription, a watch or a mode of a connection, as the request that would begin it again.
+/// A subscription, watch or connection mode, expressed as the request that would start it again.
 pub struct Lasting<'a> {
     pub command: u32,
     pub first_word: Option<&'a [u8]>,

@@ -1,12 +1,13 @@
-//! What was refused of late: `ACL LOG`.
+//! `ACL LOG`: the most recent permission denials.
 //!
-//! Guards: it has at most as many entries as asked for, whatever clients try. The same refusal within a minute is counted, not told again.
+//! Guards: the number of entries is bounded, whatever clients do. An identical denial within a
+//! minute increments a count instead of adding an entry.
 
 use std::collections::VecDeque;
 
-/// Refusals closer to each other than this are one entry, if they are the same.
+/// Identical denials within this interval share one entry.
 const SAME_WITHIN_MS: u64 = 60_000;
-/// So many entries are looked at for the same.
+/// Number of recent entries searched for an identical denial.
 const LOOKED_AT: usize = 10;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -28,7 +29,7 @@ impl Reason {
     }
 }
 
-/// By which way the command came.
+/// The context in which the command was issued.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Context {
     TopLevel,
@@ -62,21 +63,21 @@ pub struct Record {
     pub count: u64,
     pub first_ms: u64,
     pub last_ms: u64,
-    /// The last client's line in CLIENT LIST.
+    /// The CLIENT LIST line of the most recently denied client.
     pub client: String,
 }
 
 #[derive(Debug, Default)]
 pub struct Log {
-    /// The latest first.
+    /// Newest first.
     records: VecDeque<Record>,
     made: u64,
-    /// Refusals since the start by reason, as INFO tells them.
+    /// Denials since startup by reason, for INFO.
     counts: [u64; 4],
 }
 
 impl Log {
-    /// Note a refusal at `now_ms`, a time of the wall's clock.
+    /// Records a denial at the wall-clock time `now_ms`.
     pub fn note(&mut self, refusal: Refusal, client: String, now_ms: u64, len_max: usize) {
         if let Some(count) = self.counts.get_mut(refusal.reason as usize) {
             *count += 1;
@@ -94,7 +95,7 @@ impl Log {
         self.records.truncate(len_max);
     }
 
-    /// The latest first.
+    /// The entries, newest first.
     pub fn records(&self) -> impl ExactSizeIterator<Item = &Record> {
         self.records.iter()
     }

@@ -1,4 +1,5 @@
-//! A password as it is kept: its SHA-256, from which nobody gets it back.
+//! Password hashes. Only the SHA-256 of a password is stored, and the password cannot be recovered
+//! from it.
 
 use std::fmt;
 
@@ -15,7 +16,7 @@ impl PasswordHash {
         hash
     }
 
-    /// 64 digits, without capital letters.
+    /// Parses 64 lowercase hexadecimal digits.
     pub fn parse(text: &[u8]) -> Option<PasswordHash> {
         let digit = |byte: u8| match byte {
             b'0'..=b'9' => Some(byte - b'0'),
@@ -33,7 +34,7 @@ impl PasswordHash {
         Some(hash)
     }
 
-    /// Takes the same time wherever they differ.
+    /// Compares in constant time.
     pub fn is(&self, other: &PasswordHash) -> bool {
         constant_time::verify_slices_are_equal(&self.0, &other.0).is_ok()
     }

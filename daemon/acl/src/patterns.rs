@@ -1,9 +1,10 @@
-//! Which keys and channels a selector grants.
+//! The key and channel patterns of a selector.
 
 use super::{Channel, Need, RuleError, Target, Wanted};
 use crate::glob;
 
-/// What no name in a rule may have, so that rules can be written one behind the other.
+/// Whether `text` contains whitespace or NUL. Names in rules must not, because whitespace separates
+/// rules.
 pub(super) fn has_blank(text: &[u8]) -> bool {
     text.iter().any(|byte| matches!(byte, b' ' | b'\t'..=b'\r' | 0))
 }
@@ -27,12 +28,13 @@ impl KeyPattern {
     }
 }
 
-/// Whether `glob` surely matches all that begins with `prefix`: it is a prefix itself, with a star behind it.
+/// Whether `glob` is certain to match every key with `prefix`. It must be a literal prefix followed
+/// by a star.
 fn covers(glob: &[u8], prefix: &[u8]) -> bool {
     glob.strip_suffix(b"*").is_some_and(|start| glob::is_literal(start) && prefix.starts_with(start))
 }
 
-/// Keys by patterns, or all of them.
+/// The allowed keys: a list of patterns, or all keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyPatterns {
     all: bool,
@@ -48,7 +50,7 @@ impl KeyPatterns {
         self.all
     }
 
-    /// Take `~pattern`, `%R~pattern`, `%W~pattern` or `%RW~pattern`.
+    /// Adds `~pattern`, `%R~pattern`, `%W~pattern` or `%RW~pattern`.
     pub fn add(&mut self, rule: &[u8]) -> Result<(), RuleError> {
         if self.all {
             return Err(RuleError::KeysAfterAll);
@@ -76,14 +78,14 @@ impl KeyPatterns {
             }
             None => self.patterns.push(KeyPattern { need, glob: glob.to_vec() }),
         }
-        // `~*` cannot stand beside others where rules are read again.
+        // `~*` next to other patterns would be rejected when the rules are parsed again.
         if self.patterns.iter().any(|pattern| pattern.glob == b"*" && pattern.need == Need::BOTH) {
             self.set_all(true);
         }
         Ok(())
     }
 
-    /// Whether it has every pattern of `other`, with at least the same access.
+    /// Whether this list has every pattern of `other`, with at least the same access.
     pub fn includes(&self, other: &KeyPatterns) -> bool {
         let has = |old: &KeyPattern| {
             self.patterns.iter().any(|new| new.glob == old.glob && (new.need == old.need || new.need == Need::BOTH))
@@ -96,7 +98,7 @@ impl KeyPatterns {
     }
 }
 
-/// Channels by patterns, or all of them.
+/// The allowed channels: a list of patterns, or all channels.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ChannelPatterns {
     all: bool,
@@ -112,7 +114,7 @@ impl ChannelPatterns {
         self.all
     }
 
-    /// Take a pattern without its `&`.
+    /// Adds a pattern, given without its `&`.
     pub fn add(&mut self, glob: &[u8]) -> Result<(), RuleError> {
         if self.all {
             return Err(RuleError::ChannelsAfterAll);
@@ -126,7 +128,8 @@ impl ChannelPatterns {
         Ok(())
     }
 
-    /// A pattern is granted only if it stands in the rules as it is: what it would match is not worked out.
+    /// A requested pattern is allowed only if a rule has exactly that pattern. The channels that it
+    /// would match are not computed.
     pub fn grant(&self, channel: &Channel<'_>) -> bool {
         let matches = |glob: &Vec<u8>| {
             if channel.is_pattern { glob == channel.name } else { glob::matches(glob, channel.name) }
@@ -140,7 +143,7 @@ fn join(rules: impl Iterator<Item = Vec<u8>>) -> Vec<u8> {
 }
 
 impl KeyPatterns {
-    /// As rules.
+    /// Formats the patterns as ACL rules.
     pub fn describe(&self) -> Vec<u8> {
         if self.all {
             return b"~*".to_vec();
@@ -157,7 +160,7 @@ impl KeyPatterns {
 }
 
 impl ChannelPatterns {
-    /// As rules.
+    /// Formats the patterns as ACL rules.
     pub fn describe(&self) -> Vec<u8> {
         if self.all {
             return b"&*".to_vec();

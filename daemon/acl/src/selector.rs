@@ -1,4 +1,5 @@
-//! A selector: commands, the keys and the channels with which they may run. A user has one, and as many others as its rules have in parentheses.
+//! ACL selectors: a set of commands, with the keys and channels that they may use. A user has a
+//! root selector, and one more for each parenthesized group of rules.
 
 use super::commands::Commands;
 use super::patterns::{ChannelPatterns, KeyPatterns};
@@ -12,14 +13,14 @@ pub struct Selector {
 }
 
 impl Selector {
-    /// One without commands and keys.
+    /// A selector that allows no commands and no keys.
     pub(super) fn new(channels: DefaultChannels) -> Selector {
         let mut selector = Selector::default();
         selector.channels.set_all(channels == DefaultChannels::All);
         selector
     }
 
-    /// One of the rules between `(` and `)`.
+    /// Parses the rules between `(` and `)`.
     pub(super) fn of(catalog: &Catalog, channels: DefaultChannels, rules: &[u8]) -> Result<Selector, RuleError> {
         let mut selector = Selector::new(channels);
         for rule in rules.split(u8::is_ascii_whitespace).filter(|rule| !rule.is_empty()) {
@@ -51,12 +52,12 @@ impl Selector {
         Ok(())
     }
 
-    /// Whether it grants whatever there is.
+    /// Whether it allows all commands, keys and channels.
     pub(super) fn is_all(&self) -> bool {
         self.commands.are_all() && self.keys.are_all() && self.channels.are_all()
     }
 
-    /// Whether it grants all keys of `other`, and those of the `commands` that `other` grants.
+    /// Whether it allows all keys of `other`, and each of `commands` that `other` allows.
     pub(super) fn retains(&self, other: &Selector, commands: &[u32]) -> bool {
         let is_kept = |command: &u32| self.commands.grant(*command, None) || !other.commands.grant(*command, None);
         self.keys.includes(&other.keys) && commands.iter().all(is_kept)
@@ -84,7 +85,7 @@ impl Selector {
         &self.keys
     }
 
-    /// The rules about commands, keys and channels.
+    /// The rules for commands, keys and channels.
     pub fn parts(&self) -> [(&'static str, Vec<u8>); 3] {
         [
             ("commands", self.commands.to_string().into_bytes()),
@@ -93,7 +94,7 @@ impl Selector {
         ]
     }
 
-    /// All of it as one line of rules.
+    /// Formats the selector as one line of rules.
     pub(super) fn describe(&self) -> Vec<u8> {
         let [(_, commands), (_, keys), (_, channels)] = self.parts();
         let reset: &[u8] = if self.channels.are_all() { b"" } else { b"resetchannels" };

@@ -9,7 +9,7 @@ const FAST: u32 = 2;
 const SLOW: u32 = 4;
 const DANGEROUS: u32 = 8;
 
-/// A few commands, in the way of the real table.
+/// A small catalog modelled on the real command table.
 fn catalog() -> Arc<Catalog> {
     let rows = [
         ("get", STRING | FAST),
@@ -28,7 +28,8 @@ fn catalog() -> Arc<Catalog> {
     Arc::new(Catalog::new(rows.to_vec(), categories))
 }
 
-/// `get r:a w:b rw:c p:d x`: what each argument does stands before it; `c:` is a channel, `cp:` a pattern of them.
+/// A test request such as `get r:a w:b rw:c p:d x`. Each prefix gives the argument's access; `c:`
+/// is a channel and `cp:` a channel pattern.
 struct Line<'a> {
     command: u32,
     words: Vec<&'a str>,
@@ -165,7 +166,7 @@ fn rights_are_those_of_the_rules() {
         ("+get %W~a", "get is:a", Ok(())),
         ("+set %W~a", "set w:a x", Ok(())),
         ("+set %W~a", "set rw:a x", Err(Refused::Key(1))),
-        // Two patterns do not join: neither grants both.
+        // Patterns do not combine: neither allows both reading and writing.
         ("+set %W~a* %R~*b", "set rw:ab x", Err(Refused::Key(1))),
         ("+get ~a*", "get r:ab r:b", Err(Refused::Key(2))),
         ("+get ~a*", "get p:ab", Ok(())),
@@ -213,7 +214,7 @@ fn a_file_is_taken_whole_or_not_at_all() {
     let text = users.to_text();
     let read = users.read(&text, "users.acl").unwrap();
     assert_eq!(read.to_text(), text);
-    assert!(read.get(b"u").unwrap().is_same(users.get(b"u").unwrap()), "who is in both stays");
+    assert!(read.get(b"u").unwrap().is_same(users.get(b"u").unwrap()), "an existing user keeps its identity");
     let read = users.read(b"\r\n  user new on \n", "f").unwrap();
     assert!(read.get(b"u").is_none());
     assert_eq!(read.get(DEFAULT_USER).unwrap().describe(), b"user default on nopass sanitize-payload ~* &* +@all");
@@ -262,7 +263,7 @@ fn the_log_counts_what_comes_again_and_stays_short() {
         [(0, b"a".to_vec(), 2, 61_000, "second".to_owned()), (1, b"b".to_vec(), 1, 2000, "first".to_owned())]
     );
     log.note(refusal("a"), "third".to_owned(), 121_001, 2);
-    assert_eq!(log.records().map(|r| r.id).collect::<Vec<_>>(), [2, 0], "a minute later it is another entry");
+    assert_eq!(log.records().map(|r| r.id).collect::<Vec<_>>(), [2, 0], "a repeat after more than a minute is a new entry");
     assert_eq!((log.count(Reason::Key), log.count(Reason::Auth)), (4, 0));
     log.clear();
     assert_eq!(log.records().len(), 0);

@@ -1,9 +1,9 @@
-//! One user: its passwords and its selectors.
+//! An ACL user: its passwords and selectors.
 
 use super::selector::Selector;
 use super::{Attempt, Catalog, DefaultChannels, PasswordHash, Refused, RuleError};
 
-/// Whether what RESTORE is given is looked at as a whole first. Kept and shown, as in Redis.
+/// Redis's flag for deep validation of RESTORE payloads. It is stored and reported, as in Redis.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Sanitize {
     Skip,
@@ -13,21 +13,21 @@ enum Sanitize {
 #[derive(Clone, Debug)]
 pub struct User {
     name: Vec<u8>,
-    /// Differs from that of a user of the same name that was deleted.
+    /// Distinguishes this user from a deleted one of the same name.
     pub(super) serial: u64,
     on: bool,
-    /// Any password will do.
+    /// Any password is accepted.
     nopass: bool,
     sanitize: Sanitize,
     passwords: Vec<PasswordHash>,
     root: Selector,
     others: Vec<Selector>,
-    /// It may do whatever there is: nothing has to be looked up.
+    /// The user has all permissions, so no lookup is needed.
     unbounded: bool,
 }
 
 impl User {
-    /// One who may do nothing.
+    /// Creates a disabled user that may run no commands.
     pub(super) fn new(name: &[u8], serial: u64, channels: DefaultChannels) -> User {
         User {
             name: name.to_vec(),
@@ -50,7 +50,7 @@ impl User {
         self.on
     }
 
-    /// Whether anybody may be this user.
+    /// Whether any client may authenticate as this user.
     pub fn is_open(&self) -> bool {
         self.on && self.nopass
     }
@@ -59,12 +59,12 @@ impl User {
         self.nopass
     }
 
-    /// Whether it is the same user as `other`, though its rules may have changed since.
+    /// Whether this is the same user as `other`, even if its rules have changed.
     pub fn is_same(&self, other: &User) -> bool {
         self.serial == other.serial
     }
 
-    /// Whether both may do the same.
+    /// Whether both users have the same permissions.
     pub fn has_rights_of(&self, other: &User) -> bool {
         self.root == other.root && self.others == other.others
     }
@@ -73,15 +73,16 @@ impl User {
         self.unbounded
     }
 
-    /// Whether it may come in with this password.
+    /// Whether this password authenticates the user.
     pub fn admits(&self, password: &[u8]) -> bool {
         let given = PasswordHash::of(password);
-        // All are looked at, so that the time does not tell which one it was.
+        // Compare all hashes, so that timing does not reveal which one matched.
         let known = self.passwords.iter().fold(false, |found, known| found | known.is(&given));
         self.on && (self.nopass || known)
     }
 
-    /// Whether it may do this. Of several selectors, the refusal of the one that came nearest to granting it is told.
+    /// Checks a request against the user's permissions. If all selectors deny it, returns the error
+    /// of the one that came closest to allowing it.
     pub fn may(&self, catalog: &Catalog, attempt: &impl Attempt) -> Result<(), Refused> {
         if self.unbounded {
             return Ok(());
@@ -99,7 +100,8 @@ impl User {
         Err(refused)
     }
 
-    /// Whether it surely may still use all keys that `before` could, with these commands.
+    /// Whether the user is certain to keep access, with these commands, to all keys that `before`
+    /// could use.
     pub fn retains(&self, before: &User, commands: &[u32]) -> bool {
         before.selectors().all(|old| self.selectors().any(|new| new.retains(old, commands)))
     }
@@ -108,7 +110,7 @@ impl User {
         self.passwords.contains(hash)
     }
 
-    /// Whether it may do this to keys, by whatever command.
+    /// Whether the user has this key access, regardless of the command.
     pub fn may_touch(&self, wanted: &super::Wanted<'_>) -> bool {
         self.selectors().any(|selector| selector.keys().grant(wanted))
     }
@@ -174,17 +176,17 @@ impl User {
         flags
     }
 
-    /// SHA-256 of each password, in digits.
+    /// The SHA-256 of each password, in hexadecimal.
     pub fn password_hashes(&self) -> impl ExactSizeIterator<Item = String> {
         self.passwords.iter().map(PasswordHash::to_string)
     }
 
-    /// Its own selector, and then those in parentheses.
+    /// The root selector, followed by the parenthesized ones.
     pub fn selectors(&self) -> impl Iterator<Item = &Selector> {
         std::iter::once(&self.root).chain(&self.others)
     }
 
-    /// The line that makes this user again: `user NAME RULE ...`.
+    /// The line that recreates this user: `user NAME RULE ...`.
     pub fn describe(&self) -> Vec<u8> {
         let mut words = vec![b"user".to_vec(), self.name.clone()];
         words.extend(self.flags().into_iter().map(|flag| flag.as_bytes().to_vec()));

@@ -1,6 +1,6 @@
-//! All users by name.
+//! The set of ACL users, by name.
 //!
-//! Guards: there is always a user `default`; a list of rules is taken as a whole or not at all.
+//! Guards: the user `default` always exists. A list of rules is applied atomically.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,24 +10,24 @@ use super::{Catalog, DefaultChannels, PasswordHash, RuleError, User};
 
 pub const DEFAULT_USER: &[u8] = b"default";
 
-/// Whether a user can be called so.
+/// Whether `name` is a valid user name.
 pub fn is_name(name: &[u8]) -> bool {
     !has_blank(name)
 }
 
-/// A copy is made for each change, and then put in the place of the one before.
+/// Copy-on-write: each change modifies a clone, which then replaces the original.
 #[derive(Clone, Debug)]
 pub struct Users {
     catalog: Arc<Catalog>,
     users: BTreeMap<Vec<u8>, Arc<User>>,
-    /// Users made so far.
+    /// Number of users created so far, which is the highest serial.
     made: u64,
-    /// What `default` has to give where no rule says otherwise.
+    /// The password of `default`, unless rules override it.
     default_password: Option<PasswordHash>,
     default_channels: DefaultChannels,
 }
 
-/// A rule that was not taken.
+/// A rejected rule.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BadRule {
     pub rule: Vec<u8>,
@@ -35,7 +35,7 @@ pub struct BadRule {
 }
 
 impl Users {
-    /// The user `default` alone, who may do whatever there is, without a password.
+    /// Creates only the user `default`, with all permissions and no password.
     pub fn new(catalog: Arc<Catalog>) -> Users {
         let mut users = Users {
             catalog,
@@ -53,7 +53,7 @@ impl Users {
         self.set_default_password(self.default_password);
     }
 
-    /// `requirepass`: the one password of `default`; without one, anybody may come in.
+    /// `requirepass`: the only password of `default`. Without it, any client may connect.
     pub fn set_default_password(&mut self, password: Option<PasswordHash>) {
         self.default_password = password;
         let rule = password.map_or_else(|| "nopass".to_owned(), |hash| format!("#{hash}"));
@@ -65,12 +65,14 @@ impl Users {
         self.default_channels = channels;
     }
 
-    /// One whose users are of other making, though called the same, as a file is read into; without `default`.
+    /// A copy without any users, not even `default`, into which a file is loaded. Users created in
+    /// it get new serials.
     pub(super) fn emptied(&self) -> Users {
         Users { users: BTreeMap::new(), ..self.clone() }
     }
 
-    /// After the last user of a file: `default` is there in any case, and users known before stay who they were.
+    /// Finishes loading a file: ensures that `default` exists, and that users from `before` keep
+    /// their identity.
     pub(super) fn completed(mut self, before: &Users) -> Users {
         if !self.users.contains_key(DEFAULT_USER) {
             self.add_default();
@@ -87,7 +89,7 @@ impl Users {
         self
     }
 
-    /// Those of a file that was read take the place of all.
+    /// Replaces all users with those loaded from a file.
     pub fn replace(&mut self, read: Users) {
         let made = self.made.max(read.made);
         *self = Users { made, ..read };
@@ -101,12 +103,12 @@ impl Users {
         self.users.get(name)
     }
 
-    /// In the order of their names.
+    /// Iterates in name order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<User>> {
         self.users.values()
     }
 
-    /// Make a user, or change one, by rules that `merge_selectors` has seen.
+    /// Creates or modifies a user. The rules must have passed through `merge_selectors`.
     pub fn set<R: AsRef<[u8]>>(&mut self, name: &[u8], rules: &[R]) -> Result<(), BadRule> {
         let known = self.users.get(name).map(|user| User::clone(user));
         let mut user = known.unwrap_or_else(|| User::new(name, self.made + 1, self.default_channels));
@@ -119,13 +121,14 @@ impl Users {
         Ok(())
     }
 
-    /// Whether there was one. `default` stays.
+    /// Deletes a user and returns whether it existed. `default` cannot be deleted.
     pub fn delete(&mut self, name: &[u8]) -> bool {
         name != DEFAULT_USER && self.users.remove(name).is_some()
     }
 }
 
-/// Rules in parentheses may come in several words: put each selector into one. An error names the word that opens one which is never closed.
+/// Joins the words of each parenthesized selector into one rule. The error is the word that opens
+/// an unclosed selector.
 pub fn merge_selectors<'a>(words: impl IntoIterator<Item = &'a [u8]>) -> Result<Vec<Vec<u8>>, &'a [u8]> {
     let mut merged: Vec<Vec<u8>> = Vec::new();
     let mut open = None;

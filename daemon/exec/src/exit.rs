@@ -1,4 +1,5 @@
-//! How the program ends: its statuses are for ever, because scripts and service managers read them.
+//! Exit statuses and the error type of the command line. The numbers never change, because scripts
+//! and service managers depend on them.
 
 use std::fmt;
 use std::io::{ErrorKind, Write as _};
@@ -6,20 +7,20 @@ use std::io::{ErrorKind, Write as _};
 use corering_engine::Error;
 
 pub const OK: i32 = 0;
-/// The command line, the environment or the configuration file is wrong.
+/// The command line, the environment or the configuration file is invalid.
 pub const USAGE: i32 = 1;
 /// The data on disk is damaged, or was written by a version that this one cannot read.
 pub const DAMAGED: i32 = 2;
-/// The kernel, the container or a limit does not allow what is needed.
+/// The kernel, the container or a resource limit denies a required feature.
 pub const UNSUPPORTED: i32 = 3;
-/// The disk failed or is full, or the engine could not go on for another reason.
+/// The disk failed or is full, or the engine stopped for another reason.
 pub const DISK: i32 = 4;
-/// Somebody else has the directory or the address.
+/// Another process holds the directory or the address.
 pub const IN_USE: i32 = 5;
-/// As a shell shows a process that SIGINT ended.
+/// A second signal ended the process. Shells report the same status after SIGINT.
 pub const SECOND_SIGNAL: i32 = 130;
 
-/// Why the program ends, and with which status.
+/// An error that ends the program, with its exit status.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Failure {
     pub status: i32,
@@ -42,12 +43,12 @@ impl fmt::Display for Failure {
     }
 }
 
-/// Print what was asked for. Whoever reads it may have enough of it, which is no failure.
+/// Prints to standard output. A reader that closes the pipe early is not an error.
 pub fn print(report: fmt::Arguments<'_>) -> Result<(), Failure> {
     print_more(report).map(drop)
 }
 
-/// As [`print`], when more may follow: says whether anybody still reads.
+/// Like [`print`], for repeated output. Returns false once the reader has closed the pipe.
 pub fn print_more(report: fmt::Arguments<'_>) -> Result<bool, Failure> {
     let mut out = std::io::stdout().lock();
     match out.write_fmt(report).and_then(|()| out.flush()) {
@@ -57,7 +58,7 @@ pub fn print_more(report: fmt::Arguments<'_>) -> Result<bool, Failure> {
     }
 }
 
-/// The status for an error of the engine.
+/// Maps an engine error to an exit status.
 pub fn status_of(error: &Error) -> i32 {
     match error {
         Error::InvalidArgument { .. }
@@ -72,7 +73,7 @@ pub fn status_of(error: &Error) -> i32 {
         | Error::Lock(_)
         | Error::Tx(_) => USAGE,
         Error::Corrupt { .. } | Error::Incompatible { .. } => DAMAGED,
-        // The directory is made if there is none, so that what is missing is a part of the database.
+        // A missing directory is created, so the missing file must be part of the database.
         Error::Io { source, .. } if source.kind() == ErrorKind::NotFound => DAMAGED,
         Error::Unsupported { .. } => UNSUPPORTED,
         Error::Locked { .. } => IN_USE,
@@ -86,8 +87,8 @@ impl From<Error> for Failure {
     }
 }
 
-/// Ends the process without the destructors of C libraries. That of AWS-LC disables its random generator, and a thread that is still in a
-/// TLS handshake then aborts the process.
+/// Exits without running the destructors of C libraries. AWS-LC's destructor disables its random
+/// generator, and a thread that is still in a TLS handshake then aborts the process.
 pub fn now(status: i32) -> ! {
     let _ = std::io::stdout().flush();
     signal_hook::low_level::exit(status)

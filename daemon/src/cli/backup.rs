@@ -1,4 +1,4 @@
-//! `corering backup` and `corering restore`: an image of one moment, and the database that is made of it.
+//! `corering backup` and `corering restore`: consistent backups and point-in-time recovery.
 
 use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
@@ -17,7 +17,8 @@ use crate::directories;
 use crate::moment::{print_moment, read_moment};
 use crate::server::backups;
 
-/// A backup of a closed database keeps this much of each log, which its server's watches and log archive may still need.
+/// A backup of a closed database retains this much of each log, which its server's watches and log
+/// archive may still need.
 const HISTORY_BYTES: u64 = 1 << 40;
 
 fn dir(name: &'static str, value: &'static str, help: &'static str) -> Arg {
@@ -30,48 +31,49 @@ fn json_flag() -> Arg {
 
 pub fn backup_command() -> Command {
     Command::new("backup")
-        .about("Make an image of one moment of a database, while it serves or when it is closed")
-        .arg(dir("dir", "DIR", "The directory of the database"))
-        .arg(dir("dest", "DEST", "Where the image is made: missing, empty, or with an earlier image of this database, which it then replaces"))
+        .about("Create a consistent backup of a running or closed database")
+        .arg(dir("dir", "DIR", "Database directory"))
+        .arg(dir("dest", "DEST", "Backup directory. It must be missing, empty, or hold an earlier backup of this database, which is replaced"))
         .arg(
             Arg::new("replace")
                 .long("replace")
                 .action(ArgAction::SetTrue)
-                .help("Replace the image in DEST even if it is of another database"),
+                .help("Replace the backup in DEST even if it is of another database"),
         )
         .arg(json_flag())
         .after_help(
-            "A server that has DIR open makes the image itself. What an earlier image in DEST has already is not copied again; that image stays whole until \
-             the new one is. On one file system both share the disk's blocks: for the loss of a disk keep an image on another.",
+            "If a server has DIR open, it creates the backup itself. Backups are incremental: data that an earlier backup in DEST \
+             already has is not copied again, and that backup stays valid until the new one is complete. On the same file system, \
+             a backup shares disk blocks with the database; to survive the loss of a disk, keep a backup on another one.",
         )
 }
 
 pub fn restore_command() -> Command {
     Command::new("restore")
-        .about("Make a database of an image, as it was then or at a later second")
-        .arg(dir("image", "IMAGE", "The directory of the image, which is only read"))
-        .arg(dir("dir", "DIR", "Where the database is made; missing or empty"))
+        .about("Restore a database from a backup, optionally to a later point in time")
+        .arg(dir("image", "IMAGE", "Backup directory; it is not modified"))
+        .arg(dir("dir", "DIR", "Directory for the new database; must be missing or empty"))
         .arg(
             Arg::new("log")
                 .long("log")
                 .value_name("DIR")
                 .value_parser(value_parser!(PathBuf))
-                .help("Go on from the image by the log that `serve --keep-log DIR` kept there, to its end"),
+                .help("After the backup, replay the log archive that `serve --keep-log DIR` wrote, to its end unless --until is given"),
         )
         .arg(
             Arg::new("until")
                 .long("until")
                 .value_name("TIME")
                 .requires("log")
-                .help("…or to this time: 2026-01-31T14:05:09Z (or +02:00), or seconds since 1970"),
+                .help("Stop the replay at this time: 2026-01-31T14:05:09Z (or +02:00), or Unix time in seconds"),
         )
         .arg(json_flag())
         .after_help(
-            "The restore fails if the log is damaged, is of another database, or does not reach TIME. The new database is one of its own: it may be served beside the old one, with any number of shards, and its fencing tokens are above all of the old one's.",
+            "The restore fails if the log archive is damaged, belongs to another database, or does not reach TIME. The new database is independent: it can run alongside the old one, with any number of shards, and its fencing tokens are higher than all of the old one's.",
         )
 }
 
-/// clap has seen to it that required paths are there.
+/// clap has already checked that required paths are present.
 fn path(matches: &ArgMatches, name: &str) -> PathBuf {
     matches.get_one::<PathBuf>(name).cloned().unwrap_or_default()
 }
@@ -81,7 +83,7 @@ pub fn run_backup(matches: &ArgMatches) -> Result<(), Failure> {
     let is_swapped = dest.join(SUPERBLOCK_FILE).exists() && !dir.join(SUPERBLOCK_FILE).exists();
     if is_swapped {
         return Err(Failure::usage(format!(
-            "{} holds no database, but {} does: give the database first, then the destination",
+            "{} holds no database, but {} does: specify the database first, then the destination",
             dir.display(),
             dest.display()
         )));
@@ -100,14 +102,14 @@ pub fn run_backup(matches: &ArgMatches) -> Result<(), Failure> {
     };
     for range in report["lost_keys"].as_array().into_iter().flatten() {
         let [first, last] = ["first", "last"].map(|end| range[end].as_str().unwrap_or_default());
-        warn(&format!("keys from \"{first}\" to \"{last}\" were lost with a damaged block; the image lacks them too"));
+        warn(&format!("keys from \"{first}\" to \"{last}\" were lost with a damaged block; they are missing from the backup too"));
     }
     if matches.get_flag("json") {
         return exit::print(format_args!("{report}\n"));
     }
     let number = |name: &str| report[name].as_u64().unwrap_or_default();
     exit::print(format_args!(
-        "{}: the database as of {}, in {} tables of {} bytes; {} were there, {} are shared with the database, {} were written\n",
+        "{}: the database as of {}, in {} tables of {} bytes; {} bytes already present, {} shared with the database, {} written\n",
         dest.display(),
         print_moment(number("time_ms")),
         number("tables"),
@@ -123,7 +125,7 @@ fn warn(text: &str) {
     let _ = writeln!(std::io::stderr(), "warning: {text}");
 }
 
-/// Whether a server could write to the directories of `save-to` and `keep-log`. Creates nothing.
+/// Checks that a server could write to the `save-to` and `keep-log` directories. Creates nothing.
 pub fn check_directories(settings: &Settings) -> Result<(), Failure> {
     for (setting, dir) in [("save-to", &settings.save_to), ("keep-log", &settings.keep_log)] {
         let Some(dir) = dir else { continue };
@@ -134,7 +136,8 @@ pub fn check_directories(settings: &Settings) -> Result<(), Failure> {
     existing.map_or(Ok(()), backup::check_destination).map_err(|error| Failure::usage(format!("save-to: {error}")))
 }
 
-/// Whether files can be created in `dir` or, if it is missing, in the nearest directory above it.
+/// Checks that files can be created in `dir` or, if it is missing, in its nearest existing
+/// ancestor.
 fn check_writable(dir: &Path) -> std::io::Result<()> {
     for above in std::path::absolute(dir)?.ancestors() {
         match std::fs::metadata(above) {
@@ -147,10 +150,11 @@ fn check_writable(dir: &Path) -> std::io::Result<()> {
     Err(ErrorKind::NotFound.into())
 }
 
-/// What the server that has the database open answers; `None` if there is none.
+/// Requests the backup from the server that has the database open, and returns its report. `None`
+/// if there is no server.
 fn ask_server(dir: &Path, dest: &Path, options: BackupOptions) -> Result<Option<Value>, Failure> {
     let answer = backups::ask(dir, dest, options)
-        .map_err(|error| Failure::new(exit::DISK, format!("cannot ask the server of {}: {error}", dir.display())))?;
+        .map_err(|error| Failure::new(exit::DISK, format!("cannot request a backup from the server of {}: {error}", dir.display())))?;
     let Some(mut answer) = answer else { return Ok(None) };
     if let Some(message) = answer["error"].as_str() {
         let status = answer["status"].as_i64().and_then(|status| i32::try_from(status).ok()).unwrap_or(exit::DISK);
@@ -159,17 +163,17 @@ fn ask_server(dir: &Path, dest: &Path, options: BackupOptions) -> Result<Option<
     Ok(Some(answer["report"].take()))
 }
 
-/// Nobody serves the database: open it for as long as this takes.
+/// Backs up a database that no server has open, by opening it for the duration of the backup.
 fn make_here(dir: &Path, dest: &Path, backup: BackupOptions) -> Result<Backup, Failure> {
     let options = Options { create_if_missing: false, history_bytes: HISTORY_BYTES, ..Options::default() };
     let engine = Engine::open(dir, options).map_err(|error| {
         if matches!(error, Error::InvalidArgument { .. }) && !dir.join(SUPERBLOCK_FILE).exists() {
-            return Failure::usage(format!("{} holds no database: give the server's `dir`", dir.display()));
+            return Failure::usage(format!("{} holds no database: specify the server's `dir`", dir.display()));
         }
         let is_locked = matches!(error, Error::Locked { .. });
         let mut failure = Failure::from(error);
         if is_locked {
-            failure.message += ", and is no server that could be asked; a program makes an image by corering_backup()";
+            failure.message += ", and no server accepts backup requests for it; a program that embeds the engine must call corering_backup()";
         }
         failure
     })?;
@@ -191,13 +195,13 @@ pub fn run_restore(matches: &ArgMatches) -> Result<(), Failure> {
             matches!(&error, Error::Corrupt { path, .. } if path.extension().is_some_and(|it| it == "table"));
         let mut failure = Failure::from(error);
         if is_in_table {
-            failure.message += "; `corering salvage` copies the intact part of an image";
+            failure.message += "; `corering salvage` copies the intact part of a backup";
         }
         failure
     })?;
     if report.lost_ranges > 0 {
         warn(&format!(
-            "{} key ranges were lost with damaged blocks before the image was made; `corering check` lists them",
+            "{} key ranges were lost with damaged blocks before the backup was taken; `corering check` lists them",
             report.lost_ranges
         ));
     }
@@ -215,7 +219,7 @@ pub fn run_restore(matches: &ArgMatches) -> Result<(), Failure> {
         return exit::print(format_args!("{report}\n"));
     }
     exit::print(format_args!(
-        "{}: the database as of {}, in {} tables of {} bytes; {} commits came from the log\n",
+        "{}: the database as of {}, in {} tables of {} bytes; {} commits replayed from the log\n",
         dir.display(),
         print_moment(report.wall_ms),
         report.tables,

@@ -1,4 +1,5 @@
-//! `corering chaos`: orders faults from the leader of a running cluster, one after the other (docs/chaos.md).
+//! `corering chaos`: asks the leader of a running cluster to inject faults, one at a time
+//! (docs/chaos.md).
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use serde_json::{Value, json};
 use crate::cli::cluster::invitation;
 use crate::cli::locks::with_address;
 
-/// Between two attempts while the cluster is not whole.
+/// Delay between attempts while the cluster is not healthy.
 const PAUSE: Duration = Duration::from_millis(200);
 
 pub fn command() -> Command {
@@ -23,19 +24,19 @@ pub fn command() -> Command {
         Command::new(name).hide(true).arg(Arg::new("ms").required(true).value_parser(value_parser!(u64)))
     };
     with_address(Command::new("chaos"))
-        .about("Inject faults into a running cluster whose nodes all have `chaos = yes`, one at a time")
+        .about("Inject faults into a running cluster, one at a time; every node needs `chaos = yes`")
         .arg(
             Arg::new("faults")
                 .value_name("FAULT,...")
                 .required(true)
                 .value_delimiter(',')
                 .value_parser(Kind::ALL.map(Kind::name))
-                .help("The faults to draw from"),
+                .help("Faults to choose from at random"),
         )
-        .arg(flag("every", "TIME").value_parser(read_time).default_value("10m").help("From one fault to the next"))
-        .arg(flag("for", "TIME").value_parser(read_time).default_value("30s").help("Length of each, 30s at most"))
-        .arg(flag("count", "N").value_parser(value_parser!(u64).range(1..)).help("End after so many faults"))
-        .arg(flag("node", "NODE").help("The node that suffers them, by number or address [default: drawn each time]"))
+        .arg(flag("every", "TIME").value_parser(read_time).default_value("10m").help("Time from one fault to the next"))
+        .arg(flag("for", "TIME").value_parser(read_time).default_value("30s").help("Duration of each fault, at most 30s"))
+        .arg(flag("count", "N").value_parser(value_parser!(u64).range(1..)).help("Stop after this many faults"))
+        .arg(flag("node", "NODE").help("Target node, by number or address [default: drawn each time]"))
         .args_conflicts_with_subcommands(true)
         .subcommand_negates_reqs(true)
         .disable_help_subcommand(true)
@@ -46,11 +47,11 @@ pub fn command() -> Command {
         )
 }
 
-/// A number with `ms`, `s`, `m` or `h`.
+/// Parses a whole number followed by `ms`, `s`, `m` or `h`.
 fn read_time(text: &str) -> Result<Duration, String> {
     let in_unit = |(unit, ms): (&str, u64)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(ms);
     let ms = [("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000)].into_iter().find_map(in_unit);
-    ms.map(Duration::from_millis).ok_or_else(|| "a time is a whole number with ms, s, m or h".to_owned())
+    ms.map(Duration::from_millis).ok_or_else(|| "expected a whole number followed by ms, s, m or h".to_owned())
 }
 
 pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
@@ -67,12 +68,13 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
 fn inject(matches: &ArgMatches) -> Result<(), Failure> {
     let [every, time] = ["every", "for"].map(|name| matches.get_one::<Duration>(name).copied().unwrap_or_default());
     if time > TIME_MAX {
-        return Err(Failure::usage(format!("--for: a fault lasts {TIME_MAX:?} at most")));
+        return Err(Failure::usage(format!("--for: a fault lasts at most {TIME_MAX:?}")));
     }
     let faults: Vec<&String> = matches.get_many("faults").unwrap_or_default().collect();
     let node = matches.get_one::<String>("node");
     let order = json!({ "do": "chaos", "faults": faults, "node": node, "for_ms": time.as_millis() as u64 });
-    // A wrong address or password is told at once. Later the node may be the one that suffers.
+    // Fail at once on a wrong address or password. Later errors are retried, because this node may
+    // be the fault's target.
     invitation(matches)?;
     for nth in 0..matches.get_one::<u64>("count").copied().unwrap_or(u64::MAX) {
         if nth > 0 {
@@ -84,7 +86,7 @@ fn inject(matches: &ArgMatches) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Gives the order until a fault begins, and prints each new reason to wait.
+/// Repeats the request until a fault starts, and prints each new reason for waiting.
 fn next_fault(matches: &ArgMatches, order: &Value) -> Result<String, Failure> {
     let mut told = String::new();
     loop {

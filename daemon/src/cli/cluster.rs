@@ -1,4 +1,4 @@
-//! `corering cluster`: several nodes that are one database.
+//! `corering cluster`: shows the status of a cluster and changes its membership.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -15,35 +15,35 @@ use serde_json::json;
 
 use crate::cli::locks::{connect_as, with_address};
 
-/// How long an order is given again while the lead moves.
+/// How long a request is retried during a leader change.
 const TRIES: Duration = Duration::from_secs(20);
 const PAUSE: Duration = Duration::from_millis(50);
 
 pub fn command() -> Command {
     let node =
-        || Arg::new("node").value_name("NODE").required(true).help("Its number or address, as the table has them");
+        || Arg::new("node").value_name("NODE").required(true).help("Node number or address, as shown by `corering cluster`");
     with_address(Command::new("cluster"))
-        // They hold before and after the subcommand.
+        // The flags are accepted before and after the subcommand.
         .mut_args(|flag| flag.global(true))
         .about("Show cluster status, create a cluster, or change its members")
         .subcommand(
             Command::new("start")
-                .about("Make the database of a running server the first copy of a cluster, and invite other nodes"),
+                .about("Turn a running server into the first node of a cluster, and print an invitation for other nodes"),
         )
-        .subcommand(Command::new("invite").about("Print how another node joins, within an hour"))
-        .subcommand(Command::new("lead").about("Give the lead to a node").arg(node()))
+        .subcommand(Command::new("invite").about("Print the command with which another node can join; valid for one hour"))
+        .subcommand(Command::new("lead").about("Transfer leadership to a node").arg(node()))
         .subcommand(
             Command::new("drain")
-                .about("Prepare a node for being stopped; refused if writes would stop without it")
+                .about("Prepare a node for shutdown; refused if the cluster could not accept writes without it")
                 .arg(node()),
         )
-        .subcommand(Command::new("resume").about("End the drain of a node without a restart").arg(node()))
+        .subcommand(Command::new("resume").about("Cancel the drain of a node without restarting it").arg(node()))
         .subcommand(
-            Command::new("remove").about("Remove a node for good; refused if writes would stop without it").arg(node()),
+            Command::new("remove").about("Remove a node permanently; refused if the cluster could not accept writes without it").arg(node()),
         )
         .subcommand(
             Command::new("alone")
-                .about("Make an ordinary database of a stopped node's directory, with everything that it has")
+                .about("Convert a stopped node's directory into a standalone database, keeping all of its data")
                 .arg(Arg::new("dir").value_name("DIR").required(true).value_parser(value_parser!(PathBuf))),
         )
 }
@@ -70,12 +70,12 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
             if let Ok(Some(last)) = last {
                 exit::print(format_args!("{last}\n"))?;
             }
-            exit::print(format_args!("{} is an ordinary database: `corering serve` serves it\n", dir.display()))
+            exit::print(format_args!("{} is now a standalone database; start it with `corering serve`\n", dir.display()))
         }
         _ => {
             let status = call(matches, &["CLUSTER", "STATUS"])?;
             exit::print(format_args!("{}", table(&status)))?;
-            let down = "CLUSTERDOWN this node reaches no leader; the table is its own view";
+            let down = "CLUSTERDOWN this node reaches no leader; the table shows its local view";
             if is_from_leader(&status) || leader(&status).is_some_and(|leader| !is_unreachable(&status, leader)) {
                 Ok(())
             } else {
@@ -96,12 +96,13 @@ fn call(matches: &ArgMatches, words: &[&str]) -> Result<Value, Failure> {
     })
 }
 
-/// An invitation by the node that leads, through the node that the flags name.
+/// Gets an invitation from the leader, through the node that the flags name.
 pub fn invitation(matches: &ArgMatches) -> Result<String, Failure> {
     Ok(text(&call(matches, &["CLUSTER", "INVITE"])?))
 }
 
-/// Gives an order to the leader, and again while it says to wait. Only the first connection has to succeed.
+/// Sends a request to the leader, and retries while the leader asks to wait. Only the first
+/// connection must succeed.
 fn insist(matches: &ArgMatches, order: &serde_json::Value) -> Result<String, Failure> {
     let (until, mut invited) = (Instant::now() + TRIES, Ok(invitation(matches)?));
     loop {
@@ -119,8 +120,8 @@ fn invite(how: &str, matches: &ArgMatches) -> Result<(), Failure> {
     let text = String::from_utf8_lossy(reply.as_bytes().unwrap_or_default()).into_owned();
     exit::print(format_args!(
         "On another machine, within an hour:\n\n  corering serve --bind ADDRESS --join {text}\n\n\
-         ADDRESS is one of that machine, by which the other nodes reach it.\n\
-         Add this node's password, users and TLS settings: a node that protects the data less is refused.\n"
+         ADDRESS is the address at which the other nodes can reach that machine.\n\
+         Add this node's password, users and TLS settings: a node with weaker security is refused.\n"
     ))
 }
 
@@ -140,12 +141,12 @@ fn items<'a>(value: &'a Value, name: &str) -> &'a [Value] {
     field(value, name).as_array().unwrap_or_default()
 }
 
-/// The leader's number.
+/// The leader's node number.
 fn leader(status: &Value) -> Option<&Value> {
     items(status, "nodes").iter().find(|node| text(field(node, "does")) == "leads").map(|node| field(node, "node"))
 }
 
-/// In older releases only the leader answers, and it does not say so.
+/// In older releases only the leader replies, and the reply has no `answered_by`.
 fn is_from_leader(status: &Value) -> bool {
     leader(status).is_some_and(|leader| [leader, &Value::Null].contains(&field(status, "answered_by")))
 }
@@ -158,7 +159,7 @@ fn table(status: &Value) -> String {
     let row = |[number, address, version, does, copy, behind]: [&str; 6]| {
         format!("{number:<5} {address:<22} {version:<8} {does:<8} {copy:<8} {behind}").trim_end().to_owned() + "\n"
     };
-    let mut shown = row(["node", "address", "version", "does", "copy", "behind"]);
+    let mut shown = row(["node", "address", "version", "role", "replica", "behind"]);
     let transfers = items(status, "transfers");
     for node in items(status, "nodes") {
         let number = field(node, "node");
@@ -169,9 +170,9 @@ fn table(status: &Value) -> String {
             // Only the leader knows how far behind a node is.
             _ if !is_from_leader(status) && !is_unreachable(status, number) => ("-", String::new()),
             None => ("silent", String::new()),
-            Some(0) => ("whole", "-".to_owned()),
-            Some(1) => ("near", "1 entry".to_owned()),
-            Some(entries) => (if entries < 1000 { "near" } else { "fills" }, format!("{entries} entries")),
+            Some(0) => ("in-sync", "-".to_owned()),
+            Some(1) => ("lagging", "1 entry".to_owned()),
+            Some(entries) => (if entries < 1000 { "lagging" } else { "syncing" }, format!("{entries} entries")),
         };
         let [number, address, version, does] =
             ["node", "address", "version", "does"].map(|name| text(field(node, name)));
@@ -184,7 +185,7 @@ fn table(status: &Value) -> String {
             bytes_total: bytes("bytes_total"),
         }) + " sent";
         let [number, address] = ["node", "address"].map(|name| text(field(transfer, name)));
-        shown += &row([&number, &address, "-", "joins", "fills", &progress]);
+        shown += &row([&number, &address, "-", "joins", "syncing", &progress]);
     }
     let _ = writeln!(shown, "\n{}", text(field(status, "advice")));
     for warning in items(status, "warnings") {
@@ -214,9 +215,9 @@ mod tests {
         let status = Value::Map(vec![(text("nodes"), Value::Array(nodes)), (text("advice"), text("all is well"))]);
         assert_eq!(
             table(&status),
-            "node  address                version  does     copy     behind\n\
-             0     10.0.0.0:6380          0.1.0    leads    whole    -\n\
-             1     10.0.0.1:6380          0.1.0    votes    near     3 entries\n\
+            "node  address                version  role     replica  behind\n\
+             0     10.0.0.0:6380          0.1.0    leads    in-sync  -\n\
+             1     10.0.0.1:6380          0.1.0    votes    lagging  3 entries\n\
              2     10.0.0.2:6380          0.1.0    follows  silent\n\nall is well\n"
         );
     }

@@ -14,7 +14,7 @@ use crate::moment::print_moment;
 pub struct LastEntry(copy::LastEntry);
 
 impl LastEntry {
-    /// `None`: the directory is no node's.
+    /// `None` if the directory does not belong to a cluster node.
     pub fn of(dir: &Path) -> Result<Option<LastEntry>, Error> {
         Ok(last_entry(&Machine::new(dir, false)?.fs())?.map(LastEntry))
     }

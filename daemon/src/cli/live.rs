@@ -1,4 +1,4 @@
-//! `corering stat --live`: what a running server does, and where the time of its writes goes.
+//! `corering stat --live`: the activity of a running server, and its write latency by stage.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -10,7 +10,7 @@ use corering_exec::exit::Failure;
 
 use crate::cli::locks::{Connection, connect, with_address};
 
-/// Adds its flags to those of `stat`.
+/// Adds the flags of `--live` to `stat`.
 pub fn with_flags(command: Command) -> Command {
     let flag = |name: &'static str, value: &'static str, help: &'static str| {
         Arg::new(name).long(name).value_name(value).help(help).requires("live")
@@ -20,11 +20,11 @@ pub fn with_flags(command: Command) -> Command {
             Arg::new("live")
                 .long("live")
                 .action(clap::ArgAction::SetTrue)
-                .help("Ask a running server, again and again"),
+                .help("Poll a running server repeatedly"),
         )
-        .arg(flag("interval", "SECONDS", "Time between two looks").value_parser(value_parser!(f64)).default_value("1"))
+        .arg(flag("interval", "SECONDS", "Time between samples").value_parser(value_parser!(f64)).default_value("1"))
         .arg(
-            flag("looks", "N", "Look so many times [default: until interrupted]")
+            flag("looks", "N", "Number of samples [default: until interrupted]")
                 .value_parser(value_parser!(u64).range(1..)),
         )
 }
@@ -32,7 +32,7 @@ pub fn with_flags(command: Command) -> Command {
 pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
     let seconds = matches.get_one::<f64>("interval").copied().unwrap_or(1.0);
     let interval = Duration::try_from_secs_f64(seconds)
-        .map_err(|_| Failure::usage(format!("--interval {seconds}: give seconds, more than zero")))?;
+        .map_err(|_| Failure::usage(format!("--interval {seconds}: expected a positive number of seconds")))?;
     let looks = matches.get_one::<u64>("looks").copied().unwrap_or(u64::MAX);
     let mut connection = connect(matches)?;
     let mut before: Option<Fields> = None;
@@ -50,13 +50,13 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
     Ok(())
 }
 
-/// INFO, by field.
+/// The fields of INFO, by name.
 type Fields = BTreeMap<String, String>;
 
 fn fields(connection: &mut Connection) -> Result<Fields, Failure> {
     let reply = connection.call(&["INFO", "stats", "stages", "clients", "persistence", "transactions", "locks"])?;
     let text =
-        reply.as_bytes().ok_or_else(|| Failure::new(exit::DISK, "INFO was answered with something else than text"))?;
+        reply.as_bytes().ok_or_else(|| Failure::new(exit::DISK, "the reply to INFO is not a string"))?;
     Ok(parse(&String::from_utf8_lossy(text)))
 }
 
@@ -67,7 +67,7 @@ fn parse(text: &str) -> Fields {
 
 const STAGES: [&str; 5] = ["hopped", "appended", "queued", "durable", "applied"];
 
-/// The parts of a field such as `count=1,p50=2.5`.
+/// Splits a field such as `count=1,p50=2.5` into its parts.
 fn parts(value: &str) -> BTreeMap<&str, &str> {
     value.split(',').filter_map(|part| part.split_once('=')).collect()
 }
@@ -107,14 +107,15 @@ fn as_text(now: &Fields, before: Option<&Fields>, interval: Duration) -> String 
     shown
 }
 
-/// What became of transactions; rates since the last look, the rest since the server's start.
+/// Formats the transaction statistics. Rates are since the previous sample; the other counts are
+/// since the server started.
 fn transactions(now: &Fields, rate: &dyn Fn(&str) -> f64) -> String {
     let text = |name: &str| now.get(name).map_or("?", String::as_str);
     let aborted = ["changed", "kept", "wounded", "too_old"];
     let reasons: Vec<String> =
         aborted.iter().map(|why| format!("{} {}", text(&format!("transactions_aborted_{why}")), why)).collect();
     format!(
-        "transactions: {:.0} commits/s, {:.0} EXEC/s; aborted {}, {} failed, {} rolled back, {} run again; {} waits for keys; \
+        "transactions: {:.0} commits/s, {:.0} EXEC/s; aborted {}, {} failed, {} rolled back, {} retried; {} key lock waits; \
          {} open, the oldest for {} ms; {} EXEC refused by WATCH\n",
         rate("transactions_committed"),
         rate("exec_committed"),
@@ -129,11 +130,11 @@ fn transactions(now: &Fields, rate: &dyn Fn(&str) -> f64) -> String {
     )
 }
 
-/// As of transactions, of locks.
+/// Formats the lock statistics, like those of transactions.
 fn locks(now: &Fields, rate: &dyn Fn(&str) -> f64) -> String {
     let text = |name: &str| now.get(name).map_or("?", String::as_str);
     format!(
-        "locks: {:.0} grants/s, {} held, {} wait, {} sessions; waits p50 {} ms, p99 {} ms, max {} ms; {} refused, {} timed out, \
+        "locks: {:.0} grants/s, {} held, {} waiting, {} sessions; waits p50 {} ms, p99 {} ms, max {} ms; {} refused, {} timed out, \
          {} cancelled, {} deadlocks; {} expired, {} lost with their session, {} writes fenced\n",
         rate("lock_grants"),
         text("lock_holds"),
@@ -152,7 +153,7 @@ fn locks(now: &Fields, rate: &dyn Fn(&str) -> f64) -> String {
     )
 }
 
-/// A line of JSON for each look.
+/// Formats one sample as a line of JSON.
 fn as_json(now: &Fields) -> String {
     let value = |(name, value): (&String, &String)| {
         let json = match value.parse::<f64>() {
@@ -195,7 +196,7 @@ mod tests {
             text_of_locks.contains("locks: 5 grants/s, 4 held") && text_of_locks.contains("2 writes fenced"),
             "{text_of_locks}"
         );
-        let durable = text.lines().find(|line| line.trim_start().starts_with("durable")).expect("a line of it");
+        let durable = text.lines().find(|line| line.trim_start().starts_with("durable")).expect("a line for the durable stage");
         assert_eq!(
             durable.split_whitespace().collect::<Vec<_>>(),
             ["durable", "3", "31.500", "40.000", "41.000", "42.000"]

@@ -1,4 +1,4 @@
-//! The command line. The flags of `serve` are made from the table of settings.
+//! The command line. The flags of `serve` are generated from the table of settings.
 
 pub mod backup;
 pub mod bench;
@@ -21,7 +21,7 @@ does not allow what is needed; 4 the disk failed or is full; 5 the directory or 
 pub fn command() -> Command {
     Command::new("corering")
         .version(env!("CARGO_PKG_VERSION"))
-        .about("A durable key-value store that speaks Redis's protocol")
+        .about("A durable key-value store that speaks the Redis protocol")
         .after_help(EXIT_STATUSES)
         .subcommand_required(true)
         .arg_required_else_help(true)
@@ -42,8 +42,8 @@ fn serve() -> Command {
     Command::new("serve")
         .about("Serve a database to Redis clients")
         .after_help(
-            "Each flag is also a key of the configuration file (TOML) and an environment variable: --tcp-keepalive is \
-             tcp_keepalive there and CORERING_TCP_KEEPALIVE here. Flags win over the environment, that over the file.",
+            "Each flag is also a key in the configuration file (TOML) and an environment variable: --tcp-keepalive is \
+             tcp_keepalive and CORERING_TCP_KEEPALIVE. Flags override the environment, which overrides the file.",
         )
         .arg(
             Arg::new("config")
@@ -56,7 +56,7 @@ fn serve() -> Command {
             Arg::new("check")
                 .long("check")
                 .action(ArgAction::SetTrue)
-                .help("Only say whether the settings are right, and end; nothing is opened"),
+                .help("Validate the settings and exit, without opening the database"),
         )
         .args(flags)
         .args(corering_exec::config::redis_flags())
@@ -68,9 +68,9 @@ fn is_flag(setting: &Setting) -> bool {
 
 fn flag(setting: &'static Setting) -> Arg {
     let action = if setting.list { ArgAction::Append } else { ArgAction::Set };
-    // A value may begin with a dash: a password does, and an address that may be missing, and -1.
+    // Some values may start with a dash: a password, an optional address, and -1.
     let argument = Arg::new(setting.name).long(setting.name).value_name(setting.value_name).help(setting.help);
-    // As the key of the file may be written.
+    // Also accept the spelling with underscores, as the file does.
     let argument = if setting.name.contains('-') { argument.alias(setting.name.replace('-', "_")) } else { argument };
     argument
         .action(action)

@@ -1,4 +1,4 @@
-//! `corering check` and `corering stat`: what can be told of a database that nobody has open.
+//! `corering check` and `corering stat`: verify and inspect a closed database.
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -22,7 +22,7 @@ fn with_dir(command: Command) -> Command {
                 .value_name("DIR")
                 .required(true)
                 .value_parser(value_parser!(PathBuf))
-                .help("The directory of the database; nobody may have it open"),
+                .help("Database directory; no process may have it open"),
         )
         .arg(Arg::new("json").long("json").action(ArgAction::SetTrue).help("Print the result as JSON"))
 }
@@ -30,19 +30,19 @@ fn with_dir(command: Command) -> Command {
 pub fn check_command() -> Command {
     with_dir(
         Command::new("check")
-            .about("Verify every byte of a closed database or of a backup, and say what is wrong and where")
-            .after_help("Nothing is written or repaired. Exit status 0: no damage; 2: damage, each place of it named."),
+            .about("Verify every byte of a closed database or a backup, and report any damage")
+            .after_help("Nothing is written or repaired. The exit status is 0 if there is no damage, and 2 if there is; each location is listed."),
     )
 }
 
 pub fn stat_command() -> Command {
     let command = Command::new("stat")
-        .about("Tell the size and state of a closed database, without reading its data, or what a running server does");
+        .about("Show the size and state of a closed database without reading its data, or the activity of a running server");
     live::with_flags(with_dir(command)).mut_arg("dir", |dir| dir.required(false).required_unless_present("live"))
 }
 
 fn dir(matches: &ArgMatches) -> Result<PathBuf, Failure> {
-    // clap has seen to it that there is one.
+    // clap has already checked that it is present.
     let dir = matches.get_one::<PathBuf>("dir").cloned().unwrap_or_default();
     directories::require("the directory", &dir).map(|()| dir)
 }
@@ -84,16 +84,17 @@ pub fn run_stat(matches: &ArgMatches) -> Result<(), Failure> {
     }
 }
 
-/// Files that are written to cannot be judged: says what can be done instead.
+/// Converts an error. Files that are in use cannot be checked, so a lock error gets a hint about
+/// alternatives.
 fn while_open(error: Error) -> Failure {
     let mut failure = Failure::from(error.clone());
     if matches!(error, Error::Locked { .. }) {
-        failure.message += ", or look at a snapshot of the file system; `corering stat --live` asks a running server";
+        failure.message += ", or use a file system snapshot; `corering stat --live` queries a running server";
     }
     failure
 }
 
-/// A path inside the database, for people.
+/// Formats a path relative to the database directory.
 fn shown(path: &Path, dir: &Path) -> String {
     path.strip_prefix(dir).unwrap_or(path).display().to_string()
 }

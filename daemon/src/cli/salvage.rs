@@ -1,4 +1,4 @@
-//! `corering salvage`: what is whole of a damaged database, as a new one.
+//! `corering salvage`: copies the intact data of a damaged database into a new one.
 
 use std::path::PathBuf;
 
@@ -15,15 +15,15 @@ pub fn command() -> Command {
         Arg::new(name).value_name(value).required(true).value_parser(value_parser!(PathBuf)).help(help)
     };
     Command::new("salvage")
-        .about("Copy what is whole of a damaged, closed database or backup into a new one, and list what is not")
-        .arg(dir("dir", "DIR", "The directory of the damaged database or backup, which is only read"))
-        .arg(dir("new", "NEW", "Where the new database is made; missing or empty"))
+        .about("Copy the intact data of a damaged, closed database or backup into a new database, and list what is lost")
+        .arg(dir("dir", "DIR", "Directory of the damaged database or backup; it is not modified"))
+        .arg(dir("new", "NEW", "Directory for the new database; must be missing or empty"))
         .arg(Arg::new("json").long("json").action(ArgAction::SetTrue).help("Print the result as JSON"))
-        .after_help("Exit status 0: all of it was whole; 2: something is lost, and listed; the new database can be used in both cases.")
+        .after_help("The exit status is 0 if all data was intact, and 2 if some was lost; each loss is listed. The new database is usable in both cases.")
 }
 
 pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
-    // clap has seen to it that both are there.
+    // clap has already checked that both are present.
     let path = |name: &str| matches.get_one::<PathBuf>(name).cloned().unwrap_or_default();
     let (dir, new) = (path("dir"), path("new"));
     directories::require("the directory", &dir)?;

@@ -1,16 +1,16 @@
-//! Which events of keys are told (notify-keyspace-events).
+//! Keyspace notification classes (`notify-keyspace-events`).
 
-/// The classes of events that are told, and how.
+/// The event classes to publish, and the channels to publish them on.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct EventClasses(u16);
 
-/// Letters as Redis has them. Modules have no events here.
+/// Redis's class letters. There are no module events here.
 const LETTERS: &str = "g$lshzxetdKEmn";
 
-/// `K` and `E`: by the key's channel, by the event's.
+/// The bits of `K` (keyspace channel) and `E` (keyevent channel).
 const TOLD: u16 = 0b11 << 10;
 
-/// What `A` stands for.
+/// The classes that `A` stands for.
 const ALL: &str = "g$lshzxetd";
 
 impl EventClasses {
@@ -29,7 +29,7 @@ impl EventClasses {
         LETTERS.find(letter).is_some_and(|bit| self.0 >> bit & 1 == 1)
     }
 
-    /// Whether anything is told at all. Asked at each write.
+    /// Whether notifications are enabled at all. Checked on every write.
     pub fn tells(self) -> bool {
         self.0 & TOLD != 0
     }

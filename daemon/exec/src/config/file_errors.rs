@@ -24,7 +24,7 @@ pub(super) fn syntax_error(text: &str, offset: usize, message: &str) -> String {
         (Some(setting), _) if !is_redis_syntax => return format!("{place}, in `{}`: {message}", setting.name),
         (Some(setting), _) if is_secret(setting.name) => format!("write `{} = \"...\"`", setting.name),
         (Some(setting), _) => format!("write `{} = {:?}`", setting.name, value.trim_matches('"')),
-        (None, Some(hint)) if is_redis_syntax => format!("`{name}` is no setting here: {hint}"),
+        (None, Some(hint)) if is_redis_syntax => format!("`{name}` is not a setting here: {hint}"),
         (None, _) => return format!("{place}: {message}"),
     };
     format!("{place}: this looks like a redis.conf, but the file must be TOML; {advice}")
@@ -33,5 +33,5 @@ pub(super) fn syntax_error(text: &str, offset: usize, message: &str) -> String {
 /// The message for a file that is valid UTF-8 only up to the end of `valid`.
 pub(super) fn encoding_error(valid: &[u8]) -> String {
     let line = valid.iter().filter(|byte| **byte == b'\n').count() + 1;
-    format!("line {line} is not UTF-8; save the file in that encoding")
+    format!("line {line} is not UTF-8; save the file as UTF-8")
 }

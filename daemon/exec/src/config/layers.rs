@@ -1,4 +1,5 @@
-//! Puts the layers together: file, then environment, then flags, each over the one before.
+//! Merges the configuration layers: file, then environment, then flags. Each overrides the previous
+//! one.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,14 +12,14 @@ use super::settings::Settings;
 use super::table::{self, Change, SETTINGS, Setting, find};
 use super::{file_errors, redis};
 
-/// Environment variables of settings begin so.
+/// Prefix of the environment variables that hold settings.
 const PREFIX: &str = "CORERING_";
-/// Names the file, as `--config` does.
+/// Names the configuration file, like `--config`.
 const CONFIG_VARIABLE: &str = "CORERING_CONFIG";
-/// The tests' own switches, no settings.
+/// Prefix of test switches, which are not settings.
 const TEST_PREFIX: &str = "CORERING_TEST_";
 
-/// Where a value was found.
+/// The layer that a value came from.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Source {
     File(PathBuf),
@@ -41,19 +42,19 @@ pub enum ConfigError {
         source: Source,
         meant: Option<&'static str>,
     },
-    /// A setting of Redis's, and what to do instead.
+    /// A Redis setting that does not exist here, with advice on what to use instead.
     OfRedis {
         name: String,
         source: Source,
         hint: &'static str,
     },
-    /// One setting by two spellings of its name.
+    /// One setting given under two spellings of its name.
     Twice {
         first: String,
         second: String,
         source: Source,
     },
-    /// A list, table or date where the setting takes none.
+    /// A list, table or date for a setting that does not accept one.
     WrongType {
         name: String,
         source: Source,
@@ -79,15 +80,15 @@ impl fmt::Display for ConfigError {
             ConfigError::CannotRead { path, why } => write!(f, "cannot read {}: {why}", path.display()),
             ConfigError::NotToml { path, why } => write!(f, "{}: {why}", path.display()),
             ConfigError::Unknown { name, source, meant } => {
-                write!(f, "{} is no setting", named(name, source))?;
+                write!(f, "{} is not a setting", named(name, source))?;
                 match meant {
                     Some(meant) => write!(f, "; did you mean `{meant}`?"),
                     None => Ok(()),
                 }
             }
-            ConfigError::OfRedis { name, source, hint } => write!(f, "{} is no setting: {hint}", named(name, source)),
+            ConfigError::OfRedis { name, source, hint } => write!(f, "{} is not a setting: {hint}", named(name, source)),
             ConfigError::Twice { first, second, source } => {
-                write!(f, "{} is the same setting as `{first}`: give one of them", named(second, source))
+                write!(f, "{} is the same setting as `{first}`: specify only one", named(second, source))
             }
             ConfigError::WrongType { name, source, found, takes_list } => {
                 let wanted =
@@ -103,17 +104,18 @@ impl fmt::Display for ConfigError {
 
 impl std::error::Error for ConfigError {}
 
-/// Values by the setting's name, as one layer gives them.
+/// The values of one layer: each setting, its name as written, and its values.
 type Layer = Vec<(&'static Setting, String, Vec<String>)>;
 
-/// Settings, and what whoever gave them should know.
+/// The loaded settings, and warnings for the operator.
 #[derive(Debug)]
 pub struct Loaded {
     pub settings: Settings,
     pub warnings: Vec<String>,
 }
 
-/// The settings out of the defaults, the file (named by `file` or the environment), `environment` and `flags`.
+/// Builds the settings from the defaults, the file (named by `file` or the environment),
+/// `environment` and `flags`.
 pub fn load(
     file: Option<&Path>,
     environment: impl IntoIterator<Item = (String, String)>,
@@ -128,7 +130,8 @@ pub fn load(
     if let Some(path) = file {
         apply(&mut settings, file_layer(&path, &mut warnings)?, &Source::File(path))?;
     }
-    // What a flag says need not make sense in the environment, which others fill, too.
+    // A variable that a flag overrides need not be valid, because other software also fills the
+    // environment.
     layer.retain(|(setting, ..)| flags.iter().all(|(flag, _)| flag.name != setting.name));
     no_setting_twice(&layer, &Source::Environment)?;
     apply(&mut settings, layer, &Source::Environment)?;
@@ -141,7 +144,8 @@ pub fn load(
     Ok(Loaded { settings, warnings })
 }
 
-/// Warns of `user = ["name", "on", ">password"]`, which defines three users. Such names are valid, so it is no error.
+/// Warns about `user = ["name", "on", ">password"]`, which defines three users. Such names are
+/// valid, so it is not an error.
 fn rule_as_user_name(users: &[String]) -> Option<String> {
     let is_rule = |line: &String| {
         line.starts_with(['#', '!', '~', '%', '&', '+', '-', '(']) || matches!(line.as_str(), "on" | "off" | "nopass")
@@ -169,7 +173,7 @@ fn apply(settings: &mut Settings, layer: Layer, source: &Source) -> Result<(), C
             (setting.set)(settings, &value).map_err(|why| ConfigError::Bad {
                 name: name.clone(),
                 source: source.clone(),
-                // A password does not belong in a message.
+                // Keep passwords out of the message.
                 value: if file_errors::is_secret(setting.name) { "…".to_owned() } else { value },
                 why: why.0,
             })?;
@@ -183,7 +187,7 @@ fn file_layer(path: &Path, warnings: &mut Vec<String>) -> Result<Layer, ConfigEr
         .map_err(|why| ConfigError::CannotRead { path: path.to_path_buf(), why: why.to_string() })?;
     let source = Source::File(path.to_path_buf());
     let not_toml = |why| ConfigError::NotToml { path: path.to_path_buf(), why };
-    // Syntax first: it tells more about a redis.conf than its encoding does.
+    // Check the syntax first: for a redis.conf, that error is more useful than an encoding error.
     let text = String::from_utf8_lossy(&bytes);
     let table = DeTable::parse(&text).map_err(|why| {
         not_toml(file_errors::syntax_error(&text, why.span().map_or(0, |span| span.start), why.message()))
@@ -214,7 +218,7 @@ fn file_layer(path: &Path, warnings: &mut Vec<String>) -> Result<Layer, ConfigEr
     Ok(layer)
 }
 
-/// Whether `value` has a number whose text as a setting differs from its spelling in `file`.
+/// Whether `value` contains a number whose text as a setting differs from its spelling in `file`.
 fn is_respelled(value: &Spanned<DeValue<'_>>, setting: &Setting, file: &str) -> bool {
     match value.get_ref() {
         DeValue::Array(items) => items.iter().any(|item| is_respelled(item, setting, file)),
@@ -235,11 +239,11 @@ fn kind(value: &DeValue<'_>, setting: &Setting) -> &'static str {
     }
 }
 
-/// The value's texts, as they would stand in a flag.
+/// Converts a TOML value to the strings that the equivalent flags would carry.
 fn texts(value: &DeValue<'_>, setting: &Setting) -> Option<Vec<String>> {
     match value {
         DeValue::String(text) => Some(vec![text.to_string()]),
-        // Permissions are written as in a shell: 0o700 and 700 are the same.
+        // Permissions are octal, as in a shell: 0o700 and 700 are the same.
         DeValue::Integer(n) if n.radix() == 10 || n.radix() == 8 && setting.value_name == "OCTAL" => {
             Some(vec![n.as_str().to_owned()])
         }
@@ -256,7 +260,7 @@ fn texts(value: &DeValue<'_>, setting: &Setting) -> Option<Vec<String>> {
     }
 }
 
-/// The variables that are settings, and warnings of those that look as if they should be.
+/// Returns the variables that are settings, and warnings about the unrecognized ones.
 fn environment_layer(variables: BTreeMap<String, String>) -> (Layer, Vec<String>) {
     let (mut layer, mut warnings) = (Vec::new(), Vec::new());
     for (variable, value) in variables {
@@ -277,8 +281,10 @@ fn environment_layer(variables: BTreeMap<String, String>) -> (Layer, Vec<String>
     (layer, warnings)
 }
 
-/// Kubernetes and Docker's links tell each container of the services beside it, and one of these may be called `corering`:
-/// `CORERING_SERVICE_HOST=10.0.0.11`, `CORERING_PORT=tcp://10.0.0.11:6380`, `CORERING_PORT_6380_TCP_ADDR=10.0.0.11`, `CORERING_NAME=/web/corering`.
+/// Whether the variable comes from service discovery. Kubernetes and Docker links set such
+/// variables for each neighbouring service, and one may be called `corering`:
+/// `CORERING_SERVICE_HOST=10.0.0.11`, `CORERING_PORT=tcp://10.0.0.11:6380`,
+/// `CORERING_PORT_6380_TCP_ADDR=10.0.0.11`, `CORERING_NAME=/web/corering`.
 fn tells_of_a_service(variable: &str, value: &str) -> bool {
     let is_address = ["tcp://", "udp://", "sctp://"].iter().any(|scheme| value.starts_with(scheme));
     let of_a_port = || {
@@ -305,7 +311,7 @@ fn settable(name: &str, source: &Source) -> Result<&'static Setting, ConfigError
     }
 }
 
-/// The setting whose name looks most like `name`, if one does.
+/// The setting whose name is most similar to `name`, if any is similar enough.
 fn closest(name: &str) -> Option<&'static str> {
     let name = name.to_ascii_lowercase().replace('_', "-");
     SETTINGS
@@ -331,7 +337,7 @@ mod tests {
         file
     }
 
-    /// Without warnings.
+    /// Loads the settings and asserts that there are no warnings.
     fn load(
         file: Option<&Path>,
         environment: Vec<(String, String)>,
@@ -382,7 +388,7 @@ mod tests {
         let path = file("prot = 1");
         let text = load(Some(path.path()), vec![], vec![]).unwrap_err().to_string();
         assert!(text.contains("`prot`") && text.contains("did you mean `port`?"), "{text}");
-        // Others put names there, too.
+        // Only a warning, because other software also sets variables.
         let warnings = super::load(None, environment(&[("CORERING_SHARD", "1")]), vec![]).unwrap().warnings;
         assert!(warnings[0].contains("CORERING_SHARD") && warnings[0].contains("`shards`"), "{warnings:?}");
         assert!(load(None, environment(&[("CORERING_TEST_X", "1")]), vec![]).is_ok());
@@ -424,7 +430,7 @@ mod tests {
         assert_eq!(load(None, service, vec![]).unwrap(), Settings::default());
         assert_eq!(load(None, environment(&[("CORERING_PORT", "7")]), vec![]).unwrap().port, 7);
         assert!(load(None, environment(&[("CORERING_PORT", "seven")]), vec![]).is_err());
-        // What a flag says is not looked for elsewhere.
+        // A variable that a flag overrides is not parsed.
         assert_eq!(load(None, environment(&[("CORERING_PORT", "seven")]), vec![flag("port", &["8"])]).unwrap().port, 8);
     }
 

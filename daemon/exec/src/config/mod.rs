@@ -1,7 +1,7 @@
-//! What can be set, and where it came from: flags before environment before file before defaults.
+//! Server configuration. In order of precedence: flags, environment, file, defaults.
 //!
-//! Guards: a name in a file or a flag that no setting has is an error that says the name and its place. In the environment, where others put
-//! names too, it is a warning.
+//! Guards: an unknown setting in a file or flag is an error that gives its name and source. In the
+//! environment, which other software also fills, it is a warning.
 
 mod events;
 mod file_errors;
@@ -20,21 +20,21 @@ pub use self::values::BadValue;
 
 use self::redis::{OTHER_NAMES, REDIS_SETTINGS, RedisSetting};
 
-/// Databases that SELECT knows; each is a keyspace of the engine.
+/// Number of databases that SELECT accepts. Each is a keyspace of the engine.
 pub const DATABASES: u16 = 16;
 
-/// As Redis refuses to change a setting while it runs.
+/// Redis's error for a setting that cannot change at runtime.
 pub const IMMUTABLE: &str = "can't set immutable config";
 
-/// What to do for want of a `maxmemory`.
-pub const NO_EVICTION: &str = "there is no eviction: data is kept on disk, not only in memory, and keys go when they are deleted or expire. \
-    Leave maxmemory at 0, and give the keys of a cache a time to live (SET ... EX)";
+/// Advice for users who set `maxmemory`.
+pub const NO_EVICTION: &str = "there is no eviction: data is stored on disk, and keys stay until they are deleted or expire. \
+    Leave maxmemory at 0, and give cache keys a time to live (SET ... EX)";
 
-/// What to do for want of `min-replicas-to-write`.
-const NO_REPLICAS: &str = "there are no replicas of Redis's kind, so only 0 is accepted. \
+/// Advice for users who set `min-replicas-to-write`.
+const NO_REPLICAS: &str = "Redis-style replication is not supported, so only 0 is accepted. \
     In a cluster (`corering cluster`) a write is acknowledged once a quorum has it";
 
-/// A setting that CONFIG knows, of ours or of Redis's.
+/// A parameter of CONFIG: a native setting, or one accepted for Redis compatibility.
 #[derive(Clone, Copy)]
 pub enum Known {
     Ours(&'static Setting),
@@ -56,7 +56,7 @@ impl Known {
         }
     }
 
-    /// Change it in a running server. The value that it has is always taken.
+    /// Changes the setting in a running server. Its current value is always accepted.
     pub fn change(self, settings: &mut Settings, value: &str) -> Result<(), BadValue> {
         let before = self.get(settings);
         if value == before {
@@ -69,7 +69,7 @@ impl Known {
         if matches!(setting.change, Change::AtRuntime | Change::Alias) {
             return (setting.set)(settings, value);
         }
-        // The same may be written in several ways.
+        // The same value may have several spellings.
         let mut other = settings.clone();
         table::clear(setting, &mut other);
         let is_same = (setting.set)(&mut other, value).is_ok() && (setting.get)(&other) == before;
@@ -77,7 +77,7 @@ impl Known {
     }
 }
 
-/// The setting that CONFIG calls `name`.
+/// Looks up a CONFIG parameter by name or alias.
 pub fn known(name: &str) -> Option<Known> {
     let redis =
         |name: &str| REDIS_SETTINGS.iter().find(|setting| setting.name.eq_ignore_ascii_case(name)).map(Known::Redis);
@@ -85,7 +85,7 @@ pub fn known(name: &str) -> Option<Known> {
     known(name).or_else(|| known(OTHER_NAMES.iter().find(|(other, _)| other.eq_ignore_ascii_case(name))?.1))
 }
 
-/// All names that CONFIG knows, each once.
+/// All parameter names of CONFIG, without duplicates.
 pub fn known_names() -> impl Iterator<Item = &'static str> {
     let redis = REDIS_SETTINGS.iter().map(|setting| setting.name).chain(OTHER_NAMES.iter().map(|(name, _)| *name));
     SETTINGS.iter().map(|setting| setting.name).chain(redis.filter(|name| find(name).is_none()))

@@ -1,13 +1,14 @@
-//! Redis's settings that mean nothing here. Its clients and their operators set them and ask for them: each is taken if Redis would take it,
-//! and given back.
+//! Redis settings that have no effect here. Clients and operators still set and read them, so each
+//! accepts the values that Redis accepts and reports them back.
 //!
-//! A name that has a row in `table.rs` is not looked for here, so that a setting which gets a meaning needs a row there and no more.
+//! A row in `table.rs` takes precedence over one here, so implementing a setting only needs a new
+//! row there.
 
 use super::settings::Settings;
 use super::values;
 use super::values::BadValue;
 
-/// What Redis takes for a value.
+/// The values that Redis accepts for a setting.
 #[derive(Clone, Copy, Debug)]
 enum Kind {
     YesNo,
@@ -15,11 +16,11 @@ enum Kind {
     Bytes,
     Text,
     OneOf(&'static [&'static str]),
-    /// Pairs of seconds and changes, or nothing.
+    /// Pairs of seconds and changes; may be empty.
     SavePoints,
     /// Has a syntax of its own; the function returns the value as Redis shows it.
     Parsed(fn(&str) -> Result<String, BadValue>),
-    /// Redis refuses to change it, too.
+    /// Immutable in Redis too.
     Fixed,
 }
 
@@ -40,7 +41,7 @@ const ANY_INT: Kind = Number(i32::MIN as i64, i32::MAX as i64);
 const LONG: Kind = Number(0, i64::MAX);
 const PORT: Kind = Number(0, 65_535);
 
-/// The settings of Redis 7.4 without those of `table.rs`.
+/// The settings of Redis 7.4, except those in `table.rs`.
 #[rustfmt::skip]
 pub static REDIS_SETTINGS: &[RedisSetting] = &[
     row("active-defrag-cycle-max", "25", Number(1, 99)),
@@ -189,7 +190,7 @@ pub static REDIS_SETTINGS: &[RedisSetting] = &[
     row("zset-max-listpack-value", "64", LONG),
 ];
 
-/// Other names that Redis has for some of its settings.
+/// Redis's aliases, as pairs of alias and canonical name.
 #[rustfmt::skip]
 pub static OTHER_NAMES: &[(&str, &str)] = &[
     ("aof-rewrite-cpulist", "aof_rewrite_cpulist"),
@@ -228,7 +229,7 @@ impl RedisSetting {
         Ok(())
     }
 
-    /// The value as Redis gives it back.
+    /// Validates a value and returns it in the form that Redis reports.
     fn read(&self, value: &str) -> Result<String, BadValue> {
         match self.kind {
             YesNo => match value.to_ascii_lowercase().as_str() {
@@ -299,29 +300,30 @@ fn shutdown_flags(value: &str) -> Result<String, BadValue> {
     Ok(if shown.is_empty() { "default".to_owned() } else { shown.join(" ") })
 }
 
-/// What somebody who brings a line of `redis.conf` should write here instead. `None`: Redis has no such setting either.
+/// Advice on what to write instead of a `redis.conf` directive. `None` if Redis has no such setting
+/// either.
 pub fn hint(name: &str) -> Option<&'static str> {
     let name = name.to_ascii_lowercase().replace('_', "-");
     Some(match name.as_str() {
         "appendfsync" => {
-            "that is `durability` here: \"sync\" for always, \"interval:1000\" for everysec, \"none\" for no"
+            "use `durability`: \"sync\" for always, \"interval:1000\" for everysec, \"none\" for no"
         }
-        "loglevel" => "that is `log-level` here: error, warn, info, debug or trace",
+        "loglevel" => "use `log-level`: error, warn, info, debug or trace",
         "maxmemory" => super::NO_EVICTION,
         "min-replicas-to-write" | "min-slaves-to-write" => super::NO_REPLICAS,
         "save" | "appendonly" | "dbfilename" | "appendfilename" | "appenddirname" => {
-            "leave it out: every write is in the log, and `durability` says when it is answered"
+            "leave it out: every write goes to the write-ahead log, and `durability` sets when it is acknowledged"
         }
-        "logfile" | "syslog-enabled" => "leave it out: log lines go to standard error, which systemd keeps",
-        "daemonize" | "supervised" | "pidfile" => "leave it out: systemd, or your shell, runs the server",
-        "tls-port" => "leave it out: `tls = \"yes\"` or \"optional\" is for the port itself",
-        "databases" => "leave it out: there are 16",
-        "include" | "loadmodule" | "rename-command" => "leave it out: there is nothing like it here",
+        "logfile" | "syslog-enabled" => "leave it out: logs go to standard error, which systemd collects",
+        "daemonize" | "supervised" | "pidfile" => "leave it out: the server runs in the foreground, under systemd or your shell",
+        "tls-port" => "leave it out: `tls = \"yes\"` or \"optional\" enables TLS on the normal port",
+        "databases" => "leave it out: there are always 16",
+        "include" | "loadmodule" | "rename-command" => "leave it out: it is not supported",
         name => {
             let is_same = |other: &str| other.replace('_', "-") == name;
             let known = REDIS_SETTINGS.iter().any(|setting| is_same(setting.name))
                 || OTHER_NAMES.iter().any(|(other, _)| is_same(other));
-            return known.then_some("leave it out: it is Redis's and means nothing here");
+            return known.then_some("leave it out: this Redis setting has no effect here");
         }
     })
 }

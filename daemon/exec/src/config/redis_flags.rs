@@ -1,4 +1,5 @@
-//! The flags of redis-server that are no settings here. Each is refused with advice, where clap would suggest an unrelated flag.
+//! Flags of redis-server that are not settings here. Each is rejected with advice; otherwise clap
+//! would suggest an unrelated flag.
 //!
 //! Guards: the message does not repeat the value, which may be a password.
 

@@ -1,4 +1,4 @@
-//! All settings of a running server, typed. `table.rs` names them and reads and prints them as text.
+//! The typed settings of a server. `table.rs` names them and converts them to and from text.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -12,7 +12,7 @@ use corering_engine::{Compression, Durability, Options, VALUE_LEN_MAX};
 
 use super::events::EventClasses;
 
-/// How log lines look.
+/// The format of log lines.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LogFormat {
     /// Text on a terminal, JSON lines otherwise.
@@ -25,18 +25,18 @@ pub enum LogFormat {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DebugCommand {
     No,
-    /// Clients of this machine.
+    /// Only clients on this host.
     Local,
     Yes,
 }
 
-/// Whether TCP clients speak TLS.
+/// Whether TCP clients use TLS.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TlsMode {
     No,
-    /// Each as it likes.
+    /// Both TLS and plaintext connections are accepted.
     Optional,
-    /// All of them.
+    /// TLS is required.
     Yes,
 }
 
@@ -49,12 +49,12 @@ pub enum LogLevel {
     Trace,
 }
 
-/// When a client that does not take its replies is given up. A limit of zero is none.
+/// Output buffer limits, beyond which a slow client is disconnected. Zero disables a limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OutputLimit {
-    /// Bytes of replies that may wait for one client.
+    /// Maximum bytes of pending replies for one client.
     pub hard_bytes: u64,
-    /// Bytes that may wait for longer than `soft_seconds`.
+    /// Maximum bytes that may stay pending for longer than `soft_seconds`.
     pub soft_bytes: u64,
     pub soft_seconds: u64,
 }
@@ -65,98 +65,99 @@ pub struct Settings {
     pub bind: Vec<String>,
     pub port: u16,
     pub port_file: Option<PathBuf>,
-    /// Where Prometheus is answered.
+    /// Address of the Prometheus endpoint.
     pub metrics: Option<SocketAddr>,
     pub tls: TlsMode,
     pub tls_cert_file: Option<PathBuf>,
     pub tls_key_file: Option<PathBuf>,
-    /// Whose certificates clients have to show; `None`: none.
+    /// CAs that must have signed client certificates; `None`: no certificate is required.
     pub tls_ca_cert_file: Option<PathBuf>,
     pub unixsocket: Option<PathBuf>,
-    /// Permission bits of the socket's file.
+    /// Permission bits of the socket file.
     pub unixsocketperm: u32,
     pub tcp_backlog: u32,
-    /// Shards to open with; `None` keeps what the database has, or takes one for each processor.
+    /// Shard count; `None` keeps that of an existing database, or uses one per processor.
     pub shards: Option<u16>,
     pub durability: Durability,
-    /// For all shards; `None`: half of what is granted.
+    /// Memory budget of all shards; `None`: half of the machine's or cgroup's memory.
     pub memory: Option<u64>,
-    /// Only shown: nothing is evicted.
+    /// Only reported: nothing is evicted.
     pub maxmemory_policy: &'static str,
-    /// `None`: as `memory` allows.
+    /// `None`: derived from `memory`.
     pub memtable_bytes: Option<u64>,
     pub segment_bytes: u64,
-    /// Log kept for watches beyond what recovery needs, per shard.
+    /// Bytes of log retained per shard for watches, beyond what recovery needs.
     pub history_bytes: u64,
     pub compression: Compression,
-    /// Where every commit is kept, too.
+    /// Directory of the log archive, which also receives every commit.
     pub keep_log: Option<PathBuf>,
-    /// Where SAVE and BGSAVE make an image; `None`: they write a checkpoint.
+    /// Directory where SAVE and BGSAVE write a backup; `None`: they write a checkpoint.
     pub save_to: Option<PathBuf>,
     pub inbox_len: u32,
     pub pin_threads: bool,
-    /// Connections may go from thread to thread.
+    /// Connections may migrate between threads.
     pub move_connections: bool,
     pub log_level: LogLevel,
     pub log_format: LogFormat,
     pub maxclients: u32,
-    /// Seconds after which a silent client is disconnected; zero for never.
+    /// Seconds after which an idle client is disconnected; zero for never.
     pub timeout: u32,
-    /// Seconds between probes of a silent peer's existence; zero for none.
+    /// Seconds between TCP keepalive probes; zero disables them.
     pub tcp_keepalive: u32,
     pub proto_max_bulk_len: u64,
     /// `None`: see [`Settings::request_bytes_max`].
     pub client_query_buffer_limit: Option<u64>,
     pub client_output_buffer_limit: OutputLimit,
-    /// The same for those who listen to channels.
+    /// The output buffer limits of pub/sub subscribers.
     pub listener_output_limit: OutputLimit,
     pub notify_keyspace_events: EventClasses,
-    /// Milliseconds of a script after which others are told BUSY; zero for never.
+    /// Milliseconds that a script may run before other clients get BUSY; zero for never.
     pub busy_reply_threshold_ms: u64,
-    /// Bytes that one script may use.
+    /// Memory limit of one script, in bytes.
     pub script_memory_max: u64,
-    /// The SHA-256 of the default user's password, behind a `#`; empty: none.
+    /// `#` followed by the SHA-256 of the default user's password; empty for none.
     pub requirepass: String,
-    /// Users by lines of rules, without passwords in clear text.
+    /// One line of ACL rules per user, with passwords replaced by their hashes.
     pub users: Vec<String>,
-    /// The file that has the users instead.
+    /// The ACL file, which defines the users instead of `users`.
     pub aclfile: Option<PathBuf>,
     pub default_channels: DefaultChannels,
-    /// Refusals kept for ACL LOG.
+    /// Maximum number of entries in ACL LOG.
     pub acllog_max_len: u64,
-    /// The common name of a client's certificate is its user.
+    /// Authenticates a client as the user named by its certificate's common name.
     pub users_by_certificate: bool,
-    /// Without a password only this host is served.
+    /// Without a password, only clients on this host are served.
     pub protected_mode: bool,
-    /// Commands that take longer are kept for SLOWLOG; below zero none are.
+    /// Slower commands are recorded in SLOWLOG; a negative value disables it.
     pub slowlog_log_slower_than_us: i64,
     pub slowlog_max_len: u64,
-    /// Commands that take longer are told by LATENCY; zero for none.
+    /// Slower commands are reported by LATENCY; zero disables it.
     pub latency_monitor_threshold_ms: u64,
     pub debug_command: DebugCommand,
-    /// Keys that are remembered for CLIENT TRACKING; zero for no limit.
+    /// Maximum number of keys tracked for CLIENT TRACKING; zero for no limit.
     pub tracking_table_max_keys: u64,
-    /// Settings that mean something to Redis alone, where they were changed.
+    /// Values that were set for Redis settings that have no effect here.
     pub redis: BTreeMap<&'static str, String>,
     pub redis_version: String,
     pub server_name: String,
     pub server_version: String,
     pub shutdown_timeout: Duration,
-    /// An invitation to a cluster.
+    /// An invitation to join a cluster.
     pub join: Option<String>,
-    /// Where other nodes are answered; `None`: ten thousand above `port`.
+    /// Port for connections from other nodes; `None`: `port` + 10,000.
     pub cluster_port: Option<u16>,
-    /// The host by which others find this one.
+    /// The host that this node advertises to others.
     pub announce: Option<String>,
-    /// A leader that is gone is replaced within about this time.
+    /// A failed leader is replaced within about this time.
     pub failover: Duration,
-    /// A leader answers alone for a while after a majority followed it.
+    /// Leader leases: the leader serves without a quorum check for a while after a quorum
+    /// acknowledged it.
     pub leases: bool,
-    /// So many nodes vote.
+    /// Target number of voters.
     pub copies: u8,
-    /// This node gets no vote.
+    /// This node is a learner: it does not vote.
     pub is_reader: bool,
-    /// Nodes that have what is in this file join without an invitation.
+    /// Nodes that share the secret in this file join without an invitation.
     pub cluster_secret_file: Option<PathBuf>,
     /// This node lets `corering chaos` inject faults.
     pub chaos: bool,
@@ -234,12 +235,12 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// What the engine is opened with.
+    /// The options for opening the engine.
     pub fn engine_options(&self) -> Options {
         Options {
             shards: self.shards,
             durability: self.durability,
-            // One for each processor: serving is all that this process does.
+            // One shard per processor, because this process does nothing but serve.
             new_shards: u16::try_from(granted::processors()).ok().map(|n| n.clamp(1, SHARDS_MAX)),
             memory: self.memory,
             memtable_bytes: self.memtable_bytes.unwrap_or(0),
@@ -253,20 +254,21 @@ impl Settings {
         }
     }
 
-    /// What the user `default` has to give, unless rules say otherwise.
+    /// The password of the user `default`, unless ACL rules override it.
     pub fn default_password(&self) -> Option<PasswordHash> {
         PasswordHash::parse(self.requirepass.strip_prefix('#')?.as_bytes())
     }
 
-    /// The `client-query-buffer-limit` in force. A request takes three to five times its size while it is stored.
+    /// The effective `client-query-buffer-limit`. Storing a request takes three to five times its
+    /// size in memory.
     pub fn request_bytes_max(&self) -> u64 {
-        // Each connection asks, and the grant is read from files.
+        // Cached: every connection calls this, and the memory limit is read from files.
         static GRANTED: std::sync::LazyLock<u64> = std::sync::LazyLock::new(granted::memory);
         let by_memory = || self.memory.map_or_else(|| *GRANTED / 6, |memory| memory / 4).clamp(64 << 20, 1 << 30);
         self.client_query_buffer_limit.unwrap_or_else(by_memory)
     }
 
-    /// What the request parser lets through.
+    /// The limits of the request parser.
     pub fn request_limits(&self, authenticated: bool) -> corering_resp::Limits {
         let kept = usize::try_from(self.request_bytes_max()).unwrap_or(usize::MAX).min(u32::MAX as usize / 2);
         corering_resp::Limits {
@@ -277,7 +279,7 @@ impl Settings {
         }
     }
 
-    /// Bytes a string may grow to.
+    /// Maximum length of a string value, in bytes.
     pub fn value_len_max(&self) -> u64 {
         self.proto_max_bulk_len.min(VALUE_LEN_MAX as u64)
     }

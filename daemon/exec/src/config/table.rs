@@ -1,4 +1,5 @@
-//! The settings by name: one row makes the flag, the variable, the key of the file and what CONFIG GET and SET show.
+//! The table of settings. One row defines a setting's flag, environment variable, file key and
+//! CONFIG GET/SET parameter.
 
 use std::time::Duration;
 
@@ -11,23 +12,23 @@ use super::values::BadValue;
 /// When a setting can be changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Change {
-    /// Only before the start.
+    /// Only at startup.
     AtStart,
-    /// Also by CONFIG SET, at once.
+    /// Also by CONFIG SET, with immediate effect.
     AtRuntime,
-    /// Never: it tells Redis's clients a fact about us.
+    /// Never: it reports a fact about this server to Redis clients.
     Fixed,
-    /// By CONFIG SET only: another name, which Redis's clients know, for a setting that has its own.
+    /// By CONFIG SET only: the Redis name of a setting that has another name here.
     Alias,
 }
 
 pub struct Setting {
     pub name: &'static str,
-    /// What stands for the value in `--help`.
+    /// The placeholder for the value in `--help`.
     pub value_name: &'static str,
     pub help: &'static str,
     pub change: Change,
-    /// Several values may be given.
+    /// The setting accepts several values.
     pub list: bool,
     pub set: fn(&mut Settings, &str) -> Result<(), BadValue>,
     pub get: fn(&Settings) -> String,
@@ -40,7 +41,7 @@ impl Setting {
     }
 }
 
-/// The setting called `name`, in any case, with `_` for `-` if one likes.
+/// Finds a setting by name. Ignores case, and accepts `_` for `-`.
 pub fn find(name: &str) -> Option<&'static Setting> {
     let same = |a: u8, b: u8| a.eq_ignore_ascii_case(&b) || (a == b'_' && b == b'-');
     SETTINGS.iter().find(|setting| {
@@ -48,7 +49,7 @@ pub fn find(name: &str) -> Option<&'static Setting> {
     })
 }
 
-/// Forget the values of one that is a list.
+/// Clears the values of a list setting. Does nothing for other settings.
 pub fn clear(setting: &Setting, settings: &mut Settings) {
     match setting.name {
         "bind" => settings.bind.clear(),
@@ -58,7 +59,7 @@ pub fn clear(setting: &Setting, settings: &mut Settings) {
 }
 
 const MIB: u64 = 1 << 20;
-/// The largest count that Redis takes for these.
+/// The largest value that Redis accepts for an `int` setting.
 const INT_MAX: u64 = i32::MAX as u64;
 
 #[rustfmt::skip]
@@ -80,139 +81,139 @@ use Change::{Alias, AtRuntime, AtStart, Fixed};
 
 #[rustfmt::skip]
 pub static SETTINGS: &[Setting] = &[
-    row("dir", "DIR", "Where the data lives [default: ./corering-data]", AtStart,
+    row("dir", "DIR", "Data directory [default: ./corering-data]", AtStart,
         |s, v| { s.dir = values::path(v)?; Ok(()) }, |s| s.dir.display().to_string()),
-    Setting { list: true, ..row("bind", "ADDR", "Address to listen at; may be repeated; one with a dash before it, as -::1, may be missing [default: 127.0.0.1]", AtStart,
+    Setting { list: true, ..row("bind", "ADDR", "Address to listen on; may be repeated. A leading dash, as in -::1, skips the address if it is unavailable [default: 127.0.0.1]", AtStart,
         |s, v| { s.bind.extend(v.split([' ', ',']).filter(|v| !v.is_empty()).map(str::to_owned)); Ok(()) },
         |s| s.bind.join(" ")) },
-    row("port", "N", "TCP port; 0 takes a free one and says which [default: 6380]", AtStart,
+    row("port", "N", "TCP port; 0 picks a free port and logs it [default: 6380]", AtStart,
         |s, v| { s.port = values::integer(v, 0, 65535)? as u16; Ok(()) }, |s| s.port.to_string()),
-    row("port-file", "FILE", "Write the port there once ready", AtStart,
+    row("port-file", "FILE", "Write the port number to this file once the server is ready", AtStart,
         |s, v| { s.port_file = values::optional_path(v)?; Ok(()) }, |s| values::print_optional_path(&s.port_file)),
-    row("metrics", "ADDR:PORT", "Answer Prometheus there, at /metrics, without a password [default: none]", AtStart,
+    row("metrics", "ADDR:PORT", "Serve Prometheus metrics on this address, at /metrics, without authentication [default: none]", AtStart,
         |s, v| { s.metrics = values::optional_address(v)?; Ok(()) }, |s| s.metrics.map(|a| a.to_string()).unwrap_or_default()),
-    row("tls", "MODE", "Whether TCP clients speak TLS: no, optional, or yes for all of them [default: no]", AtRuntime,
+    row("tls", "MODE", "TLS for TCP clients: no, optional, or yes (required) [default: no]", AtRuntime,
         |s, v| { s.tls = values::tls_mode(v)?; Ok(()) }, |s| values::print_tls_mode(s.tls)),
-    row("tls-cert-file", "FILE", "Our certificate and those that lead to it, in PEM format", AtRuntime,
+    row("tls-cert-file", "FILE", "Server certificate and its chain, in PEM format", AtRuntime,
         |s, v| { s.tls_cert_file = values::optional_path(v)?; Ok(()) }, |s| values::print_optional_path(&s.tls_cert_file)),
-    row("tls-key-file", "FILE", "The certificate's private key, in PEM format", AtRuntime,
+    row("tls-key-file", "FILE", "Private key of the server certificate, in PEM format", AtRuntime,
         |s, v| { s.tls_key_file = values::optional_path(v)?; Ok(()) }, |s| values::print_optional_path(&s.tls_key_file)),
-    row("tls-ca-cert-file", "FILE", "Let in only clients with a certificate that one of these has signed", AtRuntime,
+    row("tls-ca-cert-file", "FILE", "Require client certificates signed by a CA in this file", AtRuntime,
         |s, v| { s.tls_ca_cert_file = values::optional_path(v)?; Ok(()) }, |s| values::print_optional_path(&s.tls_ca_cert_file)),
-    row("unixsocket", "PATH", "Listen at this Unix socket as well", AtStart,
+    row("unixsocket", "PATH", "Also listen on this Unix socket", AtStart,
         |s, v| { s.unixsocket = values::optional_path(v)?; Ok(()) }, |s| values::print_optional_path(&s.unixsocket)),
     row("unixsocketperm", "OCTAL", "Permissions of the Unix socket [default: 700]", AtStart,
         |s, v| { s.unixsocketperm = values::permission(v)?; Ok(()) }, |s| format!("{:o}", s.unixsocketperm)),
-    row("tcp-backlog", "N", "Connections that may wait to be accepted [default: 511]", AtStart,
+    row("tcp-backlog", "N", "Maximum number of connections waiting to be accepted [default: 511]", AtStart,
         |s, v| { s.tcp_backlog = values::integer(v, 1, INT_MAX)? as u32; Ok(()) }, |s| s.tcp_backlog.to_string()),
-    row("shards", "N", "Shards, each with its own core and log [default: one per processor, or what the data has]", AtStart,
+    row("shards", "N", "Number of shards, each with its own core and write-ahead log [default: one per processor; an existing database keeps its count]", AtStart,
         |s, v| { s.shards = Some(values::integer(v, 1, 1024)? as u16); Ok(()) },
         |s| s.shards.map(|n| n.to_string()).unwrap_or_default()),
-    row("durability", "LEVEL", "When a write is answered: sync, interval[:MS] or none [default: sync]", AtRuntime,
+    row("durability", "LEVEL", "When a write is acknowledged: sync, interval[:MS] or none [default: sync]", AtRuntime,
         |s, v| { s.durability = values::durability(v)?; Ok(()) }, |s| values::print_durability(s.durability)),
-    row("memory", "BYTES", "Memory for all shards; writers wait when it is full [default: half of what the machine or the control group grants]", AtStart,
+    row("memory", "BYTES", "Memory budget of all shards; writes stall when it is used up [default: half of the machine's memory or of the cgroup limit]", AtStart,
         |s, v| { s.memory = Some(values::bytes(v, MEMORY_MIN, 1 << 50)?); Ok(()) }, |s| s.memory.map(|n| n.to_string()).unwrap_or_default()),
-    row("maxmemory-policy", "POLICY", "Accepted and shown to Redis's clients; it has no effect, because nothing is evicted [default: noeviction]", AtRuntime,
+    row("maxmemory-policy", "POLICY", "Accepted and reported for Redis compatibility; has no effect, because nothing is evicted [default: noeviction]", AtRuntime,
         |s, v| { s.maxmemory_policy = values::one_of(v, EVICTION_POLICIES)?; Ok(()) }, |s| s.maxmemory_policy.to_owned()),
-    row("memtable-bytes", "BYTES", "Memory per shard before it is written as a sorted table; six times as much may be in use [default: 64mb, or less if `memory` wants it]", AtStart,
+    row("memtable-bytes", "BYTES", "Memtable size per shard at which it is flushed to an SSTable; up to six times as much may be in use [default: 64mb, or less to fit in `memory`]", AtStart,
         |s, v| { s.memtable_bytes = Some(values::bytes(v, 64 << 10, 1 << 40)?); Ok(()) },
         |s| s.memtable_bytes.unwrap_or(MEMTABLE_BYTES).to_string()),
-    row("segment-bytes", "BYTES", "Length of a full-grown log segment [default: 64mb]", AtStart,
+    row("segment-bytes", "BYTES", "Maximum size of a write-ahead log segment [default: 64mb]", AtStart,
         |s, v| { s.segment_bytes = values::bytes(v, 64 << 10, 4 << 30)?; Ok(()) }, |s| s.segment_bytes.to_string()),
-    row("compression", "CODEC", "Of new tables: lz4, zstd (smaller, slower) or none [default: lz4]", AtStart,
+    row("compression", "CODEC", "Compression of new SSTables: lz4, zstd (smaller, slower) or none [default: lz4]", AtStart,
         |s, v| { s.compression = values::compression(v)?; Ok(()) }, |s| s.compression.to_string()),
-    row("history-bytes", "BYTES", "Log kept per shard for KEY.WATCH ... FROM, beyond what a restart needs [default: 0]", AtStart,
+    row("history-bytes", "BYTES", "Log retained per shard for KEY.WATCH ... FROM, beyond what recovery needs [default: 0]", AtStart,
         |s, v| { s.history_bytes = values::bytes(v, 0, 1 << 40)?; Ok(()) }, |s| s.history_bytes.to_string()),
-    row("keep-log", "DIR", "Keep every commit there, too, so that `corering restore` can go on from an image to any second [default: none]", AtStart,
+    row("keep-log", "DIR", "Archive every commit in this directory, for point-in-time recovery with `corering restore` [default: none]", AtStart,
         |s, v| { s.keep_log = values::optional_path(v)?; Ok(()) }, |s| values::print_optional_path(&s.keep_log)),
-    row("save-to", "DIR", "Where SAVE and BGSAVE make an image of the database, as `corering backup` does [default: none; they write a checkpoint]", AtStart,
+    row("save-to", "DIR", "Directory where SAVE and BGSAVE write a backup, as `corering backup` does [default: none; they write a checkpoint]", AtStart,
         |s, v| { s.save_to = values::optional_path(v)?; Ok(()) }, |s| values::print_optional_path(&s.save_to)),
-    row("inbox-len", "N", "Requests that may wait for one shard [default: 8192]", AtStart,
+    row("inbox-len", "N", "Maximum number of requests queued for one shard [default: 8192]", AtStart,
         |s, v| { s.inbox_len = values::integer(v, 2, 1 << 20)? as u32; Ok(()) }, |s| s.inbox_len.to_string()),
-    row("pin-threads", "YES|NO", "Pin each shard to its processor, which no other program should use [default: no]", AtStart,
+    row("pin-threads", "YES|NO", "Pin each shard's thread to a processor, which other programs should then not use [default: no]", AtStart,
         |s, v| { s.pin_threads = values::yes_no(v)?; Ok(()) }, |s| values::print_yes_no(s.pin_threads)),
-    row("move-connections", "YES|NO", "Let as few threads serve the connections as keep up with them [default: yes]", AtRuntime,
+    row("move-connections", "YES|NO", "Move connections between threads, to use as few threads as the load needs [default: yes]", AtRuntime,
         |s, v| { s.move_connections = values::yes_no(v)?; Ok(()) }, |s| values::print_yes_no(s.move_connections)),
-    row("log-level", "LEVEL", "error, warn, info, debug or trace [default: info]", AtRuntime,
+    row("log-level", "LEVEL", "Log level: error, warn, info, debug or trace [default: info]", AtRuntime,
         |s, v| { s.log_level = values::log_level(v)?; Ok(()) }, |s| values::print_log_level(s.log_level)),
-    row("log-format", "FORMAT", "text, json (ECS field names), or auto: text on a terminal [default: auto]", AtStart,
+    row("log-format", "FORMAT", "Log format: text, json (ECS field names), or auto (text on a terminal, otherwise json) [default: auto]", AtStart,
         |s, v| { s.log_format = values::log_format(v)?; Ok(()) }, |s| values::print_log_format(s.log_format)),
-    row("maxclients", "N", "Connections at once [default: 10000]", AtRuntime,
+    row("maxclients", "N", "Maximum number of client connections [default: 10000]", AtRuntime,
         |s, v| { s.maxclients = values::integer(v, 1, u64::from(u32::MAX))? as u32; Ok(()) }, |s| s.maxclients.to_string()),
-    row("timeout", "SECONDS", "Disconnect a client that is silent for so long; 0 for never [default: 0]", AtRuntime,
+    row("timeout", "SECONDS", "Disconnect a client after this idle time; 0 disables the timeout [default: 0]", AtRuntime,
         |s, v| { s.timeout = values::seconds(v, INT_MAX)? as u32; Ok(()) }, |s| s.timeout.to_string()),
-    row("tcp-keepalive", "SECONDS", "Probe silent peers; 0 for never [default: 300]", AtStart,
+    row("tcp-keepalive", "SECONDS", "Interval of TCP keepalive probes; 0 disables them [default: 300]", AtStart,
         |s, v| { s.tcp_keepalive = values::seconds(v, INT_MAX)? as u32; Ok(()) }, |s| s.tcp_keepalive.to_string()),
-    row("proto-max-bulk-len", "BYTES", "Longest string in a request [default: 512mb]", AtRuntime,
+    row("proto-max-bulk-len", "BYTES", "Maximum length of one string in a request [default: 512mb]", AtRuntime,
         |s, v| { s.proto_max_bulk_len = values::bytes(v, MIB, i64::MAX as u64)?; Ok(()) }, |s| s.proto_max_bulk_len.to_string()),
-    row("client-query-buffer-limit", "BYTES", "Longest request [default: a quarter of `memory` if that is set, else a sixth of what is granted; from 64mb to 1gb]", AtRuntime,
+    row("client-query-buffer-limit", "BYTES", "Maximum size of a request [default: a quarter of `memory` if that is set, else a sixth of the machine's memory or of the cgroup limit; from 64mb to 1gb]", AtRuntime,
         |s, v| { s.client_query_buffer_limit = Some(values::bytes(v, MIB, i64::MAX as u64)?); Ok(()) },
         |s| s.request_bytes_max().to_string()),
-    row("client-output-buffer-limit", "LIMITS", "Replies that may wait for a client: normal|pubsub HARD SOFT SECONDS ... [default: normal 256mb 64mb 60 pubsub 32mb 8mb 60]", AtRuntime,
+    row("client-output-buffer-limit", "LIMITS", "Limits on a client's pending replies: normal|pubsub HARD SOFT SECONDS ... [default: normal 256mb 64mb 60 pubsub 32mb 8mb 60]", AtRuntime,
         |s, v| {
             let limits = values::output_limits(v, [s.client_output_buffer_limit, s.listener_output_limit])?;
             [s.client_output_buffer_limit, s.listener_output_limit] = limits;
             Ok(())
         },
         |s| values::print_output_limits([s.client_output_buffer_limit, s.listener_output_limit])),
-    row("notify-keyspace-events", "CLASSES", "Events of keys that are published, as in Redis: K, E, g, $, x, A [default: none]", AtRuntime,
+    row("notify-keyspace-events", "CLASSES", "Keyspace notifications to publish, as in Redis: K, E, g, $, x, A [default: none]", AtRuntime,
         |s, v| { s.notify_keyspace_events = values::event_classes(v)?; Ok(()) }, |s| s.notify_keyspace_events.to_string()),
-    row("busy-reply-threshold", "MS", "Tell others BUSY while a script runs for longer; 0 for never [default: 5000]", AtRuntime,
+    row("busy-reply-threshold", "MS", "Reply BUSY to other clients once a script has run this long; 0 disables it [default: 5000]", AtRuntime,
         |s, v| { s.busy_reply_threshold_ms = values::integer(v, 0, INT_MAX)?; Ok(()) }, |s| s.busy_reply_threshold_ms.to_string()),
-    row("script-memory-max", "BYTES", "Memory of one script [default: 512mb]", AtRuntime,
+    row("script-memory-max", "BYTES", "Memory limit of one script [default: 512mb]", AtRuntime,
         |s, v| { s.script_memory_max = values::bytes(v, 8 * MIB, 1 << 40)?; Ok(()) }, |s| s.script_memory_max.to_string()),
-    row("requirepass", "PASSWORD", "The password clients must give, or # and its SHA-256; better in the file or the environment than in a flag", AtRuntime,
+    row("requirepass", "PASSWORD", "Password that clients must send, or # followed by its SHA-256; prefer the file or the environment to a flag", AtRuntime,
         |s, v| { s.requirepass = values::password(v); Ok(()) }, |s| s.requirepass.clone()),
-    Setting { list: true, ..row("user", "NAME RULE ...", "A user with its rights, by the rules of ACL SETUSER; may be repeated", AtStart,
+    Setting { list: true, ..row("user", "NAME RULE ...", "Define a user and its permissions, with the rules of ACL SETUSER; may be repeated", AtStart,
         |s, v| { s.users.extend(v.lines().map(values::user)); Ok(()) }, |s| s.users.join("\n")) },
-    row("aclfile", "FILE", "Read the users from there, and let ACL SAVE write them", AtStart,
+    row("aclfile", "FILE", "Load users from this file; ACL SAVE writes to it", AtStart,
         |s, v| { s.aclfile = values::optional_path(v)?; Ok(()) }, |s| values::print_optional_path(&s.aclfile)),
-    row("acl-pubsub-default", "CHANNELS", "Channels of a new user: resetchannels for none, or allchannels [default: resetchannels]", AtRuntime,
+    row("acl-pubsub-default", "CHANNELS", "Channels that a new user may access: resetchannels (none) or allchannels [default: resetchannels]", AtRuntime,
         |s, v| { s.default_channels = values::default_channels(v)?; Ok(()) }, |s| values::print_default_channels(s.default_channels)),
-    row("acllog-max-len", "N", "Keep so many refusals for ACL LOG [default: 128]", AtRuntime,
+    row("acllog-max-len", "N", "Maximum number of entries in ACL LOG [default: 128]", AtRuntime,
         |s, v| { s.acllog_max_len = values::integer(v, 0, INT_MAX)?; Ok(()) }, |s| s.acllog_max_len.to_string()),
-    row("tls-auth-clients-user", "CN|off", "Make a client the user that its certificate's common name says [default: off]", AtRuntime,
+    row("tls-auth-clients-user", "CN|off", "With CN, authenticate a client as the user named by its certificate's common name [default: off]", AtRuntime,
         |s, v| { s.users_by_certificate = values::users_by_certificate(v)?; Ok(()) },
         |s| if s.users_by_certificate { "CN" } else { "off" }.to_owned()),
-    row("protected-mode", "YES|NO", "Without a password serve this host alone, wherever the server listens [default: yes]", AtRuntime,
+    row("protected-mode", "YES|NO", "If no password is set, accept only clients on this host, regardless of `bind` [default: yes]", AtRuntime,
         |s, v| { s.protected_mode = values::yes_no(v)?; Ok(()) }, |s| values::print_yes_no(s.protected_mode)),
-    row("slowlog-log-slower-than", "MICROSECONDS", "Keep commands that took longer for SLOWLOG; -1 for none [default: 10000]", AtRuntime,
+    row("slowlog-log-slower-than", "MICROSECONDS", "Record commands slower than this in SLOWLOG; -1 disables it [default: 10000]", AtRuntime,
         |s, v| { s.slowlog_log_slower_than_us = values::signed(v, -1, i64::MAX)?; Ok(()) }, |s| s.slowlog_log_slower_than_us.to_string()),
-    row("slowlog-max-len", "N", "Keep so many of them [default: 128]", AtRuntime,
+    row("slowlog-max-len", "N", "Maximum number of entries in SLOWLOG [default: 128]", AtRuntime,
         |s, v| { s.slowlog_max_len = values::integer(v, 0, INT_MAX)?; Ok(()) }, |s| s.slowlog_max_len.to_string()),
-    row("enable-debug-command", "WHO", "Who may use DEBUG, which helps to test programs: no, local or yes [default: no]", AtStart,
+    row("enable-debug-command", "WHO", "Allow the DEBUG command, for testing applications: no, local (clients on this host) or yes [default: no]", AtStart,
         |s, v| { s.debug_command = values::debug_command(v)?; Ok(()) }, |s| values::print_debug_command(s.debug_command)),
-    row("tracking-table-max-keys", "N", "Remember so many keys for CLIENT TRACKING; 0 for no limit [default: 1000000]", AtRuntime,
+    row("tracking-table-max-keys", "N", "Maximum number of keys tracked for CLIENT TRACKING; 0 means no limit [default: 1000000]", AtRuntime,
         |s, v| { s.tracking_table_max_keys = values::integer(v, 0, i64::MAX as u64)?; Ok(()) }, |s| s.tracking_table_max_keys.to_string()),
-    row("latency-monitor-threshold", "MS", "Have LATENCY tell of commands that took longer; 0 for none [default: 0]", AtRuntime,
+    row("latency-monitor-threshold", "MS", "Report commands slower than this in LATENCY; 0 disables it [default: 0]", AtRuntime,
         |s, v| { s.latency_monitor_threshold_ms = values::integer(v, 0, i64::MAX as u64)?; Ok(()) }, |s| s.latency_monitor_threshold_ms.to_string()),
-    row("redis-version", "VERSION", "The version of Redis that clients are told [default: 7.4.0]", AtStart,
+    row("redis-version", "VERSION", "Redis version reported to clients [default: 7.4.0]", AtStart,
         |s, v| { s.redis_version = values::word(v)?; Ok(()) }, |s| s.redis_version.clone()),
-    row("server-name", "NAME", "Our own name in INFO [default: corering]", AtStart,
+    row("server-name", "NAME", "Server name reported in INFO [default: corering]", AtStart,
         |s, v| { s.server_name = values::word(v)?; Ok(()) }, |s| s.server_name.clone()),
-    row("server-version", "VERSION", "Our own version in INFO [default: this program's]", AtStart,
+    row("server-version", "VERSION", "Server version reported in INFO [default: this program's]", AtStart,
         |s, v| { s.server_version = values::word(v)?; Ok(()) }, |s| s.server_version.clone()),
-    row("shutdown-timeout", "SECONDS", "How long a stop waits for clients to take their replies [default: 10]", AtRuntime,
+    row("shutdown-timeout", "SECONDS", "How long a shutdown waits for clients to read their pending replies [default: 10]", AtRuntime,
         |s, v| { s.shutdown_timeout = Duration::from_secs(values::seconds(v, INT_MAX)?); Ok(()) },
         |s| s.shutdown_timeout.as_secs().to_string()),
-    row("join", "ADDRESS:PORT/SECRET", "Join the cluster that this invitation is of, unless the directory is a node's already; with `cluster-secret-file` ADDRESS:PORT is enough", AtStart,
+    row("join", "ADDRESS:PORT/SECRET", "Join a cluster with this invitation; ignored if the directory already belongs to a node. With `cluster-secret-file`, ADDRESS:PORT is enough", AtStart,
         |s, v| { s.join = Some(v.to_owned()).filter(|v| !v.is_empty()); Ok(()) }, |s| s.join.clone().unwrap_or_default()),
-    row("cluster-port", "N", "Where other nodes of a cluster are answered; 0 for the client port and ten thousand [default: 0]", AtStart,
+    row("cluster-port", "N", "Port for connections from other cluster nodes; 0 means the client port plus 10000 [default: 0]", AtStart,
         |s, v| { s.cluster_port = Some(values::integer(v, 0, 65535)? as u16).filter(|n| *n > 0); Ok(()) },
         |s| s.cluster_port.unwrap_or(0).to_string()),
-    row("announce", "HOST", "The host by which other nodes and their clients find this one [default: the first address of `bind`]", AtStart,
+    row("announce", "HOST", "Host at which other nodes and their clients reach this node [default: the first address of `bind`]", AtStart,
         |s, v| { s.announce = Some(v.to_owned()).filter(|v| !v.is_empty()); Ok(()) }, |s| s.announce.clone().unwrap_or_default()),
-    row("failover", "MS", "A leader of a cluster that is gone is replaced within about this time [default: 700]", AtStart,
+    row("failover", "MS", "Approximate time within which a failed cluster leader is replaced [default: 700]", AtStart,
         |s, v| { s.failover = Duration::from_millis(values::integer(v, 100, 3_600_000)?); Ok(()) }, |s| s.failover.as_millis().to_string()),
-    row("failover-reads", "lease|check", "With `check` a leader trusts no clock, and asks a majority before it runs requests [default: lease]", AtStart,
+    row("failover-reads", "lease|check", "With `check`, the leader confirms its leadership with a quorum before it runs requests, instead of relying on a clock-based lease [default: lease]", AtStart,
         |s, v| { s.leases = values::leases(v)?; Ok(()) }, |s| if s.leases { "lease" } else { "check" }.to_owned()),
-    row("copies", "3|5|7", "So many nodes of a cluster vote, once they are there; the same on all nodes [default: 3]", AtStart,
+    row("copies", "3|5|7", "Number of voting replicas, once enough nodes have joined; must be the same on all nodes [default: 3]", AtStart,
         |s, v| { s.copies = values::copies(v)?; Ok(()) }, |s| s.copies.to_string()),
-    row("role", "copy|reader", "A reader has all data of its cluster, but gets no vote and so does not lead [default: copy]", AtStart,
+    row("role", "copy|reader", "A `reader` (learner) replicates all data, but does not vote and cannot become leader [default: copy]", AtStart,
         |s, v| { s.is_reader = values::is_reader(v)?; Ok(()) }, |s| if s.is_reader { "reader" } else { "copy" }.to_owned()),
-    row("cluster-secret-file", "FILE", "Nodes that have the same 32 bytes or more in such a file join without an invitation [default: none]", AtStart,
+    row("cluster-secret-file", "FILE", "File with a shared secret of at least 32 bytes; nodes that have it join without an invitation [default: none]", AtStart,
         |s, v| { s.cluster_secret_file = values::optional_path(v)?; Ok(()) }, |s| values::print_optional_path(&s.cluster_secret_file)),
-    row("chaos", "YES|NO", "Let `corering chaos` inject faults into the cluster; every node has to allow it [default: no]", AtStart,
+    row("chaos", "YES|NO", "Allow `corering chaos` to inject faults into the cluster; must be enabled on every node [default: no]", AtStart,
         |s, v| { s.chaos = values::yes_no(v)?; Ok(()) }, |s| values::print_yes_no(s.chaos)),
 
     row("appendfsync", "", "", Alias,
@@ -220,7 +221,7 @@ pub static SETTINGS: &[Setting] = &[
     row("loglevel", "", "", Alias,
         |s, v| { s.log_level = values::loglevel(v)?; Ok(()) }, |s| values::print_loglevel(s.log_level)),
     row("appendonly", "", "", Alias,
-        |_, v| if values::yes_no(v)? { Ok(()) } else { Err(BadValue("every write is in the log: for answers that do not wait for the disk set durability".to_owned())) },
+        |_, v| if values::yes_no(v)? { Ok(()) } else { Err(BadValue("the write-ahead log cannot be disabled; set `durability` to acknowledge writes without waiting for the disk".to_owned())) },
         |_| "yes".to_owned()),
     row("maxmemory", "", "", Alias,
         |_, v| if values::bytes(v, 0, u64::MAX)? == 0 { Ok(()) } else { Err(BadValue(super::NO_EVICTION.to_owned())) },

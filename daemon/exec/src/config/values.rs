@@ -1,4 +1,4 @@
-//! Texts to typed values and back; the complaints are those of Redis where it has them.
+//! Parses and prints the values of settings. Error messages are Redis's, where Redis has one.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -12,7 +12,7 @@ use corering_resp::number::parse_bytes;
 use super::events::EventClasses;
 use super::settings::{DebugCommand, LogFormat, LogLevel, OutputLimit, TlsMode};
 
-/// Why a text is no value of a setting.
+/// The reason why a setting's value is invalid.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BadValue(pub String);
 
@@ -42,7 +42,7 @@ pub(super) fn signed(text: &str, min: i64, max: i64) -> Result<i64, BadValue> {
     }
 }
 
-/// A time in whole seconds: `30`, or with a unit: `30s`, `5m`, `2h`, `1d`.
+/// A duration in whole seconds: `30`, or with a unit: `30s`, `5m`, `2h`, `1d`.
 pub(super) fn seconds(text: &str, max: u64) -> Result<u64, BadValue> {
     let digits = text.len() - text.bytes().rev().take_while(|byte| !byte.is_ascii_digit()).count();
     let (number, unit) = text.split_at(digits);
@@ -56,7 +56,7 @@ pub(super) fn seconds(text: &str, max: u64) -> Result<u64, BadValue> {
         _ if number.is_empty() => return bad("argument couldn't be parsed into an integer"),
         _ => {
             return bad(
-                "argument couldn't be parsed into an integer; a time is a number of seconds, or 30s, 5m, 2h, 1d",
+                "argument couldn't be parsed into an integer; a duration is a number of seconds, or 30s, 5m, 2h, 1d",
             );
         }
     };
@@ -71,13 +71,13 @@ pub(super) fn bytes(text: &str, min: u64, max: u64) -> Result<u64, BadValue> {
     }
 }
 
-/// A password as its hash, which may have been given already.
+/// Hashes a password, unless it is empty or already a hash.
 pub(super) fn password(text: &str) -> String {
     let is_hash = text.strip_prefix('#').is_some_and(|hash| PasswordHash::parse(hash.as_bytes()).is_some());
     if text.is_empty() || is_hash { text.to_owned() } else { format!("#{}", PasswordHash::of(text.as_bytes())) }
 }
 
-/// A user's line without its passwords: what is kept are their hashes.
+/// Replaces the passwords in a user's rule line with their hashes.
 pub(super) fn user(line: &str) -> String {
     let hidden = |word: &str| match word.split_at_checked(1) {
         Some((">", password)) => format!("#{}", PasswordHash::of(password.as_bytes())),
@@ -168,27 +168,28 @@ pub fn optional_address(text: &str) -> Result<Option<SocketAddr>, BadValue> {
     if text.is_empty() {
         return Ok(None);
     }
-    let wrong = |_| BadValue(format!("give an address and a port, such as 127.0.0.1:9121, not {text:?}"));
+    let wrong = |_| BadValue(format!("expected an address and a port, such as 127.0.0.1:9121, not {text:?}"));
     text.parse().map(Some).map_err(wrong)
 }
 
-/// A path, where a leading `~/` is the home directory, as in a shell. A directory that is really called `~` stays what it was.
+/// A path. A leading `~/` expands to the home directory, as in a shell, unless the literal path
+/// exists.
 pub(super) fn path(text: &str) -> Result<PathBuf, BadValue> {
     match text.strip_prefix('~') {
         None => Ok(PathBuf::from(text)),
         Some(_) if Path::new(text).exists() => Ok(PathBuf::from(text)),
         Some(rest) if rest.is_empty() || rest.starts_with('/') => match std::env::home_dir() {
             Some(home) if !home.as_os_str().is_empty() => Ok(home.join(rest.trim_start_matches('/'))),
-            _ => bad("nobody knows the home directory (HOME): give the whole path"),
+            _ => bad("the home directory (HOME) is unknown; use the full path"),
         },
-        Some(_) => bad("only ~/ is understood, the home directory of who runs the server: give the whole path"),
+        Some(_) => bad("only ~/ is expanded, to the home directory of the server's user; use the full path"),
     }
 }
 
 pub(super) fn copies(text: &str) -> Result<u8, BadValue> {
     match text.parse() {
         Ok(copies @ (3 | 5 | 7)) => Ok(copies),
-        _ => bad("give 3, 5 or 7: an even number of votes survives no more losses than one fewer"),
+        _ => bad("argument must be 3, 5 or 7: an even number of voters tolerates no more failures than one fewer"),
     }
 }
 
@@ -196,7 +197,7 @@ pub(super) fn leases(text: &str) -> Result<bool, BadValue> {
     match text.to_ascii_lowercase().as_str() {
         "lease" => Ok(true),
         "check" => Ok(false),
-        _ => bad("give lease or check"),
+        _ => bad("argument must be 'lease' or 'check'"),
     }
 }
 
@@ -204,7 +205,7 @@ pub(super) fn is_reader(text: &str) -> Result<bool, BadValue> {
     match text.to_ascii_lowercase().as_str() {
         "copy" => Ok(false),
         "reader" => Ok(true),
-        _ => bad("give copy or reader"),
+        _ => bad("argument must be 'copy' or 'reader'"),
     }
 }
 
@@ -223,7 +224,7 @@ pub(super) fn permission(text: &str) -> Result<u32, BadValue> {
     }
 }
 
-/// A time: milliseconds, or a number with `ms` or `s`.
+/// A duration: milliseconds, or a number with `ms` or `s`.
 fn milliseconds(text: &str) -> Option<u64> {
     if let Some(ms) = text.strip_suffix("ms") {
         return ms.trim().parse().ok();
@@ -235,7 +236,7 @@ fn milliseconds(text: &str) -> Option<u64> {
 }
 
 pub(super) fn durability(text: &str) -> Result<Durability, BadValue> {
-    const HELP: &str = "argument must be sync, none, interval or interval:<milliseconds>, with 1 ms to 1 hour";
+    const HELP: &str = "argument must be sync, none, interval or interval:<milliseconds>, from 1 ms to 1 hour";
     let lower = text.to_ascii_lowercase();
     match lower.as_str() {
         "sync" => Ok(Durability::Sync),
@@ -256,7 +257,7 @@ pub(super) fn print_durability(value: Durability) -> String {
     }
 }
 
-/// Redis's name for a level of durability.
+/// Parses Redis's name for a durability level.
 pub(super) fn appendfsync(text: &str) -> Result<Durability, BadValue> {
     match text.to_ascii_lowercase().as_str() {
         "always" => Ok(Durability::Sync),
@@ -297,7 +298,7 @@ pub(super) fn print_log_level(value: LogLevel) -> String {
     .to_owned()
 }
 
-/// Redis's names for the levels.
+/// Parses Redis's name for a log level.
 pub(super) fn loglevel(text: &str) -> Result<LogLevel, BadValue> {
     match text.to_ascii_lowercase().as_str() {
         "debug" => Ok(LogLevel::Trace),
@@ -347,7 +348,8 @@ pub(super) fn print_log_format(value: LogFormat) -> String {
     .to_owned()
 }
 
-/// `normal <hard> <soft> <seconds>` and `pubsub …`; the classes that we have no clients of are read and dropped.
+/// Parses `normal <hard> <soft> <seconds>` and `pubsub …`. The replica classes are validated and
+/// ignored, because there are no such clients.
 pub(super) fn output_limits(text: &str, before: [OutputLimit; 2]) -> Result<[OutputLimit; 2], BadValue> {
     let words: Vec<&str> = text.split_ascii_whitespace().collect();
     if words.is_empty() || !words.len().is_multiple_of(4) {
@@ -385,7 +387,7 @@ pub(super) fn event_classes(text: &str) -> Result<EventClasses, BadValue> {
     classes.map_or_else(|| bad("Invalid event class character. Use 'Ag$lshzxeKEtmdn'."), Ok)
 }
 
-/// One line, as INFO shows it.
+/// A single word, which INFO can show on one line.
 pub(super) fn word(text: &str) -> Result<String, BadValue> {
     if text.is_empty() || text.chars().any(|c| c.is_control() || c.is_whitespace()) {
         return bad("argument must be one word");

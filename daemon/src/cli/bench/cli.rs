@@ -16,72 +16,72 @@ pub fn command() -> Command {
         Arg::new(name).long(name).value_name(value).help(help)
     };
     Command::new("bench")
-        .about("Measure an engine in this process, or a server behind a socket")
+        .about("Benchmark an in-process engine, a server, or a disk")
         .arg(
             Arg::new("workloads")
                 .value_name("WORKLOAD")
                 .num_args(0..)
                 .value_parser(Workload::ALL.map(Workload::name))
-                .help("What to do [default: put get]"),
+                .help("Workloads to run [default: put get]"),
         )
         .arg(
-            flag("socket", "ADDR", "Measure the server at HOST:PORT, or at the path of a Unix socket")
+            flag("socket", "ADDR", "Benchmark the server at HOST:PORT, or at the path of a Unix socket")
                 .conflicts_with_all(["dir", "shards", "durability"]),
         )
         .arg(
-            flag("dir", "DIR", "Open the engine here [default: a new directory, removed afterwards]")
+            flag("dir", "DIR", "Database directory [default: a new directory, removed afterwards]")
                 .value_parser(value_parser!(PathBuf)),
         )
         .arg(
-            flag("shards", "N", "Shards of the engine [default: one per processor]")
+            flag("shards", "N", "Number of shards [default: one per processor]")
                 .value_parser(value_parser!(u16).range(1..=1024)),
         )
-        .arg(flag("durability", "LEVEL", "sync, interval[:MS] or none [default: sync]"))
+        .arg(flag("durability", "LEVEL", "Durability level: sync, interval[:MS] or none [default: sync]"))
         .arg(
-            flag("threads", "N", "Threads, each with its own connection [default: 1; over a socket 8]")
+            flag("threads", "N", "Number of threads, each with its own connection [default: 1; over a socket 8]")
                 .value_parser(value_parser!(u32).range(1..=4096)),
         )
         .arg(
-            flag("pipeline", "N", "Operations under way in each thread")
+            flag("pipeline", "N", "Operations in flight per thread")
                 .value_parser(value_parser!(u32).range(1..=100_000))
                 .default_value("1"),
         )
         .arg(
-            flag("keys", "N", "Different keys")
+            flag("keys", "N", "Number of distinct keys")
                 .value_parser(value_parser!(u64).range(1..=1_000_000_000_000))
                 .default_value("1000000"),
         )
         .arg(
-            flag("value-size", "BYTES", "Length of values")
+            flag("value-size", "BYTES", "Size of each value")
                 .value_parser(value_parser!(u32).range(0..=(64 << 20)))
                 .default_value("100"),
         )
         .arg(
-            flag("batch-size", "N", "Puts in a batch, keys in a scan")
+            flag("batch-size", "N", "Puts per batch, or keys per scan")
                 .value_parser(value_parser!(u32).range(1..=100_000))
                 .default_value("100"),
         )
-        .arg(flag("distribution", "NAME", "uniform, zipf, or zipf:EXPONENT").default_value("uniform"))
+        .arg(flag("distribution", "NAME", "Key distribution: uniform, zipf, or zipf:EXPONENT").default_value("uniform"))
         .arg(flag("duration", "SECONDS", "How long each workload runs [default: 10]").value_parser(value_parser!(f64)))
         .arg(
-            flag("ops", "N", "How many operations each workload does, instead of a duration")
+            flag("ops", "N", "Number of operations per workload, instead of a duration")
                 .value_parser(value_parser!(u64).range(1..))
                 .conflicts_with("duration"),
         )
         .arg(
-            flag("rate", "N", "Begin so many operations a second, whatever became of those before; latency counts from when each was due")
+            flag("rate", "N", "Open loop: start N operations per second without waiting for replies; latency is measured from each scheduled start")
                 .value_parser(value_parser!(f64)),
         )
         .arg(
-            flag("disk", "DIR", "Measure the disk under this directory instead, and say which settings follow")
+            flag("disk", "DIR", "Benchmark the disk that holds this directory instead, and recommend settings")
                 .value_parser(value_parser!(PathBuf))
                 .conflicts_with_all(["workloads", "socket", "dir", "ops", "rate"]),
         )
-        .arg(flag("seed", "N", "Begin of the random choices").value_parser(value_parser!(u64)).default_value("1"))
+        .arg(flag("seed", "N", "Seed of the random number generator").value_parser(value_parser!(u64)).default_value("1"))
         .arg(Arg::new("json").long("json").action(ArgAction::SetTrue).help("Print the results as JSON"))
 }
 
-/// For each figure of a disk, unless a duration is given for all.
+/// Duration of each disk measurement, unless `--duration` is given.
 const DISK_FIGURE: Duration = Duration::from_secs(1);
 
 pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
@@ -150,7 +150,7 @@ fn distribution(matches: &ArgMatches) -> Result<Distribution, Failure> {
         "zipf" => zipf("0.99"),
         _ => text.strip_prefix("zipf:").and_then(zipf),
     }
-    .ok_or_else(|| Failure::usage(format!("--distribution {text}: give uniform, zipf or zipf:EXPONENT")))
+    .ok_or_else(|| Failure::usage(format!("--distribution {text}: expected uniform, zipf or zipf:EXPONENT")))
 }
 
 fn limit(matches: &ArgMatches) -> Result<Limit, Failure> {
@@ -165,7 +165,7 @@ fn rate(matches: &ArgMatches) -> Result<Option<f64>, Failure> {
         None => Ok(None),
         Some(rate) if rate.is_finite() && (0.001..=1e8).contains(&rate) => Ok(Some(rate)),
         Some(rate) => {
-            Err(Failure::usage(format!("--rate {rate}: give operations a second, at most a hundred million")))
+            Err(Failure::usage(format!("--rate {rate}: expected operations per second, from 0.001 to 100000000")))
         }
     }
 }
@@ -174,7 +174,7 @@ fn duration(matches: &ArgMatches) -> Result<Duration, Failure> {
     let seconds = matches.get_one::<f64>("duration").copied().unwrap_or(10.0);
     match Duration::try_from_secs_f64(seconds) {
         Ok(time) if !time.is_zero() => Ok(time),
-        _ => Err(Failure::usage(format!("--duration {seconds}: give seconds, more than zero"))),
+        _ => Err(Failure::usage(format!("--duration {seconds}: expected a positive number of seconds"))),
     }
 }
 

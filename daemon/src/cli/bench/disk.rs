@@ -1,7 +1,7 @@
-//! `corering bench --disk DIR`: what a disk can do, and which settings follow.
+//! `corering bench --disk DIR`: measures a disk and recommends settings.
 //!
-//! Guards: files are made in a new directory below DIR and removed; nothing else there is touched. Writes go the engine's own ways, so
-//! that what is measured is what it would get.
+//! Guards: files are created in a new directory under DIR and then removed; nothing else there is
+//! touched. Writes use the engine's own I/O paths, so the results show what the engine would get.
 
 use std::path::Path;
 use std::rc::Rc;
@@ -24,17 +24,17 @@ use super::disk_report::{Figure, Findings};
 use super::measure::{histogram, record};
 
 const FILE_LEN: u64 = 64 << 20;
-/// Reads are spread over a file that no disk's own cache holds.
+/// Reads are spread over a file that is too large for a disk's own cache.
 const READ_LEN: u64 = 256 << 20;
 const PIECE: usize = 1 << 20;
-/// Enough that an asynchronous write whose flush waits for a timer tick is seen.
+/// Enough rounds to expose an asynchronous write whose flush waits for a timer tick.
 const ROUNDS: u32 = 4;
 
 pub fn run(dir: &Path, time: Duration, json: bool) -> Result<(), Failure> {
     let room = tempfile::Builder::new()
         .prefix("corering-disk-")
         .tempdir_in(dir)
-        .map_err(|error| Failure::new(exit::DISK, format!("no directory to measure in {}: {error}", dir.display())))?;
+        .map_err(|error| Failure::new(exit::DISK, format!("cannot create a benchmark directory in {}: {error}", dir.display())))?;
     let machine = Machine::new(room.path(), false)?;
     let findings = measure(&machine, time).map_err(|error| Failure::new(exit::DISK, error))?;
     if json {
@@ -44,7 +44,7 @@ pub fn run(dir: &Path, time: Duration, json: bool) -> Result<(), Failure> {
     }
 }
 
-/// `time` is for each figure.
+/// `time` is the duration of each measurement.
 fn measure(machine: &Machine, time: Duration) -> Result<Findings, String> {
     let mut findings = Findings { facts: machine.disk_facts().clone(), direct: true, figures: Vec::new() };
     let written = file(machine, "written", FILE_LEN, true, &mut findings)?;
@@ -62,12 +62,12 @@ fn measure(machine: &Machine, time: Duration) -> Result<Findings, String> {
     let it = repeat(time, FILE_LEN, BLOCK, |at, buf| written.write_blocking(at, buf))?;
     add("write", BLOCK as u64, 1, it.0, it.1);
     let it = repeat(time, FILE_LEN, BLOCK, |at, buf| {
-        // The first half of each pair gives the second something to do.
+        // The write gives the sync something to flush.
         written.write_blocking(at, buf)?;
         written.sync_data_blocking()
     })?;
     add("write_and_sync", BLOCK as u64, 1, it.0, it.1);
-    // Each block once, or it would not be reserved only.
+    // Write each block only once: after that it is no longer just preallocated.
     let it = repeat_once(time, FILE_LEN, BLOCK, |at, buf| reserved.write_durable_blocking(at, buf))?;
     add("durable_reserved", BLOCK as u64, 1, it.0, it.1);
     let it = two_at_once(time, [&written, &other])?;
@@ -89,14 +89,14 @@ fn measure(machine: &Machine, time: Duration) -> Result<Findings, String> {
     Ok(findings)
 }
 
-/// Latencies, and how many a second.
+/// Latencies, and operations per second.
 type Timed = (Histogram<u64>, f64);
 
 fn text(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
 
-/// A file of `len` bytes, written or only reserved.
+/// Creates a file of `len` bytes, either written or only preallocated.
 fn file(
     machine: &Machine,
     name: &str,
@@ -107,13 +107,13 @@ fn file(
     let made = machine.fs().open(Path::new(name), OpenMode::CreateNewDirect);
     let file = match made {
         Ok(file) => file,
-        // The engine then does without, too.
+        // The engine also falls back to buffered I/O.
         Err(_) => {
             findings.direct = false;
             machine.fs().open(Path::new(name), OpenMode::CreateNew).map_err(text)?
         }
     };
-    file.allocate(len).map_err(|error| format!("cannot reserve {} MiB: {error}", len >> 20))?;
+    file.allocate(len).map_err(|error| format!("cannot preallocate {} MiB: {error}", len >> 20))?;
     if written {
         let mut piece = AlignedBuf::zeroed(PIECE);
         piece.fill(0x5a);
@@ -125,7 +125,8 @@ fn file(
     Ok(file)
 }
 
-/// Do `step` at one place after the other, and again from the start, until the time is over.
+/// Calls `write` at consecutive offsets, wrapping around at the end of the file, until `time` has
+/// elapsed.
 fn repeat(
     time: Duration,
     file_len: u64,
@@ -135,7 +136,7 @@ fn repeat(
     repeat_from(time, file_len, len, true, &mut step)
 }
 
-/// As `repeat`, to the end of the file at most.
+/// Like `repeat`, but stops at the end of the file.
 fn repeat_once(
     time: Duration,
     file_len: u64,
@@ -166,7 +167,7 @@ fn repeat_from(
     Ok((latencies, rate))
 }
 
-/// Two threads, each with its own file, as two shards have.
+/// Writes from two threads, each to its own file, as two shards do.
 fn two_at_once(time: Duration, files: [&Arc<dyn File>; 2]) -> Result<Timed, String> {
     let mut both = (histogram(), 0.0);
     let results: Vec<Result<Timed, String>> = std::thread::scope(|scope| {
@@ -188,7 +189,7 @@ fn two_at_once(time: Duration, files: [&Arc<dyn File>; 2]) -> Result<Timed, Stri
     Ok(both)
 }
 
-/// Run `main` on a shard's thread, whose ring the engine would use.
+/// Runs `main` on a shard thread, with the io_uring instance that the engine would use.
 fn on_ring<T: Send + 'static>(
     machine: &Machine,
     main: impl FnOnce(Rc<dyn Executor>) -> LocalFuture<'static, Result<T, String>> + Send + 'static,
@@ -207,7 +208,8 @@ fn on_ring<T: Send + 'static>(
     result
 }
 
-/// A durable write by a call that blocks and by the ring, in turns, so that what else the disk does meets both alike.
+/// Measures durable writes by blocking calls and by io_uring. The two alternate, so that other disk
+/// activity affects both equally.
 fn durable_both_ways(
     machine: &Machine,
     file: &Arc<dyn File>,
@@ -261,7 +263,7 @@ async fn durable(
 fn back(buf: IoBuf) -> Result<AlignedBuf, String> {
     match buf.into_backing() {
         Backing::Heap(buf) => Ok(buf),
-        Backing::Slot(..) => Err("a buffer came back as another one".to_owned()),
+        Backing::Slot(..) => Err("the I/O completion returned a different buffer".to_owned()),
     }
 }
 
@@ -277,7 +279,7 @@ async fn reads(
     let (start, mut count) = (Instant::now(), 0_u64);
     while start.elapsed() < time {
         while under_way.len() < depth as usize {
-            // A prime visits all places, in no order that a disk foresees.
+            // A prime stride visits every offset, in an order that the disk cannot predict.
             let offset = count.wrapping_mul(7919) % (READ_LEN / len as u64) * len as u64;
             let op = IoOp::Read { offset, buf: IoBuf::heap(AlignedBuf::zeroed(len), len) };
             under_way.push_back((executor.io(file, op), Instant::now()));
@@ -302,19 +304,19 @@ mod tests {
     #[test]
     fn a_disk_is_measured_and_its_files_are_gone() {
         let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory on the build's disk");
-        let room = dir.path().join("room");
+        let room = dir.path().join("scratch");
         std::fs::create_dir(&room).expect("a new directory");
-        let machine = Machine::new(&room, false).expect("it is there");
-        let findings = measure(&machine, Duration::from_millis(8)).expect("a disk that works");
+        let machine = Machine::new(&room, false).expect("the directory exists");
+        let findings = measure(&machine, Duration::from_millis(8)).expect("the benchmark succeeds");
         for (name, bytes, depth) in [("durable_blocking", 4096, 1), ("durable_ring", 262_144, 1), ("read", 4096, 64)] {
             let figure = findings.find(name, bytes, depth).unwrap_or_else(|| panic!("{name} was not measured"));
             assert!(figure.per_second > 0.0 && !figure.latencies.is_empty(), "{name}");
         }
         let text = disk_report::as_text(&findings);
-        assert!(text.contains("durable puts of one thread") && text.contains("shards"), "{text}");
-        run(dir.path(), Duration::from_millis(2), true).expect("again, as a user would");
+        assert!(text.contains("single-threaded durable puts") && text.contains("shards"), "{text}");
+        run(dir.path(), Duration::from_millis(2), true).expect("the command succeeds");
         let left: Vec<_> =
-            std::fs::read_dir(dir.path()).expect("it is there").flatten().map(|it| it.file_name()).collect();
-        assert_eq!(left, ["room"]);
+            std::fs::read_dir(dir.path()).expect("the directory exists").flatten().map(|it| it.file_name()).collect();
+        assert_eq!(left, ["scratch"]);
     }
 }

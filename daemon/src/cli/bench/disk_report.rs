@@ -1,4 +1,4 @@
-//! What was found out about a disk, and what follows from it.
+//! Results of the disk benchmark, and the advice derived from them.
 
 use std::fmt::Write as _;
 
@@ -10,16 +10,16 @@ use super::report::time;
 
 pub struct Findings {
     pub facts: DiskFacts,
-    /// The file system has direct I/O.
+    /// The file system supports direct I/O.
     pub direct: bool,
     pub figures: Vec<Figure>,
 }
 
-/// One kind of transfer, repeated.
+/// The measurement of one kind of I/O.
 pub struct Figure {
     pub name: String,
     pub bytes: u64,
-    /// How many were under way at once.
+    /// Queue depth: the number of operations in flight.
     pub depth: u32,
     pub latencies: Histogram<u64>,
     pub per_second: f64,
@@ -40,20 +40,20 @@ impl Findings {
         self.find(name, bytes, depth).map_or(0.0, |figure| figure.at(0.5) as f64)
     }
 
-    /// What a user should know or set; each with its reason.
+    /// Observations and recommended settings, each with its reason.
     pub fn advice(&self) -> Vec<String> {
         let durable = self.median("durable_blocking", 4096, 1).max(1.0);
         let mut advice = vec![format!(
-            "durable puts of one thread: {:.0} a second at the most, {} each; more come only from several under way at once",
+            "single-threaded durable puts: at most {:.0} per second, {} each; higher throughput needs several writes in flight",
             1e9 / durable,
             time(durable as u64)
         )];
         if !self.direct {
-            advice.push("the file system has no direct I/O: the log goes through the page cache, and each sync costs more; use ext4 or xfs".to_owned());
+            advice.push("the file system does not support direct I/O: the log goes through the page cache, and each sync costs more; use ext4 or xfs".to_owned());
         }
         if durable < 2_000.0 {
             advice.push(
-                "a durable write takes less than 2 us: this is memory, not a disk; nothing on it outlives the machine"
+                "a durable write takes less than 2 us: this is memory, not a disk; its data does not survive a reboot"
                     .to_owned(),
             );
         }
@@ -63,11 +63,11 @@ impl Findings {
         let reserved = self.median("durable_reserved", 4096, 1);
         let times = reserved / durable;
         if times > 1.2 {
-            advice.push(format!("space that was only reserved costs {times:.1} times as much as space that was written before: the engine writes zeroes to its segments once and uses them again, so leave room for one more of them for each shard (--segment-bytes)"));
+            advice.push(format!("a write to preallocated space costs {times:.1} times as much as an overwrite: the engine zero-fills its log segments once and recycles them, so leave free space for one extra segment per shard (--segment-bytes)"));
         }
         if durable > 1_000_000.0 {
             advice.push(format!(
-                "a flush takes {}: where losing the last moments is allowed, --durability interval:{} answers at once",
+                "a flush takes {}: if losing the most recent writes is acceptable, --durability interval:{} acknowledges them immediately",
                 time(durable as u64),
                 (durable / 1e6 * 10.0).round()
             ));
@@ -78,13 +78,13 @@ impl Findings {
     fn advise_device(&self, advice: &mut Vec<String>) {
         let facts = &self.facts;
         match (facts.write_cache.as_deref(), facts.fua) {
-            (Some("write through"), _) => advice.push("the disk has no volatile cache (or says so): a write is durable when it returns; the ring uses RWF_DSYNC".to_owned()),
-            (_, Some(true)) => advice.push("the disk has FUA: one write is made durable without flushing its cache; the ring uses RWF_DSYNC".to_owned()),
-            (None, _) => advice.push("the kernel tells nothing about the cache: it counts as volatile; the ring links a sync to each write".to_owned()),
-            (Some(_), _) => advice.push("a volatile cache without FUA: each durable write flushes it; the ring links a sync to each write, since RWF_DSYNC there waits for timer ticks when all processors are busy".to_owned()),
+            (Some("write through"), _) => advice.push("the disk reports no volatile cache: a write is durable when it returns; io_uring writes use RWF_DSYNC".to_owned()),
+            (_, Some(true)) => advice.push("the disk has FUA: a single write becomes durable without a cache flush; io_uring writes use RWF_DSYNC".to_owned()),
+            (None, _) => advice.push("the kernel reports nothing about the cache, so it is assumed volatile; each io_uring write is linked to a sync".to_owned()),
+            (Some(_), _) => advice.push("the disk has a volatile cache without FUA: each durable write flushes it; each io_uring write is linked to a sync, because RWF_DSYNC on such a disk waits for timer ticks when all processors are busy".to_owned()),
         }
         if facts.rotational == Some(true) {
-            advice.push("the kernel takes it for a disk that turns; if it does, use few shards, which each write a place of their own".to_owned());
+            advice.push("the kernel reports a rotational disk; if that is correct, use few shards, because each writes to a different location".to_owned());
         }
         let scheduler = facts.scheduler.as_deref().unwrap_or_default();
         if scheduler.contains("[bfq]") || scheduler.contains("[cfq]") {
@@ -92,20 +92,21 @@ impl Findings {
         }
     }
 
-    /// Which of the two ways of a durable write is faster here; the engine measures both by itself, and goes by what it finds.
+    /// Reports whether blocking or io_uring durable writes are faster here. The engine measures
+    /// both at runtime and chooses by its own results.
     fn advise_ways(&self, advice: &mut Vec<String>) {
         let mut faster = Vec::new();
         for bytes in [4096, 16_384, 65_536, 262_144] {
             let (blocking, ring) = (self.median("durable_blocking", bytes, 1), self.median("durable_ring", bytes, 1));
             if blocking > 0.0 && ring > 0.0 {
-                let way = if blocking <= ring { "a call that blocks" } else { "the ring" };
+                let way = if blocking <= ring { "a blocking call" } else { "io_uring" };
                 let (less, more) = (blocking.min(ring) as u64, blocking.max(ring) as u64);
-                faster.push(format!("{} KiB by {way} ({} against {})", bytes >> 10, time(less), time(more)));
+                faster.push(format!("{} KiB by {way} ({} vs. {})", bytes >> 10, time(less), time(more)));
             }
         }
         if !faster.is_empty() {
             advice.push(format!(
-                "faster made durable: {}; the engine measures both ways while it runs and takes the better one, the ring for long batches sooner, because it leaves a core free",
+                "fastest durable write: {}; the engine measures both modes at runtime and uses the better one, favouring io_uring for large batches because it leaves a core free",
                 faster.join(", ")
             ));
         }
@@ -115,9 +116,9 @@ impl Findings {
         let Some(two) = self.find("durable_two_files", 4096, 2) else { return };
         let gain = two.per_second * durable / 1e9;
         advice.push(if gain > 1.3 {
-            format!("two logs at once make {gain:.1} times as many durable writes as one: one shard for each processor (the default) pays for durable writes too")
+            format!("two concurrent logs achieve {gain:.1} times the durable writes of one: one shard per processor (the default) also helps durable writes")
         } else {
-            format!("two logs at once make only {gain:.1} times as many durable writes as one, each of {}: more shards pay for reads and for writes that do not wait, not for durable ones; --shards 1 gives a lone durable writer the best latency", time(two.at(0.5)))
+            format!("two concurrent logs achieve only {gain:.1} times the durable writes of one, at {} each: more shards help reads and writes that do not wait for the disk, but not durable writes; --shards 1 gives a single durable writer the best latency", time(two.at(0.5)))
         });
     }
 }
@@ -211,7 +212,7 @@ mod tests {
         let found =
             findings(facts, &[("durable_blocking", 4096, 1, 8_000_000), ("durable_two_files", 4096, 2, 16_000_000)]);
         let text = found.advice().join("\n");
-        for part in ["125 a second", "without FUA", "interval:80", "only 1.0 times"] {
+        for part in ["125 per second", "without FUA", "interval:80", "only 1.0 times"] {
             assert!(text.contains(part), "{part} is missing in {text}");
         }
     }
@@ -229,9 +230,9 @@ mod tests {
         for part in [
             "this is memory",
             "has FUA",
-            "4 KiB by the ring (500 ns against 900 ns)",
-            "only reserved costs 2.2",
-            "make 2.0 times",
+            "4 KiB by io_uring (500 ns vs. 900 ns)",
+            "preallocated space costs 2.2",
+            "achieve 2.0 times",
         ] {
             assert!(text.contains(part), "{part} is missing in {text}");
         }

@@ -1,4 +1,5 @@
-//! The engine in this process: what C, C++ and Python get, without their bindings.
+//! Benchmarks the engine in this process: the performance that C, C++ and Python get, without the
+//! overhead of their bindings.
 
 use std::collections::VecDeque;
 use std::ops::Bound;
@@ -16,7 +17,7 @@ use super::open_loop::{Outcomes, Pace};
 use super::plan::{Plan, Target, Workload};
 
 const KEYSPACE: Keyspace = Keyspace::DEFAULT;
-/// Keys written by one batch while the database is filled.
+/// Keys written per round while the database is preloaded.
 const FILL_LEN: u64 = 256;
 
 pub fn run(plan: &Plan) -> Result<Vec<Measured>, Failure> {
@@ -28,7 +29,7 @@ pub fn run(plan: &Plan) -> Result<Vec<Measured>, Failure> {
             temporary = tempfile::Builder::new()
                 .prefix("corering-bench-")
                 .tempdir_in(".")
-                .map_err(|error| Failure::new(exit::DISK, format!("no directory to measure in: {error}")))?;
+                .map_err(|error| Failure::new(exit::DISK, format!("cannot create a benchmark directory: {error}")))?;
             temporary.path()
         }
     };
@@ -49,7 +50,7 @@ pub fn run(plan: &Plan) -> Result<Vec<Measured>, Failure> {
     Ok(results)
 }
 
-/// Write every key that is not there yet.
+/// Writes every key that does not exist yet.
 fn fill(plan: &Plan, client: &Client) -> Result<(), Failure> {
     let mut values = Values::new(plan.value_len, plan.seed);
     let mut name = Vec::new();
@@ -84,7 +85,7 @@ fn options() -> WriteOptions {
     WriteOptions::default()
 }
 
-/// A write under way, with its latency to be known.
+/// A write in flight, whose latency is recorded when it completes.
 enum Under {
     Put(Pending<corering_engine::CommitTs>),
     Incr(Pending<i64>),
@@ -138,7 +139,7 @@ impl<'a> Worker<'a> {
         Ok(self.latencies)
     }
 
-    /// Begin operations when they are due, and let the answers come when they come.
+    /// Runs an open loop: starts operations on schedule, without waiting for their results.
     fn work_paced(mut self, workload: Workload, run: &Run, mut pace: Pace) -> Result<Worked, Error> {
         let outcomes = Outcomes::default();
         while run.claim_at_most(1) == 1 {
@@ -173,7 +174,7 @@ impl<'a> Worker<'a> {
         outcomes.finish(pace)
     }
 
-    /// One operation. Its time begins once it is known what it will do.
+    /// Runs one operation. Its latency excludes choosing the keys and values.
     fn one(&mut self, workload: Workload) -> Result<(), Error> {
         match workload {
             Workload::Put => {
@@ -183,7 +184,7 @@ impl<'a> Worker<'a> {
                 self.under(Under::Put(pending), began)
             }
             Workload::Incr => {
-                // Numbers beside the strings of the other workloads.
+                // Counters use other keys than the strings of the other workloads.
                 let key = [b"n:", self.keys.next()].concat();
                 let began = Instant::now();
                 let pending = self.client.incr(KEYSPACE, &key, 1, options());
@@ -208,7 +209,7 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// When it began.
+    /// Reads one key and returns the start time.
     fn get(&mut self) -> Result<Instant, Error> {
         let key = self.keys.next();
         let began = Instant::now();
@@ -217,7 +218,8 @@ impl<'a> Worker<'a> {
         Ok(began)
     }
 
-    /// Keys of one shard: over several, a batch is always durable when it is answered.
+    /// Builds a batch of keys from one shard, because a cross-shard batch is always durable before
+    /// it is acknowledged.
     fn batch(&mut self) -> WriteBatch {
         let mut batch = WriteBatch::new();
         let shard = self.client.shard_of(self.keys.next());
@@ -230,7 +232,7 @@ impl<'a> Worker<'a> {
         batch
     }
 
-    /// When it began.
+    /// Runs one scan and returns the start time.
     fn scan(&mut self) -> Result<Instant, Error> {
         let lower = Bound::Included(self.keys.next().to_vec());
         let began = Instant::now();
@@ -243,7 +245,7 @@ impl<'a> Worker<'a> {
         Ok(began)
     }
 
-    /// Keep as many under way as the plan says, and wait for the oldest of more.
+    /// Adds a write to those in flight, and waits for the oldest while the pipeline is full.
     fn under(&mut self, under: Under, began: Instant) -> Result<(), Error> {
         self.under_way.push_back((under, began));
         while self.under_way.len() >= self.plan.pipeline as usize {

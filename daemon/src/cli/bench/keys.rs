@@ -1,4 +1,4 @@
-//! Which key comes next, and what it is called.
+//! Generators of benchmark keys and values.
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -18,7 +18,7 @@ impl Keys {
     pub fn new(plan: &Plan, thread: u32) -> Keys {
         let zipf = match plan.distribution {
             Distribution::Uniform => None,
-            // The command line lets through only what is a distribution.
+            // The command line accepts only valid exponents.
             Distribution::Zipf { exponent } => Zipf::new(plan.keys as f64, exponent).ok(),
         };
         let rng = SmallRng::seed_from_u64(plan.seed.wrapping_mul(0x9e37_79b9).wrapping_add(u64::from(thread)));
@@ -28,7 +28,7 @@ impl Keys {
     pub fn next(&mut self) -> &[u8] {
         let number = match &self.zipf {
             None => self.rng.random_range(0..self.count),
-            // Popular keys are spread over all of them, and with them over the shards.
+            // Scatter the hot keys over the key range, and so over the shards.
             Some(zipf) => (zipf.sample(&mut self.rng) as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) % self.count,
         };
         name(number, &mut self.name);
@@ -36,10 +36,10 @@ impl Keys {
     }
 }
 
-/// The key with a number: 16 bytes, in the order of the numbers.
+/// Formats the key for `number`: 16 bytes that sort in numeric order.
 pub fn name(number: u64, name: &mut Vec<u8>) {
     const ZEROS: &[u8] = &[b'0'; 12];
-    // Not by a format: that was a third of what a batch took in process.
+    // Avoids `format!`, which took a third of the time of an in-process batch.
     let mut digits = itoa::Buffer::new();
     let digits = digits.format(number).as_bytes();
     name.clear();
@@ -48,7 +48,7 @@ pub fn name(number: u64, name: &mut Vec<u8>) {
     name.extend_from_slice(digits);
 }
 
-/// Bytes that do not compress, different in each call's first bytes.
+/// Generates incompressible values. The first bytes differ on each call.
 pub struct Values {
     bytes: Vec<u8>,
     counter: u64,
@@ -118,7 +118,7 @@ mod tests {
     #[test]
     fn zipf_keys_follow_their_rank() {
         let counts = counts(Distribution::Zipf { exponent: 1.0 });
-        // The first of 1000 has a share of 1 in 7.49.
+        // The most frequent of 1000 keys has a share of 1 in 7.49.
         assert!((11_000..16_000).contains(&counts[0]), "{}", counts[0]);
         assert!((5_000..8_500).contains(&counts[1]), "{}", counts[1]);
     }

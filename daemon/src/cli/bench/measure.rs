@@ -1,4 +1,4 @@
-//! Counts, latencies, and the end of a run.
+//! Runs the benchmark threads, counts operations, records latencies and ends the run.
 
 use std::io::IsTerminal;
 use std::sync::Barrier;
@@ -12,29 +12,30 @@ use indicatif::{ProgressBar, ProgressStyle};
 use super::pauses::{LongOnes, Pauses};
 use super::plan::{Limit, Plan, Workload};
 
-/// Latencies are recorded up to here, with three significant digits.
+/// The largest recordable latency. Histograms have three significant digits.
 const LATENCY_MAX_NS: u64 = 100_000_000_000;
-/// Operations that a thread takes from the common limit at once.
+/// Number of operations that a thread claims from the shared limit at a time.
 const CLAIM: u64 = 64;
 
-/// What one workload took.
+/// The result of one workload.
 pub struct Measured {
     pub workload: Workload,
     pub operations: u64,
     pub took: Duration,
     /// Nanoseconds.
     pub latencies: Histogram<u64>,
-    /// Of a run with a rate: what was refused because a queue was full, and how late operations were begun.
+    /// Only for a run with `--rate`: operations rejected by a full queue, and start delays.
     pub paced: Option<Paced>,
 }
 
-/// What a generator with a rate of its own tells beside latencies.
+/// What an open-loop run measures besides latencies.
 pub struct Paced {
     pub refused: u64,
-    /// Nanoseconds between when an operation was due and when it was begun: the generator's own lateness, part of the latency.
+    /// Nanoseconds from each operation's scheduled start to its actual start. This delay is the
+    /// generator's own, and is included in the latency.
     pub late: Histogram<u64>,
     pub long: LongOnes,
-    /// The machine's, while it was measured.
+    /// Pauses of the machine during the run.
     pub pauses: Pauses,
 }
 
@@ -45,20 +46,20 @@ impl Paced {
 
     fn add(&mut self, other: Paced) {
         self.refused += other.refused;
-        self.late.add(other.late).expect("histograms of one shape");
+        self.late.add(other.late).expect("the histograms have the same bounds");
         self.long.add(other.long);
     }
 }
 
 pub fn histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, LATENCY_MAX_NS, 3).expect("the bounds are in order")
+    Histogram::new_with_bounds(1, LATENCY_MAX_NS, 3).expect("the bounds are valid")
 }
 
 pub fn record(latencies: &mut Histogram<u64>, began: Instant) {
     latencies.saturating_record(began.elapsed().as_nanos().max(1) as u64);
 }
 
-/// What one thread found.
+/// The result of one thread.
 pub struct Worked {
     pub latencies: Histogram<u64>,
     pub paced: Option<Paced>,
@@ -70,10 +71,10 @@ impl From<Histogram<u64>> for Worked {
     }
 }
 
-/// Shared by the threads of one run: says when to end, and how far they are.
+/// State shared by the threads of one run: the stop condition and the progress.
 pub struct Run {
     limit: Limit,
-    /// Operations given out to threads.
+    /// Operations claimed by threads.
     claimed: AtomicU64,
     done: AtomicU64,
     over: AtomicBool,
@@ -84,7 +85,7 @@ impl Run {
         Run { limit, claimed: AtomicU64::new(0), done: AtomicU64::new(0), over: AtomicBool::new(false) }
     }
 
-    /// Operations that the calling thread may do next; none at the end.
+    /// Claims the calling thread's next operations and returns their number; zero ends the run.
     pub fn claim(&self) -> u64 {
         self.claim_at_most(CLAIM)
     }
@@ -104,8 +105,8 @@ impl Run {
     }
 }
 
-/// Run `work` in each of the plan's threads until the limit; it returns what the thread found. Each works with what it has `made`; none begins
-/// before all have.
+/// Runs `work` in each of the plan's threads until the limit is reached, and merges the results.
+/// Each thread first builds its worker with `make_worker`; none starts until all are ready.
 pub fn run_threads<W>(
     plan: &Plan,
     workload: Workload,
@@ -137,7 +138,7 @@ pub fn run_threads<W>(
         let join = |thread: std::thread::ScopedJoinHandle<'_, _>| {
             thread
                 .join()
-                .unwrap_or_else(|_| Err(Failure::new(corering_exec::exit::DISK, "a thread of the benchmark panicked")))
+                .unwrap_or_else(|_| Err(Failure::new(corering_exec::exit::DISK, "a benchmark thread panicked")))
         };
         let results = threads.into_iter().map(join).collect();
         let took = began.elapsed();
@@ -149,7 +150,7 @@ pub fn run_threads<W>(
         Measured { workload, operations: run.done.load(Ordering::Relaxed), took, latencies: histogram(), paced: None };
     for result in results {
         let worked = result?;
-        measured.latencies.add(worked.latencies).expect("histograms of one shape");
+        measured.latencies.add(worked.latencies).expect("the histograms have the same bounds");
         if let Some(paced) = worked.paced {
             match &mut measured.paced {
                 Some(all) => all.add(paced),
@@ -163,7 +164,7 @@ pub fn run_threads<W>(
     Ok(measured)
 }
 
-/// Show how far the threads are, and tell them when the time is up.
+/// Shows the progress, and stops the threads when the time is up.
 fn watch(run: &Run, bar: &ProgressBar, began: Instant, finished: impl Fn() -> bool) {
     while !finished() {
         let elapsed = began.elapsed();

@@ -1,4 +1,4 @@
-//! `corering bench`: loads for an engine in this process, or for a server behind a socket.
+//! `corering bench`: workloads for an in-process engine, or for a server over a socket.
 //!
 //! Guards: every operation is counted and its latency recorded, errors end the run, and both modes measure the same
 //! workloads in the same way.
@@ -19,7 +19,7 @@ use corering_exec::exit::Failure;
 
 pub use self::plan::{Distribution, Limit, Plan, Target, Workload};
 
-/// Run the plan's workloads one after the other and print what they took.
+/// Runs the plan's workloads in order and prints the results.
 pub fn run(plan: &Plan) -> Result<(), Failure> {
     let results = match &plan.target {
         Target::InProcess { .. } => in_process::run(plan)?,

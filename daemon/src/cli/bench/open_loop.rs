@@ -1,7 +1,8 @@
-//! A generator that does not wait: operations begin at a constant rate, and their latency counts from when they were due.
+//! Open-loop load generator: operations start at a constant rate, and latency is measured from
+//! their scheduled start.
 //!
-//! Guards: a slow answer delays no later operation and hides none (no "coordinated omission"): what was begun late because the
-//! generator itself had no processor is told beside.
+//! Guards: a slow reply neither delays nor hides later operations (no coordinated omission). Start
+//! delays, which occur when the generator itself gets no processor, are reported separately.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -28,7 +29,7 @@ impl Schedule {
     }
 }
 
-/// Leads one thread through its schedule.
+/// Paces one thread through its schedule.
 pub struct Pace {
     schedule: Schedule,
     next: u64,
@@ -36,10 +37,10 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// The thread's part of the plan's rate, if it has one.
+    /// The pacer for a thread's share of the plan's rate; `None` if the plan has no rate.
     pub fn of(plan: &Plan, thread: u32) -> Option<Pace> {
         let interval_ns = 1e9 * f64::from(plan.threads) / plan.rate?;
-        // The threads take turns rather than begin all at the same time.
+        // Stagger the threads, so that they do not all start at the same time.
         let turn = Duration::from_nanos((interval_ns * f64::from(thread) / f64::from(plan.threads)) as u64);
         Some(Pace { schedule: Schedule { start: Instant::now() + turn, interval_ns }, next: 0, late: histogram() })
     }
@@ -52,13 +53,14 @@ impl Pace {
         self.schedule.due(self.next) <= Instant::now()
     }
 
-    /// Wait until the next operation is due; gives when that was.
+    /// Sleeps until the next operation is due, and returns its scheduled time.
     pub fn wait_for_next(&mut self) -> Instant {
         let due = self.schedule.due(self.next);
         self.next += 1;
         let left = due.saturating_duration_since(Instant::now());
         if !left.is_zero() {
-            // The kernel wakes some 50 us late; the processor is left to whom is measured all the same.
+            // The kernel wakes the thread about 50 us late, but sleeping leaves the processor to
+            // the system under test.
             std::thread::sleep(left);
         }
         record(&mut self.late, due);
@@ -66,7 +68,7 @@ impl Pace {
     }
 }
 
-/// Answers that come in other threads.
+/// Collects results that complete on other threads.
 #[derive(Clone, Default)]
 pub struct Outcomes {
     shared: Arc<Shared>,
@@ -87,7 +89,7 @@ struct State {
     error: Option<Error>,
 }
 
-/// Operations that were answered, each counted from when it was due.
+/// Completed operations, with latencies measured from their scheduled start.
 pub struct Answered {
     latencies: Histogram<u64>,
     long: LongOnes,
@@ -105,14 +107,14 @@ impl Answered {
         self.long.note(due);
     }
 
-    /// What the thread found that went by `pace`.
+    /// Builds the result of the thread that `pace` paced.
     pub fn finish(self, refused: u64, pace: Pace) -> Worked {
         Worked { latencies: self.latencies, paced: Some(Paced::new(refused, pace.late, self.long)) }
     }
 }
 
 impl Outcomes {
-    /// The answer counts from when its operation was due.
+    /// Tracks an operation in flight. Its latency is measured from `due`.
     pub fn expect<T: Send + 'static>(&self, pending: Pending<T>, due: Instant) {
         self.shared.under_way.fetch_add(1, Ordering::Relaxed);
         let shared = Arc::clone(&self.shared);
@@ -127,7 +129,7 @@ impl Outcomes {
         self.shared.failed.load(Ordering::Relaxed)
     }
 
-    /// Wait for the answers that are missing.
+    /// Waits for the operations still in flight.
     pub fn finish(self, pace: Pace) -> Result<Worked, Error> {
         let mut state = self.shared.state.lock();
         while self.shared.under_way.load(Ordering::Acquire) > 0 {
@@ -177,7 +179,8 @@ mod tests {
             outcomes.done(due);
         }
         let worked = outcomes.finish(pace).expect("nothing failed");
-        // The one that paused took 20 ms, the next 19, and so on: about ten took longer than ten, or more where the machine paused, too.
+        // The paused operation took 20 ms, the next 19 ms, and so on. About ten exceed 10 ms, or
+        // more if the machine paused too.
         let long = worked.latencies.count_between(10_000_000, u64::MAX);
         assert!(long >= 8, "{long}");
         assert!(worked.paced.is_some_and(|paced| paced.late.max() >= 15_000_000));
@@ -191,7 +194,7 @@ mod tests {
         outcomes.expect(Pending::<()>::ready(Err(Error::Busy { queue: "a queue", limit: 1 })), Instant::now());
         outcomes.expect(Pending::ready(Ok(())), Instant::now());
         assert!(!outcomes.has_failed());
-        let worked = outcomes.finish(pace()).expect("a full queue is no failure");
+        let worked = outcomes.finish(pace()).expect("a full queue is not a failure");
         assert_eq!((worked.latencies.len(), worked.paced.map(|paced| paced.refused)), (1, Some(1)));
         let outcomes = Outcomes::default();
         outcomes.expect(Pending::<()>::ready(Err(Error::Closed)), Instant::now());

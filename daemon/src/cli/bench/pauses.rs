@@ -1,7 +1,9 @@
-//! What of a long latency is the machine's own: while one of its processors stands still, who works there cannot answer.
+//! Detects pauses of the machine, to separate them from the engine's latency. A thread cannot reply
+//! while its processor is stalled.
 //!
-//! Guards: only a timer that came late counts as a pause. The wait for others to leave the processor is theirs, and stays in the latency.
-//! A pause counts from when the timer was due, so that it is rather told too short.
+//! Guards: only a late timer counts as a pause. Time in the run queue is caused by other threads
+//! and stays in the latency. A pause is measured from the timer's deadline, so it errs on the short
+//! side.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -10,23 +12,23 @@ use std::time::{Duration, Instant};
 
 use corering_engine::runtime::host::{allowed_processors, keep_this_thread_on, run_this_thread_first};
 
-/// How long a watching thread sleeps at a time.
+/// Sleep interval of a monitor thread.
 const SLEEP: Duration = Duration::from_micros(500);
-/// So late is a pause; the kernel's timers are some 50 us late by themselves.
+/// A timer that is this late indicates a pause. Kernel timers are normally about 50 us late.
 const LATE: Duration = Duration::from_micros(500);
-/// Operations that took longer are remembered one by one.
+/// Slower operations are recorded individually.
 const LONG: Duration = Duration::from_millis(1);
 
-/// A stretch of time.
+/// A time interval: start and end.
 type Stretch = (Instant, Instant);
 
-/// When one of the processors ran nobody though somebody was due, in the order of time, none touching another.
+/// Intervals in which a processor ran nothing although a timer was due. Sorted and disjoint.
 #[derive(Default)]
 pub struct Pauses {
     stretches: Vec<Stretch>,
 }
 
-/// What the calling thread has waited, in all, for others to leave its processor, as the kernel counts it.
+/// The calling thread's total wait in the run queue, as counted by the kernel.
 struct QueueTime(File);
 
 impl QueueTime {
@@ -34,7 +36,7 @@ impl QueueTime {
         File::open("/proc/thread-self/schedstat").ok().map(QueueTime)
     }
 
-    /// None: this kernel does not count it.
+    /// `None` if this kernel does not count it.
     fn read(&self) -> Option<Duration> {
         let mut text = [0; 64];
         let len = self.0.read_at(&mut text, 0).ok()?;
@@ -45,7 +47,8 @@ impl QueueTime {
 }
 
 impl Pauses {
-    /// Watch every processor that this thread may run on, until `over`. Finds none where the kernel does not tell enough to know them.
+    /// Monitors every processor that this thread may run on, until `stop` is set. Finds no pauses
+    /// if the kernel lacks the statistics.
     pub fn watch(over: &AtomicBool) -> Pauses {
         let Ok(processors) = allowed_processors() else { return Pauses::default() };
         let found = std::thread::scope(|scope| {
@@ -56,10 +59,11 @@ impl Pauses {
         Pauses::joined(found)
     }
 
-    /// In this thread, which then stays on that processor.
+    /// Monitors one processor from the calling thread, which stays pinned to it.
     fn watch_one(processor: usize, over: &AtomicBool) -> Option<Vec<Stretch>> {
         keep_this_thread_on(&[processor]).ok()?;
-        // Ahead of all others, if it may: else a pause that falls into its wait for them is not seen.
+        // Raise the priority if permitted. Otherwise a pause during a wait in the run queue is
+        // missed.
         let _ = run_this_thread_first();
         let queued = QueueTime::of_this_thread()?;
         let mut before = queued.read()?;
@@ -98,7 +102,7 @@ impl Pauses {
         self.stretches.iter().map(|(from, to)| *to - *from).max().unwrap_or_default()
     }
 
-    /// How much of a stretch they took.
+    /// The paused time within an interval.
     fn within(&self, (from, to): Stretch) -> Duration {
         let first = self.stretches.partition_point(|(_, end)| *end <= from);
         let met = self.stretches[first..].iter().take_while(|(begin, _)| *begin < to);
@@ -106,7 +110,7 @@ impl Pauses {
     }
 }
 
-/// The operations that took long: from when each was due until it was answered.
+/// Slow operations, each as the interval from its scheduled start to its completion.
 #[derive(Default)]
 pub struct LongOnes {
     stretches: Vec<Stretch>,
@@ -124,7 +128,7 @@ impl LongOnes {
         self.stretches.append(&mut others.stretches);
     }
 
-    /// The longest time that one took beside the machine's pauses. None if all were short.
+    /// The highest latency after subtracting the machine's pauses. `None` if no operation was slow.
     pub fn longest_but_for(&self, pauses: &Pauses) -> Option<Duration> {
         self.stretches.iter().map(|&(due, end)| (end - due) - pauses.within((due, end))).max()
     }
@@ -174,7 +178,7 @@ mod tests {
         });
     }
 
-    /// What others took of a processor is not the machine's.
+    /// Processor time taken by other threads is not a pause of the machine.
     #[test]
     fn the_wait_for_others_is_counted() {
         const ENOUGH: Duration = Duration::from_millis(5);
@@ -196,7 +200,7 @@ mod tests {
             threads.map(|thread| thread.join().unwrap())
         });
         if waited.contains(&None) {
-            eprintln!("this kernel does not count it");
+            eprintln!("this kernel does not count run queue time");
             return;
         }
         assert!(waited.iter().flatten().any(|waited| *waited >= ENOUGH), "{waited:?}");

@@ -1,4 +1,4 @@
-//! What to measure.
+//! The parameters of a benchmark.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,9 +10,10 @@ pub enum Workload {
     Put,
     Get,
     Incr,
-    /// Several puts as one: an atomic batch in process, MSET over a socket.
+    /// Several puts in one operation: an atomic batch in process, MSET over a socket.
     Batch,
-    /// `batch_len` keys in order, from a key chosen by the distribution (in process) or from where the last one ended.
+    /// Reads `batch_len` keys in order. Starts at a key chosen by the distribution (in process), or
+    /// where the previous scan ended.
     Scan,
 }
 
@@ -29,17 +30,17 @@ impl Workload {
         }
     }
 
-    /// Whether the keys must be there before.
+    /// Whether the keys must be preloaded.
     pub fn needs_keys(self) -> bool {
         matches!(self, Workload::Get | Workload::Scan)
     }
 }
 
-/// Which keys are chosen how often.
+/// The distribution from which keys are drawn.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Distribution {
     Uniform,
-    /// The n-th key in proportion to `1 / n^exponent`.
+    /// Draws the n-th key with a probability proportional to `1 / n^exponent`.
     Zipf {
         exponent: f64,
     },
@@ -53,9 +54,9 @@ pub enum Limit {
 
 #[derive(Clone, PartialEq, Debug)]
 pub enum Target {
-    /// Open an engine here: in `dir`, or in a directory that is removed afterwards.
+    /// An engine in this process: in `dir`, or in a temporary directory.
     InProcess { dir: Option<PathBuf>, shards: Option<u16>, durability: Durability },
-    /// `HOST:PORT`, or a path of a Unix socket.
+    /// `HOST:PORT`, or the path of a Unix socket.
     Socket { address: String },
 }
 
@@ -63,17 +64,17 @@ pub enum Target {
 pub struct Plan {
     pub workloads: Vec<Workload>,
     pub target: Target,
-    /// Threads; over a socket, each has a connection of its own.
+    /// Number of threads. Over a socket, each has its own connection.
     pub threads: u32,
-    /// Operations of one thread under way at once.
+    /// Operations in flight per thread.
     pub pipeline: u32,
     pub keys: u64,
     pub value_len: usize,
     pub batch_len: u32,
     pub distribution: Distribution,
     pub limit: Limit,
-    /// Operations a second of all threads together, begun when they are due whatever became of those before; `None`: each begins
-    /// when one before it has ended.
+    /// Open loop: operations per second over all threads, started on schedule without waiting for
+    /// replies. `None` is a closed loop: each operation starts when an earlier one completes.
     pub rate: Option<f64>,
     pub seed: u64,
     pub json: bool,

@@ -1,4 +1,4 @@
-//! Results for people, or for programs.
+//! Prints benchmark results as text or JSON.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -42,7 +42,7 @@ fn as_text(plan: &Plan, results: &[Measured]) -> String {
             let late = |quantile| time(paced.late.value_at_quantile(quantile));
             let _ = writeln!(
                 text,
-                "       begun late by {} (p50), {} (p99), {} at most; {} refused because a queue was full",
+                "       start delay {} (p50), {} (p99), {} (max); {} rejected because a queue was full",
                 late(0.5),
                 late(0.99),
                 time(paced.late.max()),
@@ -53,7 +53,7 @@ fn as_text(plan: &Plan, results: &[Measured]) -> String {
             {
                 let _ = writeln!(
                     text,
-                    "       processors of the machine stood still {} times, {} at most, and their timers were late; but for that the longest took {}",
+                    "       the machine paused {} times (late timers), for at most {}; max latency without these pauses: {}",
                     paced.pauses.count(),
                     time(ns(paced.pauses.longest())),
                     time(ns(longest))
@@ -74,11 +74,11 @@ fn describe(plan: &Plan) -> String {
         Target::Socket { address } => format!("over {address}"),
     };
     let load = match plan.rate {
-        Some(rate) => format!("{} threads, {rate} operations a second, latency from when each was due", plan.threads),
-        None => format!("{} threads, {} operations under way in each", plan.threads, plan.pipeline),
+        Some(rate) => format!("{} threads, {rate} operations per second, latency from the scheduled start", plan.threads),
+        None => format!("{} threads, {} operations in flight each", plan.threads, plan.pipeline),
     };
     format!(
-        "{target}; {load}; {} keys, values of {} bytes, {} in a batch or scan",
+        "{target}; {load}; {} keys, values of {} bytes, {} per batch or scan",
         plan.keys, plan.value_len, plan.batch_len
     )
 }
@@ -87,7 +87,7 @@ fn ns(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// Nanoseconds for people.
+/// Formats nanoseconds in a readable unit.
 pub fn time(ns: u64) -> String {
     match ns {
         0..10_000 => format!("{ns} ns"),
