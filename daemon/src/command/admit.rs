@@ -1,4 +1,4 @@
-//! The one door before everything that runs, whichever way it comes.
+//! Admission control: the single check before any command runs, whatever its origin.
 
 use corering_exec::errors::{CommandError, Outcome};
 use corering_resp::{Protocol, Request};
@@ -11,21 +11,21 @@ use super::table::Entry;
 use crate::command::spec::{Flags, Group};
 use crate::connection::session::Session;
 
-/// How a command comes.
+/// Where a command comes from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Way {
-    /// From the client, to run now or in an EXEC.
+    /// Sent by the client, to run now or to be queued for EXEC.
     Request,
-    /// In an EXEC, for which it was queued: rights may have changed since.
+    /// Run by the EXEC for which it was queued. Permissions may have changed since then.
     Queued,
     /// Called by a script.
     Script { reads_only: bool },
 }
 
-/// Whether a client may run a command, with all that it brings along.
+/// Checks whether a client may run a command, including a command wrapped in GUARD.
 #[inline(always)]
 pub fn admit(client: &Session, entry: &Entry, request: Request<'_>, way: Way) -> Outcome {
-    // Nearly all that comes.
+    // Fast path, taken by almost all requests.
     if entry.command.group != Group::Lock
         && way == Way::Request
         && !client.is_noted()
@@ -82,12 +82,13 @@ fn admit_to_script(entry: &Entry, reads_only: bool) -> Outcome {
     Ok(())
 }
 
-/// All that Redis lets scripts call; and of our own, what does something to the keys that it names.
+/// Scripts may call whatever Redis allows, and those Corering commands that operate on the keys
+/// that they name.
 fn may_be_called(entry: &Entry) -> bool {
     let command = entry.command;
     let watches = entry.full_name.starts_with("key.") && entry.full_name != "key.put";
     let of_redis = !command.flags.has(Flags::NOSCRIPT) && !command.flags.has(Flags::NO_MULTI);
-    // What a script does is one step; keys on their way to another server are none.
+    // A script is one atomic operation, and moving keys to another server cannot be part of one.
     let leaves = command.name == "migrate";
     command.name == "guard" || (of_redis && !watches && !leaves && command.group != Group::Lock)
 }

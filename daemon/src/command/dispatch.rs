@@ -1,21 +1,22 @@
-//! From a request to the command that it means, or the reason why there is none.
+//! Command dispatch: resolves a request to its table entry, or to an error.
 
 use corering_exec::errors::CommandError;
 use corering_resp::Request;
 
 use super::table::{self, Entry, LastCommand};
 
-/// Bytes of a name, and of all arguments, that an error repeats.
+/// Maximum bytes of the command name, and of all arguments together, that an error message quotes.
 const ECHO_LEN_MAX: usize = 128;
 
-/// What becomes of a request.
+/// The result of resolving a request.
 pub enum Resolved {
     Run(&'static Entry),
-    /// A web page made a browser send this: it is no client.
+    /// An HTTP request that a web page made a browser send. The sender is not a Redis client.
     CloseAtOnce,
 }
 
-/// The command that a request means. `last` is likely to be the same.
+/// Resolves a request to its command. `last` caches the previous command, which is likely to be
+/// repeated.
 #[inline(always)]
 pub fn resolve(last: &LastCommand, request: Request<'_>) -> Result<Resolved, CommandError> {
     let name = request.arg(0);
@@ -34,7 +35,7 @@ pub fn resolve(last: &LastCommand, request: Request<'_>) -> Result<Resolved, Com
     Ok(Resolved::Run(entry))
 }
 
-/// As C prints it: up to a zero byte, and no more than `max` bytes.
+/// Truncates as C's `printf` does: at the first zero byte, and to at most `max` bytes.
 fn c_string(bytes: &[u8], max: usize) -> &[u8] {
     let end = bytes.iter().position(|byte| *byte == 0).unwrap_or(bytes.len());
     bytes.get(..end.min(max)).unwrap_or_default()

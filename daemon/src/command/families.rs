@@ -1,4 +1,4 @@
-//! All commands that there are.
+//! The list of all commands, by family.
 
 use std::sync::LazyLock;
 

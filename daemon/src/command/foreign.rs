@@ -1,6 +1,7 @@
 //! Commands and categories of Redis 8.8 and Valkey 9.1 that ACL rules may name, so that their ACL files load here.
 //!
-//! Guards: a rule about one of them grants nothing. Once the daemon has a command of the same name, the entry here is ignored.
+//! Guards: a rule that names one of them grants nothing. If the daemon has a command of the same
+//! name, the entry here is ignored.
 
 use corering_acl::Row;
 
@@ -14,7 +15,7 @@ const COMMANDS: &str = "arcount ardel ardelrange arget argetrange argrep arinfo 
     hotkeys|stop increx msetex script|show trimslots vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem \
     vsetattr vsim xackdel xcfgset xdelex xidmprecord xnack";
 
-/// With those of the modules that Redis 8 ships.
+/// Includes the categories of the modules that Redis 8 ships.
 const CATEGORIES: [&str; 9] = ["array", "bloom", "cms", "cuckoo", "json", "search", "tdigest", "timeseries", "topk"];
 
 /// The commands that the daemon lacks. They are in no category.

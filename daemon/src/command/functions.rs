@@ -1,7 +1,8 @@
-//! FUNCTION: libraries of scripts that stay with the database, and FCALL, which runs one of their functions.
+//! FUNCTION and FCALL: Lua function libraries that are stored in the database, and calls to their
+//! functions.
 //!
-//! Guards: a library is durable before it is answered, and all of a RESTORE is or none.
-//! Crash leaves: the libraries before a change, or after it.
+//! Guards: a library is durable before it is acknowledged, and RESTORE is atomic.
+//! Crash leaves: the libraries as they were before a change, or after it.
 
 use std::sync::Arc;
 
@@ -28,17 +29,17 @@ pub const COMMANDS: &[Command] = &[
     row("fcall", -3, "7.0.0", EVAL, Handler::Later(fcall))
         .keys(KEYS)
         .usage("<function> <numkeys> [<key> ...] [<arg> ...]")
-        .complexity("Depends on the function that is executed.")
-        .summary("Runs a function of a library, in one step.")
-        .differs("The variables of a library keep nothing between calls."),
+        .complexity("Depends on the function.")
+        .summary("Runs a library function atomically.")
+        .differs("A library's variables do not keep their values between calls."),
     row("fcall_ro", -3, "7.0.0", EVAL_RO, Handler::Later(fcall_ro))
         .keys(KEYS_RO)
         .usage("<function> <numkeys> [<key> ...] [<arg> ...]")
-        .complexity("Depends on the function that is executed.")
-        .summary("Runs a function that only reads."),
+        .complexity("Depends on the function.")
+        .summary("Runs a read-only function."),
     Command::new("function", -2, Group::Scripting, "7.0.0", Handler::Container)
         .complexity("Depends on subcommand.")
-        .summary("A container for commands about functions.")
+        .summary("Groups the subcommands for function libraries.")
         .subcommands(SUBCOMMANDS),
 ];
 
@@ -47,21 +48,21 @@ const SUBCOMMANDS: &[Command] = &[
         .usage("<library-name>")
         .tips(ON_ALL)
         .summary("Deletes a library and its functions.")
-        .differs("Refused inside `MULTI`."),
+        .differs("Not allowed inside `MULTI`."),
     row("dump", 2, "7.0.0", Flags::NOSCRIPT, Handler::Now(dump))
         .complexity("O(N) where N is the number of functions")
         .differs("The payload has the format of Redis 7.0, which later servers read too.")
-        .summary("Returns all libraries as FUNCTION RESTORE takes them, here or in Redis."),
+        .summary("Returns all libraries as a payload for FUNCTION RESTORE, here or in Redis."),
     row("flush", -2, "7.0.0", WRITE, Handler::Later(flush))
         .usage("[ASYNC | SYNC]")
         .tips(ON_ALL)
         .complexity("O(N) where N is the number of functions deleted")
         .summary("Deletes all libraries.")
-        .differs("Refused inside `MULTI`."),
+        .differs("Not allowed inside `MULTI`."),
     row("help", 2, "7.0.0", Flags::LOADING.or(Flags::STALE), Handler::Help).summary("Prints this help."),
     row("kill", 2, "7.0.0", Flags::NOSCRIPT.or(Flags::ALLOW_BUSY), Handler::Now(kill))
         .tips(&["request_policy:all_shards", "response_policy:one_succeeded"])
-        .summary("Ends the function that has run for longest, if it has written nothing."),
+        .summary("Stops the longest-running function, if it has not written anything."),
     row("list", -2, "7.0.0", Flags::NOSCRIPT, Handler::Now(list))
         .usage("[LIBRARYNAME <library-name-pattern>] [WITHCODE]")
         .tips(&["nondeterministic_output_order"])
@@ -70,29 +71,30 @@ const SUBCOMMANDS: &[Command] = &[
     row("load", -3, "7.0.0", WRITE.or(Flags::DENYOOM), Handler::Later(load))
         .usage("[REPLACE] <function-code>")
         .tips(ON_ALL)
-        .complexity("O(1) (considering compilation time is redundant)")
-        .summary("Keeps a library of functions; answers its name.")
-        .differs("Refused inside `MULTI`."),
+        .complexity("O(1), not counting compilation")
+        .summary("Stores a function library and returns its name.")
+        .differs("Not allowed inside `MULTI`."),
     row("restore", -3, "7.0.0", WRITE.or(Flags::DENYOOM), Handler::Later(restore))
         .usage("<serialized-value> [FLUSH | APPEND | REPLACE]")
         .tips(ON_ALL)
         .complexity("O(N) where N is the number of functions in the value")
-        .summary("Keeps the libraries that FUNCTION DUMP returned, here or in Redis.")
-        .differs("Refused inside `MULTI`."),
+        .summary("Restores the libraries in a FUNCTION DUMP payload from this server or from Redis.")
+        .differs("Not allowed inside `MULTI`."),
     row("stats", 2, "7.0.0", Flags::NOSCRIPT.or(Flags::ALLOW_BUSY), Handler::Now(stats))
         .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
-        .summary("Tells which function runs, and how many there are."),
+        .summary("Returns the running function, and the number of libraries and functions."),
 ];
 
 fn refused(why: impl Into<String>) -> CommandError {
     CommandError::text(format!("ERR {}", why.into()))
 }
 
-// -- How they are kept
+// -- Storage
 
-/// What the server notes for itself. No client reaches this keyspace.
+/// The keyspace for server metadata. Clients cannot access it.
 const NOTES: Keyspace = Keyspace(0xfe00);
-/// A library's key is this and its name, and its value: the length of what it said of its functions: 4 | that | its text.
+/// A library's key is this prefix and its name. Its value is: length of the registration: 4 |
+/// registration of its functions | source.
 const PREFIX: &[u8] = b"library/";
 
 fn note(library: &Library) -> Vec<u8> {
@@ -107,7 +109,7 @@ fn read_note(note: &[u8]) -> Option<Library> {
     Library::new(source, told)
 }
 
-/// The libraries that an earlier run of the server kept.
+/// Loads the libraries that an earlier run of the server stored.
 pub fn find_kept(client: &Client, functions: &Functions) -> Result<(), Error> {
     future::block_on(async {
         let snapshot = client.snapshot_async().await?;
@@ -116,18 +118,18 @@ pub fn find_kept(client: &Client, functions: &Functions) -> Result<(), Error> {
         while let Some((key, value)) = notes.next_ref()? {
             match read_note(value.bytes) {
                 Some(library) => found.push(library),
-                None => tracing::error!(key = %key.escape_ascii(), "a library of functions cannot be read"),
+                None => tracing::error!(key = %key.escape_ascii(), "cannot decode a stored function library"),
             }
         }
         match functions.with(found, Policy::Flush) {
             Ok(all) => functions.begin_change().iter().for_each(|change| change.set(all.clone())),
-            Err(why) => tracing::error!(why, "the libraries of functions do not go together"),
+            Err(why) => tracing::error!(why, "the stored function libraries conflict with each other"),
         }
         Ok(())
     })
 }
 
-/// Waits until nobody else changes the libraries.
+/// Waits for exclusive access to change the libraries.
 async fn begin_change<'f>(session: &Session, functions: &'f Functions) -> Change<'f> {
     loop {
         match functions.begin_change() {
@@ -137,7 +139,8 @@ async fn begin_change<'f>(session: &Session, functions: &'f Functions) -> Change
     }
 }
 
-/// Has these libraries take the place of those that are there.
+/// Replaces the current libraries with those that `build` returns, first in the database and then
+/// in memory.
 async fn change(session: &Session, wanted: impl FnOnce(&Functions) -> Result<All, String>) -> Outcome {
     let functions = &session.scripts().functions;
     let change = begin_change(session, functions).await;
@@ -159,7 +162,7 @@ async fn change(session: &Session, wanted: impl FnOnce(&Functions) -> Result<All
 
 // -- Loading
 
-/// Milliseconds that a library may take to say which functions it has.
+/// Maximum time that a library may take to register its functions, in milliseconds.
 const LOAD_MS_MAX: u64 = 500;
 
 async fn run_library(session: &Session, source: &[u8]) -> Result<Library, CommandError> {
@@ -189,11 +192,11 @@ async fn run_library(session: &Session, source: &[u8]) -> Result<Library, Comman
                 session.yield_now().await;
                 Answer::GoOn
             }
-            // A library sees no command before it is loaded.
-            Next::Asks(Ask::Call { .. } | Ask::Check { .. }) => Answer::Reply(Value::Error(b"ERR not now".to_vec())),
+            // A library cannot call commands while it is loading.
+            Next::Asks(Ask::Call { .. } | Ask::Check { .. }) => Answer::Reply(Value::Error(b"ERR commands cannot be called while a library is loading".to_vec())),
         };
     };
-    let library = Library::new(source, &told).ok_or_else(|| refused("the library's functions cannot be read"))?;
+    let library = Library::new(source, &told).ok_or_else(|| refused("cannot read the functions that the library registered"))?;
     if library.functions.is_empty() {
         return Err(refused("No functions registered"));
     }
@@ -211,7 +214,7 @@ fn load<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, O
             policy = Policy::Replace;
         }
         let name = name_of(source).map_err(refused)?;
-        // Redis has marks about the name here, and none where it restores.
+        // Redis quotes the name here, but not in FUNCTION RESTORE.
         let there = || refused(format!("Library '{}' already exists", String::from_utf8_lossy(&name)));
         if policy == Policy::Append && session.scripts().functions.all().contains_key(&name) {
             return Err(there());
@@ -277,7 +280,7 @@ fn flush<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
     })
 }
 
-// -- Looking
+// -- Inspection
 
 fn dump(session: &mut Session, _: Request<'_>) -> Outcome {
     let all = session.scripts().functions.all();
@@ -348,7 +351,7 @@ async fn run(session: &mut Session, request: Request<'_>, reads_only: bool) -> O
     execute(session, request, &ready).await
 }
 
-/// The function that a request means.
+/// Looks up the function that a request names and checks the request's arguments.
 pub(super) fn ready(session: &Session, request: Request<'_>, reads_only: bool) -> Result<Ready, CommandError> {
     let (library, function) =
         session.scripts().functions.find(request.arg(1)).ok_or_else(|| refused("Function not found"))?;

@@ -1,4 +1,4 @@
-//! HELP of commands with subcommands.
+//! The HELP subcommand of container commands.
 
 use corering_exec::errors::Outcome;
 use corering_resp::Request;
@@ -6,7 +6,7 @@ use corering_resp::Request;
 use super::table;
 use crate::connection::Session;
 
-/// The lines of HELP: usage and summary of each subcommand.
+/// Replies with the usage and summary of each subcommand.
 pub fn reply_help(session: &mut Session, request: Request<'_>) -> Outcome {
     let parent = table::find(request.arg(0)).expect("the request was resolved to a subcommand").command;
     let container = parent.name.to_ascii_uppercase();

@@ -1,7 +1,8 @@
 //! In debug builds, compares the keys that a handler is about to use with those that the permission check saw.
 //!
-//! Guards: a command whose row misses a key fails in every test that runs it, for every user.
-//! Does not: see handlers that return no [`Work`]. `tests/all/permissions/generated.rs` tries those, too.
+//! Guards: a command whose table row omits a key fails in every test that runs it, for every user.
+//! Does not: cover handlers that return no [`Work`]. `tests/all/permissions/generated.rs` tests
+//! those too.
 
 use std::collections::HashSet;
 
@@ -17,7 +18,7 @@ use super::table::Entry;
 /// Commands on whole databases. As in Redis, the permission to run them is enough.
 const WHOLE_DATABASE: [&str; 7] = ["keys", "scan", "randomkey", "dbsize", "flushdb", "flushall", "swapdb"];
 
-/// Replaces the work by an error if it uses a key that was not checked.
+/// Replaces the work with an error if it uses a key that was not checked.
 #[inline(always)]
 pub fn audit(entry: &Entry, request: Request<'_>, wanted: &mut Wanted<'_>) {
     if cfg!(debug_assertions) && wanted.as_ref().is_ok_and(|work| !is_covered(entry, request, work)) {

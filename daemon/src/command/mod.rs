@@ -1,6 +1,7 @@
-//! What requests mean: the table of commands, and their handlers by family.
+//! The command table, dispatch, and the command handlers by family.
 //!
-//! A handler gets the whole request, with the command's name first (and the subcommand's second).
+//! A handler receives the whole request, with the command name first and the subcommand name, if
+//! any, second.
 
 pub mod admin;
 pub mod admit;

@@ -1,8 +1,10 @@
-//! What a command wants of keys and channels, by its row and its arguments: what users' rights are held against.
+//! ACL permission checks: the keys and channels that a command needs, derived from its table row
+//! and its arguments.
 //!
-//! Guards: whatever of the database a command reads or writes by name is told here, also where the name is no key: of locks, of what a watch
-//! tells, of ranges. Commands that only list names, as KEYS does, want none; who may run them sees all names.
-//! Keys that depend on options come from the parser that the handler uses; `key_audit.rs` checks that.
+//! Guards: everything that a command reads or writes by name is reported here, including names that
+//! are not keys: locks, watched prefixes and ranges. Commands that only list names, such as KEYS,
+//! need no key permission, so a user who may run them sees all names.
+//! Keys that depend on options come from the handler's own parser. `key_audit.rs` checks that.
 
 use std::sync::{Arc, LazyLock};
 
@@ -63,7 +65,8 @@ fn need(access: Access) -> Need {
     Need { reads: access.has(Access::ACCESS), writes: access.has(Access::UPDATE.or(Access::INSERT).or(Access::DELETE)) }
 }
 
-/// What a command does with the keys of a row. Some do different things, by their options.
+/// Returns a command's access to the keys of one key spec. For some commands it depends on their
+/// options.
 pub(super) fn access(entry: &Entry, keys: &Keys, whole: Request<'_>) -> Access {
     if !keys.access.has(Access::VARIABLE) {
         return keys.access;
@@ -81,12 +84,12 @@ pub(super) fn access(entry: &Entry, keys: &Keys, whole: Request<'_>) -> Access {
         "delex" => Access::RM.or(Access::DELETE),
         // All values of BITFIELD are numbers, types or modes, so these words can only be operations.
         "bitfield" if !whole.skip(2).iter().any(is_write) => Access::RO.or(Access::ACCESS),
-        // A command without a rule here needs the most.
+        // A command without a rule here needs full access.
         _ => Access::RW.or(Access::ACCESS).or(Access::UPDATE),
     }
 }
 
-/// All commands, as rules can name them.
+/// Returns the catalog of commands and categories that ACL rules can name.
 pub fn catalog() -> Arc<Catalog> {
     static CATALOG: LazyLock<Arc<Catalog>> = LazyLock::new(|| {
         let row = |index| {
@@ -105,7 +108,7 @@ pub fn catalog() -> Arc<Catalog> {
     Arc::clone(&CATALOG)
 }
 
-/// A command that a user has no right to: the one that was asked for, or the one behind a GUARD.
+/// A command that the user may not run: the requested one, or the one wrapped in GUARD.
 pub struct Denied<'a> {
     pub entry: &'a Entry,
     request: Request<'a>,
@@ -113,7 +116,7 @@ pub struct Denied<'a> {
 }
 
 impl<'a> Denied<'a> {
-    /// The command, the key or the channel.
+    /// Returns the command, key or channel that was denied.
     pub fn object(&self) -> &'a [u8] {
         match self.refused {
             Refused::Command => self.entry.full_name.as_bytes(),
@@ -121,7 +124,7 @@ impl<'a> Denied<'a> {
         }
     }
 
-    /// The sentence that names the user and the object.
+    /// Returns the error message, which names the user and the denied object.
     pub fn explain(&self, user: &[u8]) -> Vec<u8> {
         let (verb, kind): (&[u8], &[u8]) = match self.refused {
             Refused::Command => (b"run", b"command"),
@@ -136,20 +139,21 @@ fn judge_one<'a>(user: &User, catalog: &Catalog, entry: &'a Entry, request: Requ
     user.may(catalog, &Asked { entry, request }).map_err(|refused| Denied { entry, request, refused })
 }
 
-/// Whether a user may run a command with all that it brings along.
+/// Checks whether a user may run a command, including a command wrapped in GUARD.
 pub fn judge<'a>(user: &User, catalog: &Catalog, entry: &'a Entry, request: Request<'a>) -> Result<(), Denied<'a>> {
     judge_one(user, catalog, entry, request)?;
     guard::guarded_by(entry, request).map_or(Ok(()), |(inner, rest)| judge_one(user, catalog, inner, rest))
 }
 
-/// Whether the client has the right to a command by itself. What is refused is noted.
+/// Checks the client's permission for one command, without a wrapped command. A denial is recorded
+/// in ACL LOG.
 #[cold]
 pub fn admit(client: &Session, entry: &Entry, request: Request<'_>, way: Way) -> Outcome {
     let login = client.login();
     judge_one(login.user(), login.catalog(), entry, request).map_err(|denied| refuse(client, &denied, way))
 }
 
-/// Checks a request again that was admitted and then held back, for example by CLIENT PAUSE.
+/// Rechecks a request that was admitted and then delayed, for example by CLIENT PAUSE.
 pub fn admit_again(client: &Session, entry: &Entry, request: Request<'_>) -> Outcome {
     let login = client.login();
     judge(login.user(), login.catalog(), entry, request).map_err(|denied| refuse(client, &denied, Way::Request))
@@ -169,13 +173,14 @@ pub fn begin_wait(client: &Session, entry: &Entry, request: Request<'_>) -> bool
     true
 }
 
-/// Ends what [`begin_wait`] began. Fails if the wait was interrupted because the user lost the permission.
+/// Ends the registration made by [`begin_wait`]. Fails if the wait was interrupted because the user
+/// lost the permission.
 pub fn end_wait(client: &Session, entry: &Entry, request: Request<'_>) -> Outcome {
     let refused = client.info().rights.end_wait();
     refused.map_or(Ok(()), |refused| Err(refuse(client, &Denied { entry, request, refused }, Way::Request)))
 }
 
-/// Records a refusal in ACL LOG and returns its error, in Redis's words.
+/// Records a denial in ACL LOG and returns Redis's error for it.
 fn refuse(client: &Session, denied: &Denied<'_>, way: Way) -> CommandError {
     let reason = match denied.refused {
         Refused::Command => Reason::Command,
@@ -201,7 +206,7 @@ fn refuse(client: &Session, denied: &Denied<'_>, way: Way) -> CommandError {
     }
 }
 
-/// Keep a refusal for ACL LOG.
+/// Records a denial in ACL LOG.
 pub fn note(session: &Session, reason: Reason, context: Context, object: &[u8], user: &[u8]) {
     let refusal = Refusal { reason, context, object: object.to_vec(), user: user.to_vec() };
     let client = session.info().line(session.monotonic_ms());
@@ -209,12 +214,12 @@ pub fn note(session: &Session, reason: Reason, context: Context, object: &[u8], 
     session.accounts().log().note(refusal, client, session.wall_ms(), len_max);
 }
 
-/// Whether a client's request comes between MULTI and EXEC.
+/// Returns the ACL LOG context of a request: inside MULTI, or top level.
 pub fn context(session: &Session) -> Context {
     if session.is_queueing() { Context::Multi } else { Context::TopLevel }
 }
 
-/// What EXEC tells of a command that was allowed when it was queued.
+/// Returns the error that EXEC gives for a command that was allowed when it was queued.
 fn refusal_in_exec(denied: &Denied<'_>) -> CommandError {
     let why = match denied.refused {
         Refused::Command => "no permission to execute the command or subcommand",

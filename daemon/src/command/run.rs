@@ -1,4 +1,4 @@
-//! Runs commands, each by whatever handler it has, and counts them.
+//! Runs commands through their handlers and records their statistics.
 
 use std::sync::atomic::Ordering;
 
@@ -16,28 +16,28 @@ use crate::command::spec::{Flags, Handler};
 use crate::connection::session::Session;
 use crate::connection::stats::command_times::{Busy, HELD_UP_NS, SLOW_ARG_BYTES_MAX, SLOW_ARGS_MAX, Slow};
 
-/// What became of a request at once.
+/// The result of starting a request.
 pub enum Started<'a> {
     Ended(Outcome),
-    /// It is not about keys, or has to wait, or takes several turns: for [`finish`].
+    /// The request is not a key command, has to wait, or has to yield. [`finish`] completes it.
     Waits(Left<'a>),
 }
 
-/// What is left to do of a request.
+/// The remaining work of a request.
 pub enum Left<'a> {
     All,
-    /// It must come behind something that is not done.
+    /// It must be ordered after an operation that has not finished.
     Work(Box<Work<'a>>, Option<usize>),
-    /// It has begun, and kept the thread busy for so long.
+    /// It has started, and has used this much of the thread's time.
     Rest(Box<Work<'a>>, Busy),
 }
 
-/// Run a request that came by itself, joined with others if it can be, as far as nothing has to be waited for.
+/// Runs a top-level request as far as possible without waiting, batched with others if it can be.
 #[inline(always)]
 pub fn start<'a>(session: &mut Session, entry: &Entry, request: Request<'a>) -> Started<'a> {
     let Some(wants) = entry.command.handler.wants() else { return Started::Waits(Left::All) };
     let began_ns = begin(session);
-    // It stays where the handler has put it: to move it costs as much as to look at it.
+    // The result stays where the handler put it, because moving it costs as much as inspecting it.
     let mut wanted = wants(session.asker(), request);
     audit(entry, request, &mut wanted);
     let Ok(work) = &mut wanted else {
@@ -66,7 +66,7 @@ fn waits<'a>(wanted: Wanted<'a>, left: impl FnOnce(Box<Work<'a>>) -> Left<'a>) -
     wanted.map_or_else(|error| Started::Ended(Err(error)), |work| Started::Waits(left(Box::new(work))))
 }
 
-/// Do what is left of a request.
+/// Runs the remaining work of a request.
 pub async fn finish(session: &mut Session, entry: &Entry, request: Request<'_>, left: Left<'_>) -> Outcome {
     let may_block = rights::begin_wait(session, entry, request);
     let outcome = run_rest(session, entry, request, left).await;
@@ -80,7 +80,7 @@ async fn run_rest(session: &mut Session, entry: &Entry, request: Request<'_>, le
     let (rest, busy) = match left {
         Left::All => {
             session.come_behind_joined(None).await;
-            // A message must not be heard before what was asked for before it can be seen.
+            // A message must not be delivered before the effects of earlier requests are visible.
             if matches!(entry.command.handler, Handler::Later(_)) || entry.command.flags.has(Flags::PUBSUB) {
                 session.settle().await;
             }
@@ -112,7 +112,7 @@ fn end(session: &Session, began_ns: u64) -> Busy {
     session.shard_stats().map_or(Busy::default(), |stats| stats.commands_by_name.end(began_ns))
 }
 
-/// Run work, and count it unless something of it is left.
+/// Runs work, and records its statistics unless part of it remains.
 #[inline(always)]
 fn run_work(
     session: &mut Session,
@@ -145,7 +145,7 @@ fn run_now(
     outcome
 }
 
-/// Run a command that is not about keys.
+/// Runs a command that does not operate on keys.
 pub async fn run_here(session: &mut Session, entry: &Entry, request: Request<'_>) -> Outcome {
     match entry.command.handler {
         Handler::Now(run) => run_now(session, entry, request, run),
@@ -160,7 +160,8 @@ pub async fn run_here(session: &mut Session, entry: &Entry, request: Request<'_>
     }
 }
 
-/// What a command comes to as a part of a step. One that is not about keys has run by then, and says what it answered.
+/// Prepares a command as part of an atomic operation. A command that does not operate on keys runs
+/// immediately, and the result holds its reply.
 pub async fn program_of(session: &mut Session, entry: &Entry, request: Request<'_>) -> Result<Program, CommandError> {
     if let Some(wants) = entry.command.handler.wants() {
         let began_ns = begin(session);
@@ -179,7 +180,7 @@ pub async fn program_of(session: &mut Session, entry: &Entry, request: Request<'
     outcome.map(|()| Program::said(said))
 }
 
-/// Count a request that was not run.
+/// Counts a request that was rejected before it ran.
 pub fn count_rejected(session: &Session, request: Request<'_>) {
     let command = table::find(request.arg(0));
     let sub = command.filter(|_| request.len() > 1).and_then(|command| table::find_sub(command, request.arg(1)));
@@ -188,7 +189,7 @@ pub fn count_rejected(session: &Session, request: Request<'_>) {
     }
 }
 
-/// As much of a request as is worth keeping. Passwords are not.
+/// Returns the arguments for a slow log entry: truncated, and with secrets redacted.
 fn kept(entry: &Entry, request: Request<'_>) -> Vec<Vec<u8>> {
     let hidden = secrets(entry, request);
     let cut = |(place, arg): (usize, &[u8])| match arg.get(..SLOW_ARG_BYTES_MAX) {
@@ -206,7 +207,7 @@ fn kept(entry: &Entry, request: Request<'_>) -> Vec<Vec<u8>> {
     args
 }
 
-/// Count a command that has run.
+/// Records the statistics of a command that has run.
 #[inline(always)]
 fn count(session: &Session, entry: &Entry, request: Request<'_>, busy: Busy, failed: bool) {
     if let Some(stats) = session.shard_stats() {
@@ -243,7 +244,7 @@ fn note_slow(session: &Session, entry: &Entry, request: Request<'_>, busy: Busy)
         tracing::warn!(
             command = %entry.full_name,
             client.address = %session.info().addr,
-            "a command held up other clients for {} ms",
+            "a command blocked other clients for {} ms",
             busy.longest_ns / 1_000_000
         );
     }

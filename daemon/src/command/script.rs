@@ -1,7 +1,9 @@
-//! EVAL and its kin: scripts in Lua, as Redis has them.
+//! EVAL and related commands: Redis-compatible Lua scripts.
 //!
-//! Guards: a script is one atomic step on whatever keys it uses, durable at the level of other writes before it is answered. If keys that
-//! it looked at change while it runs, it runs again; only the last run counts. However long it takes, others of its thread have their turns.
+//! Guards: a script is one atomic operation on whatever keys it uses. It is as durable as any other
+//! write before it is acknowledged. If keys that it read change while it runs, it is retried, and
+//! only the last attempt takes effect. However long it runs, it yields to the other clients of its
+//! thread.
 
 use std::sync::Arc;
 
@@ -32,10 +34,11 @@ pub(super) const KEYS: &[Keys] =
     &[CHANGED.noted("We cannot tell how the keys will be used so we assume the worst, RW and UPDATE")];
 pub(super) const KEYS_RO: &[Keys] =
     &[READ.noted("We cannot tell how the keys will be used so we assume the worst, RO and ACCESS")];
-/// Runs of one script, before others that change its keys are told on.
+/// Maximum attempts of one script before the client gets an error because other clients keep
+/// changing its keys.
 pub const ATTEMPTS_MAX: u32 = 1000;
 pub const ALWAYS_CHANGED: CommandError =
-    CommandError::fixed("TRYAGAIN the keys of the script change all the time; try again");
+    CommandError::fixed("TRYAGAIN other clients keep changing the script's keys; try again");
 
 pub(super) const fn row(
     name: &'static str,
@@ -50,21 +53,21 @@ pub(super) const fn row(
 pub const COMMANDS: &[Command] = &[
     row("eval", -3, "2.6.0", EVAL, Handler::Later(eval))
         .keys(KEYS)
-        .complexity("Depends on the script that is executed.")
-        .summary("Runs a script in Lua, in one step.")
-        .differs("Other clients are served meanwhile ([scripts](scripts-and-channels.md))."),
+        .complexity("Depends on the script.")
+        .summary("Runs a Lua script atomically.")
+        .differs("Other clients are served while it runs ([scripts](scripts-and-channels.md))."),
     row("evalsha", -3, "2.6.0", EVAL, Handler::Later(evalsha))
         .keys(&[CHANGED])
-        .complexity("Depends on the script that is executed.")
-        .summary("Runs a script that is known by its SHA-1."),
+        .complexity("Depends on the script.")
+        .summary("Runs a cached script, given its SHA-1."),
     row("eval_ro", -3, "7.0.0", EVAL_RO, Handler::Later(eval_ro))
         .keys(KEYS_RO)
-        .complexity("Depends on the script that is executed.")
-        .summary("Runs a script that only reads."),
+        .complexity("Depends on the script.")
+        .summary("Runs a read-only script."),
     row("evalsha_ro", -3, "7.0.0", EVAL_RO, Handler::Later(evalsha_ro))
         .keys(&[READ])
-        .complexity("Depends on the script that is executed.")
-        .summary("Runs a script that only reads and is known by its SHA-1."),
+        .complexity("Depends on the script.")
+        .summary("Runs a cached read-only script, given its SHA-1."),
 ];
 
 const NO_SCRIPT: CommandError = CommandError::fixed("NOSCRIPT No matching script. Please use EVAL.");
@@ -85,13 +88,14 @@ fn evalsha_ro<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture
     Box::pin(run_known(session, request, true))
 }
 
-/// `redis-cli --ldb` ignores the refusal of SCRIPT DEBUG and sends its script, whose writes the user expects to be rolled back.
+/// `redis-cli --ldb` ignores the error from SCRIPT DEBUG and sends its script, whose writes the
+/// user expects to be rolled back.
 fn refuse_if_debugging(session: &Session) -> Outcome {
     if !session.info().has(ClientFlags::WANTS_DEBUGGER) {
         return Ok(());
     }
     session.info().set(ClientFlags::WANTS_DEBUGGER, false);
-    Err(CommandError::fixed("ERR the script was not run: this connection asked for the debugger, and there is none"))
+    Err(CommandError::fixed("ERR the script was not run: this connection requested script debugging, which is not supported"))
 }
 
 async fn run_source(session: &mut Session, request: Request<'_>, reads_only: bool) -> Outcome {
@@ -106,7 +110,7 @@ async fn run_known(session: &mut Session, request: Request<'_>, reads_only: bool
     execute(session, request, &ready).await
 }
 
-/// A script that may run.
+/// A script or function that has been validated and is ready to run.
 pub(super) struct Ready {
     pub of: Of,
     pub sha: Sha,
@@ -136,8 +140,8 @@ impl Ready {
         Ok(Ready { of: Of::Script, sha, source: source.into(), key_count, reads_only: reads_only || says_reads_only })
     }
 
-    /// Run it as a part of an attempt, of which nobody sees anything yet; gives its reply. As in Redis, what it did before it failed stays; of
-    /// one that had to end nothing does.
+    /// Runs the script within an uncommitted attempt and returns its reply. As in Redis, writes
+    /// made before a script error are kept. The writes of an aborted script are discarded.
     async fn run(
         &self,
         session: &mut Session,
@@ -176,7 +180,8 @@ impl Ready {
                     session.speak(protocol);
                     match call(session, attempt, turns, &words, self.reads_only).await {
                         Ok(Tried::Answered(value)) => Answer::Reply(value),
-                        // What a command refused, the script may handle; no room now, or what the engine could not do, ends it.
+                        // The script can handle a command's error. Backpressure or an engine
+                        // failure ends the attempt.
                         Err(refusal) => Answer::Reply(Value::Error(refusal.as_bytes().to_vec())),
                         Ok(Tried::NotNow(pending)) => break Tried::NotNow(pending),
                         Ok(Tried::Failed(error)) => break Tried::Failed(error),
@@ -188,7 +193,7 @@ impl Ready {
                 break Tried::Failed(CommandError::text(format!("{why}{place}")));
             }
         };
-        // One that was not at its end is now.
+        // Dropping the script ends it if it has not finished.
         drop(script);
         session.select(before);
         session.speak(protocol);
@@ -196,13 +201,13 @@ impl Ready {
     }
 }
 
-/// An error of the script's own is its answer; else nothing of it stays.
+/// An error raised by the script is its reply. After any other failure, its writes are discarded.
 fn failed(failure: Failure) -> Tried<Vec<u8>> {
     match failure {
         Failure::Error(text) => Tried::Answered([b"-", &text[..], b"\r\n"].concat()),
-        Failure::Stopped => Tried::Failed(CommandError::fixed("ERR the script had to end")),
+        Failure::Stopped => Tried::Failed(CommandError::fixed("ERR the script was aborted")),
         Failure::NoMemory => Tried::Failed(CommandError::fixed(
-            "ERR the script wanted more memory than script-memory-max allows; nothing of it was done",
+            "ERR the script exceeded script-memory-max; none of its writes were applied",
         )),
     }
 }
@@ -215,11 +220,11 @@ pub(super) fn setup(session: &Session) -> Setup<'_> {
 pub(super) fn compile(session: &Session, sha: &Sha, source: &[u8]) -> Result<(), CommandError> {
     script::check(sha, source, &setup(session)).map_err(|failure| match failure {
         Failure::Error(text) => CommandError::bytes(text),
-        Failure::Stopped | Failure::NoMemory => CommandError::fixed("ERR there is no memory for the script"),
+        Failure::Stopped | Failure::NoMemory => CommandError::fixed("ERR not enough memory to compile the script"),
     })
 }
 
-/// Whether a script that is to run says by its first line, or its library, that it writes nothing.
+/// Returns whether a script declares that it does not write, in its shebang line or in its library.
 pub fn says_it_only_reads(session: &Session, entry: &Entry, request: Request<'_>) -> bool {
     let ready = match entry.command.name {
         "fcall" | "fcall_ro" => functions::ready(session, request, false),
@@ -234,7 +239,7 @@ pub fn runs_script(entry: &Entry) -> bool {
     entry.command.group == Group::Scripting && !entry.command.keys.is_empty()
 }
 
-/// Run a script as a part of an EXEC; gives its reply.
+/// Runs a script as part of an EXEC and returns its reply.
 pub async fn try_within(
     session: &mut Session,
     entry: &Entry,
@@ -256,7 +261,7 @@ pub async fn try_within(
     }
 }
 
-/// How many of the arguments are keys.
+/// Parses and validates the `numkeys` argument.
 fn check_keys(request: Request<'_>) -> Result<usize, CommandError> {
     let count = integer(request.arg(2))?;
     match usize::try_from(count) {
@@ -268,7 +273,8 @@ fn check_keys(request: Request<'_>) -> Result<usize, CommandError> {
     }
 }
 
-/// The script without its first line, if that says what it is (`#!lua flags=no-writes`); and whether it only reads.
+/// Returns the script without its shebang line (`#!lua flags=no-writes`), if it has one, and
+/// whether the script is read-only.
 pub(super) fn body(source: &[u8]) -> Result<(&[u8], bool), CommandError> {
     let Some(rest) = source.strip_prefix(b"#!") else { return Ok((source, false)) };
     if !rest.contains(&b'\n') {
@@ -315,7 +321,7 @@ pub(super) async fn execute(session: &mut Session, request: Request<'_>, ready: 
             turns.undone(session).await;
             continue;
         }
-        // It was written for a client, but errors are counted.
+        // The reply is already encoded, but an error is returned as one so that it is counted.
         if let Some(error) = reply.strip_prefix(b"-") {
             return Err(CommandError::bytes(error.trim_ascii_end().to_vec()));
         }
@@ -325,7 +331,7 @@ pub(super) async fn execute(session: &mut Session, request: Request<'_>, ready: 
     Err(ALWAYS_CHANGED)
 }
 
-/// The command that a script means.
+/// Resolves a command that a script calls.
 fn find(request: &Request<'_>) -> Result<&'static Entry, CommandError> {
     const UNKNOWN: CommandError = CommandError::fixed("ERR Unknown Redis command called from script");
     let entry = table::find(request.arg(0)).ok_or(UNKNOWN)?;
@@ -335,13 +341,13 @@ fn find(request: &Request<'_>) -> Result<&'static Entry, CommandError> {
     Ok(entry)
 }
 
-/// Whether the script's caller may run a command.
+/// Returns whether the script's caller may run a command.
 fn check(session: &Session, request: Request<'_>) -> Result<bool, CommandError> {
     let (entry, login) = (find(&request)?, session.login());
     Ok(rights::judge(login.user(), login.catalog(), entry, request).is_ok())
 }
 
-/// One command of a script.
+/// Runs one command of a script.
 async fn call(
     session: &mut Session,
     attempt: &mut Attempt,
@@ -361,7 +367,7 @@ async fn call(
         let heard = attempt.publish(session.asker(), to, request.arg(1), request.arg(2));
         return Ok(Tried::Answered(Value::Integer(heard as i64)));
     }
-    // What does something to keys only says what.
+    // A command on keys is only prepared here, and does not run yet.
     session.desk.asker.is_script = true;
     let program = run::program_of(session, entry, request).await;
     session.desk.asker.is_script = false;

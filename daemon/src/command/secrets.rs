@@ -1,20 +1,21 @@
-//! Which words of a request are passwords or secrets of lock sessions. MONITOR and SLOWLOG show none of them.
+//! Finds the passwords and lock session secrets in a request, so that MONITOR and SLOWLOG can
+//! redact them.
 
 use corering_resp::Request;
 
 use super::table::Entry;
 use crate::command::spec::Group;
 
-/// What is shown in their place.
+/// The text shown in place of a secret.
 pub const REDACTED: &[u8] = b"(redacted)";
 
 /// Settings whose values are secret.
 const SETTINGS: [&str; 6] =
     ["requirepass", "user", "masterauth", "masteruser", "tls-key-file-pass", "tls-client-key-file-pass"];
 
-/// Their places, ascending.
+/// Returns the positions of the secret arguments, in ascending order.
 pub fn secrets(entry: &Entry, request: Request<'_>) -> Vec<usize> {
-    // Each is a word, and how far behind it a secret stands.
+    // Each mark is a keyword and the offset of a secret after it.
     let behind = |marks: &[(&str, usize)]| {
         let is_at = |at: usize, word: &str| at > 0 && request.arg(at).eq_ignore_ascii_case(word.as_bytes());
         let is_secret = |at: &usize| marks.iter().any(|(word, distance)| is_at(at.saturating_sub(*distance), word));
@@ -27,7 +28,7 @@ pub fn secrets(entry: &Entry, request: Request<'_>) -> Vec<usize> {
         "migrate" => behind(&[("auth", 1), ("auth2", 1), ("auth2", 2)]),
         "config|set" => behind(&SETTINGS.map(|name| (name, 1))),
         name if name.starts_with("session.") => vec![2],
-        // A GUARD may have any of them behind it.
+        // A GUARD can wrap any of these commands.
         name if entry.command.group == Group::Lock || name.starts_with("key.") => behind(&[("session", 2)]),
         _ => Vec::new(),
     }

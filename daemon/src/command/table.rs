@@ -1,4 +1,4 @@
-//! All commands by name, and what the table itself is asked for.
+//! The command table: lookup of commands by name or index.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -10,17 +10,17 @@ use hashbrown::DefaultHashBuilder;
 use crate::command::families;
 use crate::command::spec::Command;
 
-/// Looked up for each request.
+/// Maps lower-case names to entries. It is consulted for each request.
 pub type Names = HashMap<&'static [u8], Entry, DefaultHashBuilder>;
 
 /// A command or subcommand with its full name (`client|id`).
 pub struct Entry {
     pub command: &'static Command,
     pub full_name: String,
-    /// Most clients write names so.
+    /// The name in upper case, as most clients send it.
     upper: String,
     pub subcommands: Names,
-    /// Its place in [`Table::names`].
+    /// Its index in [`CommandTable::names`].
     pub index: u32,
 }
 
@@ -30,7 +30,7 @@ pub struct Table {
     names: Vec<String>,
 }
 
-/// No command's name is longer.
+/// Upper bound on the length of a command name.
 const NAME_LEN_MAX: usize = 32;
 
 static TABLE: LazyLock<Table> = LazyLock::new(Table::build);
@@ -58,11 +58,11 @@ impl Table {
 }
 
 impl Entry {
-    /// Whether a request with this name means the command.
+    /// Returns whether `name` is this command's name, in any case.
     #[inline(always)]
     fn is_called(&self, name: &[u8]) -> bool {
         let upper = self.upper.as_bytes();
-        // Most names are so short that a call to compare them would take longer.
+        // Most names are so short that an inline comparison is faster than a call.
         let is_upper = match (upper, name) {
             ([a, b, c], [x, y, z]) => [a, b, c] == [x, y, z],
             ([a, b, c, d], [w, x, y, z]) => [*a, *b, *c, *d] == [*w, *x, *y, *z],
@@ -81,22 +81,22 @@ fn lookup<'t>(entries: &'t Names, name: &[u8]) -> Option<&'t Entry> {
     entries.get(&*lower)
 }
 
-/// The command called `name`, in any case.
+/// Finds the command called `name`, in any case.
 pub fn find(name: &[u8]) -> Option<&'static Entry> {
     lookup(&TABLE.entries, name)
 }
 
-/// The one found last.
+/// Caches the most recently found command.
 #[derive(Default)]
 pub struct LastCommand(Cell<Option<&'static Entry>>);
 
 impl LastCommand {
-    /// Whether it only sets strings.
+    /// Returns whether the last command was SET or MSET.
     pub fn sets(&self) -> bool {
         self.0.get().is_some_and(|last| matches!(last.command.name, "set" | "mset"))
     }
 
-    /// As [`find`], for one that is likely to be the same again.
+    /// Like [`find`], but checks the cached command first.
     #[inline(always)]
     pub fn find(&self, name: &[u8]) -> Option<&'static Entry> {
         let same = self.0.get().filter(|last| last.is_called(name));
@@ -107,18 +107,18 @@ impl LastCommand {
     }
 }
 
-/// The subcommand of `entry` called `name`.
+/// Finds the subcommand of `entry` called `name`.
 pub fn find_sub(entry: &'static Entry, name: &[u8]) -> Option<&'static Entry> {
     lookup(&entry.subcommands, name)
 }
 
-/// The command or subcommand that a whole request means.
+/// Finds the command or subcommand of a request.
 pub fn find_whole(request: Request<'_>) -> Option<&'static Entry> {
     let entry = find(request.arg(0))?;
     if entry.subcommands.is_empty() || request.len() < 2 { Some(entry) } else { find_sub(entry, request.arg(1)) }
 }
 
-/// The command with this full name, `|` between a container and its subcommand.
+/// Finds a command by its full name, which has `|` between a container and its subcommand.
 pub fn find_full(name: &[u8]) -> Option<&'static Entry> {
     match name.iter().position(|byte| *byte == b'|') {
         None => find(name),
@@ -126,17 +126,17 @@ pub fn find_full(name: &[u8]) -> Option<&'static Entry> {
     }
 }
 
-/// The full name at an entry's index.
+/// Returns the full name of the entry at `index`.
 pub fn name_at(index: u32) -> &'static str {
     TABLE.names.get(index as usize).map_or("NULL", String::as_str)
 }
 
-/// The command or subcommand at an index.
+/// Returns the command or subcommand at `index`.
 pub fn at(index: u32) -> Option<&'static Entry> {
     find_full(name_at(index).as_bytes())
 }
 
-/// Full names that there are, of commands and subcommands.
+/// Returns the number of commands and subcommands.
 pub fn name_count() -> usize {
     TABLE.names.len()
 }

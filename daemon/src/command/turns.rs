@@ -1,4 +1,5 @@
-//! The time of a script: others of its thread have their turns, and whoever it holds up is told so.
+//! Time slicing for scripts: a script yields to the other clients of its thread, and clients that
+//! it delays for too long get BUSY.
 
 use std::sync::Arc;
 
@@ -10,21 +11,22 @@ use super::table::Entry;
 use crate::command::spec::{Flags, Group};
 use crate::connection::session::Session;
 
-/// Milliseconds that a script may have its thread for itself.
+/// Time that a script may run before it yields its thread, in milliseconds.
 const TURN_MS: u64 = 1;
-/// A script that others' writes undid for so long, or so often, has its next try alone.
+/// After conflicts for this long, or this many conflicts, a script runs its next attempt
+/// exclusively.
 const UNDONE_MS_MAX: u64 = 100;
 const UNDONE_MAX: u32 = 32;
 
-/// The time of a script, from its first try on.
+/// The scheduling state of one script, across all its attempts.
 pub struct Turns {
     began_ms: u64,
     last_ms: u64,
     undone: u32,
     pub wrote: bool,
-    /// The function that runs, and the command that runs it.
+    /// The name of the running function, and the request that called it.
     pub called: Option<(Vec<u8>, KeptRequest)>,
-    /// Once it has run for longer than one turn.
+    /// Set once the script has outlasted one time slice or runs exclusively.
     run: Option<Run>,
 }
 
@@ -34,7 +36,7 @@ impl Turns {
         Turns { began_ms: now, last_ms: now, undone: 0, wrote: false, called: None, run: None }
     }
 
-    /// Let others have their turn, if it is time. An error: the script has to end.
+    /// Yields if the time slice is used up. An error means that the script must be aborted.
     pub async fn take(&mut self, session: &mut Session) -> Result<(), &'static str> {
         let now = session.monotonic_ms();
         if now < self.last_ms + TURN_MS {
@@ -51,7 +53,7 @@ impl Turns {
         session.yield_now().await;
         self.last_ms = session.monotonic_ms();
         if session.shared().hub.is_stopping() {
-            return Err("ERR the server stops; nothing of the script was done.");
+            return Err("ERR the server is shutting down; none of the script's writes were applied.");
         }
         match self.called {
             _ if !run.is_killed() => Ok(()),
@@ -60,7 +62,7 @@ impl Turns {
         }
     }
 
-    /// Others changed what it had looked at.
+    /// Records that other clients changed keys that the attempt read, and prepares the retry.
     pub async fn undone(&mut self, session: &mut Session) {
         self.undone += 1;
         let lost_ms = session.monotonic_ms() - self.began_ms;
@@ -81,7 +83,8 @@ fn begin(session: &Session, called: Option<&(Vec<u8>, KeptRequest)>, began_ms: u
     session.scripts().busy.begin(called)
 }
 
-/// Whether a client may run a command now, with a script at work that needs the others to wait. Locks can always be kept.
+/// Waits while a script needs other clients to hold off. Fails with BUSY if it runs too long. Lock
+/// commands never wait, so locks can always be renewed.
 pub async fn wait_for_scripts(session: &mut Session, entry: &Entry) -> Outcome {
     let busy = Arc::clone(&session.scripts().busy);
     let goes_on = entry.command.flags.has(Flags::ALLOW_BUSY)
@@ -95,7 +98,7 @@ pub async fn wait_for_scripts(session: &mut Session, entry: &Entry) -> Outcome {
     if busy.opened().await { Ok(()) } else { Err(busy_with(busy.function().is_some())) }
 }
 
-/// A script, or a function, runs for too long.
+/// Returns the error for a script or function that is running too long.
 pub fn busy_with(function: bool) -> CommandError {
     CommandError::fixed(if function {
         "BUSY Redis is busy running a script. You can only call FUNCTION KILL or SHUTDOWN NOSAVE."

@@ -1,6 +1,7 @@
-//! ACL and its subcommands: users and their rights, told and changed (docs/security.md).
+//! ACL and its subcommands: inspecting and changing users and their permissions (docs/security.md).
 //!
-//! Guards: a change is answered only once no connection has more rights by the rules before it.
+//! Guards: a change is acknowledged only when no connection still has wider permissions under the
+//! previous rules.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use crate::command::spec::{ALL_NODES, Command, Flags, Group, Handler};
 use crate::command::{rights, table};
 use crate::connection::session::Session;
 
-/// Entries that ACL LOG shows unless told otherwise.
+/// Default number of entries that ACL LOG returns.
 const SHOWN_DEFAULT: usize = 10;
 
 const OWN: Flags = Flags::NOSCRIPT.or(Flags::LOADING).or(Flags::STALE);
@@ -28,57 +29,57 @@ const fn sub(name: &'static str, arity: i32, since: &'static str, flags: Flags, 
 
 pub const COMMANDS: &[Command] = &[Command::new("acl", -2, Group::Server, "6.0.0", Handler::Container)
     .complexity("Depends on subcommand.")
-    .summary("Commands about users and their rights.")
+    .summary("Groups the subcommands for users and their permissions.")
     .subcommands(SUBCOMMANDS)];
 
-const PER_USER: &str = "O(N). Where N is the number of configured users.";
+const PER_USER: &str = "O(N) where N is the number of users";
 
 const SUBCOMMANDS: &[Command] = &[
     sub("cat", -2, "6.0.0", OWN, Handler::Now(cat))
         .usage("[<category>]")
-        .complexity("O(1) since the categories and commands are a fixed set.")
-        .summary("Return the categories of commands, or the commands of one.").differs("Commands that Redis lacks have categories of their own."),
+        .complexity("O(1), because the set of categories and commands is fixed")
+        .summary("Returns the command categories, or the commands in one category.").differs("Commands that Redis does not have are in additional categories."),
     sub("deluser", -3, "6.0.0", ADMIN, Handler::Now(deluser))
         .tips(ALL_NODES)
         .usage("<username> [<username> ...]")
-        .complexity("O(1) amortized time considering the typical user.")
-        .summary("Delete users and end their connections."),
+        .complexity("O(1) amortized, for a typical user")
+        .summary("Deletes users and closes their connections."),
     sub("dryrun", -4, "7.0.0", ADMIN, Handler::Now(dryrun))
         .usage("<username> <command> [<arg> ...]")
-        .complexity("O(1).")
-        .summary("Tell whether a user may run a command, without running it."),
+        .complexity("O(1)")
+        .summary("Checks whether a user may run a command, without running it."),
     sub("genpass", -2, "6.0.0", OWN, Handler::Now(genpass))
         .usage("[<bits>]")
-        .summary("Return a random password, of 256 bits unless told otherwise."),
+        .summary("Returns a random password, of 256 bits by default."),
     sub("getuser", 3, "6.0.0", ADMIN, Handler::Now(getuser))
         .usage("<username>")
-        .complexity("O(N). Where N is the number of password, command and pattern rules that the user has.")
-        .summary("Return the rights of a user."),
-    sub("help", 2, "6.0.0", Flags::LOADING.or(Flags::STALE), Handler::Help).summary("Print this help."),
+        .complexity("O(N) where N is the number of the user's rules")
+        .summary("Returns the permissions of a user."),
+    sub("help", 2, "6.0.0", Flags::LOADING.or(Flags::STALE), Handler::Help).summary("Prints this help."),
     sub("list", 2, "6.0.0", ADMIN, Handler::Now(list))
         .complexity(PER_USER)
-        .summary("Return all users as lines of a file of users."),
-    sub("load", 2, "6.0.0", ADMIN, Handler::Later(load)).complexity(PER_USER).summary("Read the file of users again.")
-        .differs("If the file gives the user `default` no password, `requirepass` holds; Redis opens the server to everybody."),
+        .summary("Returns all users in the format of an ACL file."),
+    sub("load", 2, "6.0.0", ADMIN, Handler::Later(load)).complexity(PER_USER).summary("Reloads the ACL file.")
+        .differs("If the file sets no password for the user `default`, `requirepass` still applies; Redis then accepts clients without a password."),
     sub("log", -2, "6.0.0", ADMIN, Handler::Now(log))
         .usage("[<count> | RESET]")
-        .complexity("O(N) with N being the number of entries shown.")
-        .summary("Return what was refused of late, or forget it."),
-    sub("save", 2, "6.0.0", ADMIN, Handler::Later(save)).tips(ALL_NODES).complexity(PER_USER).summary("Write the users to their file."),
+        .complexity("O(N) where N is the number of entries returned")
+        .summary("Returns the log of recent access denials, or clears it."),
+    sub("save", 2, "6.0.0", ADMIN, Handler::Later(save)).tips(ALL_NODES).complexity(PER_USER).summary("Writes all users to the ACL file."),
     sub("setuser", -3, "6.0.0", ADMIN, Handler::Now(setuser))
         .tips(ALL_NODES)
         .usage("<username> [<rule> ...]")
-        .complexity("O(N). Where N is the number of rules provided.")
-        .summary("Make a user, or change its rights."),
-    sub("users", 2, "6.0.0", ADMIN, Handler::Now(users)).complexity(PER_USER).summary("Return the names of all users."),
-    sub("whoami", 2, "6.0.0", OWN, Handler::Now(whoami)).summary("Return the user of this connection."),
+        .complexity("O(N) where N is the number of rules given")
+        .summary("Creates a user, or changes its permissions."),
+    sub("users", 2, "6.0.0", ADMIN, Handler::Now(users)).complexity(PER_USER).summary("Returns the names of all users."),
+    sub("whoami", 2, "6.0.0", OWN, Handler::Now(whoami)).summary("Returns the user of this connection."),
 ];
 
 fn error(parts: &[&[u8]]) -> CommandError {
     CommandError::bytes(parts.concat())
 }
 
-/// Some subcommands take one argument, or none.
+/// Checks the arity of a subcommand that takes one optional argument.
 fn at_most_one(request: Request<'_>) -> Outcome {
     if request.len() <= 3 {
         return Ok(());
@@ -191,7 +192,7 @@ fn genpass(session: &mut Session, request: Request<'_>) -> Outcome {
     const WRONG: CommandError = CommandError::fixed(
         "ERR ACL GENPASS argument must be the number of bits for the output password, a positive number up to 4096",
     );
-    const NO_CHANCE: CommandError = CommandError::fixed("ERR the system gives no random numbers");
+    const NO_CHANCE: CommandError = CommandError::fixed("ERR cannot read random bytes from the operating system");
     at_most_one(request)?;
     let bits = request.get(2).map(integer).transpose()?.unwrap_or(acl::PASSWORD_BITS_DEFAULT as i64);
     let bits = usize::try_from(bits).ok().filter(|bits| (1..=acl::PASSWORD_BITS_MAX).contains(bits)).ok_or(WRONG)?;
@@ -260,7 +261,7 @@ fn log(session: &mut Session, request: Request<'_>) -> Outcome {
     Ok(())
 }
 
-/// The file of users, if there is one.
+/// Returns the path of the ACL file, or an error if none is configured.
 fn file(session: &Session) -> Result<PathBuf, CommandError> {
     const NO_FILE: CommandError = CommandError::fixed(
         "ERR This Redis instance is not configured to use an ACL file. You may want to specify users via the ACL SETUSER \
@@ -292,7 +293,7 @@ fn save<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Outcome
         let (path, users) = (file(session)?, Arc::clone(&session.accounts().users()));
         let shown = path.display().to_string();
         if let Err(why) = session.off_core(move || users.write_file(&path)).await {
-            tracing::warn!(error.message = %why, "the users cannot be written to {shown}");
+            tracing::warn!(error.message = %why, "cannot write the ACL file {shown}");
             return Err(FAILED);
         }
         session.reply().ok();

@@ -1,13 +1,15 @@
-//! A command's arguments as a tree, read from its usage: what COMMAND DOCS tells, and `redis-cli` shows while one types.
+//! The argument tree of a command, parsed from its usage string. COMMAND DOCS returns it, and
+//! `redis-cli` shows it as a hint.
 //!
-//! In a usage `<name>` and lower-case words stand for values, other words for themselves; `[ ]` may be left out, `|` parts alternatives (of
-//! single words, or of all that is in brackets), and `...` repeats what is before it in its brackets.
+//! In a usage string, `<name>` and lower-case words are placeholders, and other words are literals.
+//! `[ ]` encloses an optional part. `|` separates alternatives: single words, or the whole contents
+//! of the enclosing brackets. `...` repeats what precedes it within its brackets.
 
 use corering_resp::Reply;
 
 use crate::command::spec::Command;
 
-/// How commands are used whose rows do not say.
+/// Usage strings of the commands whose table rows have none.
 #[rustfmt::skip]
 const USAGES: &[(&str, &str)] = &[
     ("append", "<key> <value>"), ("auth", "[<username>] <password>"), ("bgsave", "[SCHEDULE]"),
@@ -55,7 +57,7 @@ const USAGES: &[(&str, &str)] = &[
     ("zscan", "<key> <cursor> [MATCH <pattern>] [COUNT <count>] [NOSCORES]"), ("zscore", "<key> <member>"),
 ];
 
-/// What stands behind the command's name.
+/// Returns the syntax of the arguments that follow the command name.
 pub fn usage(command: &Command, full_name: &str) -> &'static str {
     if !command.usage.is_empty() {
         return command.usage;
@@ -65,9 +67,9 @@ pub fn usage(command: &Command, full_name: &str) -> &'static str {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Kind {
-    /// A word that stands for itself.
+    /// A literal keyword.
     Token,
-    /// A value, behind a word if there is one.
+    /// A value, optionally preceded by a keyword.
     Value {
         token: Option<String>,
     },
@@ -88,7 +90,7 @@ impl Argument {
         Argument { name: name.to_ascii_lowercase(), kind, optional: false, multiple: false }
     }
 
-    /// Several in a row as one.
+    /// Combines a sequence of arguments into one.
     fn of(mut row: Vec<Argument>) -> Option<Argument> {
         match row.len() {
             0 | 1 => row.pop(),
@@ -97,7 +99,7 @@ impl Argument {
     }
 }
 
-/// The words and signs of a usage.
+/// Splits a usage string into words and punctuation.
 fn signs(usage: &str) -> Vec<&str> {
     let mut signs = Vec::new();
     let mut rest = usage.trim_start();
@@ -119,7 +121,7 @@ struct Parser<'a> {
 }
 
 impl Parser<'_> {
-    /// Up to a closing bracket, or the end. `true`: what was read repeats.
+    /// Parses up to a closing bracket or the end. The flag is `true` if the sequence repeats.
     fn row(&mut self, in_brackets: bool) -> (Vec<Argument>, bool) {
         let (mut rows, mut repeats, mut joins) = (vec![Vec::new()], false, false);
         while let Some(sign) = self.signs.next() {
@@ -139,8 +141,8 @@ impl Parser<'_> {
                 }
                 "[" => {
                     let (inner, more) = self.row(true);
-                    let row: &mut Vec<Argument> = rows.last_mut().expect("there is one from the start");
-                    // `<key> [<key> ...]` is one argument that comes once or more.
+                    let row: &mut Vec<Argument> = rows.last_mut().expect("there is always at least one branch");
+                    // `<key> [<key> ...]` is a single argument that occurs one or more times.
                     if more && !inner.is_empty() && row.ends_with(&inner) {
                         let before = row.split_off(row.len() - inner.len());
                         row.extend(Argument::of(before).map(|argument| Argument { multiple: true, ..argument }));
@@ -153,11 +155,11 @@ impl Parser<'_> {
                     Some(inner) => inner,
                     None => continue,
                 },
-                // Of `LEFT | RIGHT <timeout>` the value belongs to neither word.
+                // In `LEFT | RIGHT <timeout>`, the value belongs to neither keyword.
                 word if joins && value(word).is_none() => Argument::new(word, Kind::Token),
                 word => self.word(word),
             };
-            let row = rows.last_mut().expect("there is one from the start");
+            let row = rows.last_mut().expect("there is always at least one branch");
             match row.last_mut() {
                 Some(last) if std::mem::take(&mut joins) => match &mut last.kind {
                     Kind::OneOf(others) => others.push(argument),
@@ -188,7 +190,7 @@ impl Parser<'_> {
     }
 }
 
-/// The name of a value, if the word stands for one.
+/// Returns the name of the placeholder, if `word` is one.
 fn value(word: &str) -> Option<&str> {
     if let Some(name) = word.strip_prefix('<') {
         return Some(name.trim_end_matches('>'));
@@ -200,7 +202,7 @@ pub fn parse(usage: &str) -> Vec<Argument> {
     Parser { signs: signs(usage).into_iter().peekable() }.row(false).0
 }
 
-/// Redis's name for what a value is.
+/// Returns the Redis argument type for a placeholder name.
 fn type_of(name: &str) -> &'static str {
     match name {
         "key" | "source" | "destination" | "newkey" | "destkey" | "sourcekey" => "key",
@@ -252,7 +254,7 @@ pub fn tell(arguments: &[Argument], reply: &mut Reply<'_>) {
 mod tests {
     use super::*;
 
-    /// As `redis-cli` shows it.
+    /// Formats arguments as `redis-cli` shows them.
     fn shown(arguments: &[Argument], between: &str) -> String {
         let one = |argument: &Argument| {
             let text = match &argument.kind {

@@ -1,4 +1,4 @@
-//! CLIENT and its subcommands: what connections are there, what they are called, and how to end them.
+//! CLIENT and its subcommands: listing, naming and closing connections.
 
 use corering_exec::cell::Answer;
 use corering_exec::errors::{CommandError, Outcome};
@@ -21,68 +21,68 @@ const fn sub(name: &'static str, arity: i32, since: &'static str, flags: Flags, 
 
 pub const COMMANDS: &[Command] = &[Command::new("client", -2, Group::Connection, "2.4.0", Handler::Container)
     .complexity("Depends on subcommand.")
-    .summary("Commands about connections.")
+    .summary("Groups the subcommands for client connections.")
     .subcommands(SUBCOMMANDS)];
 
 const SUBCOMMANDS: &[Command] = &[
     sub("caching", 3, "6.0.0", OWN, Handler::Now(tracking::caching))
         .usage("(YES|NO)")
-        .summary("Tell whether the client keeps what the next command reads, in the modes OPTIN and OPTOUT."),
-    sub("getname", 2, "2.6.9", OWN, Handler::Now(getname)).summary("Return the name of the current connection."),
+        .summary("Sets whether the keys that the next command reads are tracked, in OPTIN or OPTOUT mode."),
+    sub("getname", 2, "2.6.9", OWN, Handler::Now(getname)).summary("Returns the name of this connection."),
     sub("getredir", 2, "6.0.0", OWN, Handler::Now(tracking::getredir))
-        .summary("Return the ID of the connection that is told of changes instead of this one."),
-    sub("help", 2, "5.0.0", HELP, Handler::Help).summary("Print this help."),
-    sub("id", 2, "5.0.0", OWN, Handler::Now(id)).summary("Return the ID of the current connection."),
+        .summary("Returns the ID of the connection that receives this connection's invalidation messages."),
+    sub("help", 2, "5.0.0", HELP, Handler::Help).summary("Prints this help."),
+    sub("id", 2, "5.0.0", OWN, Handler::Now(id)).summary("Returns the ID of this connection."),
     sub("info", 2, "6.2.0", OWN, Handler::Now(info))
         .tips(&["nondeterministic_output"])
-        .summary("Return information about the current connection."),
+        .summary("Returns information about this connection."),
     sub("kill", -3, "2.4.0", ADMIN, Handler::Now(kill))
         .usage("[<ip:port>] [ID <client-id>] [TYPE <type>] [USER <username>] [ADDR <ip:port>] [LADDR <ip:port>] [SKIPME <yes-or-no>] [MAXAGE <seconds>]")
         .complexity("O(N) where N is the number of connections")
         .summary(
-            "End connections, by ID, ADDR, LADDR, TYPE, USER or age; SKIPME (YES|NO) says whether one's own is spared.",
+            "Closes the connections that match ID, ADDR, LADDR, TYPE, USER or age. SKIPME (YES|NO) sets whether the caller's connection is excluded.",
         ),
     sub("list", -2, "2.4.0", ADMIN, Handler::Now(list))
         .usage("[TYPE (NORMAL|MASTER|REPLICA|PUBSUB)] [ID <id> ...]")
         .tips(&["nondeterministic_output"])
         .complexity("O(N) where N is the number of connections")
-        .summary("Return information about connections."),
+        .summary("Returns information about connections."),
     sub("no-evict", 3, "7.0.0", ADMIN, Handler::Now(no_evict))
         .usage("(ON|OFF)")
-        .summary("Accepted and shown; connections are not evicted for their memory."),
+        .summary("Sets a flag that is shown but has no effect: connections are not evicted for their memory use."),
     sub("no-touch", 3, "7.2.0", OWN, Handler::Now(no_touch))
         .usage("(ON|OFF)")
-        .summary("Accepted and shown; no time of access is kept."),
+        .summary("Sets a flag that is shown but has no effect: access times are not recorded."),
     sub("pause", -3, "3.0.0", ADMIN, Handler::Now(pauses::pause))
         .usage("<timeout> [WRITE|ALL]")
-        .summary("Hold back the commands of all clients for so many milliseconds, or those that write."),
+        .summary("Suspends all client commands, or only writes, for the given number of milliseconds."),
     sub("reply", 3, "3.2.0", OWN, Handler::Now(reply))
         .usage("(ON|OFF|SKIP)")
-        .summary("Control the replies sent to the current connection."),
+        .summary("Turns replies on this connection on or off, or skips the next one."),
     sub("setinfo", 4, "7.2.0", OWN, Handler::Now(setinfo))
         .usage("(LIB-NAME|LIB-VER) <value>")
         .tips(ALL_NODES)
-        .summary("Tell which library the client uses."),
+        .summary("Records the name or version of the client library."),
     sub("setname", 3, "2.6.9", OWN, Handler::Now(setname))
         .usage("<name>")
         .tips(ALL_NODES)
-        .summary("Give the current connection a name."),
+        .summary("Sets the name of this connection."),
     sub("tracking", -3, "6.0.0", OWN, Handler::Later(tracking::tracking))
         .usage("(ON|OFF) [REDIRECT <client-id>] [PREFIX <prefix> ...] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]")
-        .complexity("O(1). Some options may introduce additional complexity.")
+        .complexity("O(1), or more with some options")
         .differs("Only keys that the user may read are reported.")
-        .summary("Have the client told when keys change that it has read, for a cache of its own."),
+        .summary("Turns on or off invalidation messages for keys that the client has read, for client-side caching."),
     sub("trackinginfo", 2, "6.2.0", OWN, Handler::Now(tracking::trackinginfo))
-        .summary("Return how the current connection is told of changes."),
+        .summary("Returns the tracking settings of this connection."),
     sub("unblock", -3, "5.0.0", ADMIN, Handler::Now(unblock))
         .usage("<client-id> [TIMEOUT|ERROR]")
         .complexity("O(log N) where N is the number of client connections")
         .summary(
-            "End the wait of a connection for an element or an entry, as if its time were over, or with an error.",
+            "Unblocks a connection that waits for an element or a stream entry, with a timeout reply or an error.",
         ),
     sub("unpause", 2, "6.2.0", ADMIN, Handler::Now(pauses::unpause))
-        .complexity("O(N) Where N is the number of paused clients")
-        .summary("End a pause of the clients."),
+        .complexity("O(N) where N is the number of paused clients")
+        .summary("Ends a pause started by CLIENT PAUSE."),
 ];
 
 fn id(session: &mut Session, _: Request<'_>) -> Outcome {
@@ -185,7 +185,7 @@ fn info(session: &mut Session, _: Request<'_>) -> Outcome {
     Ok(())
 }
 
-/// The classes of clients that Redis knows, of which we have two.
+/// Redis's client types. Only two of them occur here.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Class {
     Normal,
@@ -245,7 +245,7 @@ fn list(session: &mut Session, request: Request<'_>) -> Outcome {
     Ok(())
 }
 
-/// Which connections CLIENT KILL means; each condition given must hold.
+/// The filter of CLIENT KILL. A connection must match every condition given.
 #[derive(Default)]
 struct Victims<'a> {
     id: Option<u64>,

@@ -1,4 +1,5 @@
-//! CLUSTER, as far as a server that is a node of a cluster answers it. The cluster is not of Redis's kind: each node answers for all keys.
+//! The CLUSTER subcommands that a cluster node supports. This is not Redis Cluster: every node
+//! serves all keys.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use corering_resp::{Reply, Request};
 
 use crate::connection::session::Session;
 
-/// Slots of Redis Cluster, all of which the node has that leads.
+/// Number of hash slots in Redis Cluster. The leader is reported as the owner of all of them.
 const SLOTS: u32 = 16_384;
 
 fn cluster(session: &Session) -> Result<&Arc<dyn Cluster>, CommandError> {
@@ -24,9 +25,9 @@ fn refused(why: String) -> CommandError {
 pub fn start<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Outcome> {
     Box::pin(async move {
         if session.cluster().is_some() {
-            return Err(CommandError::fixed("ERR this server is a node of a cluster already"));
+            return Err(CommandError::fixed("ERR this server is already a cluster node"));
         }
-        let answer = session.found_cluster().await.unwrap_or_else(|_| Err("the server stops".to_owned()));
+        let answer = session.found_cluster().await.unwrap_or_else(|_| Err("the server is shutting down".to_owned()));
         session.reply().bulk(answer.map_err(refused)?.as_bytes());
         Ok(())
     })
@@ -38,7 +39,7 @@ pub fn invite(session: &mut Session, _: Request<'_>) -> Outcome {
     Ok(())
 }
 
-/// Do what a majority of the nodes has to agree on.
+/// Runs an operation that needs a quorum, off the shard's thread.
 async fn agree(session: &mut Session, node: &[u8], order: fn(&dyn Cluster, &str) -> Result<(), String>) -> Outcome {
     let (cluster, node) = (Arc::clone(cluster(session)?), String::from_utf8_lossy(node).into_owned());
     session.off_core(move || order(&*cluster, &node)).await.map_err(refused)?;
@@ -60,7 +61,8 @@ pub fn status(session: &mut Session, _: Request<'_>) -> Outcome {
     Ok(())
 }
 
-/// The reply to `CLUSTER STATUS`. Clients of RESP2 read it by position, so new keys go to the end.
+/// Writes the reply to `CLUSTER STATUS`. RESP2 clients read it by position, so new fields go at the
+/// end.
 pub fn write_status(reply: &mut Reply<'_>, report: &ClusterReport) {
     let ClusterReport { own_id, nodes, advice, transfers, unreachable, warnings, .. } = report;
     let integer = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
@@ -136,7 +138,7 @@ pub fn nodes(session: &mut Session, _: Request<'_>) -> Outcome {
     Ok(())
 }
 
-/// A line for each node, as in Redis's `nodes.conf`.
+/// Formats one line per node, as in Redis's `nodes.conf`.
 fn lines(report: &ClusterReport) -> String {
     let leader = report.nodes.iter().find(|node| node.does == Does::Leads).map_or("-", |node| &node.id);
     let mut text = String::new();

@@ -1,4 +1,5 @@
-//! CONFIG and its subcommands. What SET takes takes effect at once; what cannot change says so.
+//! CONFIG and its subcommands. An accepted SET takes effect at once. Changing an immutable setting
+//! is an error.
 
 use corering_acl::glob;
 use corering_exec::config;
@@ -18,28 +19,28 @@ const fn sub(name: &'static str, arity: i32, since: &'static str, flags: Flags, 
 
 pub const COMMANDS: &[Command] = &[Command::new("config", -2, Group::Server, "2.0.0", Handler::Container)
     .complexity("Depends on subcommand.")
-    .summary("Commands about the server's settings.")
+    .summary("Groups the subcommands for server settings.")
     .subcommands(SUBCOMMANDS)];
 
 const SUBCOMMANDS: &[Command] = &[
     sub("get", -3, "2.0.0", ADMIN, Handler::Now(get))
         .usage("<pattern> [<pattern> ...]")
         .complexity("O(N) where N is the number of patterns")
-        .summary("Return the settings that match a pattern.")
-        .differs("`requirepass` is told as the password's SHA-256, which `CONFIG SET` takes, too."),
-    sub("help", 2, "5.0.0", Flags::LOADING.or(Flags::STALE), Handler::Help).summary("Print this help."),
-    sub("resetstat", 2, "2.0.0", ADMIN, Handler::Now(resetstat)).tips(ALL_NODES).summary("Set the counters of INFO to zero."),
+        .summary("Returns the settings that match a pattern.")
+        .differs("`requirepass` is returned as the SHA-256 hash of the password. `CONFIG SET` also accepts that form."),
+    sub("help", 2, "5.0.0", Flags::LOADING.or(Flags::STALE), Handler::Help).summary("Prints this help."),
+    sub("resetstat", 2, "2.0.0", ADMIN, Handler::Now(resetstat)).tips(ALL_NODES).summary("Resets the counters of INFO to zero."),
     sub("rewrite", 2, "2.8.0", ADMIN, Handler::Now(rewrite))
         .tips(ALL_NODES)
-        .summary("Not supported: the file is its owner's.")
-        .differs("An error: change the file of settings itself."),
+        .summary("Returns an error: the server does not modify its configuration file.")
+        .differs("Not supported; edit the configuration file directly."),
     sub("set", -4, "2.0.0", ADMIN, Handler::Now(set))
         .usage("<setting> <value> [<setting> <value> ...]")
         .tips(ALL_NODES)
         .complexity("O(N) where N is the number of settings")
-        .summary("Change settings: all of those given, or none.")
-        .differs("A `maxmemory` above 0 is refused: there is no eviction. So is a `min-replicas-to-write` above 0. Setting one of the `tls-…-file` reads all three files again. Some can only \
-            be set [at the start](settings.md)."),
+        .summary("Changes settings: either all of those given, or none.")
+        .differs("A `maxmemory` above 0 is rejected, because there is no eviction. A `min-replicas-to-write` above 0 is also rejected. Setting any \
+            `tls-…-file` reloads all three files. Some settings can only be set [at startup](settings.md)."),
 ];
 
 fn get(session: &mut Session, request: Request<'_>) -> Outcome {
@@ -47,7 +48,7 @@ fn get(session: &mut Session, request: Request<'_>) -> Outcome {
     let mut found: Vec<(&[u8], String)> = Vec::new();
     for name in config::known_names() {
         let matching = |pattern: &&[u8]| glob::matches_ignoring_case(pattern, name.as_bytes());
-        // A name without wildcards is given back as it was written.
+        // A name without wildcards is returned as the client spelled it.
         if let Some(pattern) = request.skip(2).iter().find(matching)
             && let Some(setting) = config::known(name)
         {
@@ -88,7 +89,7 @@ fn set(session: &mut Session, request: Request<'_>) -> Outcome {
             return failed(setting.name().as_bytes(), &why.0);
         }
     }
-    // Also where the name of a file stays the same: its certificate may be a new one.
+    // Reload even if the path is unchanged, because the file may hold a new certificate.
     let is_of_tls = |setting: &Known| matches!(setting, Known::Ours(setting) if setting.name.starts_with("tls"));
     let tls = match changes.iter().find(|(setting, _)| is_of_tls(setting)) {
         None => None,
@@ -98,7 +99,8 @@ fn set(session: &mut Session, request: Request<'_>) -> Outcome {
         },
     };
     if changes.iter().any(|(setting, _)| setting.name() == "requirepass") {
-        // Also where it is the same password again: rules may have changed it meanwhile.
+        // Apply even if the password is unchanged, because ACL rules may have changed it in the
+        // meantime.
         let password = settings.default_password();
         session.change_users(|users| {
             users.set_default_password(password);
@@ -128,5 +130,5 @@ fn resetstat(session: &mut Session, _: Request<'_>) -> Outcome {
 }
 
 fn rewrite(_: &mut Session, _: Request<'_>) -> Outcome {
-    Err(CommandError::fixed("ERR CONFIG REWRITE is not supported: change the configuration file itself"))
+    Err(CommandError::fixed("ERR CONFIG REWRITE is not supported: edit the configuration file directly"))
 }

@@ -1,4 +1,4 @@
-//! Commands about the connection itself: its protocol, its database, who it is.
+//! Connection commands: protocol version, database selection and authentication.
 
 use corering_acl::{DEFAULT_USER, Reason};
 use corering_exec::errors::{CommandError, Outcome};
@@ -11,7 +11,7 @@ use crate::command::spec::{Categories, Command, Flags, Group, Handler};
 use crate::connection::session::Session;
 
 const EARLY: Flags = Flags::NOSCRIPT.or(Flags::LOADING).or(Flags::STALE).or(Flags::FAST);
-/// Allowed before a password was given.
+/// Flags of the commands that are allowed before authentication.
 const ALWAYS: Flags = EARLY.or(Flags::NO_AUTH).or(Flags::ALLOW_BUSY);
 const PLAIN: Flags = Flags::LOADING.or(Flags::STALE).or(Flags::FAST);
 
@@ -20,17 +20,17 @@ const fn row(name: &'static str, arity: i32, since: &'static str, flags: Flags, 
 }
 
 pub const COMMANDS: &[Command] = &[
-    row("auth", -2, "1.0.0", ALWAYS, Handler::Now(auth)).summary("Gives the password."),
+    row("auth", -2, "1.0.0", ALWAYS, Handler::Now(auth)).summary("Authenticates the connection."),
     row("hello", -1, "6.0.0", ALWAYS, Handler::Now(hello))
-        .differs("The version is the setting `redis-version`.")
-        .summary("Chooses the protocol version, gives the password and the name."),
+        .differs("The version reported is the setting `redis-version`.")
+        .summary("Selects the protocol version, and optionally authenticates and names the connection."),
     row("ping", -1, "1.0.0", Flags::FAST, Handler::Now(ping))
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
-        .summary("Returns PONG, or what it was given."),
-    row("echo", 2, "1.0.0", PLAIN, Handler::Now(echo)).summary("Returns what it was given."),
+        .summary("Returns PONG, or the given message."),
+    row("echo", 2, "1.0.0", PLAIN, Handler::Now(echo)).summary("Returns the given message."),
     row("quit", -1, "1.0.0", ALWAYS, Handler::Now(quit)).summary("Closes the connection."),
-    row("reset", 1, "6.2.0", ALWAYS, Handler::Now(reset)).summary("Puts the connection back into its first state."),
-    row("select", 2, "1.0.0", PLAIN, Handler::Now(select)).summary("Chooses the database."),
+    row("reset", 1, "6.2.0", ALWAYS, Handler::Now(reset)).summary("Resets the connection to its initial state."),
+    row("select", 2, "1.0.0", PLAIN, Handler::Now(select)).summary("Selects the database for this connection."),
 ];
 
 fn ping(session: &mut Session, request: Request<'_>) -> Outcome {
@@ -83,7 +83,7 @@ fn auth(session: &mut Session, request: Request<'_>) -> Outcome {
     Ok(())
 }
 
-/// Make the client a user, if the password lets it in.
+/// Authenticates the connection as `user`. A failure is logged and recorded in ACL LOG.
 fn log_in(session: &mut Session, user: &[u8], password: &[u8], command: &[u8]) -> Outcome {
     if session.authenticate(user, password) {
         return Ok(());

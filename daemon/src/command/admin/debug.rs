@@ -1,6 +1,7 @@
-//! DEBUG: what test suites written for Redis ask of a server, as far as it is not about Redis's own memory.
+//! DEBUG: the subcommands that test suites written for Redis use, except those about Redis's memory
+//! layout.
 //!
-//! Guards: without `enable-debug-command` it does nothing.
+//! Guards: the command does nothing unless `enable-debug-command` allows it.
 
 use std::time::Duration;
 
@@ -25,10 +26,10 @@ pub const COMMANDS: &[Command] = &[Command::new("debug", -2, Group::Server, "1.0
     .usage("<subcommand> [<arg> ...]")
     .complexity("Depends on subcommand.")
     .differs(
-        "`SLEEP` holds up the thread of its client, not the whole server. `RELOAD` and `LOADAOF` write a checkpoint. What is about the memory of \
-         Redis is refused, or confirmed where it has no effect that could be seen.",
+        "`SLEEP` blocks the thread that serves its client, not the whole server. `RELOAD` and `LOADAOF` write a checkpoint. Subcommands about \
+         Redis's memory layout are rejected, or acknowledged if they have no visible effect.",
     )
-    .summary("Helps to test programs, where `enable-debug-command` allows it.")];
+    .summary("Runs a subcommand for testing, if `enable-debug-command` allows it.")];
 
 const NOT_ALLOWED: CommandError = CommandError::fixed(
     "ERR DEBUG command not allowed. If the enable-debug-command option is set to \"local\", you can run it from a local connection, \
@@ -38,29 +39,29 @@ const NOT_ALLOWED: CommandError = CommandError::fixed(
 const HELP: &[&str] = &[
     "DEBUG <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
     "CHANGE-REPL-ID, DICT-RESIZING, PAUSE-CRON, QUICKLIST-PACKED-THRESHOLD, REPLYBUFFER, SET-ACTIVE-EXPIRE <arg> ...",
-    "    Confirmed, and without effect here.",
+    "    Accepted, but has no effect.",
     "DIGEST",
-    "    Return a signature of all keys of all databases.",
+    "    Returns a digest of all keys in all databases.",
     "DIGEST-VALUE <key> [<key> ...]",
-    "    Return a signature of each key's value.",
+    "    Returns a digest of each key's value.",
     "ERROR <string>",
-    "    Return an error with this message.",
+    "    Returns an error with this message.",
     "LOG <message>",
-    "    Write a message to the log.",
+    "    Writes a message to the log.",
     "OBJECT <key>",
-    "    Show how Redis would keep the value.",
+    "    Shows how Redis would encode the value.",
     "POPULATE <count> [<prefix>] [<size>]",
-    "    Make strings named key:<num>.",
+    "    Creates strings named key:<num>.",
     "PROTOCOL <type>",
-    "    Reply with a value of this type: string, integer, double, bignum, null, array, set, map, attrib, push, verbatim, true, false.",
+    "    Replies with a value of this type: string, integer, double, bignum, null, array, set, map, attrib, push, verbatim, true, false.",
     "RELOAD [option ...], LOADAOF",
-    "    Write a checkpoint.",
+    "    Writes a checkpoint.",
     "SLEEP <seconds>",
-    "    Hold up the thread of this connection.",
+    "    Blocks the thread that serves this connection.",
     "STRINGMATCH-LEN <len> <pattern>",
-    "    Say whether a pattern matches a string of so many letters a.",
+    "    Returns whether the pattern matches the letter 'a' repeated <len> times.",
     "HELP",
-    "    Print this help.",
+    "    Prints this help.",
 ];
 
 fn is_allowed(session: &Session) -> bool {
@@ -158,7 +159,7 @@ fn debug<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
                 _,
             ) => {
                 return Err(CommandError::text(format!(
-                    "ERR DEBUG {} is about the inside of a redis-server; there is nothing like it here",
+                    "ERR DEBUG {} is not supported: it is specific to the internals of redis-server",
                     String::from_utf8_lossy(&sub).to_ascii_uppercase()
                 )));
             }
@@ -168,7 +169,7 @@ fn debug<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
     })
 }
 
-/// It is there to have others wait.
+/// Blocks the thread on purpose, so that other clients have to wait.
 fn sleep(seconds: &[u8]) {
     let seconds: f64 = std::str::from_utf8(seconds).ok().and_then(|text| text.parse().ok()).unwrap_or(0.0);
     std::thread::sleep(Duration::try_from_secs_f64(seconds).unwrap_or_default());
@@ -238,7 +239,7 @@ fn protocol(session: &mut Session, kind: &[u8]) -> Outcome {
     Ok(())
 }
 
-/// Keys written at once.
+/// Number of keys that POPULATE writes in one batch.
 const KEYS_PER_BATCH: i64 = 512;
 
 async fn populate(session: &mut Session, request: Request<'_>) -> Outcome {
@@ -273,7 +274,7 @@ fn hex(digest: &Digest) -> String {
     digest.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Of the key's value; zeros for none.
+/// Returns the digest of a key's value, or zeros if the key does not exist.
 fn digest_of(session: &Session, key: &[u8]) -> Result<Digest, CommandError> {
     let keyspace = session.keyspace();
     let dumped = session.client().look(key, |look| {
@@ -283,7 +284,7 @@ fn digest_of(session: &Session, key: &[u8]) -> Result<Digest, CommandError> {
     Ok(dumped.map_or([0; 20], |bytes| Sha::of(&bytes).bytes()))
 }
 
-/// Of all that there is, whatever the order.
+/// Replies with a digest of all databases that does not depend on the order of keys.
 async fn digest(session: &mut Session) -> Outcome {
     let (before, mut all) = (session.keyspace(), [0; 20]);
     for database in 0..corering_exec::config::DATABASES {

@@ -1,4 +1,4 @@
-//! COMMAND and its subcommands: the table, told to clients.
+//! COMMAND and its subcommands, which describe the command table to clients.
 
 use corering_acl::glob;
 use corering_exec::errors::{CommandError, Outcome};
@@ -13,7 +13,7 @@ use crate::connection::session::Session;
 
 const FLAGS: Flags = Flags::LOADING.or(Flags::STALE);
 const UNORDERED: &[&str] = &["nondeterministic_output_order"];
-const PER_NAME: &str = "O(N) where N is the number of commands asked for";
+const PER_NAME: &str = "O(N) where N is the number of commands requested";
 const PER_ARGUMENT: &str = "O(N) where N is the number of arguments";
 
 const fn sub(name: &'static str, arity: i32, since: &'static str, handler: Handler) -> Command {
@@ -23,35 +23,35 @@ const fn sub(name: &'static str, arity: i32, since: &'static str, handler: Handl
 pub const COMMANDS: &[Command] = &[sub("command", -1, "2.8.13", Handler::Now(all))
     .tips(UNORDERED)
     .complexity("O(N) where N is the number of commands")
-    .summary("Tells about all commands.")
+    .summary("Returns information about all commands.")
     .subcommands(SUBCOMMANDS)];
 
 const SUBCOMMANDS: &[Command] = &[
-    sub("count", 2, "2.8.13", Handler::Now(count)).summary("Return the number of commands."),
+    sub("count", 2, "2.8.13", Handler::Now(count)).summary("Returns the number of commands."),
     sub("docs", -2, "7.0.0", Handler::Now(docs))
         .usage("[<command-name> ...]")
         .tips(UNORDERED)
         .complexity(PER_NAME)
-        .summary("Return what commands do, all or those named."),
+        .summary("Returns the documentation of the named commands, or of all commands."),
     sub("getkeys", -3, "2.8.13", Handler::Now(getkeys))
         .usage("<full-command>")
         .complexity(PER_ARGUMENT)
-        .summary("Return the keys of a full command."),
+        .summary("Returns the keys in a full command line."),
     sub("getkeysandflags", -3, "7.0.0", Handler::Now(getkeysandflags))
         .usage("<full-command>")
         .complexity(PER_ARGUMENT)
-        .summary("Return the keys of a full command, and what it does with them."),
-    sub("help", 2, "5.0.0", Handler::Help).summary("Print this help."),
+        .summary("Returns the keys in a full command line, with the access flags of each."),
+    sub("help", 2, "5.0.0", Handler::Help).summary("Prints this help."),
     sub("info", -2, "2.8.13", Handler::Now(info))
         .usage("[<command-name> ...]")
         .tips(UNORDERED)
         .complexity(PER_NAME)
-        .summary("Return arity, flags and keys of commands, all or those named."),
+        .summary("Returns the arity, flags and key positions of the named commands, or of all commands."),
     sub("list", -2, "7.0.0", Handler::Now(list))
         .usage("[FILTERBY (MODULE <name>|ACLCAT <category>|PATTERN <pattern>)]")
         .tips(UNORDERED)
         .complexity("O(N) where N is the number of commands")
-        .summary("Return the names of the commands."),
+        .summary("Returns the names of the commands."),
 ];
 
 fn count(session: &mut Session, _: Request<'_>) -> Outcome {
@@ -112,7 +112,7 @@ fn describe(reply: &mut Reply<'_>, command: &Command, full_name: &str) {
     for keys in command.keys {
         describe_keys(reply, keys);
     }
-    // Redis says the absence of subcommands as a set, and their presence as an array.
+    // Redis replies with an empty set if there are no subcommands, and with an array otherwise.
     match command.subcommands.len() {
         0 => reply.set(0),
         len => reply.array(len),
@@ -222,7 +222,7 @@ fn document(reply: &mut Reply<'_>, command: &Command, full_name: &str) {
     }
 }
 
-/// How the command is written; none if the table does not say.
+/// Returns the syntax of a command, or `None` if the table does not give it.
 pub fn syntax(command: &Command, full_name: &str) -> Option<String> {
     let name = full_name.replace('|', " ").to_ascii_uppercase();
     let usage = arguments::usage(command, full_name);
@@ -263,7 +263,7 @@ type Filter = Box<dyn Fn(&Command, &str) -> bool>;
 
 fn filter(by: &[u8], what: Vec<u8>) -> Result<Filter, CommandError> {
     Ok(match by.to_ascii_lowercase().as_slice() {
-        // We have no modules, so no command comes from one.
+        // There are no modules, so no command matches.
         b"module" => Box::new(|_, _| false),
         b"aclcat" => {
             let wanted = format!("@{}", String::from_utf8_lossy(&what).to_ascii_lowercase());
@@ -274,7 +274,8 @@ fn filter(by: &[u8], what: Vec<u8>) -> Result<Filter, CommandError> {
     })
 }
 
-/// The command that the arguments from the third on would run, and these arguments.
+/// Resolves the command line that starts at the third argument. Returns its table entry and its
+/// arguments.
 fn whole_command<'a>(request: Request<'a>) -> Result<(&'static Entry, Request<'a>), CommandError> {
     const UNKNOWN: CommandError = CommandError::fixed("ERR Invalid command specified");
     let whole = request.skip(2);
@@ -291,13 +292,14 @@ fn whole_command<'a>(request: Request<'a>) -> Result<(&'static Entry, Request<'a
     Ok((entry, whole))
 }
 
-/// The keys of the command that the arguments from the third on would run, and what it does with each.
+/// Returns the keys of the command line that starts at the third argument, with the access flags of
+/// each.
 fn keys_of(request: Request<'_>) -> Result<Vec<(&[u8], Access)>, CommandError> {
     let (entry, whole) = whole_command(request)?;
     let mut found = Vec::new();
     if !entry.command.keys.iter().any(|keys| keys.lack_some(whole)) {
         for keys in entry.command.keys {
-            // The flag describes the rule, not the key.
+            // INCOMPLETE describes the key spec, not the key.
             let access = Access(access(entry, keys, whole).0 & !Access::INCOMPLETE.0);
             found.extend(keys.positions(whole).map(|place| (whole.arg(place), access)));
         }

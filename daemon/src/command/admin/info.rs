@@ -1,6 +1,6 @@
-//! INFO: what the server knows about itself, in Redis's sections and fields.
+//! INFO: server status and statistics, in Redis's sections and fields.
 //!
-//! Guards: a field that we show is true; fields of Redis that would be made up are left out.
+//! Guards: every field shown is accurate. Redis fields that would have to be invented are omitted.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::connection::saves::Save;
 use crate::connection::session::Session;
 use crate::process::Process;
 
-/// In the order in which they are shown.
+/// The sections, in output order.
 const SECTIONS: &[&str] = &[
     "server",
     "clients",
@@ -78,7 +78,7 @@ pub fn info<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'
     })
 }
 
-/// Sections that take a line for each command are shown where they are asked for.
+/// Sections with one line per command. They are not part of the default output.
 const LONG: [&str; 2] = ["commandstats", "latencystats"];
 
 fn wanted(request: Request<'_>) -> Vec<&'static str> {
@@ -149,7 +149,7 @@ fn clients(session: &Session) -> String {
     }
 }
 
-/// `1.50M` and the like.
+/// Formats a byte count like `1.50M`.
 fn human(bytes: u64) -> String {
     let units = ["B", "K", "M", "G", "T"];
     let mut value = bytes as f64;
@@ -162,8 +162,8 @@ fn human(bytes: u64) -> String {
     if unit == 0 { format!("{bytes}B") } else { format!("{value:.2}{unit_name}") }
 }
 
-/// Tables are seen as memory by the kernel, which takes it back when it wants: what is ours is without them, or a page of theirs in memory
-/// would look like one that we use up.
+/// Memory use excludes mapped SSTables. The kernel counts their cached pages as resident but can
+/// reclaim them at any time, so including them would overstate what the server uses.
 fn memory(session: &Session) -> String {
     let memory = Process::memory();
     let engine = session.engine_stats();
@@ -244,7 +244,8 @@ fn persistence(session: &Session) -> String {
 }
 
 async fn stats(session: &Session) -> String {
-    // The engine finds out what has expired when it is asked for its counts. If it cannot, the last figure stands.
+    // The engine updates its count of expired keys when key counts are requested. If that fails,
+    // the previous figure is shown.
     let _ = session.client().key_counts().await;
     let denied = |reason| session.accounts().log().count(reason);
     let sum = session.stats().sum();
@@ -316,7 +317,8 @@ fn locks(session: &Session) -> String {
     }
 }
 
-/// Times of writes in microseconds, as Redis gives its percentiles; what each stage is, docs/internals/profiling.md says.
+/// Write latency per stage, in microseconds like Redis's percentiles. docs/internals/profiling.md
+/// describes the stages.
 fn stages(session: &Session) -> String {
     let stages = session.engine_stats().stages();
     let mut lines = String::new();
@@ -419,7 +421,8 @@ fn errorstats(session: &Session) -> String {
     lines
 }
 
-/// The keys of each database, as they are now. Where that is not known, they may be those of a moment ago.
+/// Returns the key counts of each database. If exact counts are not available, a recently cached
+/// result may be returned.
 pub async fn key_counts(session: &Session) -> Result<Arc<Vec<KeyCount>>, CommandError> {
     if let Some(counts) = session.known_counts().await? {
         return Ok(Arc::new(counts));

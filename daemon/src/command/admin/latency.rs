@@ -1,4 +1,4 @@
-//! LATENCY: when commands took longer than `latency-monitor-threshold`, and how long each command takes.
+//! LATENCY: spikes above `latency-monitor-threshold`, and a latency histogram per command.
 
 use corering_exec::errors::Outcome;
 use corering_resp::Request;
@@ -17,34 +17,34 @@ const fn sub(name: &'static str, arity: i32, since: &'static str, flags: Flags, 
 
 pub const COMMANDS: &[Command] = &[Command::new("latency", -2, Group::Server, "2.8.13", Handler::Container)
     .complexity("Depends on subcommand.")
-    .summary("Commands about how long things take.")
+    .summary("Groups the subcommands for latency monitoring.")
     .subcommands(SUBCOMMANDS)];
 
 const SUBCOMMANDS: &[Command] = &[
     sub("doctor", 2, "2.8.13", ADMIN, Handler::Now(latency_report::doctor))
         .tips(TIPS)
-        .summary("Say what took long, and what to do about it."),
+        .summary("Returns a readable report of latency spikes, with advice."),
     sub("graph", 3, "2.8.13", ADMIN, Handler::Now(latency_report::graph))
         .usage("<event>")
         .tips(TIPS)
-        .summary("Draw for how long an event took each time."),
-    sub("help", 2, "2.8.13", Flags::LOADING.or(Flags::STALE), Handler::Help).summary("Print this help."),
+        .summary("Returns a text graph of the latency samples of an event."),
+    sub("help", 2, "2.8.13", Flags::LOADING.or(Flags::STALE), Handler::Help).summary("Prints this help."),
     sub("histogram", -2, "7.0.0", ADMIN, Handler::Now(histogram))
         .usage("[<command> ...]")
         .tips(TIPS)
-        .complexity("O(N) where N is the number of commands with latency information being retrieved.")
-        .summary("Return how often each command took up to so many microseconds."),
+        .complexity("O(N) where N is the number of commands reported")
+        .summary("Returns a cumulative latency histogram for each command, in microseconds."),
     sub("history", 3, "2.8.13", ADMIN, Handler::Now(history))
         .usage("<event>")
         .tips(TIPS)
-        .summary("Return when an event took long, and for how many milliseconds."),
+        .summary("Returns the time and the duration in milliseconds of each latency spike of an event."),
     sub("latest", 2, "2.8.13", ADMIN, Handler::Now(latest))
         .tips(TIPS)
-        .summary("Return for each event when it took long last."),
+        .summary("Returns the most recent latency spike of each event."),
     sub("reset", -2, "2.8.13", ADMIN, Handler::Now(reset))
         .usage("[<event> ...]")
         .tips(&["request_policy:all_nodes", "response_policy:agg_sum"])
-        .summary("Forget events, all or those named."),
+        .summary("Clears the samples of the named events, or of all events."),
 ];
 
 fn latest(session: &mut Session, _: Request<'_>) -> Outcome {
@@ -87,7 +87,7 @@ fn reset(session: &mut Session, request: Request<'_>) -> Outcome {
 fn histogram(session: &mut Session, request: Request<'_>) -> Outcome {
     let named: Vec<&str> =
         request.skip(2).iter().filter_map(table::find_full).map(|entry| entry.full_name.as_str()).collect();
-    // The name of a container stands for all that it has.
+    // The name of a container command selects all its subcommands.
     let is_wanted = |name: &str| {
         request.len() == 2 || named.iter().any(|wanted| name == *wanted || name.split('|').next() == Some(wanted))
     };

@@ -1,4 +1,4 @@
-//! LATENCY DOCTOR and GRAPH: what took long, for people to read.
+//! LATENCY DOCTOR and LATENCY GRAPH: human-readable reports of latency spikes.
 
 use std::fmt::Write as _;
 
@@ -7,13 +7,13 @@ use corering_resp::Request;
 
 use crate::connection::session::Session;
 
-/// Samples that a graph shows at most, and the lines in which it does.
+/// Size of a graph: the maximum number of samples, and the number of rows.
 const COLUMNS: usize = 80;
 const ROWS: usize = 4;
-/// A column is filled up to its height, of which each line shows three steps.
+/// A column is filled up to its height. Each row can show three levels.
 const FILL: [char; 3] = ['_', 'o', '#'];
 
-/// A column for each sample, and below it how long ago that was.
+/// Draws one column per sample, with the sample's age written below it.
 fn draw(samples: &[(u64, String)]) -> String {
     let least = samples.iter().map(|(ms, _)| *ms).min().unwrap_or(0);
     let span = samples.iter().map(|(ms, _)| ms - least).max().unwrap_or(0).max(1);
@@ -75,7 +75,7 @@ pub fn doctor(session: &mut Session, _: Request<'_>) -> Outcome {
     let mut text = String::new();
     if threshold_ms == 0 {
         text.push_str(
-            "Nothing is noted of commands that take long. Use \"CONFIG SET latency-monitor-threshold <milliseconds>\" to have them noted.\n",
+            "Latency monitoring is off. Use \"CONFIG SET latency-monitor-threshold <milliseconds>\" to turn it on.\n",
         );
     }
     for (at, (event, history)) in events.iter().enumerate() {
@@ -89,7 +89,7 @@ pub fn doctor(session: &mut Session, _: Request<'_>) -> Outcome {
         );
     }
     if !events.is_empty() {
-        text.push_str("SLOWLOG GET shows which commands took long; INFO stages says where the time of writes goes.\n");
+        text.push_str("SLOWLOG GET lists the slow commands; INFO stages breaks down write latency by stage.\n");
     } else if threshold_ms > 0 {
         let _ = writeln!(text, "No command took {threshold_ms} ms or longer since the counts were reset.");
     }

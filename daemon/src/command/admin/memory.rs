@@ -1,4 +1,4 @@
-//! MEMORY: what takes it, of a key and of the server.
+//! MEMORY: memory usage of a key and of the server.
 
 use corering_engine::runtime::LocalFuture;
 use corering_exec::errors::Outcome;
@@ -18,30 +18,30 @@ const fn row(name: &'static str, arity: i32, handler: Handler) -> Command {
 
 pub const COMMANDS: &[Command] = &[row("memory", -2, Handler::Container)
     .complexity("Depends on subcommand.")
-    .summary("Commands about memory.")
+    .summary("Groups the subcommands for memory usage.")
     .subcommands(MEMORY)];
 
 const MEMORY: &[Command] = &[
-    row("doctor", 2, Handler::Now(doctor)).tips(VARIES).summary("Say what is unusual about the memory in use."),
-    row("help", 2, Handler::Help).flags(Flags::LOADING.or(Flags::STALE)).summary("Print this help."),
+    row("doctor", 2, Handler::Now(doctor)).tips(VARIES).summary("Returns a readable report of unusual memory usage."),
+    row("help", 2, Handler::Help).flags(Flags::LOADING.or(Flags::STALE)).summary("Prints this help."),
     row("malloc-stats", 2, Handler::Now(malloc_stats))
         .tips(VARIES)
-        .differs("The allocator is mimalloc, which is asked for nothing here.")
-        .summary("Say that the allocator has no statistics to show."),
+        .differs("The allocator is mimalloc, and its statistics are not queried.")
+        .summary("Replies that allocator statistics are not available."),
     row("purge", 2, Handler::Now(purge))
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
-        .differs("Confirmed, and without effect: the allocator gives memory back by itself.")
-        .summary("Ask the allocator to give memory back."),
+        .differs("Accepted, but has no effect: the allocator releases memory automatically.")
+        .summary("Asks the allocator to release unused memory."),
     row("stats", 2, Handler::Later(stats))
         .tips(VARIES)
-        .differs("Only what is true of this server is shown: there is no overhead of Redis's tables, and no fork.")
-        .summary("Return what takes memory."),
+        .differs("Only fields that apply to this server are returned: there is no overhead of Redis's tables, and no fork.")
+        .summary("Returns a breakdown of memory usage."),
     row("usage", -3, Handler::Keys(usage))
         .flags(Flags::READONLY)
         .keys(&[Keys::one(2, Access::RO)])
         .usage("<key> [SAMPLES <count>]")
-        .complexity("O(N) where N is the number of samples.")
-        .summary("Return the bytes that a key and its value take."),
+        .complexity("O(N) where N is the number of samples")
+        .summary("Returns the number of bytes that a key and its value use."),
 ];
 
 fn purge(session: &mut Session, _: Request<'_>) -> Outcome {
@@ -54,7 +54,7 @@ fn malloc_stats(session: &mut Session, _: Request<'_>) -> Outcome {
     Ok(())
 }
 
-/// Of a client's buffers: more than this each is unusual.
+/// MEMORY DOCTOR reports an average buffer size per client above this.
 const BIG_BUFFERS: u64 = 200 << 10;
 
 fn doctor(session: &mut Session, _: Request<'_>) -> Outcome {
@@ -64,13 +64,13 @@ fn doctor(session: &mut Session, _: Request<'_>) -> Outcome {
     let mut found = Vec::new();
     if memory.own * 10 > memory.system * 9 {
         found.push(format!(
-            "The server uses {} of the {} bytes that it may have. Lower `memory`, or give it more.",
+            "The server uses {} of the {} bytes available to it. Lower the `memory` setting, or provide more memory.",
             memory.own, memory.system
         ));
     }
     if buffers / clients.len().max(1) as u64 > BIG_BUFFERS {
         found.push(format!(
-            "Buffers of {} clients take {buffers} bytes, more than usual: one may not read its replies (CLIENT LIST shows tot-mem).",
+            "The buffers of {} clients use {buffers} bytes, more than usual. A client may not be reading its replies (see tot-mem in CLIENT LIST).",
             clients.len()
         ));
     }
@@ -78,7 +78,7 @@ fn doctor(session: &mut Session, _: Request<'_>) -> Outcome {
         found.push("Writes are refused: the disk is full.".to_owned());
     }
     let text =
-        if found.is_empty() { "Nothing is unusual about the memory in use.".to_owned() } else { found.join("\n") };
+        if found.is_empty() { "No unusual memory usage was found.".to_owned() } else { found.join("\n") };
     session.reply().verbatim("txt", text.as_bytes());
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! MODULE: there are none. LOLWUT: a ring, and the version.
+//! MODULE, which reports that there are no modules, and LOLWUT, which draws a ring and prints the
+//! version.
 
 use corering_exec::errors::{CommandError, Outcome};
 use corering_resp::Request;
@@ -17,27 +18,27 @@ const fn row(name: &'static str, arity: i32, since: &'static str, flags: Flags, 
 pub const COMMANDS: &[Command] = &[
     row("module", -2, "4.0.0", Flags::NONE, Handler::Container)
         .complexity("Depends on subcommand.")
-        .differs("There are no modules: none is listed, and none can be loaded.")
-        .summary("Commands about modules.")
+        .differs("Modules are not supported: the list is empty, and none can be loaded.")
+        .summary("Groups the subcommands for modules.")
         .subcommands(MODULE),
     row("lolwut", -1, "5.0.0", Flags::READONLY.or(Flags::FAST), Handler::Now(lolwut))
         .usage("[VERSION <version>]")
-        .summary("Draws a ring, and tells the version."),
+        .summary("Draws a ring and prints the version."),
 ];
 
 const MODULE: &[Command] = &[
-    row("help", 2, "5.0.0", Flags::LOADING.or(Flags::STALE), Handler::Help).summary("Print this help."),
+    row("help", 2, "5.0.0", Flags::LOADING.or(Flags::STALE), Handler::Help).summary("Prints this help."),
     row("list", 2, "4.0.0", ADMIN, Handler::Now(list))
         .tips(&["nondeterministic_output_order"])
-        .complexity("O(N) where N is the number of loaded modules.")
-        .summary("Return the modules: there are none."),
+        .complexity("O(N) where N is the number of modules")
+        .summary("Returns the list of modules, which is always empty."),
     row("load", -3, "4.0.0", LOADS, Handler::Now(refuse))
         .usage("<path> [<arg> ...]")
-        .summary("Refused: modules are built for the insides of Redis."),
+        .summary("Returns an error: modules depend on the internals of Redis."),
     row("loadex", -3, "7.0.0", LOADS, Handler::Now(refuse))
         .usage("<path> [CONFIG <name> <value> ...] [ARGS <arg> ...]")
-        .summary("Refused: modules are built for the insides of Redis."),
-    row("unload", 3, "4.0.0", LOADS, Handler::Now(unload)).usage("<name>").summary("Refused: there is none."),
+        .summary("Returns an error: modules depend on the internals of Redis."),
+    row("unload", 3, "4.0.0", LOADS, Handler::Now(unload)).usage("<name>").summary("Returns an error: no module is loaded."),
 ];
 
 fn list(session: &mut Session, _: Request<'_>) -> Outcome {
@@ -47,7 +48,7 @@ fn list(session: &mut Session, _: Request<'_>) -> Outcome {
 
 fn refuse(_: &mut Session, _: Request<'_>) -> Outcome {
     Err(CommandError::fixed(
-        "ERR Error loading the extension: this server takes no modules of Redis; functions in Lua (FUNCTION LOAD) run inside it",
+        "ERR Error loading the extension: this server does not support Redis modules; use Lua functions (FUNCTION LOAD) instead",
     ))
 }
 
@@ -55,7 +56,7 @@ fn unload(_: &mut Session, _: Request<'_>) -> Outcome {
     Err(CommandError::fixed("ERR Error unloading module: no such module with that name"))
 }
 
-/// Half the width and the height of the drawing.
+/// Radius of the drawing, in rows.
 const RADIUS: i32 = 9;
 
 fn lolwut(session: &mut Session, request: Request<'_>) -> Outcome {
@@ -78,7 +79,7 @@ fn lolwut(session: &mut Session, request: Request<'_>) -> Outcome {
     Ok(())
 }
 
-/// One ring within another, each of so many shards.
+/// Returns the character at a point of two concentric rings, each divided into shards.
 fn ring(x: f64, y: f64) -> char {
     let (distance, turn) = (x.hypot(y), y.atan2(x) / std::f64::consts::TAU + 0.5);
     let shard = |count: f64| (turn * count) as usize;

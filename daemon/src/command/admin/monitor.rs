@@ -1,6 +1,7 @@
-//! MONITOR: every command that the server runs, as a line.
+//! MONITOR: streams one line for each command that the server runs.
 //!
-//! Guards: passwords and the secrets of lock sessions are shown as `(redacted)`; what administers the server is not shown.
+//! Guards: passwords and lock session secrets are shown as `(redacted)`. Admin commands are not
+//! shown.
 
 use corering_exec::errors::{CommandError, Outcome};
 use corering_resp::Request;
@@ -19,8 +20,8 @@ const OWN: Flags = Flags::ADMIN.or(Flags::NOSCRIPT).or(Flags::LOADING).or(Flags:
 pub const COMMANDS: &[Command] = &[Command::new("monitor", 1, Group::Server, "1.0.0", Handler::Now(monitor))
     .flags(OWN)
     .categories(Categories::NONE)
-    .differs("A script that runs anew, because others changed its keys, is shown with the commands of each try.")
-    .summary("Shows every command that the server runs, as it comes.")];
+    .differs("If a script is retried because other clients changed its keys, the commands of every attempt are shown.")
+    .summary("Streams every command that the server runs.")];
 
 fn monitor(session: &mut Session, _: Request<'_>) -> Outcome {
     if !session.info().runs("monitor") {
@@ -31,12 +32,13 @@ fn monitor(session: &mut Session, _: Request<'_>) -> Outcome {
     Ok(())
 }
 
-/// Whether a command is shown once it has run: those of an EXEC come before it, and SELECT is shown with its database.
+/// Returns whether a command is shown after it has run. EXEC follows its queued commands, and
+/// SELECT is shown with the new database.
 fn comes_last(entry: &Entry) -> bool {
     matches!(entry.command.name, "exec" | "select")
 }
 
-/// What others want to know of a command that is about to run: who keeps what it reads, and who is shown all commands.
+/// Reports a command that is about to run to client tracking and to monitors.
 #[cold]
 pub fn note(client: &Session, entry: &Entry, request: Request<'_>, way: Way) {
     if client.tracks() {
@@ -48,7 +50,7 @@ pub fn note(client: &Session, entry: &Entry, request: Request<'_>, way: Way) {
     }
 }
 
-/// After a command that came by itself.
+/// Called after a top-level command has run.
 pub fn note_end(client: &Session, entry: &Entry, request: Request<'_>) {
     if client.shared().monitors.are_there() && comes_last(entry) {
         show(client, entry, request, Way::Request);
@@ -76,7 +78,7 @@ fn show(client: &Session, entry: &Entry, request: Request<'_>, way: Way) {
     client.show_to_monitors(&line);
 }
 
-/// As Redis prints strings.
+/// Appends a string, quoted and escaped as Redis does.
 fn quote(word: &[u8], line: &mut Vec<u8>) {
     line.push(b'"');
     for byte in word {

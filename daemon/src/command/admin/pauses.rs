@@ -1,4 +1,4 @@
-//! CLIENT PAUSE and UNPAUSE, and what is held back by them.
+//! CLIENT PAUSE and CLIENT UNPAUSE, and which commands a pause delays.
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ pub fn unpause(session: &mut Session, _: Request<'_>) -> Outcome {
     Ok(())
 }
 
-/// Whether a command may change keys, or is heard by others.
+/// Returns whether a command may change keys or publish a message.
 fn writes(session: &Session, entry: &Entry, request: Request<'_>) -> bool {
     if matches!(entry.command.name, "publish" | "spublish" | "pfcount") {
         return true;
@@ -55,7 +55,7 @@ fn only_reads(entry: &Entry) -> bool {
     entry.command.flags.has(Flags::READONLY)
 }
 
-/// Wait until a pause is over that holds this command back. False: the client has gone.
+/// Waits until no pause applies to this command. Returns false if the client disconnected.
 pub async fn pass(session: &mut Session, entry: &Entry, request: Request<'_>) -> bool {
     let writes = writes(session, entry, request);
     session.settle().await;

@@ -1,7 +1,8 @@
-//! SUBSCRIBE, PUBLISH and their kin.
+//! Pub/sub commands: SUBSCRIBE, PUBLISH and related commands.
 //!
-//! Guards: a reply to SUBSCRIBE comes before all messages of its channel, one to UNSUBSCRIBE after all of them. Both come as messages do, also to a
-//! client that wants no replies.
+//! Guards: the reply to SUBSCRIBE precedes all messages of its channel, and the reply to
+//! UNSUBSCRIBE follows them. Both are sent like messages, so a client that has turned replies off
+//! still receives them.
 
 use corering_exec::errors::{CommandError, Outcome};
 use corering_exec::hub::Audience;
@@ -18,71 +19,72 @@ const fn row(name: &'static str, arity: i32, since: &'static str, flags: Flags, 
     Command::new(name, arity, Group::Pubsub, since, handler).flags(flags).categories(Categories::PUBSUB)
 }
 
-/// Clients of a cluster find the shard by the name, as by a key.
+/// Cluster clients route by the name of a shard channel as they do by a key.
 const SHARD_CHANNELS: Keys = Keys::all(1, Access::NOT_KEY);
 
 pub const COMMANDS: &[Command] = &[
     row("subscribe", -2, "2.0.0", OWN, Handler::Now(subscribe))
         .complexity("O(N) where N is the number of channels given")
-        .summary("Listens to channels."),
+        .summary("Subscribes to channels."),
     row("psubscribe", -2, "2.0.0", OWN, Handler::Now(psubscribe))
         .complexity("O(N) where N is the number of patterns given")
-        .summary("Listens to all channels that match patterns."),
+        .summary("Subscribes to all channels that match the patterns."),
     row("unsubscribe", -1, "2.0.0", OWN, Handler::Now(unsubscribe))
         .complexity("O(N) where N is the number of channels given")
-        .summary("Listens to channels no more, those given or all."),
+        .summary("Unsubscribes from the given channels, or from all channels."),
     row("punsubscribe", -1, "2.0.0", OWN, Handler::Now(punsubscribe))
         .complexity("O(N) where N is the number of patterns given")
-        .summary("Listens to patterns of channels no more, those given or all."),
+        .summary("Unsubscribes from the given patterns, or from all patterns."),
     row("ssubscribe", -2, "7.0.0", OWN, Handler::Now(ssubscribe))
         .keys(&[SHARD_CHANNELS])
         .usage("<shardchannel> [<shardchannel> ...]")
         .complexity("O(N) where N is the number of channels given")
-        .summary("Listens to channels of a shard, which have messages of their own."),
+        .summary("Subscribes to shard channels, which are separate from ordinary channels."),
     row("sunsubscribe", -1, "7.0.0", OWN, Handler::Now(sunsubscribe))
         .keys(&[SHARD_CHANNELS])
         .usage("[<shardchannel> ...]")
         .complexity("O(N) where N is the number of channels given")
-        .summary("Listens to channels of a shard no more, those given or all."),
+        .summary("Unsubscribes from the given shard channels, or from all shard channels."),
     row("spublish", 3, "7.0.0", EARLY.or(Flags::FAST), Handler::Now(spublish))
         .keys(&[Keys::one(1, Access::NOT_KEY)])
         .usage("<shardchannel> <message>")
-        .complexity("O(N) where N is the number of the channel's listeners")
-        .summary("Gives a message to all who listen to a channel of a shard; returns how many they are."),
+        .complexity("O(N) where N is the number of the channel's subscribers")
+        .summary("Sends a message to the subscribers of a shard channel and returns their number."),
     row("publish", 3, "2.0.0", EARLY.or(Flags::FAST), Handler::Now(publish))
-        .complexity("O(N+M) where N is the number of the channel's listeners and M that of all patterns")
-        .summary("Gives a message to all who listen to a channel; returns how many they are."),
+        .complexity("O(N+M) where N is the number of the channel's subscribers and M is the number of subscribed patterns")
+        .summary("Sends a message to the subscribers of a channel and returns their number."),
     Command::new("pubsub", -2, Group::Pubsub, "2.8.0", Handler::Container)
         .complexity("Depends on subcommand.")
-        .summary("Commands about who listens to what.")
+        .summary("Groups the subcommands that inspect subscriptions.")
         .subcommands(SUBCOMMANDS),
 ];
 
 const SUBCOMMANDS: &[Command] = &[
     row("channels", -2, "2.8.0", EARLY, Handler::Now(channels))
         .usage("[<pattern>]")
-        .complexity("O(N) where N is the number of channels listened to")
-        .summary("Return the channels that somebody listens to."),
+        .complexity("O(N) where N is the number of channels with subscribers")
+        .summary("Returns the channels that have subscribers."),
     row("help", 2, "6.2.0", Flags::LOADING.or(Flags::STALE), Handler::Help)
         .categories(Categories::NONE)
-        .summary("Print this help."),
+        .summary("Prints this help."),
     row("numpat", 2, "2.8.0", EARLY, Handler::Now(numpat))
-        .summary("Return the number of different patterns listened to."),
+        .summary("Returns the number of distinct patterns that have subscribers."),
     row("numsub", -2, "2.8.0", EARLY, Handler::Now(numsub))
         .usage("[<channel> ...]")
         .complexity("O(N) where N is the number of channels given")
-        .summary("Return how many listen to each channel."),
+        .summary("Returns the number of subscribers of each channel."),
     row("shardchannels", -2, "7.0.0", EARLY, Handler::Now(shardchannels))
         .usage("[<pattern>]")
-        .complexity("O(N) where N is the number of channels listened to")
-        .summary("Return the channels of shards that somebody listens to."),
+        .complexity("O(N) where N is the number of channels with subscribers")
+        .summary("Returns the shard channels that have subscribers."),
     row("shardnumsub", -2, "7.0.0", EARLY, Handler::Now(shardnumsub))
         .usage("[<channel> ...]")
         .complexity("O(N) where N is the number of channels given")
-        .summary("Return how many listen to each channel of a shard."),
+        .summary("Returns the number of subscribers of each shard channel."),
 ];
 
-/// Whether a connection that listens by RESP2, where nothing tells messages from replies, may run a command.
+/// Returns whether a subscribed RESP2 connection may run a command. RESP2 cannot distinguish
+/// messages from replies.
 pub fn allowed_while_listening(name: &str) -> bool {
     matches!(name, "subscribe" | "psubscribe" | "unsubscribe" | "punsubscribe" | "ping" | "quit" | "reset")
         || matches!(name, "ssubscribe" | "sunsubscribe")
@@ -160,7 +162,8 @@ fn spublish(session: &mut Session, request: Request<'_>) -> Outcome {
 fn publish_to(session: &mut Session, to: Audience, request: Request<'_>) -> Outcome {
     let count = session.publish(to, request.arg(1), request.arg(2));
     session.reply().integer(count as i64);
-    // Who listens itself hears the message right after the reply. Among the replies of an EXEC there is no place for it.
+    // A publisher that is also subscribed receives the message right after the reply. It cannot be
+    // inserted among the replies of an EXEC.
     if session.info().runs("publish") || session.info().runs("spublish") {
         session.hear();
     }
@@ -212,7 +215,8 @@ fn reply_numbers(session: &mut Session, of: Audience, request: Request<'_>) -> O
     Ok(())
 }
 
-/// PING of a connection that listens by RESP2.
+/// Replies to PING on a subscribed RESP2 connection. Returns false, without replying, on any other
+/// connection.
 pub fn pong(session: &mut Session, request: Request<'_>) -> bool {
     let listens = session.protocol() == Protocol::Resp2 && session.info().listens();
     if listens {

@@ -1,4 +1,4 @@
-//! SCRIPT and its subcommands: the scripts that are known by their names, and those that run.
+//! SCRIPT and its subcommands: the script cache and running scripts.
 
 use corering_exec::errors::{CommandError, Outcome};
 use corering_lua as script;
@@ -13,43 +13,43 @@ use crate::connection::session::Session;
 
 pub const COMMANDS: &[Command] = &[Command::new("script", -2, Group::Scripting, "2.6.0", Handler::Container)
     .complexity("Depends on subcommand.")
-    .summary("A container for commands about scripts.")
+    .summary("Groups the subcommands for Lua scripts.")
     .subcommands(SUBCOMMANDS)];
 
 const SUBCOMMANDS: &[Command] = &[
     row("debug", 3, "3.2.0", Flags::NOSCRIPT, Handler::Now(debug))
         .usage("(YES|SYNC|NO)")
         .differs(
-            "There is no debugger: `NO` is accepted. The others are refused, and so is the connection's next script.",
+            "There is no debugger. `NO` is accepted. `YES` and `SYNC` are rejected, and so is the connection's next script.",
         )
-        .summary("Says that there is no debugger of scripts."),
+        .summary("Reports that script debugging is not supported."),
     row("load", 3, "2.6.0", Flags::NOSCRIPT.or(Flags::STALE), Handler::Now(load))
         .usage("<script>")
         .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
-        .complexity("O(N) with N being the length in bytes of the script body.")
-        .summary("Keeps a script for EVALSHA; answers its SHA-1."),
+        .complexity("O(N) where N is the size of the script in bytes")
+        .summary("Caches a script for EVALSHA and returns its SHA-1."),
     row("exists", -3, "2.6.0", Flags::NOSCRIPT, Handler::Now(exists))
         .usage("<sha1> [<sha1> ...]")
         .tips(&["request_policy:all_shards", "response_policy:agg_logical_and"])
-        .complexity("O(N) with N being the number of scripts to check.")
-        .summary("Says of each script whether EVALSHA would find it."),
+        .complexity("O(N) where N is the number of hashes given")
+        .summary("Returns, for each SHA-1, whether the script is cached."),
     row("flush", -2, "2.6.0", Flags::NOSCRIPT, Handler::Now(flush))
         .usage("[ASYNC|SYNC]")
         .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
-        .complexity("O(N) with N being the number of scripts in cache")
-        .summary("Forgets all scripts."),
+        .complexity("O(N) where N is the number of cached scripts")
+        .summary("Clears the script cache."),
     row("kill", 2, "2.6.0", Flags::NOSCRIPT.or(Flags::ALLOW_BUSY), Handler::Now(kill))
         .tips(&["request_policy:all_shards", "response_policy:one_succeeded"])
-        .summary("Ends the script that has run for longest, if it has written nothing.")
-        .differs("Of several scripts the one that has run for longest of those that wrote nothing."),
+        .summary("Stops the longest-running script, if it has not written anything.")
+        .differs("Several scripts can run at once. The longest-running of those that have not written is stopped."),
     row("show", 3, "8.0.0", Flags::NOSCRIPT, Handler::Now(show))
         .usage("<sha1>")
-        .differs("From Valkey.")
+        .differs("This command comes from Valkey.")
         .summary("Returns the source of a cached script."),
     row("help", 2, "5.0.0", Flags::LOADING.or(Flags::STALE), Handler::Help).summary("Prints this help."),
 ];
 
-/// There is no debugger to switch off.
+/// There is no debugger, so only `NO` succeeds.
 fn debug(session: &mut Session, request: Request<'_>) -> Outcome {
     match request.arg(2).to_ascii_lowercase().as_slice() {
         b"no" => {
@@ -60,7 +60,7 @@ fn debug(session: &mut Session, request: Request<'_>) -> Outcome {
         b"yes" | b"sync" => {
             session.info().set(ClientFlags::WANTS_DEBUGGER, true);
             Err(CommandError::fixed(
-                "ERR there is no debugger of scripts here; use redis.log(), or run the script on a redis-server with redis-cli --ldb",
+                "ERR script debugging is not supported; use redis.log(), or run the script on a redis-server with redis-cli --ldb",
             ))
         }
         _ => Err(CommandError::fixed("ERR Use SCRIPT DEBUG YES/SYNC/NO")),
@@ -73,7 +73,7 @@ fn load(session: &mut Session, request: Request<'_>) -> Outcome {
     compile(session, &sha, body(source)?.0)?;
     if !session.scripts().load(&sha, source) {
         return Err(CommandError::fixed(
-            "ERR the scripts that are loaded take all the room there is for them; SCRIPT FLUSH",
+            "ERR the script cache is full; free it with SCRIPT FLUSH",
         ));
     }
     session.reply().bulk(sha.hex().as_bytes());
@@ -112,7 +112,7 @@ fn kill(session: &mut Session, _: Request<'_>) -> Outcome {
     end_longest(session, false)
 }
 
-/// End the script, or the function, that has run for longest.
+/// Kills the longest-running script or function that has not written.
 pub fn end_longest(session: &mut Session, is_function: bool) -> Outcome {
     match session.scripts().busy.kill(is_function) {
         Kill::Ended => {

@@ -1,4 +1,4 @@
-//! Commands about the server as a whole: time, images on disk, its end.
+//! Server-wide commands: time, checkpoints and backups, shutdown.
 
 use std::time::Duration;
 
@@ -20,51 +20,51 @@ pub const COMMANDS: &[Command] = &[
         .flags(Flags::LOADING.or(Flags::STALE))
         .categories(Categories::DANGEROUS)
         .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
-        .summary("Tells about the server, in sections.")
-        .differs("Fields of Redis that would have to be made up are left out."),
+        .summary("Returns server status and statistics, in sections.")
+        .differs("Redis fields that do not apply to this server are omitted."),
     Command::new("time", 1, Group::Server, "2.6.0", Handler::Now(time))
         .flags(Flags::LOADING.or(Flags::STALE).or(Flags::FAST))
         .tips(&["nondeterministic_output"])
-        .summary("Returns the time: seconds since 1970, and microseconds."),
+        .summary("Returns the current time as Unix seconds and microseconds."),
     Command::new("save", 1, Group::Server, "1.0.0", Handler::Later(save))
         .flags(ADMIN.or(Flags::NO_ASYNC_LOADING).or(Flags::NO_MULTI))
-        .complexity("O(N) where N is what was written since the last one")
+        .complexity("O(N) where N is the amount of data written since the last checkpoint")
         .summary("Writes a checkpoint and waits for it.")
-        .differs("Writes what is in memory as tables; no RDB file. With the setting `save-to` it makes [an image](operations.md#backup) \
+        .differs("Flushes the memtables to SSTables and writes no RDB file. With the setting `save-to`, it writes [a backup](operations.md#backup) \
             there."),
     Command::new("bgsave", -1, Group::Server, "1.0.0", Handler::Now(bgsave))
         .flags(ADMIN.or(Flags::NO_ASYNC_LOADING))
-        .summary("Starts to write a checkpoint.")
-        .differs("As `SAVE`."),
+        .summary("Starts a checkpoint in the background.")
+        .differs("See `SAVE`."),
     Command::new("bgrewriteaof", 1, Group::Server, "1.0.0", Handler::Now(rewrite))
         .flags(ADMIN.or(Flags::NO_ASYNC_LOADING))
-        .complexity("O(N) where N is all that the database has")
-        .summary("Starts to write everything anew, without what was replaced, deleted or has expired."),
+        .complexity("O(N) where N is the size of the database")
+        .summary("Starts a full compaction, which drops overwritten, deleted and expired data."),
     Command::new("lastsave", 1, Group::Server, "1.0.0", Handler::Now(lastsave))
         .flags(Flags::LOADING.or(Flags::STALE).or(Flags::FAST))
         .categories(Categories::ADMIN.or(Categories::DANGEROUS))
         .tips(&["nondeterministic_output"])
-        .summary("Returns the time of the last checkpoint that was asked for."),
+        .summary("Returns the time of the last requested checkpoint."),
     Command::new("shutdown", -1, Group::Server, "1.0.0", Handler::Later(shutdown))
         .flags(ADMIN.or(Flags::LOADING).or(Flags::STALE).or(Flags::NO_MULTI).or(Flags::ALLOW_BUSY))
-        .complexity("O(N) where N is what was written since the last checkpoint")
+        .complexity("O(N) where N is the amount of data written since the last checkpoint")
         .summary("Stops the server, with a checkpoint unless NOSAVE is given.")
-        .differs("`NOW` and `FORCE` change nothing; a stop cannot be aborted."),
+        .differs("`NOW` and `FORCE` have no effect. A shutdown cannot be aborted."),
     Command::new("wait", 3, Group::Generic, "3.0.0", Handler::Later(wait))
         .flags(Flags::BLOCKING)
         .categories(Categories::CONNECTION.or(Categories::BLOCKING))
         .tips(&["request_policy:all_shards", "response_policy:agg_min"])
-        .summary("Returns the number of replicas that have all writes: none, for there are none."),
+        .summary("Returns the number of Redis replicas that have all writes, which is always 0."),
     Command::new("waitaof", 4, Group::Generic, "7.2.0", Handler::Later(wait_aof))
         .flags(Flags::BLOCKING)
         .categories(Categories::CONNECTION.or(Categories::BLOCKING))
         .usage("<numlocal> <numreplicas> <timeout>")
         .tips(&["request_policy:all_shards", "response_policy:agg_min"])
-        .summary("Waits until all writes are on disk here; there are no replicas."),
+        .summary("Waits until all writes are durable on this server. The replica count in the reply is always 0."),
     Command::new("role", 1, Group::Server, "2.8.12", Handler::Now(role))
         .flags(Flags::NOSCRIPT.or(Flags::LOADING).or(Flags::STALE).or(Flags::FAST))
         .categories(Categories::ADMIN.or(Categories::DANGEROUS))
-        .summary("Returns the server's part in replication: a master without replicas."),
+        .summary("Returns the role in Redis replication, which is always a master without replicas."),
 ];
 
 fn time(session: &mut Session, _: Request<'_>) -> Outcome {
@@ -153,13 +153,15 @@ pub fn shutdown_saves(request: Request<'_>) -> Result<bool, CommandError> {
         if request.len() > 2 {
             return Err(CommandError::SYNTAX);
         }
-        // A stop that has begun is not taken back, and before it there is nothing to abort.
+        // A shutdown cannot be cancelled once it has started, and before that there is nothing to
+        // abort.
         return Err(CommandError::fixed("ERR No shutdown in progress."));
     }
     Ok(save != Some(false))
 }
 
-/// Without replicas no waiting changes the answer, so there is none, whatever the timeout.
+/// There are no Redis replicas, so waiting cannot change the result. Replies at once, whatever the
+/// timeout.
 fn wait<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
     Box::pin(async move {
         integer(request.arg(1))?;
@@ -187,7 +189,7 @@ fn wait_aof<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'
             Some(ms) => Some(Duration::from_millis(ms as u64)),
         };
         let synced = session.client().sync();
-        // A script does not wait, and its own writes are not on disk before it ends.
+        // A script does not wait, and its own writes are not durable until it finishes.
         let in_time =
             future::or(async { if session.desk.asker.is_script { None } else { Some(synced.await) } }, async {
                 session.sleeper(time).await;

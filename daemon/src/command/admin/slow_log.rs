@@ -1,4 +1,4 @@
-//! SLOWLOG: the commands that took long.
+//! SLOWLOG: the log of slow commands.
 
 use corering_exec::errors::{CommandError, Outcome};
 use corering_resp::{Request, parse_i64};
@@ -14,7 +14,7 @@ const fn sub(name: &'static str, arity: i32, flags: Flags, handler: Handler) -> 
 
 pub const COMMANDS: &[Command] = &[Command::new("slowlog", -2, Group::Server, "2.2.12", Handler::Container)
     .complexity("Depends on subcommand.")
-    .summary("Commands about the commands that took long.")
+    .summary("Groups the subcommands for the slow log.")
     .subcommands(SUBCOMMANDS)];
 
 const SUBCOMMANDS: &[Command] = &[
@@ -22,15 +22,15 @@ const SUBCOMMANDS: &[Command] = &[
         .usage("[<count>]")
         .tips(&["request_policy:all_nodes", "nondeterministic_output"])
         .complexity("O(N) where N is the number of entries returned")
-        .summary("Return the last commands that took longer than slowlog-log-slower-than."),
-    sub("help", 2, Flags::LOADING.or(Flags::STALE), Handler::Help).summary("Print this help."),
+        .summary("Returns the most recent commands that took longer than slowlog-log-slower-than."),
+    sub("help", 2, Flags::LOADING.or(Flags::STALE), Handler::Help).summary("Prints this help."),
     sub("len", 2, ADMIN, Handler::Now(len))
         .tips(&["request_policy:all_nodes", "response_policy:agg_sum", "nondeterministic_output"])
-        .summary("Return how many are kept."),
+        .summary("Returns the number of entries in the slow log."),
     sub("reset", 2, ADMIN, Handler::Now(reset))
         .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
-        .complexity("O(N) where N is the number of entries in the slowlog")
-        .summary("Forget all."),
+        .complexity("O(N) where N is the number of entries")
+        .summary("Clears the slow log."),
 ];
 
 fn get(session: &mut Session, request: Request<'_>) -> Outcome {

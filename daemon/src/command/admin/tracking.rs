@@ -1,4 +1,4 @@
-//! CLIENT TRACKING and its kin: clients that keep what they have read, and are told when it changes.
+//! CLIENT TRACKING and related subcommands: invalidation messages for client-side caching.
 
 use corering_engine::runtime::LocalFuture;
 use corering_exec::errors::{CommandError, Outcome};
@@ -11,7 +11,7 @@ use crate::command::table::Entry;
 use crate::connection::session::Session;
 use crate::connection::tracking::Mode;
 
-/// Before a command of a client that tracks: note what it is about to read.
+/// Records the keys that a tracking client's command is about to read.
 #[cold]
 pub fn note_reads(client: &Session, entry: &Entry, request: Request<'_>, way: Way) {
     let Some(caching) = client.caching() else { return };
@@ -19,8 +19,8 @@ pub fn note_reads(client: &Session, entry: &Entry, request: Request<'_>, way: Wa
     if way == Way::Request && !entry.full_name.starts_with("client|") {
         caching.go_on(is_queued);
     }
-    // Transactions of several requests read the state of another moment.
-    // A script's reads are noted one by one.
+    // Interactive transactions read a snapshot from another point in time. A script's reads are
+    // tracked command by command.
     let reads = entry.command.flags.has(Flags::READONLY)
         && !matches!(entry.command.group, Group::Transactions | Group::Scripting);
     if is_queued || !reads || !caching.notes() {
@@ -76,7 +76,8 @@ fn mode(session: &Session, request: Request<'_>) -> Result<Mode, CommandError> {
     Ok(mode)
 }
 
-/// The mode, if its parts agree with each other and with the one before.
+/// Checks that the options are consistent with each other and with the current ones, and merges the
+/// prefixes.
 fn agreed(session: &Session, mut mode: Mode) -> Result<Mode, CommandError> {
     let refuse = |text| Err(CommandError::fixed(text));
     let before = session.caching().map(|caching| &caching.tracker.mode);
@@ -114,7 +115,7 @@ fn agreed(session: &Session, mut mode: Mode) -> Result<Mode, CommandError> {
     Ok(mode)
 }
 
-/// No prefix is the beginning of another: their keys would be told twice.
+/// Checks that no prefix starts with another one, because their keys would be reported twice.
 fn apart(new: &[Vec<u8>], earlier: &[Vec<u8>]) -> Outcome {
     let overlaps = |a: &[u8], b: &[u8]| a.starts_with(b) || b.starts_with(a);
     for (at, prefix) in new.iter().enumerate() {

@@ -1,7 +1,7 @@
-//! GUARD: a write that takes effect only while a lock is held.
+//! GUARD: a fenced write, which takes effect only while a lock is held.
 //!
-//! Guards: the token is checked in the same step as the write, so that no stale holder's write gets in between. Between MULTI and
-//! EXEC they are those of the whole transaction.
+//! Guards: the fencing token is checked atomically with the write, so a stale holder cannot write.
+//! Between MULTI and EXEC, guards apply to the whole transaction.
 
 use corering_acl as acl;
 use corering_acl::Need;
@@ -17,17 +17,17 @@ use crate::command::spec::{Command, Flags, Handler};
 use crate::command::table;
 use crate::command::table::Entry;
 
-/// Guards before one command.
+/// Maximum number of guards on one command.
 const GUARDS_MAX: usize = 16;
 
 pub const COMMANDS: &[Command] = &[row("guard", -3, Flags::WRITE.or(Flags::DENYOOM), Handler::Keys(guard))
     .extra_keys(lock_names)
     .usage("<name> <token> [GUARD <name> <token> ...] <write command>, or <name> <token> after MULTI")
-    .complexity("that of the command")
-    .summary("Runs a command that writes keys, only if the token holds its lock at the moment at which the write takes effect.")
-        .details("If the token does not hold its lock at that moment, the answer is `FENCED` and nothing is written. Up to 16 guards may \
-            stand before a command. Inside `MULTI`, before a command or alone, it guards the whole transaction; in a script alone, \
-            the whole script.")];
+    .complexity("Depends on the guarded command.")
+    .summary("Runs a write command only if the fencing token still holds its lock when the write takes effect.")
+        .details("If the token does not hold its lock at that moment, the reply is `FENCED` and nothing is written. A command can have up to \
+            16 guards. Inside `MULTI`, with or without a command, it guards the whole transaction. In a script, without a command, \
+            it guards the whole script.")];
 
 fn guard<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     let (guards, rest) = parse(request)?;
@@ -47,7 +47,8 @@ fn lock_names(request: Request<'_>) -> Vec<acl::Wanted<'_>> {
     (1..3 * count).step_by(3).map(|place| acl::Wanted::key(place, request.arg(place), Need::READ)).collect()
 }
 
-/// The command behind the guards of a request, if it is such a request and there is one.
+/// Returns the command that a GUARD request wraps, or `None` if the request is not a GUARD or wraps
+/// no valid command.
 pub fn guarded_by<'a>(entry: &Entry, request: Request<'a>) -> Option<(&'static Entry, Request<'a>)> {
     if entry.command.name != "guard" {
         return None;
@@ -56,12 +57,12 @@ pub fn guarded_by<'a>(entry: &Entry, request: Request<'a>) -> Option<(&'static E
     Some((guarded(rest).ok()?, rest))
 }
 
-/// The guards of a request, and what stands behind them.
+/// Splits a request into its guards and the arguments that follow them.
 fn parse(request: Request<'_>) -> Result<(Vec<Guard>, Request<'_>), CommandError> {
     let (mut rest, mut guards) = (request, Vec::new());
     while rest.arg(0).eq_ignore_ascii_case(b"guard") {
         if guards.len() >= GUARDS_MAX {
-            return Err(CommandError::text(format!("ERR a write has at most {GUARDS_MAX} guards")));
+            return Err(CommandError::text(format!("ERR a write can have at most {GUARDS_MAX} guards")));
         }
         if rest.len() < 3 {
             return Err(CommandError::arity("guard"));
@@ -72,7 +73,7 @@ fn parse(request: Request<'_>) -> Result<(Vec<Guard>, Request<'_>), CommandError
     Ok((guards, rest))
 }
 
-/// The command behind the guards.
+/// Resolves the command that follows the guards. It must write keys.
 fn guarded(rest: Request<'_>) -> Result<&'static Entry, CommandError> {
     let mut entry = table::find(rest.arg(0)).ok_or(NOT_A_WRITE)?;
     if !entry.subcommands.is_empty() {
@@ -86,5 +87,5 @@ fn guarded(rest: Request<'_>) -> Result<&'static Entry, CommandError> {
 }
 
 const NOT_A_WRITE: CommandError = CommandError::fixed(
-    "ERR GUARD goes before a command that writes keys and waits for none, or between MULTI and EXEC",
+    "ERR GUARD must precede a non-blocking command that writes keys, or be used between MULTI and EXEC",
 );

@@ -1,7 +1,8 @@
-//! LOCK.*: locks by name (docs/locks.md).
+//! LOCK.*: named locks with leases and fencing tokens (docs/locks.md).
 //!
-//! Guards: a wait holds up nobody but its own connection, and a connection that ends while it waits leaves the line; a lock is
-//! let go only after everything that its connection asked for before has been answered.
+//! Guards: a wait blocks only its own connection. A connection that closes while it waits leaves
+//! the wait queue. A lock is released only after all earlier requests of its connection have been
+//! answered.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,16 +24,16 @@ use crate::command::spec::{Command, Flags, Handler};
 use crate::connection::session::Session;
 
 const FAST: Flags = Flags::NOSCRIPT.or(Flags::FAST);
-/// How long a shard is given to make room for a question that must be asked.
+/// Delay before a request that must not be dropped is retried on a busy shard.
 const ROOM_PAUSE: Duration = Duration::from_millis(5);
 const LIST_DEFAULT: usize = 1000;
-/// Locks in one answer of LOCK.SCAN.
+/// Default number of locks in one LOCK.SCAN reply.
 const SCAN_DEFAULT: usize = 10;
 const SCAN_MAX: usize = 1000;
-/// Holders and waiters that it shows of each.
+/// Maximum number of holders, and of waiters, that LOCK.SCAN shows per lock.
 const SCAN_SHOWN: usize = 100;
 
-/// A command that changes the lock which its first argument names.
+/// A command that changes the lock named by its first argument.
 const fn changing(name: &'static str, arity: i32, flags: Flags, handler: Handler) -> Command {
     writing(name, arity, flags, handler).extra_keys(|request| vec![Wanted::key(1, request.arg(1), Need::WRITE)])
 }
@@ -40,53 +41,53 @@ const fn changing(name: &'static str, arity: i32, flags: Flags, handler: Handler
 pub const COMMANDS: &[Command] = &[
     changing("lock.acquire", -2, Flags::NOSCRIPT, Handler::Later(acquire))
         .usage("<name> [SHARED | PERMITS n [UNITS k]] [WAIT ms | BLOCK] [LEASE ms] [SESSION id secret] [SYNC | NONE]")
-        .summary("Takes a lock, at once or in its turn; returns its fencing token and how often the session holds it.")
-        .details("Without `WAIT` and `BLOCK` it is a try, and answers `LOCKED` if others hold the lock. `WAIT`: in line for at most so \
-            long, then `LOCKTIMEOUT`. `BLOCK`: in line as long as the session lives. `SHARED`: beside other shared holders. \
-            `PERMITS n`: a semaphore with n permits, of which this takes `UNITS`, 1 unless given. `LEASE`: the lock ends by itself \
-            after so long; without it, with the session. `SESSION`: for another session than the connection's. `NONE`: answer \
-            before the lock is on disk."),
+        .summary("Acquires a lock, immediately or after waiting. Returns its fencing token and the session's hold count.")
+        .details("Without `WAIT` or `BLOCK` it does not wait, and replies `LOCKED` if another session holds the lock. `WAIT`: waits in the \
+            queue for at most this time, then replies `LOCKTIMEOUT`. `BLOCK`: waits as long as the session is alive. `SHARED`: shares \
+            the lock with other shared holders. `PERMITS n`: uses the lock as a semaphore with n permits, and takes `UNITS` of them \
+            (default 1). `LEASE`: the lock expires after this time; without it, the lock ends with the session. `SESSION`: acts for \
+            this session instead of the connection's. `NONE`: replies before the grant is durable."),
     changing("lock.release", -2, FAST, Handler::Later(release))
         .usage("<name> [TOKEN t] [SESSION id secret] [SYNC | NONE]")
         .summary(
-            "Lets a lock go; returns how often the session still holds it, or -1 if its lease had run out before.",
+            "Releases a lock. Returns the session's remaining hold count, or -1 if the lease had already expired.",
         )
-        .details("A lock that was taken several times is released as often. With `TOKEN` only the hold with that token is released, else \
-            `WRONGTOKEN`."),
+        .details("A lock that was acquired several times must be released as many times. With `TOKEN`, only the hold with that token is \
+            released; otherwise the reply is `WRONGTOKEN`."),
     changing("lock.renew", -2, FAST, Handler::Later(renew))
         .usage("<name> [TOKEN t] [SESSION id secret]")
-        .summary("Begins a lock's lease anew; returns its token.")
-        .details("Answers `LEASEEXPIRED` if the lease is over: no lock comes back to life."),
+        .summary("Renews the lease of a lock and returns its token.")
+        .details("Replies `LEASEEXPIRED` if the lease has expired: an expired lock cannot be renewed."),
     changing("lock.downgrade", -2, FAST, Handler::Later(downgrade))
         .usage("<name> [TOKEN t] [SESSION id secret] [SYNC | NONE]")
-        .summary("Makes an exclusive hold a shared one, without letting go; returns its token and count.")
-        .details("Other shared holders in line get the lock at once."),
+        .summary("Converts an exclusive hold to a shared one without releasing the lock. Returns its token and hold count.")
+        .details("Queued requests for a shared hold are granted immediately."),
     reading("lock.info", 2, FAST, Handler::Later(info))
         .extra_keys(|request| vec![Wanted::key(1, request.arg(1), Need::READ)])
         .usage("<name>")
         .complexity("O(N) where N is the number of holders and waiters shown")
-        .summary("Tells who holds a lock and who waits for it; nothing if nobody does.")
-        .details("Holders with session, label, mode, token, count, age and the lease left; waiters with session, label, mode and how \
-            long they have waited. A thousand of each at most, and how many there are. A crash may take back a grant that was seen \
-            here before it was on disk."),
+        .summary("Returns the holders and waiters of a lock, or null if there are none.")
+        .details("Each holder has its session, label, mode, token, count, age and remaining lease. Each waiter has its session, label, mode \
+            and time waited. At most 1000 of each are listed, along with their totals. A crash can undo a grant that was shown here \
+            before it was durable."),
     reading("lock.list", -1, Flags::NOSCRIPT, Handler::Later(list))
         .usage("[COUNT n] [MATCH glob]")
-        .complexity("O(N) where N is the number of locks held or wanted")
+        .complexity("O(N) where N is the number of locks that are held or waited for")
         .tips(&["nondeterministic_output"])
-        .summary("Tells about the locks that are held or waited for, the first by name.")
-        .details("1000 locks unless `COUNT` says otherwise; each as in `LOCK.INFO`."),
+        .summary("Returns the first locks, in name order, that are held or waited for.")
+        .details("`COUNT` defaults to 1000. Each lock is described as in `LOCK.INFO`."),
     reading("lock.scan", -2, Flags::NOSCRIPT, Handler::Later(scan))
         .usage("<cursor> [MATCH glob] [COUNT n]")
-        .complexity("O(1) for each call, with a bound of some thousands of locks looked at")
+        .complexity("O(1) per call; a call examines at most a few thousand locks")
         .tips(&["nondeterministic_output"])
         .summary(
-            "Tells about all locks, some in each answer: begin with 0, go on with the number returned, until it is 0.",
+            "Iterates over all locks. The first call passes cursor 0, and each further call passes the returned cursor, until that is 0.",
         )
-        .details("A lock that is there from the first answer to the last is in exactly one of them. An answer may be empty and not the \
-            last. A hundred holders and waiters of each lock are shown at most."),
+        .details("A lock that exists for the whole iteration is returned exactly once. A reply can be empty before the iteration is \
+            complete. At most 100 holders and 100 waiters are shown per lock."),
 ];
 
-/// The options of all commands on one lock.
+/// The options of all single-lock commands.
 struct Options {
     mode: Mode,
     wait: Wait,
@@ -96,7 +97,7 @@ struct Options {
     durability: Durability,
 }
 
-/// Which of them a command takes.
+/// The kind of command, which determines the options that it accepts.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Of {
     Acquire,
@@ -117,7 +118,7 @@ fn options(session: &Session, request: Request<'_>, of: Of) -> Result<Options, C
             b"permits" if is_acquire => permits.replace(number(value()?)?).is_some(),
             b"units" if is_acquire => units.replace(number(value()?)?).is_some(),
             b"wait" if is_acquire => {
-                let ms = milliseconds("the time to wait", value()?)?.as_millis() as u64;
+                let ms = milliseconds("the wait time", value()?)?.as_millis() as u64;
                 wait.replace(if ms == 0 { Wait::No } else { Wait::Ms(ms) }).is_some()
             }
             b"block" if is_acquire => wait.replace(Wait::AsLongAsTheSession).is_some(),
@@ -138,7 +139,7 @@ fn options(session: &Session, request: Request<'_>, of: Of) -> Result<Options, C
         _ => return Err(CommandError::SYNTAX),
     };
     const NO_SESSION: CommandError = CommandError::fixed(
-        "NOSESSION this connection uses no session: SESSION.OPEN or SESSION.USE one, or name it by SESSION id secret",
+        "NOSESSION this connection has no session; call SESSION.OPEN or SESSION.USE, or pass SESSION id secret",
     );
     let key = key.or(session.lock_session()).ok_or(NO_SESSION)?;
     let durability = level.unwrap_or(Durability::Sync);
@@ -152,11 +153,11 @@ fn number(text: &[u8]) -> Result<u32, CommandError> {
 pub fn parse_token(text: &[u8]) -> Result<FencingToken, CommandError> {
     match parse_i64(text).map(u64::try_from) {
         Some(Ok(token)) => Ok(FencingToken(token)),
-        _ => Err(CommandError::fixed("ERR a token is a number as LOCK.ACQUIRE returned it")),
+        _ => Err(CommandError::fixed("ERR invalid token: expected a number returned by LOCK.ACQUIRE")),
     }
 }
 
-/// As RESP has integers; there are no more commits than these.
+/// Converts a token to a RESP integer. The number of commits never exceeds that range.
 fn shown(token: FencingToken) -> i64 {
     i64::try_from(token.0).unwrap_or(i64::MAX)
 }
@@ -181,7 +182,8 @@ fn acquire<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a
             Wait::Ms(_) | Wait::AsLongAsTheSession => session.wait_watching(&mut answer).await,
         };
         let Some(answered) = answered else {
-            // Nobody is there to take it: no trace of the wait is left, and none of a grant that came meanwhile.
+            // The client has disconnected. Cancel the wait, and release the lock if it was granted
+            // in the meantime.
             until_there_is_room(session, || client.cancel(id, name, key.id)).await?;
             if let Ok(grant) = answer.await {
                 let lock = LockHandle { name, session: key, token: Some(grant.token) };
@@ -194,7 +196,7 @@ fn acquire<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a
     })
 }
 
-/// Ask a shard again and again that has no room for the question.
+/// Retries a request for as long as the shard is busy.
 async fn until_there_is_room<T>(session: &Session, ask: impl Fn() -> Pending<T>) -> corering_engine::Result<T> {
     loop {
         match ask().await {
@@ -275,7 +277,7 @@ fn list<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, O
     Box::pin(async move {
         let ListOptions { count, matches } = list_options(request, 1, LIST_DEFAULT)?;
         let client = session.client().clone();
-        // The first names of all, found without keeping more than are told.
+        // Find the first `count` names without holding more than the reply needs.
         let mut names = BTreeSet::new();
         let mut from = Some(LockCursor::default());
         while let Some(place) = from {
@@ -287,7 +289,7 @@ fn list<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, O
             }
             from = next;
         }
-        // The reply begins with the number of locks, and some may be gone by now.
+        // The reply starts with the number of locks, and some may have been released by now.
         let max = session.reply_bytes_max();
         let (mut found, mut count) = (Vec::new(), 0);
         for name in names {
@@ -329,7 +331,7 @@ fn scan<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, O
     })
 }
 
-/// Tells of locks, with what their sessions are called.
+/// Writes lock descriptions to a reply, with the labels of their sessions.
 struct Describe<'a>(&'a Client);
 
 impl Describe<'_> {
@@ -374,7 +376,7 @@ impl Describe<'_> {
         reply.integer(i64::from(hold.count));
         reply.bulk(b"since-unix-ms");
         reply.integer(hold.since_unix_ms as i64);
-        // Without a lease it is held as long as the session lives.
+        // Without a lease, the lock is held as long as the session is alive.
         reply.bulk(b"lease-left-ms");
         match hold.lease_ms {
             Some(_) => reply.integer(hold.until_ms.saturating_sub(self.0.clock().monotonic_ms()) as i64),

@@ -1,4 +1,4 @@
-//! Locks, the sessions that hold them, and writes that they guard.
+//! Locks, the sessions that hold them, and fenced writes.
 
 pub mod guard;
 pub mod locks;

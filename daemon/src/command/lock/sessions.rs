@@ -1,7 +1,8 @@
-//! SESSION.*: who may hold locks (docs/locks.md).
+//! SESSION.*: lock sessions, the owners of locks (docs/locks.md).
 //!
-//! A session is not its connection: it outlives it for its time to live, and another connection that knows its secret may
-//! take it over. One that is bound to a connection ends with it.
+//! A session is independent of its connection. It outlives the connection by its TTL, and another
+//! connection that knows its secret can take it over. A session that is bound to a connection ends
+//! with it.
 
 use std::time::Duration;
 
@@ -15,75 +16,76 @@ use crate::connection::session::Session;
 
 const FAST: Flags = Flags::NOSCRIPT.or(Flags::FAST);
 const TTL_DEFAULT: Duration = Duration::from_secs(30);
-/// The keeper of a shard must find the time to keep it alive.
+/// Minimum TTL of a bound session. The server's periodic task needs enough time to keep it alive.
 const BOUND_TTL_MIN: Duration = Duration::from_secs(2);
 
 pub const fn row(name: &'static str, arity: i32, flags: Flags, handler: Handler) -> Command {
     Command::new(name, arity, Group::Lock, "0.1.0", handler).flags(flags).categories(Categories::LOCK)
 }
 
-/// A command that changes locks or sessions. It is in `@write`, without the flag: CLIENT PAUSE WRITE must not let leases run out.
+/// A command that changes locks or sessions. It is in `@write` but lacks the write flag, because
+/// CLIENT PAUSE WRITE must not let leases expire.
 pub const fn writing(name: &'static str, arity: i32, flags: Flags, handler: Handler) -> Command {
     row(name, arity, flags, handler).categories(Categories::LOCK.or(Categories::WRITE))
 }
 
-/// A command that shows locks or sessions.
+/// A command that reads locks or sessions.
 pub const fn reading(name: &'static str, arity: i32, flags: Flags, handler: Handler) -> Command {
     row(name, arity, flags, handler).categories(Categories::LOCK.or(Categories::READ))
 }
 
 pub const COMMANDS: &[Command] = &[
     writing("session.open", -1, FAST, Handler::Later(open)).usage("[TTL ms] [LABEL text] [BIND grace-ms]").summary(
-        "Makes a session, which may hold locks, and uses it on this connection; returns its id and its secret.",
+        "Creates a session that can hold locks, and uses it on this connection. Returns its ID and secret.",
     )
-        .details("Answers the id (16 hexadecimal digits) and the secret (32); whoever knows both may act for the session. `TTL`: it ends \
-            when nobody has kept it alive for so long, 30 s unless given. `LABEL`: a text that others see beside its locks. \
-            `BIND`: the server keeps it alive while this connection lives, and ends it so long after the connection closed, unless \
-            `SESSION.USE` or `SESSION.KEEPALIVE` came before. A bound session has a TTL of 2 s or more, which counts again after a \
-            restart of the server."),
+        .details("The ID has 16 hexadecimal digits and the secret 32; any client that knows both can act for the session. `TTL`: the session \
+            expires after this time without a keepalive (default 30 s). `LABEL`: a text that is shown with its locks. `BIND`: the \
+            server keeps the session alive while this connection is open, and ends it this long after the connection closes, unless \
+            `SESSION.USE` or `SESSION.KEEPALIVE` arrives first. A bound session needs a TTL of at least 2 s, which applies again after \
+            a server restart."),
     writing("session.use", -3, FAST, Handler::Later(use_session))
         .usage("<id> <secret> [BIND grace-ms]")
-        .summary("Keeps a session alive and makes the lock commands of this connection be about it.")
-        .details("For a connection that goes on with a session of another one, after a break for instance. `BIND` as in `SESSION.OPEN`."),
+        .summary("Keeps a session alive and uses it for the lock commands of this connection.")
+        .details("Lets a connection continue the session of another one, for example after a reconnect. `BIND` works as in `SESSION.OPEN`."),
     writing("session.keepalive", 3, FAST, Handler::Later(keepalive))
         .usage("<id> <secret>")
-        .summary("Begins a session's time to live anew.")
-        .details("Needed within each TTL, unless the session is bound to a connection."),
+        .summary("Restarts the TTL of a session.")
+        .details("It must be called within each TTL, unless the session is bound to a connection."),
     writing("session.close", 3, FAST, Handler::Later(close))
         .usage("<id> <secret>")
         .complexity("O(N) where N is the number of its locks and waits")
-        .summary("Ends a session, with all its locks and waits.")
-        .details("The next in line get its locks, and its keys (`KEY.PUT`) are deleted."),
+        .summary("Ends a session, releases its locks and cancels its waits.")
+        .details("Its locks pass to the next waiters, and its ephemeral keys (`KEY.PUT`) are deleted."),
     writing("session.kill", 2, Flags::ADMIN.or(Flags::NOSCRIPT), Handler::Later(kill))
         .usage("<id>")
         .complexity("O(N) where N is the number of its locks and waits")
-        .summary("Ends somebody's session, with all its locks and waits.")
-        .details("As `SESSION.CLOSE`, without the secret: for operators."),
-    reading("session.info", 2, FAST, Handler::Later(info)).usage("<id>").summary("Tells about a session that lives.")
-        .details("Its id, label, TTL and the time left, in milliseconds."),
+        .summary("Ends any session, releases its locks and cancels its waits.")
+        .details("Works like `SESSION.CLOSE` but needs no secret. It is intended for operators."),
+    reading("session.info", 2, FAST, Handler::Later(info)).usage("<id>").summary("Returns information about a live session.")
+        .details("The reply has its ID, label, TTL and remaining time. Times are in milliseconds."),
     reading("session.list", 1, Flags::NOSCRIPT, Handler::Later(list))
         .complexity("O(N) where N is the number of sessions")
         .tips(&["nondeterministic_output"])
-        .summary("Tells about all sessions that live.")
-        .details("Of each what `SESSION.INFO` answers."),
+        .summary("Returns information about all live sessions.")
+        .details("Each session is described as in `SESSION.INFO`."),
 ];
 
-/// Milliseconds, as options give them.
+/// Parses an option value in milliseconds. `subject` names the option in the error.
 pub fn milliseconds(what: &str, text: &[u8]) -> Result<Duration, CommandError> {
     match parse_i64(text).map(u64::try_from) {
         Some(Ok(ms)) => Ok(Duration::from_millis(ms)),
-        _ => Err(CommandError::text(format!("ERR {what} is not a number of milliseconds"))),
+        _ => Err(CommandError::text(format!("ERR {what} must be a non-negative integer number of milliseconds"))),
     }
 }
 
 fn id(text: &[u8]) -> Result<SessionId, CommandError> {
-    const NO_ID: CommandError = CommandError::fixed("ERR a session's id has 16 hexadecimal digits");
+    const NO_ID: CommandError = CommandError::fixed("ERR a session ID must have 16 hexadecimal digits");
     hex(text, 16).and_then(|id| u64::try_from(id).ok()).map(SessionId).ok_or(NO_ID)
 }
 
-/// An id and its secret.
+/// Parses a session ID and its secret.
 pub fn key(id_text: &[u8], secret: &[u8]) -> Result<SessionKey, CommandError> {
-    const NO_SECRET: CommandError = CommandError::fixed("ERR a session's secret has 32 hexadecimal digits");
+    const NO_SECRET: CommandError = CommandError::fixed("ERR a session secret must have 32 hexadecimal digits");
     Ok(SessionKey { id: id(id_text)?, secret: hex(secret, 32).ok_or(NO_SECRET)? })
 }
 
@@ -106,7 +108,7 @@ fn open_options(request: Request<'_>) -> Result<OpenOptions, CommandError> {
         match word.to_ascii_lowercase().as_slice() {
             b"ttl" => options.new.ttl = milliseconds("the time to live", value)?,
             b"label" => options.new.label = value.to_vec(),
-            b"bind" => options.grace = Some(milliseconds("the grace", value)?),
+            b"bind" => options.grace = Some(milliseconds("the grace period", value)?),
             _ => return Err(CommandError::SYNTAX),
         }
     }
@@ -121,7 +123,7 @@ fn bindable(ttl: Duration) -> Outcome {
         return Ok(());
     }
     let least = BOUND_TTL_MIN.as_millis();
-    Err(CommandError::text(format!("ERR a session that is bound to a connection lives for at least {least} ms")))
+    Err(CommandError::text(format!("ERR a session that is bound to a connection needs a TTL of at least {least} ms")))
 }
 
 fn open<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
@@ -145,7 +147,7 @@ fn use_session<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFutur
         let key = key(request.arg(1), request.arg(2))?;
         let grace = match (request.len(), request.get(3)) {
             (3, _) => None,
-            (5, Some(word)) if word.eq_ignore_ascii_case(b"bind") => Some(milliseconds("the grace", request.arg(4))?),
+            (5, Some(word)) if word.eq_ignore_ascii_case(b"bind") => Some(milliseconds("the grace period", request.arg(4))?),
             _ => return Err(CommandError::SYNTAX),
         };
         session.client().keep_alive(key)?;

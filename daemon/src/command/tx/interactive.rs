@@ -1,7 +1,9 @@
-//! TX.*: transactions that a client goes through step by step (docs/transactions.md).
+//! TX.*: interactive transactions, which a client runs one command at a time
+//! (docs/transactions.md).
 //!
-//! Guards: what a transaction reads and writes is the engine's to keep in order; a wait for a key holds up nobody but its own connection;
-//! an end of which nobody knows the outcome is told as such, with the name to ask for it.
+//! Guards: the engine orders a transaction's reads and writes. Waiting for a key lock blocks only
+//! the transaction's own connection. A commit with an unknown outcome is reported as such, with the
+//! ID needed to query it.
 
 use std::ops::Bound;
 use std::time::Duration;
@@ -23,12 +25,12 @@ use crate::command::spec::{Access, Categories, Command, Flags, Group, Handler, K
 use crate::connection::session::Session;
 use crate::connection::transactions::{Interactive, Standing};
 
-/// A transaction that is open keeps old versions from being cleared away.
+/// Limited because an open transaction prevents old versions from being garbage-collected.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 const REMEMBER_MAX: Duration = Duration::from_secs(86_400);
 const SCAN_DEFAULT: usize = 100;
 const SCAN_MAX: i64 = 100_000;
-/// Entries read between two turns of other tasks.
+/// Number of entries read between yields.
 const SCAN_PIECE: usize = 128;
 
 const ANY: Flags = Flags::NOSCRIPT.or(Flags::NO_MULTI);
@@ -43,76 +45,76 @@ const fn row(name: &'static str, arity: i32, flags: Flags, handler: Handler) -> 
 pub const COMMANDS: &[Command] = &[
     row("tx.begin", -1, ANY, Handler::Later(begin))
         .usage("[ISOLATION SERIALIZABLE | SNAPSHOT] [READONLY] [TIMEOUT ms] [REMEMBER ms] [AGAIN id]")
-        .summary("Begins a transaction, which ends with this connection at the latest; returns its id. One that is run again waits for its turn.")
-        .details("Answers an id of 32 hexadecimal digits, which all other `TX.*` take first. `SNAPSHOT`: two transactions that read each \
-            other's keys may both commit. `TIMEOUT`: it is rolled back after so long, 60 s unless given, an hour at most. \
-            `REMEMBER`: how long `TX.FATE` knows of it, 10 minutes unless given, a day at most. `AGAIN`: the id of one of this \
-            connection that lost with `CONFLICT`; the new one has its age and is answered when it is its turn. A connection has at \
-            most 100 open."),
+        .summary("Starts a transaction and returns its ID. The transaction ends at the latest when this connection closes. A retry waits for the keys on which it conflicted.")
+        .details("The ID has 32 hexadecimal digits and is the first argument of all other `TX.*` commands. `SNAPSHOT`: two transactions that \
+            read each other's keys may both commit. `TIMEOUT`: the transaction is rolled back after this time (default 60 s, at most \
+            one hour). `REMEMBER`: how long `TX.FATE` can report its outcome (default 10 minutes, at most one day). `AGAIN`: retries \
+            a transaction of this connection that failed with `CONFLICT`; the new one inherits its age, and the reply comes when it \
+            can proceed. A connection can have at most 100 open transactions."),
     row("tx.get", 3, READS, Handler::Later(get))
         .keys(&[Keys::one(2, Access::RO.or(Access::ACCESS))])
         .usage("<id> <key>")
-        .summary("Returns the string of a key as the transaction sees it.")
-        .details("All reads are of one moment, the first read's, with the transaction's own writes."),
+        .summary("Returns the string value of a key as the transaction sees it.")
+        .details("All reads see one snapshot, taken at the first read, plus the transaction's own writes."),
     row("tx.getforupdate", 3, WRITES, Handler::Later(get_for_update))
         .keys(&[Keys::one(2, Access::RW.or(Access::ACCESS))])
         .usage("<id> <key>")
-        .summary("Returns the string of a key and keeps the key until the transaction ends; waits for an older transaction that keeps it.")
-        .details("The latest value, not that of the first read. No other transaction changes or keeps the key until this one ends; a \
-            single write may, and then this one cannot commit."),
+        .summary("Returns the string value of a key and locks the key until the transaction ends. Waits if an older transaction has locked it.")
+        .details("It returns the latest value, not the snapshot's. No other transaction can change or lock the key until this one ends. A \
+            non-transactional write can change it, and this transaction then cannot commit."),
     row("tx.scan", -2, ANY.or(Flags::READONLY), Handler::Later(scan))
         .extra_keys(scanned_prefix)
         .usage("<id> [PREFIX p] [FROM key | AFTER key] [TO key | BEFORE key] [REVERSE] [LIMIT n]")
         .complexity("O(N) where N is the number of keys returned")
-        .summary("Returns keys and their strings in order, as the transaction sees them.")
-        .details("Keys and strings in turn, 100 keys unless `LIMIT` says otherwise. To go on: `AFTER` the last key, or `BEFORE` it in \
-            reverse."),
+        .summary("Returns keys and their string values in key order, as the transaction sees them.")
+        .details("Keys and values alternate in the reply. `LIMIT` defaults to 100 keys. To continue, pass the last key to `AFTER`, or to \
+            `BEFORE` in a reverse scan."),
     row("tx.set", -4, WRITES, Handler::Later(set))
         .keys(&[Keys::one(2, Access::RW.or(Access::ACCESS).or(Access::UPDATE).or(Access::VARIABLE))])
         .usage("<id> <key> <value> [the options of SET]")
-        .summary("Sets the string of a key when the transaction commits.")
-        .details("`NX`, `XX`, `IFEQ`, `IFNE`, `GET`, `EX`, `PX`, `EXAT`, `PXAT` and `KEEPTTL` as in `SET`."),
+        .summary("Sets the string value of a key when the transaction commits.")
+        .details("`NX`, `XX`, `IFEQ`, `IFNE`, `GET`, `EX`, `PX`, `EXAT`, `PXAT` and `KEEPTTL` work as in `SET`."),
     row("tx.del", -3, FAST.or(Flags::WRITE), Handler::Later(del))
         .keys(&[Keys { first: 2, ..Keys::all(1, Access::RM.or(Access::DELETE)) }])
         .usage("<id> <key> [<key> ...]")
         .complexity("O(N) where N is the number of keys given")
-        .summary("Deletes keys when the transaction commits; returns how many it sees."),
+        .summary("Deletes keys when the transaction commits. Returns how many of them exist in the transaction's view."),
     row("tx.guard", 4, FAST, Handler::Now(guard))
         .extra_keys(|request| vec![Wanted::key(2, request.arg(2), Need::READ)])
         .usage("<id> <name> <token>")
-        .summary("Makes the commit take effect only if the token holds its lock at that moment.")
-        .details("`TX.COMMIT` answers `FENCED` otherwise, and nothing is written."),
+        .summary("Makes the commit conditional on the fencing token still holding its lock at commit time.")
+        .details("Otherwise `TX.COMMIT` replies `FENCED`, and nothing is written."),
     row("tx.savepoint", 2, FAST, Handler::Now(savepoint))
         .usage("<id>")
-        .summary("Makes a place in the transaction to go back to; returns its number."),
+        .summary("Creates a savepoint and returns its number."),
     row("tx.rollbackto", 3, FAST, Handler::Now(rollback_to))
         .usage("<id> <savepoint>")
-        .complexity("O(N) where N is the number of writes since")
-        .summary("Forgets the transaction's writes since the savepoint."),
+        .complexity("O(N) where N is the number of writes since the savepoint")
+        .summary("Discards the transaction's writes since the savepoint."),
     row("tx.release", 3, FAST, Handler::Now(release))
         .usage("<id> <savepoint>")
-        .summary("Forgets a savepoint and those made since; the writes stay."),
+        .summary("Releases a savepoint and all later ones. The writes are kept."),
     row("tx.commit", 2, ANY.or(Flags::WRITE), Handler::Later(commit))
         .usage("<id>")
         .complexity("O(N) where N is the number of keys read and written")
-        .summary("Makes all that the transaction wrote happen at one moment, or nothing; returns the commit's number, 0 if it wrote nothing.")
-        .details("`CONFLICT`: others changed what it read, or an older transaction took a key from it; nothing happened, and it can be \
-            run again. `TXUNKNOWN`: the outcome is known after the next start; ask `TX.FATE`."),
+        .summary("Commits all writes of the transaction atomically. Returns the commit number, or 0 if it wrote nothing.")
+        .details("`CONFLICT`: other clients changed what it read, or an older transaction took over one of its key locks. Nothing was written, \
+            and it can be retried. `TXUNKNOWN`: the outcome will be known after the next server start; query it with `TX.FATE`."),
     row("tx.rollback", 2, FAST, Handler::Now(rollback))
         .usage("<id>")
-        .summary("Ends the transaction; nothing has happened."),
+        .summary("Ends the transaction and discards its writes."),
     row("tx.info", 2, FAST, Handler::Now(info))
         .usage("<id>")
-        .summary("Tells how much of what a transaction may have this one has.")
-        .details("Isolation, bytes written and reads so far with their limits, and its age."),
+        .summary("Returns the resource usage and limits of a transaction.")
+        .details("The reply has the isolation level, the bytes written and the reads so far with their limits, and the transaction's age."),
     row("tx.fate", 2, ANY, Handler::Later(fate))
         .usage("<id>")
-        .summary("Tells what became of a transaction: its commit's number, or nothing if it did not happen. One that is open elsewhere is rolled back.")
-        .details("On any connection, also after a restart. `TXTOOOLD`: it began longer ago than `REMEMBER`, and nothing is known of it."),
+        .summary("Returns the outcome of a transaction: its commit number, or null if it did not commit. A transaction that is open on another connection is rolled back.")
+        .details("It works on any connection, even after a restart. `TXTOOOLD`: the transaction started longer ago than `REMEMBER`, so its outcome is no longer known."),
 ];
 
 fn id(text: &[u8]) -> Result<TransactionId, CommandError> {
-    const NO_ID: CommandError = CommandError::fixed("ERR a transaction's id has 32 hexadecimal digits");
+    const NO_ID: CommandError = CommandError::fixed("ERR a transaction ID must have 32 hexadecimal digits");
     hex(text, 32).map(TransactionId).ok_or(NO_ID)
 }
 
@@ -121,7 +123,7 @@ fn bounded(what: &str, text: &[u8], max: Duration) -> Result<Duration, CommandEr
     if time <= max {
         return Ok(time);
     }
-    Err(CommandError::text(format!("ERR {what} is at most {} ms", max.as_millis())))
+    Err(CommandError::text(format!("ERR {what} must be at most {} ms", max.as_millis())))
 }
 
 fn begin<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
@@ -129,7 +131,7 @@ fn begin<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
         let (options, isolation) = begin_options(session, request)?;
         let id = session.begin_transaction(options, isolation)?;
         if let Err(error) = wait_turn(session, id).await {
-            // Its client never knew of it.
+            // The client has not received the ID.
             session.transactions().forget(id);
             return Err(error);
         }
@@ -138,18 +140,19 @@ fn begin<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
     })
 }
 
-/// One that is run again keeps the keys at which it lost, each when it is the oldest that wants it. Beside others of its connection it does
-/// not wait: it might be for one of these, which can do nothing as long.
+/// A retried transaction first locks the keys on which it conflicted, each once it is the oldest
+/// waiter. It does not wait if its connection has other open transactions: it might wait for one of
+/// them, which could then not make progress.
 async fn wait_turn(session: &mut Session, id: TransactionId) -> Outcome {
     if session.transactions().open() > 1 {
         return Ok(());
     }
     let turn = session.transactions().with(id, |own| Ok(own.open()?.turn()?))?;
     for mut kept in turn {
-        // If nobody is there any more, the transaction ends with its connection.
+        // If the client has disconnected, the transaction ends with its connection.
         let Some(answered) = answer_of(session, &mut kept).await else { return Ok(()) };
         session.transactions().with(id, |own| {
-            // One that ended meanwhile says why.
+            // If the transaction ended in the meantime, report why.
             own.open()?;
             Ok(answered?)
         })?;
@@ -157,7 +160,7 @@ async fn wait_turn(session: &mut Session, id: TransactionId) -> Outcome {
     Ok(())
 }
 
-/// Whether a key is kept; none if nobody is there any more.
+/// Waits for a key lock. Returns `None` if the client disconnected.
 async fn answer_of(session: &mut Session, kept: &mut Pending<()>) -> Option<Result<(), Error>> {
     match kept.is_ready() {
         true => Some(kept.await),
@@ -181,8 +184,8 @@ fn begin_options(session: &Session, request: Request<'_>) -> Result<(Transaction
                 _ => return Err(CommandError::SYNTAX),
             },
             b"readonly" => options.read_only = true,
-            b"timeout" => options.timeout = bounded("the transaction's timeout", value()?, TIMEOUT_MAX)?,
-            b"remember" => options.remember = bounded("the time to remember the fate", value()?, REMEMBER_MAX)?,
+            b"timeout" => options.timeout = bounded("the transaction timeout", value()?, TIMEOUT_MAX)?,
+            b"remember" => options.remember = bounded("the REMEMBER time", value()?, REMEMBER_MAX)?,
             b"again" => options.again = Some(session.transactions().age_of(id(value()?)?)?),
             _ => return Err(CommandError::SYNTAX),
         }
@@ -211,10 +214,11 @@ fn get_for_update<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFu
     Box::pin(async move {
         let (keyspace, key, id) = (session.keyspace(), request.arg(2), id(request.arg(1))?);
         let mut kept = session.transactions().with(id, |own| Ok(own.open()?.keep(keyspace, key)?))?;
-        // If nobody is there any more, the transaction ends with its connection.
+        // If the client has disconnected, the transaction ends with its connection.
         let Some(answered) = answer_of(session, &mut kept).await else { return Ok(()) };
         let found = session.transactions().with(id, |own| {
-            // One that ended meanwhile says why, rather than that nobody waits any more.
+            // If the transaction ended in the meantime, report why, rather than that the wait was
+            // cancelled.
             let transaction = own.open()?;
             answered?;
             Ok(transaction.get_kept(keyspace, key)?)
@@ -259,7 +263,7 @@ fn scan_options(keyspace: Keyspace, request: Request<'_>) -> Result<ScanOptions,
             b"limit" => {
                 limit = match integer(value()?)? {
                     n @ 1..=SCAN_MAX => n as usize,
-                    _ => return Err(CommandError::text(format!("ERR the limit is between 1 and {SCAN_MAX}"))),
+                    _ => return Err(CommandError::text(format!("ERR LIMIT must be between 1 and {SCAN_MAX}"))),
                 };
                 false
             }
@@ -306,7 +310,7 @@ fn scan<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, O
     })
 }
 
-/// Keys and strings as they are replied, and how many of them.
+/// Returns the keys and values encoded for the reply, and the number of pairs.
 async fn scan_in(
     session: &Session,
     own: &mut Interactive,
@@ -329,7 +333,7 @@ async fn scan_in(
         count += entries.len();
         if found.len() as u64 > max {
             return Err(CommandError::text(format!(
-                "ERR the reply would be longer than {max} bytes (client-output-buffer-limit); ask for less by LIMIT"
+                "ERR the reply would be longer than {max} bytes (client-output-buffer-limit); use a smaller LIMIT"
             )));
         }
         match entries.into_iter().next_back() {
@@ -473,8 +477,8 @@ fn info(session: &mut Session, request: Request<'_>) -> Outcome {
 
 fn fate<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
     const OPEN: CommandError =
-        CommandError::fixed("ERR the transaction is open on this connection: TX.COMMIT it, or TX.ROLLBACK");
-    const ENDING: CommandError = CommandError::fixed("TRYAGAIN the transaction is being committed; ask again");
+        CommandError::fixed("ERR the transaction is open on this connection; end it with TX.COMMIT or TX.ROLLBACK");
+    const ENDING: CommandError = CommandError::fixed("TRYAGAIN the transaction is being committed; try again");
     Box::pin(async move {
         let id = id(request.arg(1))?;
         if session.transactions().has_open(id) {

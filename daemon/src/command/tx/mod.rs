@@ -1,4 +1,4 @@
-//! Transactions: MULTI and EXEC, interactive ones, and watches on keys.
+//! Transactions: MULTI and EXEC, interactive transactions, and key watches.
 
 pub mod interactive;
 pub mod multi;

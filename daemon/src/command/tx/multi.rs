@@ -1,7 +1,8 @@
 //! MULTI, EXEC, DISCARD, WATCH and UNWATCH.
 //!
-//! Guards: what the commands of an EXEC do to keys, on whatever shards, is one step, and nothing comes between it and the look at the
-//! watched keys. Commands that do nothing to keys run after it, at their places: a PUBLISH tells of what has happened.
+//! Guards: the key operations of an EXEC, on any shards, form one atomic operation together with
+//! the check of the watched keys. Commands that do not operate on keys run after it and reply in
+//! their queued positions, so a PUBLISH announces what has already happened.
 
 use corering_engine::Keyspace;
 use corering_engine::runtime::LocalFuture;
@@ -27,18 +28,18 @@ const fn row(name: &'static str, arity: i32, since: &'static str, flags: Flags, 
 }
 
 pub const COMMANDS: &[Command] = &[
-    row("multi", 1, "1.2.0", FAST, Handler::Now(multi)).summary("Begins a transaction: commands wait for EXEC."),
+    row("multi", 1, "1.2.0", FAST, Handler::Now(multi)).summary("Starts a transaction. The following commands are queued until EXEC."),
     row("exec", 1, "1.2.0", EARLY.or(Flags::SKIP_SLOWLOG), Handler::Later(exec))
-        .complexity("Depends on commands in the transaction")
-        .summary("Runs the commands of the transaction in one step."),
+        .complexity("Depends on the queued commands.")
+        .summary("Runs the queued commands atomically."),
     row("discard", 1, "2.0.0", FAST, Handler::Now(discard))
-        .complexity("O(N), when N is the number of queued commands")
-        .summary("Forgets the commands of the transaction."),
+        .complexity("O(N) where N is the number of queued commands")
+        .summary("Discards the queued commands and ends the transaction."),
     row("watch", -2, "2.2.0", FAST, Handler::Later(watch))
         .keys(&[Keys::all(1, Access::RO)])
-        .complexity("O(1) for every key.")
-        .summary("Has the next EXEC do nothing if one of the keys changes before it."),
-    row("unwatch", 1, "2.2.0", FAST, Handler::Now(unwatch)).summary("Forgets which keys were watched."),
+        .complexity("O(1) per key")
+        .summary("Makes the next EXEC abort if one of the keys changes before it."),
+    row("unwatch", 1, "2.2.0", FAST, Handler::Now(unwatch)).summary("Stops watching all keys."),
 ];
 
 const EXEC_ABORT: CommandError = CommandError::fixed("EXECABORT Transaction discarded because of previous errors.");
@@ -76,14 +77,14 @@ fn watch<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
     })
 }
 
-/// Whether a command waits for EXEC where there was a MULTI.
+/// Returns whether a command is queued for EXEC instead of running now.
 #[inline]
 pub fn waits_for_exec(session: &Session, entry: &Entry) -> bool {
     let at_once = ["exec", "discard", "multi", "watch", "quit", "reset"];
     session.is_queueing() && !at_once.contains(&entry.full_name.as_str())
 }
 
-/// Keep a command for EXEC.
+/// Queues a command for EXEC.
 pub fn queue(session: &mut Session, entry: &'static Entry, request: Request<'_>) -> Outcome {
     let command = entry.command;
     let is_lock = command.group == Group::Lock && command.name != "guard";
@@ -92,14 +93,14 @@ pub fn queue(session: &mut Session, entry: &'static Entry, request: Request<'_>)
         return Err(NOT_INSIDE);
     }
     if !is_part_of_step(entry) && (command.flags.has(Flags::WRITE) || command.flags.has(Flags::READONLY)) {
-        return Err(CommandError::text(format!("ERR '{}' is not possible inside a transaction", entry.full_name)));
+        return Err(CommandError::text(format!("ERR '{}' is not allowed inside a transaction", entry.full_name)));
     }
     session.enqueue(entry.index, request)?;
     session.reply().simple("QUEUED");
     Ok(())
 }
 
-/// A request was refused before it was run. An EXEC after that is refused too.
+/// Replies to a request that was rejected before it ran. A following EXEC fails too.
 pub fn reject(session: &mut Session, request: Request<'_>, error: CommandError) {
     let mut error = error;
     if request.arg(0).eq_ignore_ascii_case(b"exec") {
@@ -113,21 +114,22 @@ pub fn reject(session: &mut Session, request: Request<'_>, error: CommandError) 
     session.fail(&error);
 }
 
-/// The transaction under way, if there is one, cannot be executed any more.
+/// Marks the open transaction, if there is one, so that EXEC fails.
 pub fn spoil(session: &mut Session) {
     if let Some(queue) = session.queue() {
         queue.refused = true;
     }
 }
 
-/// Whether a command does something to keys, or chooses the database for those that do.
+/// Returns whether a command belongs to the atomic operation: it operates on keys, or sets state
+/// such as the database for those that do.
 fn is_part_of_step(entry: &Entry) -> bool {
     entry.command.handler.wants().is_some()
         || script::runs_script(entry)
         || matches!(entry.full_name.as_str(), "select" | "unwatch" | "client|caching")
 }
 
-/// The commands of a queue.
+/// Returns the queued commands.
 fn commands(queue: &Queue) -> impl Iterator<Item = (&'static Entry, Request<'_>)> {
     queue.requests.iter().filter_map(|(index, request)| Some((table::at(*index)?, request.request())))
 }
@@ -159,7 +161,7 @@ fn exec<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Outcome
     })
 }
 
-/// Answer an EXEC by what became of its commands. `None`: a watched key had changed.
+/// Replies to EXEC with the results of its commands. `None` means that a watched key changed.
 async fn reply_parts(session: &mut Session, queue: &Queue, before: Keyspace, parts: Option<Vec<Part>>) -> Outcome {
     if let Some(stats) = session.shard_stats() {
         if parts.is_some() { stats.exec_committed.add(1) } else { stats.exec_watched.add(1) }
@@ -188,7 +190,8 @@ async fn reply_parts(session: &mut Session, queue: &Queue, before: Keyspace, par
     Ok(())
 }
 
-/// An EXEC with scripts among its commands: all are tried one after the other, as those of a script are, and take effect together.
+/// Runs an EXEC that contains scripts. Its commands run one by one in a single attempt, like those
+/// of a script, and commit together.
 async fn exec_with_scripts(session: &mut Session, queue: &Queue, watched: &[Watched]) -> Outcome {
     let before = session.keyspace();
     let mut turns = turns::Turns::begin(session);
@@ -224,7 +227,7 @@ async fn exec_with_scripts(session: &mut Session, queue: &Queue, watched: &[Watc
     Err(script::ALWAYS_CHANGED)
 }
 
-/// Try one command of those.
+/// Runs one queued command within the attempt.
 async fn try_part(
     session: &mut Session,
     entry: &Entry,

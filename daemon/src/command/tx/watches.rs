@@ -1,6 +1,7 @@
-//! KEY.*: watches, ephemeral and sequential keys (docs/watch.md).
+//! KEY.*: watches, ephemeral keys and sequential keys (docs/watch.md).
 //!
-//! Guards: what a watch brings comes behind the reply that began it, and before the reply to whatever is asked later about it.
+//! Guards: a watch's events follow the reply that started it, and precede the reply to any later
+//! request about it.
 
 use corering_acl as acl;
 use corering_acl::Need;
@@ -18,7 +19,7 @@ use crate::command::spec::{Access, Categories, Command, Flags, Group, Handler, K
 use crate::connection::session::Session;
 use crate::connection::watches::number as watch_number;
 
-/// Watches of one connection.
+/// Maximum number of watches per connection.
 const WATCHES_MAX: usize = 10_000;
 
 const WRITES: Flags = Flags::WRITE.or(Flags::DENYOOM).or(Flags::FAST);
@@ -36,35 +37,35 @@ pub const COMMANDS: &[Command] = &[
     row("key.put", -3, WRITES, Handler::Keys(put))
         .keys(&[Keys::one(1, Access::OW.or(Access::UPDATE))])
         .usage("<key> <value> [PX ms] [SESSION id secret]")
-        .summary("Sets a string that goes when the session ends: the connection's, or the one named.")
-        .details("`PX`: the key also ends after so long. `SET` makes it an ordinary key again; `INCR`, `APPEND` and `EXPIRE` leave it \
-            the session's. `GUARD` may stand before it."),
+        .summary("Sets an ephemeral string, which is deleted when its session ends. The session is the connection's, or the one named.")
+        .details("`PX`: the key also expires after this time. `SET` makes it an ordinary key again; after `INCR`, `APPEND` and `EXPIRE` it \
+            stays ephemeral. The command can be wrapped in `GUARD`."),
     row("key.seq", -3, WRITES, Handler::Later(seq))
         .extra_keys(|request| vec![acl::Wanted::prefix(1, request.arg(1), Need::WRITE)])
         .usage("<prefix> <value> [EPHEMERAL] [PX ms] [SESSION id secret]")
-        .summary("Sets a string under a new key, the prefix and 20 digits that grow; returns the key and its version.")
-        .details("No number is given twice, and a later key has the larger one; there are gaps. `EPHEMERAL` or `SESSION`: the key goes \
-            with the session, as one of `KEY.PUT`."),
+        .summary("Sets a string under a new key, made of the prefix and an increasing 20-digit number. Returns the key and its version.")
+        .details("Numbers are never reused, and a later key has a larger number; there are gaps. `EPHEMERAL` or `SESSION`: the key is deleted \
+            when the session ends, as with `KEY.PUT`."),
     row("key.session", 2, Flags::READONLY.or(Flags::FAST), Handler::Later(owner))
         .keys(&[Keys::one(1, Access::RO)])
         .usage("<key>")
-        .summary("Tells the session that a key goes with; nothing if it stays."),
+        .summary("Returns the session that owns an ephemeral key, or null if the key is not ephemeral."),
     listening("key.watch", -2, LISTENS, Handler::Now(watch))
         .extra_keys(watched)
         .usage("<key> [PREFIX] [FROM version] [LIMIT bytes]")
-        .summary("Tells every change of a key, or of the keys with a prefix, from now on or after a version.")
-        .details("Answers the watch's number on this connection and the version after which it begins. Each commit is one push (in RESP2 \
-            an array): `key-change`, the watch, the version, and the changes, each `put key value expires-at-ms` or `del key`. \
-            `FROM`: everything after that version first, as far as the log has it. `LIMIT`: so much may wait for a slow client; \
-            then the watch ends with `key-watch-end`, the watch, `LAGGED` or another reason, the version to go on from, and a \
-            text."),
+        .summary("Streams every change to a key, or to the keys with a prefix, from now on or after a given version.")
+        .details("Returns the watch's ID on this connection and the version after which it starts. Each commit is one push message (an array \
+            in RESP2): `key-change`, the watch ID, the version, and the changes, each `put key value expires-at-ms` or `del key`. \
+            `FROM`: first replays all changes after that version, as far as the log still has them. `LIMIT`: the most bytes buffered \
+            for a slow client; beyond it, the watch ends with `key-watch-end`, the watch ID, `LAGGED` or another reason, the version \
+            to resume from, and a message."),
     listening("key.unwatch", -1, LISTENS, Handler::Now(unwatch))
         .usage("[<watch> ...]")
-        .summary("Ends watches of this connection, those given or all; returns how many."),
+        .summary("Ends the given watches of this connection, or all of them. Returns how many were ended."),
     listening("key.progress", 2, LISTENS.or(Flags::FAST), Handler::Now(progress))
         .usage("<watch>")
-        .summary("Tells the version up to which a watch has told everything.")
-        .details("For a client that wants to keep its place while nothing changes."),
+        .summary("Returns the version up to which a watch has delivered all changes.")
+        .details("It lets a client advance its resume position while nothing changes."),
 ];
 
 #[derive(Default)]
@@ -93,10 +94,10 @@ impl Options {
         Ok(options)
     }
 
-    /// The session that the key will be of.
+    /// Returns the session that will own the key.
     fn owner(&self, asker: &Asker) -> Result<SessionKey, CommandError> {
         const NO_SESSION: CommandError = CommandError::fixed(
-            "NOSESSION this connection uses no session: SESSION.OPEN or SESSION.USE one, or name it by SESSION id secret",
+            "NOSESSION this connection has no session; call SESSION.OPEN or SESSION.USE, or pass SESSION id secret",
         );
         self.session.or(asker.lock_session).ok_or(NO_SESSION)
     }
@@ -145,11 +146,11 @@ fn owner<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
 fn positive(what: &str, text: &[u8]) -> Result<u64, CommandError> {
     match parse_i64(text).map(u64::try_from) {
         Some(Ok(number)) => Ok(number),
-        _ => Err(CommandError::text(format!("ERR {what} is not a number that is not negative"))),
+        _ => Err(CommandError::text(format!("ERR {what} must be a non-negative integer"))),
     }
 }
 
-/// The options of KEY.WATCH, and whether its key is a prefix.
+/// Parses the options of KEY.WATCH. Also returns whether its key is a prefix.
 fn watch_options(request: Request<'_>) -> Result<(WatchOptions, bool), CommandError> {
     let mut options = WatchOptions::default();
     let mut prefix = false;
@@ -191,7 +192,7 @@ fn watch(session: &mut Session, request: Request<'_>) -> Outcome {
 fn unwatch(session: &mut Session, request: Request<'_>) -> Outcome {
     let mut ids = Vec::new();
     for text in request.iter().skip(1) {
-        ids.push(positive("the watch", text)?);
+        ids.push(positive("the watch ID", text)?);
     }
     if ids.is_empty() {
         ids = session.watches();
@@ -203,7 +204,7 @@ fn unwatch(session: &mut Session, request: Request<'_>) -> Outcome {
 
 fn progress(session: &mut Session, request: Request<'_>) -> Outcome {
     const NO_WATCH: CommandError = CommandError::fixed("ERR this connection has no such watch");
-    let progress = session.watch_progress(positive("the watch", request.arg(1))?).ok_or(NO_WATCH)?;
+    let progress = session.watch_progress(positive("the watch ID", request.arg(1))?).ok_or(NO_WATCH)?;
     session.reply().integer(watch_number(progress.0));
     Ok(())
 }
