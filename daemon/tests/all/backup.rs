@@ -1,4 +1,4 @@
-//! Backups and restores as an operator makes them: the program, a server under load, kills, a full disk.
+//! Backup and restore through the command line: under load, across crashes, and on a full disk.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
@@ -23,26 +23,26 @@ pub fn done(output: &Output) -> String {
     said
 }
 
-/// The status and what was said of a call that fails.
+/// Asserts that the process failed. Returns its exit code and stderr.
 #[track_caller]
 pub fn refused(output: &Output) -> (i32, String) {
     assert!(!output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
     (output.status.code().unwrap(), String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
-/// One number under all keys, which lie on both shards, in one command.
+/// Writes `round` to all keys with one MSET. The keys span both shards.
 fn write_round(server: &Server, round: u64) {
     let mut words = vec!["MSET".to_owned()];
     (0..KEYS).for_each(|key| words.extend([format!("key:{key}"), round.to_string()]));
     assert!(!server.client().call(&words).is_error());
 }
 
-/// The number that all keys have.
+/// Returns the round that all keys hold, and asserts that they agree.
 #[track_caller]
 fn round_of(server: &Server) -> u64 {
     let mut client = server.client();
     let rounds: Vec<u64> = (0..KEYS).map(|key| client.text(&format!("GET key:{key}")).parse().unwrap()).collect();
-    assert!(rounds.iter().all(|round| *round == rounds[0]), "this state never was: {rounds:?}");
+    assert!(rounds.iter().all(|round| *round == rounds[0]), "the keys are from different rounds: {rounds:?}");
     rounds[0]
 }
 
@@ -88,7 +88,7 @@ fn an_image_has_one_moment_of_a_server_under_load() {
         }
         stop.store(true, Ordering::SeqCst);
     });
-    // Killed in the midst of a backup, it leaves the image before.
+    // A crash during a backup leaves the previous backup intact.
     let child = Command::new(env!("CARGO_BIN_EXE_corering"))
         .args(["backup", text(&dir), text(&image)])
         .stdout(Stdio::null())
@@ -99,13 +99,13 @@ fn an_image_has_one_moment_of_a_server_under_load() {
     server.kill();
     let _ = asking.0.wait();
     assert!(round_of(&restored(&image, home.path(), "after-a-kill", &[])) >= last);
-    // Nobody serves the database now: the program opens it itself.
+    // No server is running now, so `corering backup` opens the database itself.
     let report = done(&corering(&["backup", text(&dir), text(&image), "--json"]));
     let report: serde_json::Value = serde_json::from_str(&report).unwrap();
     assert!(report["tables"].as_u64() > Some(0) && report["bytes_there"].as_u64().is_some(), "{report}");
     let mut copy = restored(&image, home.path(), "closed", &[]);
     assert_eq!(round_of(&copy), answered.load(Ordering::SeqCst));
-    // The copy is a database like others, though most of its tables were written by the first one.
+    // The restored database is an ordinary one, although the original wrote most of its tables.
     assert!(copy.stop().success());
     let closed = home.path().join("closed");
     done(&corering(&["check", text(&closed)]));
@@ -115,7 +115,7 @@ fn an_image_has_one_moment_of_a_server_under_load() {
     assert_eq!(Server::start_in(&salvaged, &[]).client().integer("DBSIZE"), (FILLED as usize + KEYS) as i64);
 }
 
-/// The token with which a lock is granted.
+/// Acquires a lock and returns its fencing token.
 #[track_caller]
 fn acquire(client: &mut Client, name: &str) -> i64 {
     let reply = client.words(&format!("LOCK.ACQUIRE {name}"));
@@ -137,7 +137,7 @@ fn tokens_of_the_old_database_stay_fenced() {
     assert!(!new.words("SESSION.OPEN TTL 600000").is_error());
     assert!(acquire(&mut new, "after") > token);
     let held = format!("{:?}", new.words("LOCK.INFO before"));
-    assert!(new.words("LOCK.ACQUIRE before").is_error(), "its holder is in the image: {held}");
+    assert!(new.words("LOCK.ACQUIRE before").is_error(), "the backup contains the lock's holder: {held}");
 }
 
 #[test]
@@ -165,7 +165,7 @@ fn a_restore_goes_to_a_second_in_between() {
     write_round(&server, 1);
     done(&corering(&["backup", text(&dir), text(&image)]));
     write_round(&server, 2);
-    // Beyond the next full second, whatever the clock said.
+    // Sleep past the next whole second, whatever the current time is.
     std::thread::sleep(Duration::from_millis(1100));
     let between = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
     std::thread::sleep(Duration::from_millis(1100));
@@ -202,7 +202,7 @@ fn what_is_wrong_is_said_with_what_to_do() {
     assert!(status == 1 && said.contains("holds no image"), "{said}");
     let opened = Server::try_start_in(&image, &[]).err().unwrap();
     assert!(opened.0.code() == Some(1) && opened.1.contains("corering restore"), "{}", opened.1);
-    // A byte of a table that nobody looked at since.
+    // Corrupt a table after the backup has been written.
     let tables: Vec<PathBuf> =
         std::fs::read_dir(image.join("tables")).unwrap().map(|entry| entry.unwrap().path()).collect();
     let mut bytes = std::fs::read(&tables[0]).unwrap();
@@ -235,9 +235,9 @@ fn a_full_destination_keeps_the_image_before() {
     assert_eq!(round_of(&restored(&image, home.path(), "before", &[])), 1);
     client.ok("SET goes on");
     client.ok("FLUSHALL");
-    // Until tables are merged, they have what was deleted.
+    // Deleted data stays in the tables until compaction.
     assert!(!client.words("BGREWRITEAOF").is_error());
-    until("the merge ends", || client.text("INFO persistence").contains("aof_rewrite_in_progress:0"));
+    until("the compaction ends", || client.text("INFO persistence").contains("aof_rewrite_in_progress:0"));
     write_round(&server, 2);
     done(&corering(&["backup", text(&dir), text(&image)]));
     assert_eq!(round_of(&restored(&image, home.path(), "after", &[])), 2);

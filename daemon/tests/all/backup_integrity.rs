@@ -32,18 +32,18 @@ impl Home {
         Server::start_in(&self.at(name), &[&ONE_SHARD, flags].concat())
     }
 
-    /// Runs a tool on directories of this home.
+    /// Runs a subcommand on the named subdirectories.
     fn run(&self, tool: &str, dirs: &[&str], flags: &[&str]) -> Output {
         let dirs: Vec<PathBuf> = dirs.iter().map(|name| self.at(name)).collect();
         corering(&[&[tool], &dirs.iter().map(|dir| text(dir)).collect::<Vec<_>>()[..], flags].concat())
     }
 
-    /// A copy that shares no file with the original, as on another disk.
+    /// Makes a copy that shares no file with the original, as if on another disk.
     fn copy(&self, from: &str, to: &str) {
         done(&Command::new("cp").arg("-a").arg(self.at(from)).arg(self.at(to)).output().unwrap());
     }
 
-    /// The files of a directory with this extension, by name.
+    /// Lists the files in `dir` with this extension, sorted by name.
     fn files(&self, dir: &str, extension: &str) -> Vec<PathBuf> {
         let all = std::fs::read_dir(self.at(dir)).unwrap().map(|entry| entry.unwrap().path());
         let mut files: Vec<PathBuf> = all.filter(|path| path.extension().is_some_and(|it| it == extension)).collect();
@@ -56,7 +56,7 @@ impl Home {
     }
 }
 
-/// Incompressible, and the same in every run.
+/// Returns a deterministic, incompressible value for `key`.
 fn value_of(key: usize) -> String {
     let mut random = fastrand::Rng::with_seed(key as u64);
     (0..200).map(|_| random.alphanumeric()).collect()

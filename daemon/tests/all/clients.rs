@@ -1,4 +1,4 @@
-//! What clients rely on: order, their own writes, and the commands about themselves.
+//! Client connections: reply order, read-your-writes, SCAN, INFO and the CLIENT commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -62,7 +62,7 @@ fn many_clients_count_together() {
                     let mut last = 0;
                     for _ in 0..10 {
                         let n = client.reply().unwrap().as_integer().unwrap();
-                        assert!(n > last, "one client's increments rise");
+                        assert!(n > last, "one client's INCR replies increase");
                         last = n;
                     }
                 }
@@ -106,16 +106,16 @@ fn values_of_all_lengths_come_back() {
         assert_eq!(client.call(&[b"SET".as_slice(), b"k", &value]), Value::Simple(b"OK".to_vec()));
         assert_eq!(client.call(&["GET", "k"]), Value::Bulk(value), "{len} bytes");
     }
-    // The longest that a request may bring, and the first that it may not.
+    // A 64 MiB value is accepted. One byte over the 65 MiB limit is rejected.
     let longest = vec![b'x'; 64 << 20];
     assert_eq!(client.call(&[b"SET".as_slice(), b"k", &longest]), Value::Simple(b"OK".to_vec()));
     assert_eq!(client.integer("STRLEN k"), 64 << 20);
     let too_long = vec![b'x'; (65 << 20) + 1];
-    let Value::Error(text) = client.call(&[b"SET".as_slice(), b"k2", &too_long]) else { panic!("it was taken") };
+    let Value::Error(text) = client.call(&[b"SET".as_slice(), b"k2", &too_long]) else { panic!("the oversized value was accepted") };
     assert_eq!(text, b"ERR the value has 68157441 bytes; at most 68157440 are allowed (client-query-buffer-limit)");
-    assert_eq!(client.words("PING"), Value::Simple(b"PONG".to_vec()), "the connection goes on");
+    assert_eq!(client.words("PING"), Value::Simple(b"PONG".to_vec()), "the connection stays usable");
     let long_key = "k".repeat((64 << 10) + 1);
-    let Value::Error(text) = client.call(&["SET", &long_key, "v"]) else { panic!("it was taken") };
+    let Value::Error(text) = client.call(&["SET", &long_key, "v"]) else { panic!("the oversized key was accepted") };
     assert_eq!(text, b"ERR the key has 65537 bytes; at most 65536 are allowed");
     assert_eq!(client.integer("DBSIZE"), 1);
 }
@@ -143,15 +143,15 @@ fn a_scan_gives_every_key_that_stays() {
             let keys = parts[1].as_array().unwrap();
             assert!(keys.len() <= count, "{} keys", keys.len());
             seen.extend(keys.iter().map(|key| key.as_bytes().unwrap().to_vec()));
-            // Others come and go meanwhile.
+            // Other keys are added and deleted during the scan.
             client.call(&["SET", &format!("go:{calls}"), "v"]);
             client.call(&["DEL", &format!("go:{}", calls - 3)]);
             calls += 1;
-            assert!(calls < 10_000, "it does not end");
+            assert!(calls < 10_000, "the scan does not terminate");
             if cursor == "0" {
                 break;
             }
-            // The same cursor again gives the same place again.
+            // Reusing a cursor resumes at the same position.
             if restart {
                 let again = client.call(&["SCAN", &cursor, "COUNT", "10"]);
                 let twice = client.call(&["SCAN", &cursor, "COUNT", "10"]);
@@ -194,7 +194,7 @@ fn a_cursor_of_an_earlier_run_misses_nothing() {
     let rest = server.client().words(&format!("SCAN {cursor} COUNT 1000"));
     assert_eq!(rest.as_array().unwrap()[0].as_bytes().unwrap(), b"0");
     let rest = rest.as_array().unwrap()[1].as_array().unwrap().to_vec();
-    assert!(rest.len() < 200, "it does not begin again");
+    assert!(rest.len() < 200, "the scan does not restart from the beginning");
     seen.extend(rest.iter().map(|key| key.as_bytes().unwrap().to_vec()));
     assert_eq!(seen.len(), 200);
 }
@@ -245,13 +245,13 @@ fn connections_are_listed_named_and_killed() {
     let addr = field(list.lines().find(|line| line.contains("name=worker-4 ")).unwrap(), "addr");
     admin.ok(&format!("CLIENT KILL {addr}"));
     assert!(others[4].try_call(&["PING"]).is_err());
-    // All the others, from any shard, but not oneself.
+    // Kills the connections on every shard, except the caller's.
     assert_eq!(admin.integer("CLIENT KILL TYPE normal"), 8);
     for i in [0, 1, 2, 5, 6, 7, 8, 9] {
         assert!(others[i].try_call(&["PING"]).is_err(), "worker-{i}");
     }
     assert_eq!(admin.text("CLIENT LIST").lines().count(), 1);
-    // A connection that ends itself still gets its answer.
+    // A connection that kills itself still gets the reply.
     assert_eq!(admin.integer("CLIENT KILL TYPE normal SKIPME no"), 1);
     assert!(admin.try_call(&["PING"]).is_err());
 }
@@ -264,7 +264,7 @@ fn a_killed_connection_runs_nothing_more() {
         let mut victim = server.client();
         let id = victim.integer("CLIENT ID");
         assert_eq!(admin.integer(&format!("CLIENT KILL ID {id}")), 1);
-        // Sent after the answer to the kill: it must not take effect.
+        // Sent after CLIENT KILL replied, so it must not take effect.
         let _ = victim.send(&["SET", &format!("late:{round}"), "v"]);
         let _ = victim.read_to_end();
         assert_eq!(admin.integer(&format!("EXISTS late:{round}")), 0);
@@ -315,7 +315,7 @@ fn no_more_clients_than_allowed() {
     let mut refused = server.client();
     assert_eq!(refused.read_to_end().unwrap(), b"-ERR max number of clients reached\r\n");
     drop(clients);
-    until("places are given back", || server.client().try_call(&["PING"]).is_ok_and(|reply| !reply.is_error()));
+    until("connection slots are freed", || server.client().try_call(&["PING"]).is_ok_and(|reply| !reply.is_error()));
     assert!(server.client().text("INFO stats").contains("rejected_connections:"));
 }
 
@@ -354,7 +354,7 @@ fn a_rewrite_frees_the_space_of_what_was_deleted() {
     let bytes = |client: &mut Client| -> u64 {
         let info = client.text("INFO persistence");
         let line = info.lines().find_map(|line| line.strip_prefix("table_bytes:"));
-        line.expect("INFO tells").parse().unwrap()
+        line.expect("INFO has table_bytes").parse().unwrap()
     };
     for key in 0..100 {
         client.ok(&format!("SET k{key} {}", "v".repeat(10_000)));
@@ -399,13 +399,13 @@ fn info_counts() {
     ] {
         assert!(info.lines().any(|other| other == line), "{line} is not in {info}");
     }
-    // Less than a second of the thousand has gone by, or not even a millisecond.
+    // Less than one of the 1000 seconds has passed, possibly less than a millisecond.
     let ttl = info.lines().find_map(|line| line.strip_prefix("db0:keys=2,expires=1,avg_ttl="));
     let ttl: u64 = ttl.unwrap_or_else(|| panic!("{info}")).parse().unwrap();
     assert!((999_000..=1_000_000).contains(&ttl), "{info}");
     client.ok("CONFIG RESETSTAT");
     assert!(client.text("INFO stats").contains("total_commands_processed:1\r\n"));
-    // It fails in the step that it is, after it was counted.
+    // This command fails during execution, after it has been counted as a call.
     client.words("LPUSH c x");
     let commands = client.text("INFO commandstats");
     let pushes = commands.lines().find(|line| line.starts_with("cmdstat_lpush:calls=1,"));
@@ -414,7 +414,7 @@ fn info_counts() {
     assert!(one.starts_with("# Clients\r\n") && !one.contains("# Server"));
 }
 
-/// The fields of what COMMAND DOCS says of one command.
+/// Returns the COMMAND DOCS fields of one command.
 fn docs(client: &mut Client, name: &str) -> Vec<(String, Value)> {
     let reply = client.words(&format!("COMMAND DOCS {name}"));
     let [_, Value::Array(fields)] = reply.as_array().unwrap() else { panic!("{name}: {reply:?}") };
@@ -422,7 +422,7 @@ fn docs(client: &mut Client, name: &str) -> Vec<(String, Value)> {
     fields.chunks_exact(2).map(|field| (text(&field[0]), field[1].clone())).collect()
 }
 
-/// No other place but the manual has them.
+/// Apart from the manual, COMMAND DOCS is the only documentation of these commands.
 #[test]
 fn our_own_commands_are_told_about_with_their_options() {
     let server = Server::start(&["--shards", "1"]);
@@ -455,7 +455,8 @@ fn our_own_commands_are_told_about_with_their_options() {
     assert_eq!(syntax(&mut client, "getrange").unwrap().1, bulk("GETRANGE <key> <start> <end>"));
 }
 
-/// Threads with little to do leave their connections to one of them: nobody notices, whatever the connection was in the middle of.
+/// Lightly loaded threads migrate their connections to a single thread. Clients do not notice,
+/// whatever state a connection is in.
 #[test]
 fn a_connection_goes_on_wherever_it_is_served() {
     let server = Server::start(&["--shards", "2", "--requirepass", "secret", "--move-connections", "no"]);
@@ -524,7 +525,7 @@ fn a_connection_goes_on_wherever_it_is_served() {
     }
     assert_eq!(admin.integer("PUBLISH news hello"), 1);
     assert!(matches!(listener.reply().unwrap(), Value::Array(told) if told[2] == Value::Bulk(b"hello".to_vec())));
-    // Those that come later may be sent on before their first request is read.
+    // New connections may be migrated before their first request is read.
     for i in 0..100 {
         let mut client = server.client();
         let requests = [&["AUTH", "secret"][..], &["SET", "later", &i.to_string()], &["GET", "later"]];
@@ -537,10 +538,11 @@ fn a_connection_goes_on_wherever_it_is_served() {
     assert!(moved(&mut admin) > 20);
     let id = others[5].integer("CLIENT ID");
     assert_eq!(admin.integer(&format!("CLIENT KILL ID {id}")), 1);
-    assert!(others[5].read_to_end().unwrap().is_empty(), "it is ended where it is served now");
+    assert!(others[5].read_to_end().unwrap().is_empty(), "CLIENT KILL reaches a migrated connection");
 }
 
-/// One of those that run together in a pipeline, or of some that do not, on a few keys.
+/// Returns a random command on a few keys. Some of the commands are batched in a pipeline, others
+/// are not.
 fn any_command(random: &mut fastrand::Rng, whose: u64) -> String {
     let (key, other) = (format!("{whose}:{}", random.u8(..6)), format!("{whose}:{}", random.u8(..6)));
     let n = random.u8(..);
@@ -607,7 +609,7 @@ fn a_pipeline_does_what_its_commands_do_one_by_one() {
         client.ok("SET end 0");
         client.ok("SELECT 1");
         client.ok("SET end 0");
-        // By database and key.
+        // Keyspace events, by database and key.
         let mut heard = [BTreeMap::<String, Vec<String>>::new(), BTreeMap::new()];
         while heard.iter().any(|told| !told.contains_key("end")) {
             let message = listener.reply().unwrap();
@@ -625,7 +627,7 @@ fn a_pipeline_does_what_its_commands_do_one_by_one() {
             let differs = told.iter().zip(should_be).position(|(is, should_be)| is != should_be);
             let from = differs.unwrap_or(0).saturating_sub(5);
             let part = |events: &'_ [String]| events.iter().skip(from).take(12).cloned().collect::<Vec<_>>();
-            assert_eq!(part(told), part(should_be), "{key}, from event {from}: each change is told, in its order");
+            assert_eq!(part(told), part(should_be), "{key}, from event {from}: every change is published, in order");
             assert_eq!(told.len(), should_be.len(), "{key}");
         }
     }
@@ -646,16 +648,16 @@ fn values_read_behind_writes_are_not_all_held_at_once() {
     }
     client.send_raw(&bytes).unwrap();
     assert_eq!(client.reply().unwrap(), Value::Simple(b"OK".to_vec()));
-    // It takes no more for now: what the server holds for it is bounded.
+    // The client stops reading. The server must buffer only a bounded amount for it.
     std::thread::sleep(Duration::from_millis(500));
     let held = server.rss().saturating_sub(before);
-    assert!(held < 100 << 20, "{held} bytes for answers of 400 MiB");
+    assert!(held < 100 << 20, "{held} bytes buffered for 400 MiB of replies");
     for _ in 0..400 {
         assert_eq!(client.reply().unwrap().as_bytes().map(<[u8]>::len), Some(value.len()));
     }
 }
 
-/// Several keys of a step have a lower limit together than one has alone.
+/// An atomic operation on several keys has a lower size limit than a single value has.
 #[test]
 fn long_strings_are_kept_and_changed() {
     let server = Server::start(&["--durability", "none", "--shards", "1"]);

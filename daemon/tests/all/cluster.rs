@@ -1,7 +1,8 @@
-//! Three nodes that are one database, as real processes on this machine: clients at any node see it, and the loss of a node loses nothing that was
-//! answered.
+//! Failover in a three-node cluster of local processes: clients can use any node, and losing a node
+//! loses no acknowledged write.
 //!
-//! `CORERING_TEST_TAKE_OVERS=300` has so many in place of three, and prints how long clients at other nodes could not write.
+//! `CORERING_TEST_TAKE_OVERS=300` runs 300 failovers instead of three. The test prints how long
+//! clients of the other nodes could not write.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -17,19 +18,19 @@ const PATIENCE: Duration = Duration::from_secs(30);
 #[derive(Default)]
 struct Shared {
     over: AtomicBool,
-    /// Writes that were answered.
+    /// Number of acknowledged writes.
     answered: AtomicU64,
-    /// The node that is about to be lost; clients of others are looked at.
+    /// Index plus one of the node that is about to fail, or 0. Writers move off that node.
     lost: AtomicU64,
 }
 
-/// What a writer was answered, and the longest time without an answer in each take-over.
+/// A writer's acknowledged writes, and its pauses of more than 100 ms without an acknowledgement.
 struct Written {
     answered: Vec<u64>,
     pauses: Vec<Duration>,
 }
 
-/// Write one key after the other through the node that lives, until it is over.
+/// Writes consecutive keys through a live node until the test stops.
 fn write(who: usize, ports: &[(u16, u16)], shared: &Shared) -> Written {
     let (mut at, mut client, mut written) = (who, None, Written { answered: Vec::new(), pauses: Vec::new() });
     let mut last = Instant::now();
@@ -38,14 +39,14 @@ fn write(who: usize, ports: &[(u16, u16)], shared: &Shared) -> Written {
             return written;
         }
         if shared.lost.load(Ordering::Relaxed) == at as u64 + 1 {
-            // As far as it can, each stays at a node of its own.
+            // Each writer stays on its own node where possible.
             at = if at == who { (who + 1) % NODES } else { who };
             (client, last) = (None, Instant::now());
         }
         if client.is_none() {
             client = Client::try_connect(ports[at].0).ok();
             if let Some(client) = &client {
-                // A request that the leader had when it was stopped has no answer before it goes on.
+                // A request to a paused leader gets no reply until the leader resumes.
                 client.stream().set_read_timeout(Some(Duration::from_secs(1))).unwrap();
             }
         }
@@ -119,24 +120,24 @@ fn three_nodes_are_one_database_and_the_loss_of_a_leader_loses_nothing() {
     pauses.sort_unstable();
     let at = |part: usize| pauses.get(pauses.len() * part / 100).copied().unwrap_or_default();
     println!(
-        "{take_overs} take-overs, {answered} answered writes, {} lost; without writes p50 {:?}, p99 {:?}, max {:?}",
+        "{take_overs} failovers, {answered} acknowledged writes, {} lost; without writes p50 {:?}, p99 {:?}, max {:?}",
         lost.len(),
         at(50),
         at(99),
         pauses.last()
     );
-    assert!(lost.is_empty(), "answered and lost: {lost:?}");
+    assert!(lost.is_empty(), "acknowledged writes were lost: {lost:?}");
     assert!(answered > 0);
 
     let (other, leader) = (leader, (leader + 1) % NODES);
     cluster.order("lead", leader);
-    until("the lead is given", || cluster.does().get(leader).is_some_and(|does| does == "leads"));
+    until("leadership is transferred", || cluster.does().get(leader).is_some_and(|does| does == "leads"));
     let gone = (leader + 1) % NODES;
     cluster.stop(gone);
     cluster.order("remove", gone);
-    until("the node is forgotten", || cluster.does().len() == NODES - 1);
+    until("the node is removed", || cluster.does().len() == NODES - 1);
 
-    // The last node to stop has everything, also as a database alone.
+    // The last node to stop has all the data, also when it is reopened standalone.
     cluster.stop(other);
     cluster.stop(leader);
     let dir = cluster.dir(leader);
@@ -146,7 +147,7 @@ fn three_nodes_are_one_database_and_the_loss_of_a_leader_loses_nothing() {
     assert_eq!(missing(&mut alone.client(), &written), []);
 }
 
-/// Writes that were answered, and are not there.
+/// Returns the acknowledged writes that the server does not have.
 fn missing(client: &mut Client, written: &[Written]) -> Vec<(usize, u64)> {
     let mut missing = Vec::new();
     for (who, written) in written.iter().enumerate() {
@@ -161,7 +162,7 @@ fn missing(client: &mut Client, written: &[Written]) -> Vec<(usize, u64)> {
     missing
 }
 
-/// A machine alone logs edits of large collections, and a cluster their pages.
+/// For large collections, a standalone server logs edits and a cluster logs pages.
 #[test]
 fn a_large_collection_goes_from_one_machine_to_three_and_back() {
     let members = |to: usize| (0..to).map(|n| Value::Bulk(format!("member-{n}").into_bytes())).collect();

@@ -1,4 +1,4 @@
-//! What clients of a cluster may rely on when its leader changes, with real processes.
+//! Guarantees for clients across a failover or leadership transfer, tested with real processes.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use corering_resp::Value;
 use crate::common::cluster::Cluster;
 use crate::common::{Client, until};
 
-/// A client of the leader once that is not `former`, and the leader.
+/// Waits until a node other than `former` leads. Returns a client of that node, and its index.
 fn of_next_leader(cluster: &Cluster, former: usize) -> (Client, usize) {
     let mut next = None;
     until("another node leads", || {
@@ -27,7 +27,7 @@ fn a_leader_that_stood_still_gives_no_old_value() {
         assert_eq!(reader.text("GET greeting"), "old");
         let stopped = cluster.nodes[first].take().unwrap();
         stopped.signal("STOP");
-        // A client that was passed on to it would wait for it.
+        // A client that is relayed to the paused node would wait for it.
         std::thread::sleep(Duration::from_secs(1));
         of_next_leader(&cluster, first).0.ok("SET greeting new");
         reader.send(&["GET", "greeting"]).unwrap();

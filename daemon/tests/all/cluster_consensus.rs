@@ -60,7 +60,7 @@ fn flip_bit(path: &Path, offset: u64) {
     file.write_all_at(&[byte[0] ^ 1], offset).unwrap();
 }
 
-/// Gives every file a new identity, as a move to another file system does.
+/// Gives every file a new inode, as a move to another file system does.
 fn move_by_copying(dir: &Path) {
     let old = dir.with_extension("old");
     std::fs::rename(dir, &old).unwrap();
@@ -68,7 +68,8 @@ fn move_by_copying(dir: &Path) {
     std::fs::remove_dir_all(old).unwrap();
 }
 
-/// Waits until this node has replaced its former self as a voter, and shows that it counts for a quorum.
+/// Waits until the node has received a snapshot and rejoined as a voter. Then checks that it counts
+/// towards a quorum.
 fn await_refill(cluster: &mut Cluster, at: usize, joins: usize) {
     until("the node gets a snapshot", || log_of(cluster, at).matches("joined the cluster").count() >= joins);
     until("it votes again", || {
@@ -128,7 +129,7 @@ fn the_only_voter_refuses_a_log_whose_last_write_is_damaged() {
 fn a_moved_node_is_refilled_and_a_moved_copy_can_stand_alone() {
     let mut cluster = Cluster::new(&[]);
     write_keys(&cluster, 0);
-    // A leader that is killed leaves its database open.
+    // A killed leader leaves its database marked as open.
     let leader = cluster.leader();
     kill(&mut cluster, leader);
     move_by_copying(&cluster.dir(leader));
@@ -150,7 +151,7 @@ fn a_copied_node_without_a_leader_shows_that_it_does_not_vote() {
     until("all nodes have the member list", || (0..NODES).all(|at| cluster.behind(at) == Some(0)));
     (0..NODES).for_each(|at| kill(&mut cluster, at));
     move_by_copying(&cluster.dir(0));
-    // A node ignores `join`, whatever it says.
+    // An existing member ignores `join`, whatever its value.
     cluster.start(0, &["--join", "stale"]);
     let table = corering(&["cluster", "--port", &cluster.port(0).to_string()]).stdout;
     let table = String::from_utf8_lossy(&table);
@@ -206,7 +207,7 @@ fn a_leader_with_a_longer_failover_serves_no_stale_read_when_it_is_cut_off() {
     });
     assert!(log_of(&cluster, 0).contains("`failover` differs between nodes"), "{}", cluster.logs());
 
-    // The others elect a leader while it is stopped, and are gone before they can tell it.
+    // The others elect a leader while node 0 is paused, and are killed before it can learn of that.
     cluster.nodes[0].as_ref().unwrap().signal("STOP");
     let serves = |at| log_of(&cluster, at).matches("this node leads").count();
     let before = serves(1) + serves(2);

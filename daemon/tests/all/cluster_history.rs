@@ -1,8 +1,9 @@
-//! Histories of clients at all nodes of a cluster, whose leaders are lost: each key is linearizable, and transactions are strictly
-//! serializable.
+//! Checks client histories across failovers, with clients on all nodes: each key is linearizable,
+//! and transactions are strictly serializable.
 //!
-//! With `CORERING_TEST_NODES=10.0.0.1:6380,…` the clients use a cluster that somebody else disturbs, until the standard input ends.
-//! `benches/server/losses.py` does that.
+//! With `CORERING_TEST_NODES=10.0.0.1:6380,…` the clients run against an external cluster until
+//! standard input closes, and another process injects the faults. `benches/server/losses.py` uses
+//! this mode.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -17,10 +18,12 @@ use crate::common::door::Door;
 use crate::history::{CLIENTS, run_client};
 use crate::txn_history::played;
 
-/// Of calls on registers. Each round has keys of its own, so that calls without an answer do not add up.
+/// Length of one round of register operations. Each round uses new keys, so that operations with an
+/// unknown outcome do not accumulate.
 const ROUND: Duration = Duration::from_secs(3);
 
-/// Gives how many calls were answered.
+/// Checks register histories until `stop` is set. Returns the number of operations that got a
+/// reply.
 fn judge_registers(door: Door<'_>, over: &AtomicBool) -> u32 {
     let answered = AtomicU32::new(0);
     for round in (0..).take_while(|_| !over.load(Ordering::SeqCst)) {
@@ -55,7 +58,7 @@ fn judge_transactions(door: Door<'_>, over: &AtomicBool) -> Judged {
     total
 }
 
-/// Judges for as long as `disturb` runs.
+/// Records and checks histories while `inject_faults` runs.
 fn judge_during(door: Door<'_>, disturb: impl FnOnce()) {
     let over = AtomicBool::new(false);
     std::thread::scope(|scope| {

@@ -1,4 +1,4 @@
-//! Who is let into a cluster, and who votes in it, with real processes.
+//! Cluster membership with real processes: which nodes may join, and which of them vote.
 
 use std::path::Path;
 use std::process::Command;
@@ -16,7 +16,7 @@ fn a_reader_joins_by_the_shared_secret_and_votes_only_once_it_is_a_copy() {
     });
     let mut cluster = Cluster::new(&[]);
     Client::connect(cluster.port(0)).ok("SET greeting hello");
-    // The node that is asked need not lead.
+    // The seed node does not have to be the leader.
     cluster.stop(1);
     cluster.start(1, &["--cluster-secret-file", &right]);
     let asked = format!("127.0.0.1:{}", cluster.ports[1].1);
@@ -30,7 +30,7 @@ fn a_reader_joins_by_the_shared_secret_and_votes_only_once_it_is_a_copy() {
     }
     cluster.start(NODES, &["--join", &asked, "--cluster-secret-file", &right, "--role", "reader"]);
     assert_eq!(Client::connect(cluster.port(NODES)).text("GET greeting"), "hello");
-    until("the reader follows", || cluster.behind(NODES) == Some(0));
+    until("the learner has caught up", || cluster.behind(NODES) == Some(0));
 
     let follower = 1 + cluster.leader() % 2;
     cluster.order("drain", follower);
@@ -45,14 +45,15 @@ fn a_reader_joins_by_the_shared_secret_and_votes_only_once_it_is_a_copy() {
     });
 }
 
-/// Files that are there keep their numbers in the file system, as when a snapshot is put back.
+/// Overwrites files in place. They keep their inodes, as when a file system snapshot is rolled
+/// back.
 fn copy_in_place(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg("-aT").args([from, to]).status().unwrap().success());
 }
 
 #[test]
 fn a_node_whose_directory_was_put_back_is_filled_anew() {
-    // No election meanwhile: only the leader that it told knows what the node had.
+    // Avoid elections: only the current leader knows which entries the node had acknowledged.
     let mut cluster = Cluster::new(&["--failover", "5000"]);
     let (home, mut client) = (tempfile::tempdir().unwrap(), Client::connect(cluster.port(0)));
     cluster.stop(2);
@@ -64,7 +65,7 @@ fn a_node_whose_directory_was_put_back_is_filled_anew() {
     std::fs::remove_dir_all(cluster.dir(2).join("entries")).unwrap();
     copy_in_place(home.path(), &cluster.dir(2));
     cluster.start(2, &[]);
-    until("it is filled anew", || {
+    until("the node gets a snapshot", || {
         cluster.nodes[2].as_ref().unwrap().log_text().matches("joined the cluster").count() == 2
     });
     until("it votes again", || cluster.does() == ["leads", "votes", "votes"]);

@@ -1,4 +1,4 @@
-//! What operators do to a cluster: joins, removals, new addresses, status.
+//! Cluster operations: joins, removals, address changes and status.
 
 use std::io::Write as _;
 use std::net::TcpStream;
@@ -8,7 +8,7 @@ use corering_resp::Value;
 use crate::common::cluster::{Cluster, NODES};
 use crate::common::{Client, Server, corering, until};
 
-/// One request on a new connection; `None` if the connection fails.
+/// Sends one request on a new connection. Returns `None` if the connection fails.
 fn ask(cluster: &Cluster, at: usize, request: &[&str]) -> Option<Value> {
     Client::try_connect(cluster.port(at)).ok()?.try_call(request).ok()
 }
@@ -55,7 +55,7 @@ fn a_removal_that_would_stop_writes_is_refused() {
     let mut cluster = Cluster::new(&[]);
     let (leader, sound, dead) = followers(&cluster);
     cluster.nodes[dead] = None;
-    until("the leader misses the node", || cluster.status().is_some() && cluster.behind(dead).is_none());
+    until("the leader notices the dead node", || cluster.status().is_some() && cluster.behind(dead).is_none());
     let refusal = cluster.run(&["cluster", "remove", &sound.to_string()]).unwrap_err();
     assert!(refusal.contains(&format!("without node {sound}: node {dead} does not answer")), "{refusal}");
     await_write(&cluster, leader);
@@ -75,7 +75,8 @@ fn a_removed_node_says_so_and_exits() {
     assert_lacks_new_secret(&cluster, removed);
 }
 
-/// The other nodes have the secret that the removal made, and the removed node has not.
+/// Asserts that the remaining nodes have the secret that the removal generated, and that the
+/// removed node does not.
 fn assert_lacks_new_secret(cluster: &Cluster, removed: usize) {
     let identity = |at: usize| std::fs::read_to_string(cluster.dir(at).join("node")).unwrap();
     let secret = |at: usize| {
@@ -143,7 +144,7 @@ fn shutdown_stops_the_node_that_was_called() {
     let mut cluster = Cluster::new(&[]);
     let (leader, called, other) = followers(&cluster);
     await_write(&cluster, called);
-    // The connection of `corering cluster` is not relayed, so the leader's users would not be asked.
+    // The connection of `corering cluster` is not relayed, so it would bypass the leader's ACL.
     let mut direct = Client::connect(cluster.port(called));
     direct.words("HELLO 3 SETNAME corering-cluster");
     assert!(direct.words("SHUTDOWN").is_error());
@@ -217,10 +218,10 @@ fn slow_strangers_do_not_keep_a_member_from_the_cluster_port() {
     cluster.stop(restarted);
     let connect = |at: usize| TcpStream::connect(("127.0.0.1", cluster.ports[at].1)).unwrap();
     let mut strangers: Vec<TcpStream> = [leader, other].repeat(80).into_iter().map(connect).collect();
-    // The header of a long TLS record, whose bytes then come one by one.
+    // Send the header of a long TLS record. Its bytes then arrive one at a time.
     strangers.iter_mut().for_each(|stranger| _ = stranger.write(&[22, 3, 1, 60, 0]));
     cluster.start(restarted, &[]);
-    until("the member is heard", || {
+    until("the member reconnects", || {
         strangers.iter_mut().for_each(|stranger| _ = stranger.write(&[0]));
         ask(&cluster, restarted, &["PING"]).is_some_and(|reply| !reply.is_error())
     });

@@ -1,4 +1,5 @@
-//! A cluster of processes and its storage: full disks, damaged tables, large values, long commands, and `cluster alone`.
+//! Storage in a cluster of processes: full disks, corrupt tables, large values, long commands, and
+//! `cluster alone`.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,7 +11,7 @@ use corering_resp::Value;
 use crate::common::cluster::{Cluster, NODES};
 use crate::common::{Client, Server, SetAtEnd, corering, until};
 
-/// Does not compress.
+/// Returns `len` incompressible bytes.
 fn value(n: usize, len: usize) -> Vec<u8> {
     let mut state = n as u64 + 1;
     let mut word = || {
@@ -24,7 +25,8 @@ fn value(n: usize, len: usize) -> Vec<u8> {
     bytes
 }
 
-/// The reply of whichever node leads. A failover on a busy machine only makes it try again.
+/// Sends a request to the current leader and returns the reply. Retries after a failover, which a
+/// busy machine can cause.
 fn call<A: AsRef<[u8]>>(cluster: &Cluster, args: &[A]) -> Value {
     let mut reply = None;
     until("a leader answers", || {
@@ -85,7 +87,7 @@ fn full_disks_refuse_writes_and_nodes_restart_on_them() {
         cluster.start(0, &[]);
     });
     let mut stored = 0;
-    // A refusal may pass, while a flush frees the log.
+    // A refusal may be temporary: a memtable flush frees log space.
     for _ in 0..4 {
         let refusal = loop {
             match set(&cluster, stored, LEN) {
@@ -141,13 +143,14 @@ fn a_node_with_a_damaged_table_is_refilled_from_a_sound_one() {
         lead(&cluster, 1);
         !(0..KEYS).all(|n| has(&cluster, n, LEN))
     });
-    until("node 1 is refilled", || log(&cluster, 1).matches("joined the cluster").count() == 2);
+    until("node 1 gets a snapshot", || log(&cluster, 1).matches("joined the cluster").count() == 2);
     cluster.await_votes(NODES);
     lead(&cluster, 1);
     assert!((0..KEYS).all(|n| has(&cluster, n, LEN)), "{}", cluster.logs());
 }
 
-/// Whether `work` ends in the term in which it began, in one of three attempts. A busy machine may cause an election by itself.
+/// Whether `work` finishes in the term in which it started, in one of three attempts. A busy
+/// machine can cause an election by itself.
 fn keeps_the_leadership(cluster: &Cluster, mut work: impl FnMut(Client) -> bool) -> bool {
     (0..3).any(|_| {
         let before = term(cluster);
@@ -181,7 +184,8 @@ fn a_long_transaction_beside_other_writers_causes_no_election() {
                     move || while !is_over.load(Ordering::Relaxed) && writer.try_call(&["INCR", &key]).is_ok() {},
                 );
             }
-            // It grows until it holds its shard for three times `failover`.
+            // Double the transaction until it holds its shard for three times the `failover`
+            // timeout.
             loop {
                 let mut queue =
                     [&["MULTI"][..]].into_iter().chain(std::iter::repeat_n(&["BITCOUNT", "key:0"][..], commands));
@@ -231,7 +235,8 @@ fn a_stale_node_made_alone_shows_its_last_entry_and_repeats_no_token() {
 
     let alone = Server::start_in(&cluster.dir(2), &[]);
     let after = token(alone.client()).unwrap();
-    // The clock alone would carry it past the token before; the margin is for a cluster that was ahead of its clock.
+    // The clock alone would put the new token above the old one. The margin covers a cluster whose
+    // tokens ran ahead of its clock.
     assert!(after > before.unwrap() + (1 << 39), "{after} after {before:?}");
 }
 

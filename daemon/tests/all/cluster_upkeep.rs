@@ -1,4 +1,4 @@
-//! What operators do to a cluster that serves, with real processes.
+//! Maintenance of a live cluster of real processes: rolling restarts, draining, and chaos faults.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -14,7 +14,8 @@ use crate::common::cluster::{Cluster, NODES};
 use crate::common::{Client, until};
 use crate::operators::{metrics_port, scrape};
 
-/// A client at each node that counts a key up and reads it back. It connects again when its connection ends, at the next node if need be.
+/// One client per node, each of which increments a key and reads it back. After a disconnect a
+/// client reconnects, to the next node if necessary.
 struct Counters {
     shared: Arc<Counted>,
     threads: Vec<JoinHandle<()>>,
@@ -30,9 +31,9 @@ struct Counted {
 #[derive(Default, Debug, PartialEq)]
 struct Seen {
     errors: Vec<String>,
-    /// Increments that happened without an answer.
+    /// Number of increments that were applied but not acknowledged.
     unanswered: i64,
-    /// Values that were less than an earlier answer.
+    /// Pairs of the previous value and a later reply that was too low.
     lost: Vec<(i64, i64)>,
 }
 
@@ -49,7 +50,7 @@ impl Counters {
     fn await_answers(&self, cluster: &Cluster) {
         let before = self.shared.answered.load(Ordering::Relaxed);
         let waited = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            until("clients are answered", || self.shared.answered.load(Ordering::Relaxed) > before + 30);
+            until("clients get replies", || self.shared.answered.load(Ordering::Relaxed) > before + 30);
         }));
         assert!(waited.is_ok(), "{}", cluster.logs());
     }
@@ -99,7 +100,8 @@ fn count(who: usize, ports: &[(u16, u16)], shared: &Counted) {
     }
 }
 
-/// Gives the leader an order, as the command line does. That takes a third of a second to start in a debug build.
+/// Sends an admin order to the leader as the command line does, but in process: a debug build of
+/// the CLI takes a third of a second to start.
 fn give(cluster: &Cluster, order: &serde_json::Value) -> Result<String, Refusal> {
     match Client::try_connect(cluster.port(0))?.try_call(&["CLUSTER", "INVITE"])? {
         Value::Bulk(invitation) => orders::give(&String::from_utf8_lossy(&invitation), order),
@@ -107,14 +109,15 @@ fn give(cluster: &Cluster, order: &serde_json::Value) -> Result<String, Refusal>
     }
 }
 
-/// No pause of a busy machine is long enough to end a lease, or to start an election.
+/// A failover timeout so long that no stall on a busy machine expires a lease or starts an
+/// election.
 const PATIENT: &[&str] = &["--failover", "5000"];
 
 #[test]
 fn a_rolling_restart_gives_clients_no_error_and_answers_every_write() {
     let mut cluster = Cluster::new(PATIENT);
     let counters = Counters::start(&cluster);
-    // A follower, the leader, and then its heir.
+    // Restart a follower, the leader, and then its successor.
     for steps_from_leader in [1, 0, 0] {
         counters.await_answers(&cluster);
         let at = (cluster.leader() + steps_from_leader) % NODES;
@@ -173,7 +176,7 @@ fn each_fault_of_chaos_deposes_a_leader_loses_nothing_and_ends_by_itself() {
     for (fault, for_ms) in [("kill", 100), ("stop", 600), ("cut", 600), ("lead", 1), ("slow-disk", 1200)] {
         let (leader, mut has_begun) = (cluster.leader(), false);
         let order = json!({ "do": "chaos", "faults": [fault], "for_ms": for_ms, "node": leader.to_string() });
-        // On a busy machine a fault may end before it has had its effect: then there is another.
+        // On a busy machine a fault may end before it takes effect. It is then injected again.
         until(fault, || {
             let is_deposed = has_begun && cluster.leader() != leader;
             if !is_deposed {

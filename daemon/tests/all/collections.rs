@@ -1,4 +1,5 @@
-//! Collections, and the bits of strings: random commands to redis-server and to us, on a few keys that grow and go, and what is ours alone.
+//! Collections and bitmaps: differential tests against redis-server with random commands on a few
+//! keys that grow and get deleted, and tests of this server alone.
 
 use corering_resp::Value;
 
@@ -6,8 +7,9 @@ use crate::common::redis::Redis;
 use crate::common::{Client, Server, until};
 use crate::compat::{Compare, Findings, Pair, Random, compare_all};
 
-/// A command with places for a key (`K`), a member (`M`), a value (`V`), an index (`I`), a number (`N`), a score (`S`), a place of a bit (`P`), a bit (`B`) and a
-/// width (`W`); and how its replies are compared.
+/// A command template, and how its replies are compared. The placeholders are key (`K`), member
+/// (`M`), value (`V`), index (`I`), number (`N`), score (`S`), bit offset (`P`), bit (`B`) and
+/// bitfield type (`W`).
 type Template = (&'static str, Compare);
 
 const HASHES: &[Template] = &[
@@ -157,7 +159,7 @@ const SKETCHES: &[Template] = &[
     ("PFMERGE K K", Compare::Bytes),
 ];
 
-/// Whatever the type.
+/// Commands for keys of any type.
 const KEYS: &[Template] = &[
     ("DEL K", Compare::Bytes),
     ("RENAME K K", Compare::Bytes),
@@ -166,7 +168,7 @@ const KEYS: &[Template] = &[
     ("EXISTS K K", Compare::Bytes),
 ];
 
-/// Of values: short ones are common, and all are seen.
+/// Value lengths. Short ones are common, and every length occurs.
 const LENGTHS: [usize; 16] = [0, 1, 1, 3, 3, 3, 20, 20, 20, 20, 60, 60, 60, 70, 300, 1500];
 
 fn fill(template: &str, members: u64, random: &mut Random, clock: &mut u64) -> Vec<Vec<u8>> {
@@ -185,7 +187,7 @@ fn fill(template: &str, members: u64, random: &mut Random, clock: &mut u64) -> V
     };
     let mut words: Vec<String> = template.split(' ').map(word).collect();
     if words[0].starts_with('X') {
-        // Names of entries, by the same clock for both servers.
+        // Generate stream IDs from a logical clock, so that both servers get the same ones.
         *clock += 1;
         for word in &mut words {
             if word == "*" {
@@ -207,13 +209,13 @@ fn compare(name: &str, templates: &[Template]) {
         pair.flush();
         let (mut random, mut clock) = (Random(members), 0);
         let commands = (0..count).map(|n| {
-            // Few enough of them that collections grow.
+            // Generic key commands are rare enough to let collections grow.
             let of_keys = random.below(members) == 0 && n % 2 == 0;
             let (template, compare) = if of_keys {
                 &KEYS[random.below(KEYS.len() as u64) as usize]
             } else {
                 let mut one = || &templates[random.below(templates.len() as u64) as usize];
-                // Large collections are not compared as a whole each time.
+                // Compare the full contents of large collections less often.
                 let first = one();
                 if members > 100 && first.1 == Compare::Sorted && n % 16 != 0 { one() } else { first }
             };
@@ -224,7 +226,8 @@ fn compare(name: &str, templates: &[Template]) {
     findings.done(name);
 }
 
-/// Programs rely on it: what Redis keeps in a listpack or an intset comes whole from the first call of a scan.
+/// Applications rely on this: the first call of a scan returns all of a collection that Redis
+/// stores as a listpack or an intset.
 #[test]
 fn a_compact_collection_is_scanned_in_one_call() {
     let (ours, redis) = (Server::start(&["--durability", "none"]), Redis::start(&[]));
@@ -280,7 +283,8 @@ fn random_lists() {
     compare("lists", LISTS);
 }
 
-/// Connections that wait for an element are served in the order in which they came, each with one, whoever puts them there and however.
+/// Blocked clients are served in arrival order, one element each, whichever command adds the
+/// elements.
 #[test]
 fn who_waits_for_elements_is_served_in_order() {
     let server = Server::start(&[]);
@@ -306,7 +310,7 @@ fn who_waits_for_elements_is_served_in_order() {
         assert_eq!(client.reply().unwrap(), expected);
     }
     assert_eq!(pushing.integer("EXISTS queue"), 0);
-    // One that goes while it waits takes nothing.
+    // A client that disconnects while blocked pops nothing.
     waiting[0].send(&["BLPOP", "queue", "0"]).unwrap();
     until("it waits", || pushing.text("INFO clients").contains("blocked_clients:1"));
     drop(waiting.remove(0));
@@ -315,7 +319,7 @@ fn who_waits_for_elements_is_served_in_order() {
     assert_eq!(pushing.integer("LLEN queue"), 1);
 }
 
-/// What goes into a queue comes out once, with many at either end, and moves on the way.
+/// Every element leaves the queue exactly once, with several producers, movers and consumers.
 #[test]
 fn no_element_of_a_queue_is_lost_or_taken_twice() {
     const EACH: usize = 300;
@@ -370,7 +374,8 @@ fn a_walk_reads_its_options_once_it_has_found_the_key() {
     assert!(matches!(client.words("SSCAN set 0 COUNT 0"), Value::Error(text) if text.ends_with(b"syntax error")));
 }
 
-/// Members of a small one are looked up in a large one, and two of a size are walked side by side.
+/// Covers both strategies: looking up the members of a small set in a large one, and merging two
+/// sets of similar size.
 #[test]
 fn sorted_sets_of_very_different_sizes_are_combined_as_by_redis() {
     let Some(redis) = Redis::start(&[]) else { return };

@@ -1,15 +1,19 @@
-//! The same commands to redis-server and to us: the replies must be the same bytes, in RESP2 and in RESP3.
+//! Redis compatibility: sends the same commands to redis-server and to this server, and compares
+//! the replies byte by byte in RESP2 and RESP3.
 //!
-//! Scripts in `compat_scripts/` hold one command a line, quoted as on a command line; a blank line empties both servers.
-//! A line may begin with a mark that says how its replies are compared:
-//! - `~sorted`: arrays in any order (the order of keys is ours);
-//! - `~near N`: integers may differ by N (time passes between the two);
-//! - `~payload`: dumps, without the version of their format and the checksum (ours is that of 7.0, which all later servers read);
-//! - `~differs REASON |`: they differ, for this reason. Should they agree one day, the mark has to go.
+//! The scripts in `compat_scripts/` have one command per line, quoted like an inline command. A
+//! blank line flushes both servers. A line may start with a marker that selects the comparison:
+//! - `~sorted`: arrays may be in any order (our key order differs);
+//! - `~near N`: integers may differ by N (time passes between the two calls);
+//! - `~payload`: DUMP payloads are compared without format version and checksum (we write the
+//!   format of 7.0, which all later servers read);
+//! - `~differs REASON |`: the replies differ for this reason. If they become equal, the test fails
+//!   until the marker is removed.
 //!
-//! Our behaviour is that of Redis 7.4. `~since 7.2` (or 7.4) before a line and its other mark says from which version on Redis agrees.
-//! An older Redis is sent the line too, but the replies are not compared, and the line is listed as left out. On a line of its own,
-//! the mark leaves out everything up to the next blank line.
+//! The daemon behaves as Redis 7.4. `~since 7.2` (or 7.4), before any other marker, names the first
+//! Redis version that agrees. An older Redis still receives the line, but the replies are not
+//! compared and the line is reported as left out. On a line of its own, the marker skips everything
+//! up to the next blank line.
 
 use std::fmt::Write as _;
 
@@ -58,7 +62,7 @@ struct Line {
     args: Vec<Vec<u8>>,
 }
 
-/// Split a line as an inline command is split: by our own parser, which has its own tests.
+/// Splits a line like an inline command. Uses our own parser, which has its own tests.
 pub fn split(text: &str) -> Vec<Vec<u8>> {
     let limits = Limits { authenticated: true, bulk_len: 1 << 20, kept_bulk_len: 1 << 20, kept_request_len: 1 << 20 };
     let mut decoder = Decoder::new();
@@ -134,7 +138,8 @@ fn agree(compare: &Compare, redis: &[u8], ours: &[u8]) -> bool {
     }
 }
 
-/// Whether two replies are the same but for integers that differ by little, wherever they stand.
+/// Whether two replies are equal, except that integers at any depth may differ by up to
+/// `tolerance`.
 fn near(a: &Value, b: &Value, by: i64) -> bool {
     match (a, b) {
         (Value::Integer(a), Value::Integer(b)) => a.abs_diff(*b) <= by.unsigned_abs(),
@@ -165,7 +170,7 @@ impl Pair {
         self.ours.ok("FLUSHALL");
     }
 
-    /// Many commands at once; replies in order.
+    /// Pipelines the commands to both servers and returns the pairs of replies in order.
     fn pipeline(&mut self, commands: &[Vec<Vec<u8>>]) -> Vec<(Vec<u8>, Vec<u8>)> {
         let mut replies = Vec::new();
         for chunk in commands.chunks(200) {
@@ -184,7 +189,7 @@ fn shown(args: &[Vec<u8>]) -> String {
     args.iter().map(|arg| arg.escape_ascii().to_string()).collect::<Vec<_>>().join(" ")
 }
 
-/// What a comparison found, told at its end.
+/// Collects mismatches and reports them together at the end of a test.
 #[derive(Default)]
 pub struct Findings {
     compared: usize,
@@ -257,7 +262,7 @@ fn words(line: &str) -> Vec<Vec<u8>> {
     line.split_ascii_whitespace().map(|word| word.as_bytes().to_vec()).collect()
 }
 
-/// All sequences of up to `len` of the words.
+/// Returns all sequences of up to `len` words from `vocabulary`.
 fn sequences(vocabulary: &[&str], len: usize) -> Vec<String> {
     let mut all = vec![String::new()];
     let mut last = all.clone();
@@ -268,7 +273,8 @@ fn sequences(vocabulary: &[&str], len: usize) -> Vec<String> {
     all
 }
 
-/// Run `command` on a key that is absent, present, or present with an expiry, and look at the key afterwards.
+/// Builds requests that run each command on a key that is absent, present, or present with an
+/// expiry, and then inspect the key.
 fn on_each_state(commands: impl Iterator<Item = String>) -> Vec<(Vec<Vec<u8>>, Compare)> {
     let mut all = Vec::new();
     for command in commands {
@@ -316,8 +322,9 @@ fn all_combinations_of_options() {
                 "99999999999",
             ] {
                 let options = sequences(&["NX", "xx", "GT", "lt", "odd"], 2);
-                // Clocks differ by little, and so may these dates: where a comparison with the present expiry is close,
-                // the answer is not the same. None of the numbers above is close.
+                // The two servers' clocks differ slightly, and so may the expiry times. Replies
+                // could differ if the new expiry were close to the current one, but none of the
+                // numbers above is.
                 let commands = options.into_iter().map(|options| format!("{command} k {time}{options}"));
                 compare_all(&mut findings, command, &mut pair, on_each_state(commands));
             }
@@ -326,7 +333,7 @@ fn all_combinations_of_options() {
     findings.done("options");
 }
 
-/// A small generator, so that a failure can be run again.
+/// A small seeded generator, so that failures are reproducible.
 pub struct Random(pub u64);
 
 impl Random {
@@ -343,7 +350,7 @@ impl Random {
         words[self.below(words.len() as u64) as usize]
     }
 
-    /// A number's text: mostly plausible, at times huge, tiny, or nonsense.
+    /// Returns a number as text: usually plausible, sometimes huge, tiny or malformed.
     fn float(&mut self) -> String {
         let digits = |random: &mut Random, max: u64| {
             let len = random.below(max);
@@ -451,7 +458,8 @@ fn random_ranges_and_patterns() {
     };
     let mut commands: Vec<(Vec<Vec<u8>>, Compare)> = Vec::new();
     for _ in 0..200 {
-        // Redis matches no pattern but `*` itself with the empty key; the one difference is not worth a rule.
+        // Avoid the empty key, which in Redis matches only the pattern `*`. That one difference is
+        // not worth a special case.
         let key = [text(&mut random, 6), b"a".to_vec()].concat();
         commands.push((vec![b"SET".to_vec(), key, b"v".to_vec()], Compare::Bytes));
     }
@@ -462,7 +470,8 @@ fn random_ranges_and_patterns() {
     findings.done("ranges and patterns");
 }
 
-/// Raw bytes on a connection of their own, answered until it is closed.
+/// Sends raw bytes on a new connection and returns everything that the server sends until it
+/// closes.
 fn conversation(port: u16, bytes: &[u8]) -> Vec<u8> {
     let mut client = Client::connect(port);
     client.send_raw(bytes).unwrap();
@@ -587,7 +596,7 @@ fn a_password() {
             findings.check("password", &line.compare, &line.args, &replies);
         }
     }
-    // What strangers may send.
+    // Request size limits for unauthenticated clients.
     for bytes in [
         [b"*11\r\n".as_slice(), &b"$1\r\na\r\n".repeat(11)].concat(),
         b"*1\r\n$16385\r\n".to_vec(),
@@ -599,7 +608,7 @@ fn a_password() {
     findings.done("password");
 }
 
-/// Values as text, for people.
+/// Formats values for failure messages.
 fn plain(values: &[Value]) -> String {
     let one = |value: &Value| match value {
         Value::Integer(n) => n.to_string(),
@@ -619,7 +628,7 @@ fn command_tables() {
     let Some(redis) = Redis::start(&[]).filter(|redis| redis.since("7.4", "the tables of commands")) else { return };
     let server = Server::start(&["--durability", "none"]);
     let mut findings = Findings::default();
-    // Commands of ours, and those of Redis 8 and Valkey 9.
+    // Our own commands, and those from Redis 8 and Valkey 9.
     let own = [
         "guard", "delex", "delifeq", "digest", "increx", "msetex", "xackdel", "xcfgset", "xdelex", "xnack", "hgetdel",
         "hgetex", "hsetex",
@@ -631,7 +640,7 @@ fn command_tables() {
         for name in names.as_array().unwrap() {
             let name = String::from_utf8(name.as_bytes().unwrap().to_vec()).unwrap();
             if name.contains('|') {
-                // It is compared with its container.
+                // A subcommand is compared as part of its container.
                 continue;
             }
             if own.contains(&name.as_str())
@@ -648,7 +657,7 @@ fn command_tables() {
             if sorted(Value::Array(redis[..9].to_vec())) != sorted(Value::Array(ours[..9].to_vec())) {
                 let _ = writeln!(findings.text, "{name}\n  {}\n  {}", plain(&redis[..9]), plain(&ours[..9]));
             }
-            // Of the subcommands we have some.
+            // We implement only some of the subcommands.
             for sub in ours[9].as_array().unwrap() {
                 let sub_name = String::from_utf8_lossy(sub.as_array().unwrap()[0].as_bytes().unwrap()).into_owned();
                 let theirs = redis[9]

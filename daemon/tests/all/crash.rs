@@ -1,7 +1,9 @@
-//! SIGKILL at random moments, again and again: what was answered is there after the next start.
+//! Crash recovery: the server is killed with SIGKILL at random moments, repeatedly, and every
+//! acknowledged write must be there after the restart.
 //!
-//! At every level of durability, for a killed process loses nothing that was answered; only a crash of the machine may.
-//! `CORERING_TEST_CRASH_ROUNDS` sets how often (default 6 for each level).
+//! This holds at every durability level: a process crash loses no acknowledged write, and only a
+//! machine crash may. `CORERING_TEST_CRASH_ROUNDS` sets the number of crashes (default 6 per
+//! level).
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -14,12 +16,13 @@ use crate::common::client::encode;
 use crate::common::{Client, Guarded, Server};
 
 const WRITERS: usize = 6;
-/// Requests that a writer sends before it reads their answers.
+/// Number of steps that a writer sends before it reads the replies.
 const PIPELINE: u64 = 8;
-/// A key is deleted so many after it was written.
+/// A key is deleted this many steps after it was written.
 const KEPT: u64 = 40;
 
-/// What one writer knows: each step up to `answered` was acknowledged, none above `sent` was ever asked for.
+/// A writer's progress: every step up to `acked` was acknowledged, and no step above `sent` was
+/// sent.
 #[derive(Clone, Copy, Default, Debug)]
 struct Known {
     answered: u64,
@@ -35,23 +38,23 @@ impl Random {
     }
 }
 
-/// A value whose every byte says what it belongs to; lengths of all sorts.
+/// Returns a value that repeats its writer and step throughout. Lengths vary.
 fn value(writer: usize, step: u64) -> String {
     let len = [5, 100, 1000, 20, 5000][(step % 5) as usize];
     format!("{writer}:{step};").repeat(1 + len / 8)
 }
 
-/// The requests of one step, each answered by one reply.
+/// Encodes the requests of one step. Each gets one reply.
 fn step_requests(writer: usize, step: u64) -> Vec<u8> {
     let mut bytes = encode(&["SET", &format!("w{writer}:{step}"), &value(writer, step)]);
     bytes.extend(encode(&["SET", &format!("latest{writer}"), &step.to_string()]));
     bytes.extend(encode(&["INCR", &format!("count{writer}")]));
-    // Two keys of one shard, in one step.
+    // Two keys of one shard, written atomically.
     let (a, b) = (format!("{{pair{writer}}}a"), format!("{{pair{writer}}}b"));
     bytes.extend(encode(&["MSET", &a, &step.to_string(), &b, &step.to_string()]));
     let old = step.saturating_sub(KEPT);
     bytes.extend(encode(&["DEL", &format!("w{writer}:{old}")]));
-    // Keys of any shards: as one command, and as a transaction.
+    // Keys on any shards: written by one command, and by a transaction.
     let [wide, exec] = [WIDE, EXEC].map(|way| (0..3).map(move |n| far_key(way, writer, n)).collect::<Vec<_>>());
     let now = step.to_string();
     bytes.extend(encode(&["MSET", &wide[0], &now, &wide[1], &now, &wide[2], &now]));
@@ -63,7 +66,7 @@ fn step_requests(writer: usize, step: u64) -> Vec<u8> {
 
 const REPLIES_PER_STEP: u64 = 11;
 
-/// What is set together, of several shards: by MSET, by EXEC.
+/// Prefixes of the keys that are written atomically across shards, by MSET and by EXEC.
 const WIDE: &str = "wide";
 const EXEC: &str = "exec";
 
@@ -71,7 +74,7 @@ fn far_key(way: &str, writer: usize, n: usize) -> String {
     format!("{way}{writer}:{n}")
 }
 
-/// Write until the server is gone.
+/// Writes until the connection fails.
 fn write(port: u16, writer: usize, mut known: Known, over: &AtomicBool) -> Known {
     let Ok(mut client) = Client::try_connect(port) else { return known };
     while !over.load(Ordering::Relaxed) {
@@ -97,7 +100,8 @@ fn write(port: u16, writer: usize, mut known: Known, over: &AtomicBool) -> Known
     known
 }
 
-/// Compare what is there with what is known, and go on from what is there.
+/// Checks the stored data against the writer's progress, then resets it to the last acknowledged
+/// step.
 fn verify(client: &mut Client, writer: usize, known: Known, place: &str) -> Known {
     let number = |client: &mut Client, key: String| match client.call(&["GET", &key]) {
         Value::Bulk(bytes) => String::from_utf8(bytes).unwrap().parse::<u64>().unwrap(),
@@ -110,17 +114,18 @@ fn verify(client: &mut Client, writer: usize, known: Known, place: &str) -> Know
     let count = number(client, format!("count{writer}"));
     assert!((answered..=sent).contains(&count), "{place}: writer {writer} counted {known:?}, stored is {count}");
     let (a, b) = (number(client, format!("{{pair{writer}}}a")), number(client, format!("{{pair{writer}}}b")));
-    assert_eq!(a, b, "{place}: a batch of writer {writer} is there by halves");
+    assert_eq!(a, b, "{place}: a batch of writer {writer} is only partly applied");
     assert!((answered..=sent).contains(&a), "{place}: writer {writer} has {known:?}, the pair is at {a}");
     for way in [WIDE, EXEC] {
         let far = [0, 1, 2].map(|n| number(client, far_key(way, writer, n)));
-        assert!(far.iter().all(|n| *n == far[0]), "{place}: {way} of writer {writer} is there in part: {far:?}");
+        assert!(far.iter().all(|n| *n == far[0]), "{place}: {way} of writer {writer} is only partly applied: {far:?}");
         assert!((answered..=sent).contains(&far[0]), "{place}: writer {writer} has {known:?}, {way} is at {far:?}");
     }
     for step in answered.saturating_sub(2 * KEPT).max(1)..=sent {
         let stored = client.call(&["GET", &format!("w{writer}:{step}")]);
         let expected = Value::Bulk(value(writer, step).into_bytes());
-        // Its own write, then the delete that comes with a later step: each may be answered, asked for, or neither.
+        // The key's write, and the later step's delete of it, are each acknowledged, only sent, or
+        // not sent.
         let written = step <= answered;
         let deleted = step + KEPT <= answered;
         let may_be_deleted = step + KEPT <= sent;
@@ -132,7 +137,8 @@ fn verify(client: &mut Client, writer: usize, known: Known, place: &str) -> Know
             }
         }
     }
-    // Steps that were asked for and not answered are done again, from the first; whatever became of them.
+    // Undo the steps that were sent but not acknowledged, whatever their outcome. The writer
+    // repeats them.
     client.call(&["SET", &format!("latest{writer}"), &answered.to_string()]);
     client.call(&["SET", &format!("count{writer}"), &answered.to_string()]);
     let (a, b) = (format!("{{pair{writer}}}a"), format!("{{pair{writer}}}b"));
@@ -143,7 +149,7 @@ fn verify(client: &mut Client, writer: usize, known: Known, place: &str) -> Know
     }
     for step in answered + 1..=sent {
         client.call(&["DEL", &format!("w{writer}:{step}")]);
-        // A delete that was under way may have taken what it should not yet.
+        // An in-flight delete may have removed an older key.
         if let Some(old @ 1..) = step.checked_sub(KEPT) {
             client.call(&["SET", &format!("w{writer}:{old}"), &value(writer, old)]);
         }
@@ -151,7 +157,7 @@ fn verify(client: &mut Client, writer: usize, known: Known, place: &str) -> Know
     Known { answered, sent: answered }
 }
 
-/// Kill a server that is still starting.
+/// Starts a server and kills it during startup.
 fn die_while_starting(dir: &Path, flags: &[&str], after: Duration) {
     let child = Command::new(env!("CARGO_BIN_EXE_corering"))
         .args(["serve", "--port", "0", "--dir", dir.to_str().unwrap()])
@@ -173,7 +179,7 @@ fn run(flags: &[&str], seed: u64) {
     let mut random = Random(seed);
     let mut known = [Known::default(); WRITERS];
     let (mut total, mut round) = (0, 0);
-    // A slow machine may end a life before anything is answered.
+    // On a slow machine the server may be killed before it acknowledges anything.
     while round < rounds || total == 0 && round < 50 {
         let place = format!("{flags:?}, seed {seed}, round {round}");
         let mut server = Server::start_in(&dir, flags);
@@ -211,7 +217,7 @@ fn run(flags: &[&str], seed: u64) {
     for (writer, known) in known.into_iter().enumerate() {
         verify(&mut client, writer, known, &format!("{flags:?}, seed {seed}, at the end"));
     }
-    println!("{flags:?}: {total} steps of {REPLIES_PER_STEP} writes were answered in {round} lives; all are there");
+    println!("{flags:?}: {total} steps of {REPLIES_PER_STEP} writes were acknowledged across {round} crashes; none is lost");
     assert!(total > 0, "nothing was written");
 }
 
@@ -232,7 +238,7 @@ fn nothing_answered_is_lost_at_none() {
 
 #[test]
 fn nothing_answered_is_lost_while_checkpoints_run() {
-    // Small memtables and segments, so that a life has many of each.
+    // Small memtables and segments, so that each round uses many of both.
     run(&["--durability", "none", "--shards", "2", "--memtable-bytes", "256kb", "--segment-bytes", "256kb"], 4);
 }
 
@@ -261,13 +267,13 @@ fn the_comparison_sees_a_loss_a_half_batch_and_a_resurrection() {
         (&["SET", &back, &value(0, steps - KEPT - 3)], &["DEL", &back]),
         (&["SET", "latest0", &before_latest], &["SET", "latest0", &latest]),
     ];
-    verify(&mut client, 0, known, "whole");
+    verify(&mut client, 0, known, "intact");
     for (spoil, mend) in spoils {
         client.call(spoil);
         let port = server.port;
-        let seen = std::thread::spawn(move || verify(&mut Client::connect(port), 0, known, "spoiled")).join();
-        assert!(seen.is_err(), "{spoil:?} was not seen");
+        let seen = std::thread::spawn(move || verify(&mut Client::connect(port), 0, known, "corrupted")).join();
+        assert!(seen.is_err(), "{spoil:?} was not detected");
         client.call(mend);
     }
-    verify(&mut client, 0, known, "mended");
+    verify(&mut client, 0, known, "repaired");
 }

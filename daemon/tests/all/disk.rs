@@ -1,5 +1,6 @@
-//! Disks that fill up and fail, for real: what was acknowledged is there after room was made and the daemon started again; out of
-//! room, reads and deletes go on; a disk that fails ends the daemon with its own status.
+//! Full and failing disks, on real file systems. Acknowledged writes survive once space is freed
+//! and the daemon restarts. Reads and deletes continue on a full disk. A failing disk makes the
+//! daemon exit with a dedicated status.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -9,12 +10,13 @@ use corering_resp::Value;
 
 use crate::common::{Client, Server};
 
-/// As `corering_exec::exit::DISK`: pinned here, because scripts read it.
+/// The value of `corering_exec::exit::DISK`. It is pinned here because scripts depend on it.
 const DISK: i32 = 4;
 
 const FLAGS: [&str; 8] = ["--shards", "2", "--segment-bytes", "1mb", "--memtable-bytes", "1mb", "--durability", "sync"];
 
-/// What the world outside knows: answered values, and for keys whose last write was not answered, what it may be instead.
+/// The client's model of the database: acknowledged values, and the alternative value of each key
+/// whose last write has an unknown outcome.
 #[derive(Default)]
 struct Known {
     answered: BTreeMap<String, Option<String>>,
@@ -25,12 +27,12 @@ fn value(n: u64) -> String {
     format!("{n};").repeat(600)
 }
 
-/// What became of a write.
+/// The outcome of a write.
 #[derive(PartialEq, Eq, Debug)]
 enum Wrote {
     Done,
     Refused(String),
-    /// No answer came, and why.
+    /// The connection failed with this error.
     Gone(String),
 }
 
@@ -43,7 +45,7 @@ impl Known {
         match reply {
             Ok(Value::Error(text)) => {
                 let text = String::from_utf8_lossy(&text).into_owned();
-                // A shard that stopped does not know whether it was done.
+                // A stopped shard does not know whether the write is durable.
                 if text.contains("may or may not be durable") {
                     self.open.insert(key, value);
                 }
@@ -74,7 +76,7 @@ impl Known {
     }
 }
 
-/// Put until something else than an answer comes; what did come.
+/// Writes until a write is not acknowledged, and returns that outcome.
 fn put_until_it_fails(known: &mut Known, client: &mut Client, from: u64) -> Wrote {
     let began = Instant::now();
     for n in from.. {
@@ -84,7 +86,7 @@ fn put_until_it_fails(known: &mut Known, client: &mut Client, from: u64) -> Wrot
         }
         assert!(began.elapsed() < Duration::from_secs(60), "the disk was never full");
     }
-    unreachable!("there are numbers enough")
+    unreachable!("the range is unbounded")
 }
 
 #[test]
@@ -113,7 +115,7 @@ fn a_full_disk_refuses_puts_and_loses_nothing() {
         "{refused:?}; {}",
         server.story()
     );
-    // Reads and deletes go on, all the time.
+    // Reads and deletes keep working.
     known.verify(&mut client, "full");
     for n in 0..60 {
         assert_eq!(
@@ -124,13 +126,13 @@ fn a_full_disk_refuses_puts_and_loses_nothing() {
         );
     }
     known.verify(&mut client, "full, after deletes");
-    // And so does letting go of locks.
+    // So does releasing locks.
     for n in 0..4 {
         assert_eq!(client.integer(&format!("LOCK.RELEASE lock:{n}")), 0, "lock {n} on a full disk");
     }
     let ended = client.words(&format!("SESSION.CLOSE {session}"));
-    assert!(!ended.is_error(), "a session's end on a full disk: {ended:?}");
-    // A kill while it is full, and a start while it still is.
+    assert!(!ended.is_error(), "closing a session on a full disk: {ended:?}");
+    // Crash and restart while the disk is still full.
     server.kill();
     let mut server = Server::start_logging(&dir, disk.beside(), &FLAGS)
         .unwrap_or_else(|(status, log)| panic!("no start on a full disk ({status}):\n{log}"));
@@ -139,14 +141,14 @@ fn a_full_disk_refuses_puts_and_loses_nothing() {
     disk.empty();
     let began = Instant::now();
     while known.write(&mut client, "afterwards".into(), Some(value(1))) != Wrote::Done {
-        assert!(began.elapsed() < Duration::from_secs(20), "no puts although there is room");
+        assert!(began.elapsed() < Duration::from_secs(20), "writes still fail although space was freed");
         std::thread::sleep(Duration::from_millis(50));
     }
     for n in 0..500 {
         assert_eq!(
             known.write(&mut client, format!("new:{n}"), Some(value(n))),
             Wrote::Done,
-            "with room again; {}",
+            "after space was freed; {}",
             server.story()
         );
     }
@@ -161,7 +163,7 @@ fn a_failing_disk_ends_the_daemon_with_its_own_status_and_loses_nothing() {
     let name = "a_failing_disk_ends_the_daemon_with_its_own_status_and_loses_nothing";
     let Some(mut disk) = SmallDisk::make(name, &shape) else { return };
     let dir = disk.path().join("data");
-    // One shard, so that its first failure is the first of all.
+    // Use one shard, so that its first failure is the first overall.
     let flags = [&["--shards", "1"], &FLAGS[2..]].concat();
     let mut server = Server::start_logging(&dir, disk.beside(), &flags).unwrap();
     let mut client = server.client();
@@ -176,7 +178,7 @@ fn a_failing_disk_ends_the_daemon_with_its_own_status_and_loses_nothing() {
     let mut failed = None;
     for n in 0..1_000 {
         match known.write(&mut client, format!("key:{}", n * 3), Some(value(n))) {
-            // A write in place that needs nothing of the file system may still be durable.
+            // An in-place write that needs no file system metadata may still be durable.
             Wrote::Done => assert!(failed.is_none(), "write {n} was acknowledged after {failed:?}"),
             Wrote::Refused(text) => {
                 assert!(text.contains("stopped at") && text.contains("shard-0000/wal/"), "no clear error: {text}");
@@ -195,7 +197,7 @@ fn a_failing_disk_ends_the_daemon_with_its_own_status_and_loses_nothing() {
     known.verify(&mut server.client(), "after the repair");
 }
 
-/// Nobody makes room but the deletes themselves.
+/// Only the deletes themselves free space.
 #[test]
 fn a_full_disk_takes_writes_again_once_its_keys_are_deleted() {
     let shape = Shape { tmpfs_mib: 96, ext4_mib: 64, mkfs: &[] };
@@ -204,13 +206,13 @@ fn a_full_disk_takes_writes_again_once_its_keys_are_deleted() {
     };
     let mut server = Server::start_logging(&disk.path().join("data"), disk.beside(), &FLAGS).unwrap();
     let mut client = server.client();
-    // Tables pack it to about a half.
+    // Tables compress this value to about half.
     let noise = (1..=1_600u64).map(|n| format!("{:016x}", n.wrapping_mul(0x9e37_79b9_7f4a_7c15)));
     let value = noise.collect::<String>().repeat(2);
     let mut fitted = Vec::new();
     for round in 0..2 {
         let (mut count, mut took) = (0, Instant::now());
-        // Merges may still be making room.
+        // Compaction may still be freeing space.
         let refused = loop {
             match client.call(&["SET", &format!("{round}:{count}"), &value]) {
                 Value::Error(text) if took.elapsed() > Duration::from_secs(4) => {

@@ -1,4 +1,4 @@
-//! Values that go from redis-server to us and back by DUMP and RESTORE, and are the same.
+//! DUMP and RESTORE: values round-trip unchanged between redis-server and this server.
 
 mod payloads;
 
@@ -18,7 +18,7 @@ fn text(random: &mut Random) -> String {
     }
 }
 
-/// Fill a key with a value of some type and size.
+/// Fills a key with a value of random size. The key's length selects the type.
 fn fill(client: &mut Client, key: &str, random: &mut Random) {
     let len = [1, 3, 40, 130, 700][random.below(5) as usize];
     let mut all = |command: &str, each: &mut dyn FnMut(&mut Random) -> Vec<String>| {
@@ -61,14 +61,14 @@ fn bytes(value: &Value) -> &[u8] {
     value.as_bytes().expect("a dump")
 }
 
-/// What Redis says of a value, whatever order it is kept in.
+/// Returns Redis's order-independent digest of a value, and its XINFO STREAM reply.
 fn digest(redis: &mut Client, key: &str) -> (Value, Value) {
     (redis.words(&format!("DEBUG DIGEST-VALUE {key}")), redis.words(&format!("XINFO STREAM {key} FULL COUNT 0")))
 }
 
-/// All that is known of a stream, but for how it is kept.
+/// Returns an XINFO STREAM reply without the fields that depend on the storage format.
 fn of_stream(info: &Value) -> Value {
-    // Payloads in the format of Redis 7.0 do not have the last.
+    // Payloads in the Redis 7.0 format lack `active-time`.
     let is_left_out =
         |name: &Value| matches!(name.as_bytes(), Some(b"radix-tree-keys" | b"radix-tree-nodes" | b"active-time"));
     let Some(items) = info.as_array() else { return info.clone() };
@@ -109,7 +109,7 @@ fn restore(client: &mut Client, key: &str, hex: &str) -> String {
     flat(&reply)
 }
 
-/// The strings and numbers of a reply, separated by spaces.
+/// Flattens a reply to its strings and numbers, separated by spaces.
 pub fn flat(reply: &Value) -> String {
     match (reply.as_array(), reply.as_integer(), reply.as_bytes()) {
         (Some(items), ..) => items.iter().map(flat).collect::<Vec<_>>().join(" "),
@@ -174,14 +174,15 @@ fn payloads_of_old_types_are_restored() {
     assert_eq!(read.collect::<Vec<_>>(), ["0", "1", "nil", "2"]);
 }
 
-/// The servers of each kind that this machine has, with strict checks of payloads.
+/// Starts each reference server that is available, with strict payload validation.
 fn peers() -> impl Iterator<Item = Redis> {
     const FLAGS: &[&str] = &["--sanitize-dump-payload", "yes"];
     let newer = ["CORERING_TEST_REDIS_8", "CORERING_TEST_VALKEY"].map(|variable| Redis::named_by(variable, FLAGS));
     Redis::start(FLAGS).into_iter().chain(newer.into_iter().flatten())
 }
 
-/// Servers disagree about the encoding of strings of these lengths, and abort on reading the wrong one.
+/// Servers disagree about the encoding of strings of these lengths, and abort when they read the
+/// wrong one.
 #[test]
 fn a_stream_is_read_correctly_or_refused_and_always_migrated() {
     let server = Server::start(&["--durability", "none"]);
@@ -225,7 +226,8 @@ fn a_hash_with_expiring_fields_is_migrated_to_each_server_that_has_them() {
     }
 }
 
-/// Each page is stored under the collection's key, so the longest key makes a large collection of a short payload.
+/// Each page is stored under the collection's key, so with the longest key a short payload becomes
+/// a large collection.
 #[test]
 fn a_collection_above_the_limit_of_a_batch_is_restored_under_the_longest_key() {
     let home = tempfile::tempdir().unwrap();

@@ -1,4 +1,5 @@
-//! Fields that expire. What is expected is what Redis 7.4 answers, or Redis 8.8 for what 7.4 lacks.
+//! Hash field expiry. The expected replies are those of Redis 7.4, or of Redis 8.8 for features
+//! that 7.4 lacks.
 
 use std::time::Duration;
 
@@ -34,7 +35,7 @@ fn times_are_set_on_conditions_and_told() {
     assert_eq!(numbers(&mut client, "HEXPIRETIME h FIELDS 1 a"), [4_000_000_000]);
     assert_eq!(numbers(&mut client, "HPEXPIRETIME h FIELDS 1 a"), [4_000_000_000_000]);
     assert_eq!(numbers(&mut client, "HPERSIST h FIELDS 3 a a none"), [1, -1, -2]);
-    assert_eq!(numbers(&mut client, "HPEXPIRE h 0 FIELDS 1 a"), [2], "its time has come");
+    assert_eq!(numbers(&mut client, "HPEXPIRE h 0 FIELDS 1 a"), [2], "the field expires at once");
     assert_eq!(client.integer("HLEN h"), 2);
     assert_eq!(numbers(&mut client, "HTTL none FIELDS 2 a b"), [-2, -2]);
     for (line, error) in [
@@ -114,7 +115,7 @@ fn times_outlive_a_kill_and_go_with_a_dump() {
     client.words("HEXPIREAT h 4000000000 FIELDS 1 a");
     client.words("HPEXPIRE soon 300 FIELDS 1 a");
     let dump = client.words("DUMP h");
-    // It is noted a moment later that there are such hashes.
+    // The server records shortly afterwards that hashes with expiring fields exist.
     std::thread::sleep(Duration::from_millis(250));
     server.kill();
     let server = Server::start_in(&dir, &[]);
@@ -125,7 +126,8 @@ fn times_outlive_a_kill_and_go_with_a_dump() {
     assert_eq!(numbers(&mut client, "HEXPIRETIME back FIELDS 2 a b"), [4_000_000_000, -1]);
 }
 
-/// Runs each command on a fresh hash `h` and a string `s`; expects its reply, and then the times to live of `a` and `b` in hours.
+/// Runs each command on a fresh hash `h` and a string `s`. Checks the reply, and then the TTLs of
+/// `a` and `b` in hours.
 fn expect_on_fresh_hash(client: &mut Client, cases: &[(&str, &str, &str)]) {
     for (line, reply, hours) in cases {
         ["DEL h", "HSET h a 1 b 2", "SET s v"].iter().for_each(|line| drop(client.words(line)));
@@ -202,7 +204,8 @@ fn fields_that_expire_together_are_removed_in_small_steps_and_never_seen() {
     client.words("HSET h stays 1");
     listener.words("SUBSCRIBE __keyspace@0__:h");
     let pairs: String = (0..FIELDS).map(|nth| format!(" f{nth:04} 5")).collect();
-    // Should the time have passed before the command runs, it deletes the fields itself; then it is given more.
+    // If the TTL has already passed when the command runs, the command deletes the fields itself.
+    // Retry with a longer TTL then.
     let has_expiry = |ms: &u32| {
         assert_eq!(client.integer(&format!("HSETEX h PX {ms} FIELDS {FIELDS}{pairs}")), 1);
         let mut event = || flat(&listener.reply().unwrap());
@@ -210,7 +213,7 @@ fn fields_that_expire_together_are_removed_in_small_steps_and_never_seen() {
     };
     assert!([200, 2000, 20_000].iter().any(has_expiry));
     until("they have expired", || client.integer("HEXISTS h f9999") == 0);
-    // These come last in the order of removal.
+    // These fields are the last to be removed.
     expect(
         &mut client,
         &[
@@ -233,8 +236,8 @@ fn fields_that_expire_together_are_removed_in_small_steps_and_never_seen() {
             ("HLEN h", "6"),
         ],
     );
-    // Each step publishes one event. With fewer steps this waits in vain.
-    let events = std::iter::repeat_with(|| flat(&listener.reply().expect("another step removes fields")));
+    // Each batch publishes one event. With fewer batches this times out.
+    let events = std::iter::repeat_with(|| flat(&listener.reply().expect("another batch of fields is removed")));
     assert_eq!(events.filter(|event| event.ends_with("hexpired")).take(FIELDS / 256).count(), FIELDS / 256);
 }
 

@@ -1,8 +1,9 @@
-//! Histories recorded by clients over sockets, through kills, restarts and pauses of the daemon: what they were answered is what
-//! one register per key could have answered, at every level of durability.
+//! Linearizability: clients record histories over sockets while the daemon crashes, restarts and
+//! pauses. The replies must be consistent with one register per key, at every durability level.
 //!
-//! Calls under way at a kill stay unknown: they may be found done later, but only once, and never before they were asked
-//! for. `CORERING_TEST_HISTORY_ROUNDS` sets how many lives the daemon has (default 5 for each level).
+//! An operation that is in flight at a crash has an unknown outcome: it may take effect later, but
+//! only once and never before its invocation. `CORERING_TEST_HISTORY_ROUNDS` sets how often the
+//! daemon is started (default 5 per level).
 
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, Ordering};
 use std::time::Duration;
@@ -21,7 +22,7 @@ fn rounds() -> u32 {
     std::env::var("CORERING_TEST_HISTORY_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(5)
 }
 
-/// The command of a call, and what its reply means.
+/// Returns the Redis command for an operation.
 fn command(prefix: &str, key: u64, op: Op) -> Vec<String> {
     let key = format!("{prefix}:{key}");
     let words: Vec<String> = match op {
@@ -30,7 +31,7 @@ fn command(prefix: &str, key: u64, op: Op) -> Vec<String> {
         Op::Delete => vec!["DEL".into(), key],
         Op::PutIf(Condition::Absent, value) => vec!["SET".into(), key, value.to_string(), "NX".into()],
         Op::PutIf(Condition::Present, value) => vec!["SET".into(), key, value.to_string(), "XX".into()],
-        Op::PutIf(Condition::Equal(_), _) => unreachable!("the load was told not to"),
+        Op::PutIf(Condition::Equal(_), _) => unreachable!("the workload has no comparisons"),
         Op::Incr(by) => vec!["INCRBY".into(), key, by.to_string()],
     };
     words
@@ -49,11 +50,11 @@ fn told(op: Op, reply: std::io::Result<Value>) -> Told<Ret> {
         (Op::Delete, Value::Integer(n)) => Ret::Existed(*n == 1),
         (Op::Incr(_), Value::Integer(n)) => Ret::Sum(*n),
         (_, Value::Error(text)) if text.starts_with(b"TRYAGAIN") => return Told::Refused,
-        _ => panic!("{op} was answered with {reply:?}"),
+        _ => panic!("unexpected reply to {op}: {reply:?}"),
     })
 }
 
-/// Call until the connection is gone. The keys begin with `prefix`.
+/// Runs operations until the connection fails or `stop` is set. The keys start with `prefix`.
 pub fn run_client(
     door: Door<'_>,
     prefix: &str,
@@ -80,7 +81,7 @@ pub fn run_client(
     recorder.into_calls()
 }
 
-/// Stops the world of the daemon for a while, and lets it go on.
+/// Pauses the daemon with SIGSTOP for a short time, then resumes it.
 fn pause(server: &Server, random: &mut fastrand::Rng) {
     server.signal("STOP");
     std::thread::sleep(Duration::from_millis(random.u64(5..60)));
@@ -108,7 +109,7 @@ fn run(flags: &[&str], seed: u64) {
                 std::thread::sleep(Duration::from_millis(random.u64(10..120)));
                 pause(&server, &mut random);
             }
-            // Killed while it runs, while it stands still, or asked to end.
+            // Shut down cleanly, crash while paused, or crash while running.
             match random.u32(..4) {
                 0 => assert!(server.stop().success()),
                 1 => {
@@ -120,9 +121,9 @@ fn run(flags: &[&str], seed: u64) {
             over.store(true, Ordering::Relaxed);
             clients.into_iter().for_each(|client| history.extend(client.join().unwrap()));
         });
-        assert!(answered.into_inner() > 0, "{flags:?}, seed {seed}, round {round}: nothing was answered");
+        assert!(answered.into_inner() > 0, "{flags:?}, seed {seed}, round {round}: no operation completed");
     }
-    // What is there at the end belongs to the history too.
+    // The final state is part of the history.
     let server = Server::start_in(&dir, flags);
     let mut client = server.client();
     let mut recorder = Recorder::new(clock, rounds() * CLIENTS);

@@ -1,6 +1,7 @@
-//! Peers that mean no good, or do not know better: bounded memory, and nobody else notices.
+//! Malicious and buggy clients: the server's memory stays bounded, and other clients are
+//! unaffected.
 //!
-//! Each test watches the server's memory and asks, as an ordinary client, whether it still answers.
+//! The tests measure the server's memory and check with an ordinary client that it still responds.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -13,12 +14,13 @@ use crate::common::{Client, Server, until};
 
 const MIB: u64 = 1 << 20;
 
-/// An ordinary client's round trip must not take this long, whatever others do. The machine is shared: this is far
-/// above what it takes, and far below what a client would take for a hang.
+/// Upper bound on an ordinary client's round trip, whatever other clients do. The machine is
+/// shared, so the bound is far above the usual latency and far below what a client would consider a
+/// hang.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 fn still_answers(server: &mut Server, what: &str) {
-    assert!(server.is_running(), "{what}: it ended:\n{}", server.log_text());
+    assert!(server.is_running(), "{what}: the server exited:\n{}", server.log_text());
     let began = Instant::now();
     let mut client = server.client();
     assert_eq!(client.words("PING"), Value::Simple(b"PONG".to_vec()), "{what}");
@@ -27,7 +29,8 @@ fn still_answers(server: &mut Server, what: &str) {
     assert!(began.elapsed() < PATIENCE, "{what}: an ordinary client waited {:?}", began.elapsed());
 }
 
-/// Send until the server closes or stops reading; whatever it says is read away.
+/// Sends `piece` repeatedly, up to `total` bytes or until the server closes or stops reading.
+/// Returns what the server sent.
 fn pour(server: &Server, piece: &[u8], total: usize) -> Vec<u8> {
     let mut client = server.client();
     client.stream().set_write_timeout(Some(Duration::from_millis(500))).unwrap();
@@ -63,7 +66,7 @@ fn malformed_streams_end_with_an_error_and_hold_nothing() {
     for (what, piece, total, expected) in cases {
         for _ in 0..5 {
             let said = String::from_utf8_lossy(&pour(&server, piece, total)).into_owned();
-            // A reset may take the error with it, once we sent what was never read.
+            // If the server closes with unread input, the reset may discard the error reply.
             assert!(said.is_empty() || said.contains(expected), "{what}: {said}");
         }
         still_answers(&mut server, what);
@@ -79,7 +82,7 @@ fn announced_lengths_reserve_no_memory() {
     let mut peers = Vec::new();
     for _ in 0..500 {
         let mut peer = server.client();
-        // A value of 60 MiB, and a request of a million arguments, of which nothing comes.
+        // Announce a 60 MiB value and a request with a million arguments, but never send them.
         peer.send_raw(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$62914560\r\nabc").unwrap();
         peers.push(peer);
         let mut peer = server.client();
@@ -104,10 +107,10 @@ fn a_value_over_the_limit_is_not_gathered() {
     }
     let grown = server.rss().saturating_sub(before);
     client.send_raw(b"\r\n").unwrap();
-    let Value::Error(text) = client.reply().unwrap() else { panic!("it was taken") };
+    let Value::Error(text) = client.reply().unwrap() else { panic!("the oversized value was accepted") };
     assert!(text.starts_with(b"ERR the value has 402653184 bytes"), "{}", text.escape_ascii());
     assert_eq!(client.words("PING"), Value::Simple(b"PONG".to_vec()));
-    assert!(grown < 16 * MIB, "it held {} KiB of it", grown / 1024);
+    assert!(grown < 16 * MIB, "the server buffered {} KiB of the value", grown / 1024);
 }
 
 #[test]
@@ -117,14 +120,14 @@ fn strangers_hold_little_before_their_password() {
     let mut peers = Vec::new();
     for i in 0..1000 {
         let mut peer = server.client();
-        // As much of a request as each kind may have.
+        // Send the largest allowed partial request of each kind.
         let bytes = match i % 3 {
             0 => [b"*10\r\n".as_slice(), &[b"$16384\r\n".as_slice(), &[b'x'; 16384], b"\r\n"].concat().repeat(9)]
                 .concat(),
             1 => vec![b'x'; 16 << 10],
             _ => [b"*1".as_slice(), &[b'1'; 10 << 10]].concat(),
         };
-        // It may be refused and closed while we send.
+        // The server may reject the request and close while we send.
         let _ = peer.send_raw(&bytes);
         peers.push(peer);
     }
@@ -132,7 +135,7 @@ fn strangers_hold_little_before_their_password() {
     client.ok("AUTH secret");
     client.ok("SET k v");
     let grown = server.rss().saturating_sub(before);
-    assert!(grown < 120 * MIB, "1000 strangers took {} KiB", grown / 1024);
+    assert!(grown < 120 * MIB, "1000 unauthenticated clients took {} KiB", grown / 1024);
     assert!(server.is_running());
 }
 
@@ -145,13 +148,13 @@ fn who_never_reads_is_let_go_and_holds_little() {
     let mut peers: Vec<Client> = (0..20).map(|_| server.client()).collect();
     for peer in &mut peers {
         peer.stream().set_write_timeout(Some(Duration::from_millis(200))).unwrap();
-        // 400 MiB of replies asked for by each, and none read.
+        // Each client requests 400 MiB of replies and reads none.
         let _ = peer.send_raw(&encode(&["GET", "big"]).repeat(400));
     }
     let mut most = 0;
     let began = Instant::now();
     loop {
-        still_answers(&mut server, "beside those who never read");
+        still_answers(&mut server, "with clients that never read");
         most = most.max(server.rss().saturating_sub(before));
         let connected = client.text("CLIENT LIST").lines().count();
         if connected == 1 {
@@ -163,7 +166,7 @@ fn who_never_reads_is_let_go_and_holds_little() {
     assert!(began.elapsed() > Duration::from_millis(1500), "they had two seconds");
     assert!(most < 20 * 4 * MIB, "20 of them took {} KiB", most / 1024);
     for peer in &mut peers {
-        // What was under way comes, and then the end.
+        // The data in flight arrives, and then the connection closes.
         let mut taken = 0;
         let mut buffer = vec![0; 1 << 20];
         loop {
@@ -186,7 +189,8 @@ fn a_slow_reader_gets_everything() {
     client.call(&["SET", "k", &value]);
     client.send_raw(&encode(&["GET", "k"]).repeat(100)).unwrap();
     for _ in 0..100 {
-        // Slower than the server by far, and over the time that one who takes nothing would have.
+        // Read much more slowly than the server writes, and for longer than the timeout for a
+        // client that reads nothing.
         std::thread::sleep(Duration::from_millis(50));
         assert_eq!(client.reply().unwrap().as_bytes().unwrap().len(), value.len());
     }
@@ -234,16 +238,16 @@ fn half_requests_and_sudden_ends() {
     for cut in 0..whole.len() {
         let mut stream = TcpStream::connect(("127.0.0.1", server.port)).unwrap();
         stream.write_all(&whole[..cut]).unwrap();
-        // Closed with replies unread: the server is told by a reset.
+        // Closing with unread replies sends the server a reset.
     }
-    still_answers(&mut server, "after sudden ends");
+    still_answers(&mut server, "after abrupt disconnects");
     connected_becomes(&server, 1);
 }
 
 #[test]
 fn thousands_of_idle_connections() {
     let mut server = Server::start(&["--durability", "none"]);
-    // Twice as many descriptors as connections are in use here: ours and the server's.
+    // Each connection uses two descriptors: ours and the server's.
     let limit = rlimit::increase_nofile_limit(20_000).unwrap();
     let count = 5000.min(limit as usize - 200);
     still_answers(&mut server, "before");
@@ -265,7 +269,8 @@ fn thousands_of_idle_connections() {
     connected_becomes(&server, 1);
 }
 
-/// Until the server counts so many, of which one is who asks: an end of a connection reaches it a while after the client's.
+/// Waits until the server reports `count` clients, including the polling one. The server sees a
+/// disconnect only after a delay.
 fn connected_becomes(server: &Server, count: usize) {
     let mut client = server.client();
     let line = format!("connected_clients:{count}\r\n");

@@ -1,4 +1,4 @@
-//! Starting, stopping, and what the program says when it cannot.
+//! Process lifecycle: startup, shutdown, startup errors, logs, metrics and the command-line tools.
 
 use std::io::{Read, Write};
 use std::os::unix::net::{UnixDatagram, UnixStream};
@@ -51,7 +51,7 @@ fn a_stop_answers_what_was_taken() {
             bytes.extend(crate::common::client::encode(&["SET", &format!("k{i}"), "v"]));
         }
         client.send_raw(&bytes).unwrap();
-        // Wait for the first answer, so that the server is in the midst of it.
+        // Wait for the first reply, so that the server is in the middle of the pipeline.
         assert_eq!(client.reply().unwrap(), Value::Simple(b"OK".to_vec()));
         server.signal(signal);
         let mut answered = 1;
@@ -62,17 +62,18 @@ fn a_stop_answers_what_was_taken() {
         let log = server.log_text();
         assert!(log.contains("stopped; everything is on disk"), "{log}");
         drop(idle);
-        // Each answer was for a write that is there.
+        // Every acknowledged write is present.
         let dir = server.dir().to_path_buf();
         let again = Server::start_in(&dir, &[]);
         let mut client = again.client();
         for i in 0..answered {
-            assert_eq!(client.text(&format!("GET k{i}")), "v", "answered {answered}");
+            assert_eq!(client.text(&format!("GET k{i}")), "v", "{answered} were acknowledged");
         }
     }
 }
 
-/// Nobody reads before the stop, and each client has asked for one reply more than the one before it: the last one of some of them waits for room.
+/// No client reads before the shutdown. Each requests one more reply than the previous one, so for
+/// some of them the last reply waits for socket buffer space.
 #[test]
 fn a_stop_waits_until_what_was_answered_is_taken() {
     let home = tempfile::tempdir().unwrap();
@@ -87,7 +88,7 @@ fn a_stop_waits_until_what_was_answered_is_taken() {
             stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
             for _ in 0..requests {
                 stream.write_all(b"GET k\r\n").unwrap();
-                // One at a time, so that each has a reply of its own.
+                // Send one at a time, so that each reply is written separately.
                 std::thread::sleep(Duration::from_micros(100));
             }
             stream
@@ -101,19 +102,19 @@ fn a_stop_waits_until_what_was_answered_is_taken() {
         line.parse::<usize>().unwrap()
     };
     let mut last = commands();
-    // Two looks in a row see no other than themselves.
-    until("all that is taken was taken", || {
+    // Wait until no command other than INFO runs between two polls.
+    until("the server reads no more requests", || {
         std::thread::sleep(Duration::from_millis(50));
         let before = std::mem::replace(&mut last, commands());
         last == before + 1
     });
-    // Without `SET` and the looks.
+    // Subtract the `SET` and the polls.
     let gets = last - 1 - looks;
     server.signal("TERM");
     std::thread::sleep(Duration::from_millis(300));
     let read = |stream: &mut UnixStream| {
         let mut bytes = Vec::new();
-        // Where requests were not taken any more, the end is a reset.
+        // If the server left requests unread, the connection ends with a reset.
         _ = stream.read_to_end(&mut bytes);
         assert_eq!(bytes.len() % reply, 0, "half a reply");
         bytes.len() / reply
@@ -159,7 +160,7 @@ fn status_and_text(output: &Output) -> (i32, String) {
     (status(output), errors(output))
 }
 
-/// The kernel lets go of a killed server's sockets a little after its process has gone.
+/// The kernel releases a killed server's sockets shortly after the process has exited.
 #[test]
 fn who_follows_a_killed_server_has_its_port() {
     let mut first = Server::start(&["--shards", "2"]);
@@ -179,8 +180,8 @@ fn who_follows_a_killed_server_has_its_port() {
             .spawn()
             .unwrap();
         let mut next = Guarded(next);
-        until("an answer of the next server", || {
-            assert_eq!(next.0.try_wait().unwrap(), None, "it was refused the port");
+        until("the next server replies", || {
+            assert_eq!(next.0.try_wait().unwrap(), None, "the server could not bind the port");
             Client::try_connect(port).is_ok_and(|mut client| client.try_call(&["PING"]).is_ok())
         });
         clients = ask_and_leave();
@@ -229,7 +230,7 @@ fn settings_come_from_file_environment_and_flags() {
     let info = client.text("INFO server");
     assert!(info.contains("redis_version:7.9.9\r\n") && info.contains("corering_name:ring\r\n"), "{info}");
     assert!(info.contains(&format!("tcp_port:{}\r\n", server.port)), "{info}");
-    assert_eq!(server.log_text(), "", "nothing of the level warn happened");
+    assert_eq!(server.log_text(), "", "nothing was logged at level warn");
 }
 
 #[test]
@@ -239,7 +240,7 @@ fn a_unix_socket_and_its_file() {
     let mut server = Server::start(&["--unixsocket", path.to_str().unwrap(), "--unixsocketperm", "750"]);
     let mode = std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(&path).unwrap().permissions());
     assert_eq!(mode & 0o777, 0o750);
-    // Connections are spread over the shards by whoever accepts first; each of them answers.
+    // A connection goes to whichever shard accepts it first. Every shard must reply.
     for _ in 0..20 {
         let mut stream = UnixStream::connect(&path).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
@@ -248,7 +249,7 @@ fn a_unix_socket_and_its_file() {
         assert!(text.contains("flags=U") && text.contains(&format!("{}:0", path.display())), "{text}");
     }
     assert!(server.stop().success());
-    assert!(!path.exists(), "the file goes with the server");
+    assert!(!path.exists(), "the socket file is removed at shutdown");
 }
 
 #[test]
@@ -302,7 +303,8 @@ fn systemd_hears_ready_and_stopping_and_alive() {
     let path = home.path().join("notify");
     let socket = UnixDatagram::bind(&path).unwrap();
     socket.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
-    // The service manager says which process it watches; the shell becomes that process.
+    // The service manager names the watched process in WATCHDOG_PID. The shell becomes that process
+    // by `exec`.
     let child = Command::new("sh")
         .args(["-c", "WATCHDOG_PID=$$ exec \"$0\" serve --port 0 --dir \"$1\"", env!("CARGO_BIN_EXE_corering")])
         .arg(home.path().join("data"))
@@ -316,7 +318,7 @@ fn systemd_hears_ready_and_stopping_and_alive() {
     let hear = |wanted: &str| {
         let mut buffer = [0; 4096];
         loop {
-            let n = socket.recv(&mut buffer).unwrap_or_else(|error| panic!("{wanted} was not said: {error}"));
+            let n = socket.recv(&mut buffer).unwrap_or_else(|error| panic!("{wanted} was not sent: {error}"));
             let said = String::from_utf8_lossy(&buffer[..n]).into_owned();
             if said.lines().any(|line| line == wanted) {
                 return;
@@ -333,7 +335,7 @@ fn systemd_hears_ready_and_stopping_and_alive() {
 #[test]
 fn a_second_signal_does_not_wait() {
     let mut server = Server::start(&["--shutdown-timeout", "30"]);
-    // A client that takes no replies keeps the first signal waiting.
+    // A client that reads no replies delays the graceful shutdown.
     let mut client = server.client();
     client.call(&["SET", "big", &"x".repeat(8 << 20)]);
     for _ in 0..20 {
@@ -400,18 +402,18 @@ fn stat_shows_what_a_running_server_does_as_long_as_somebody_reads() {
     assert_eq!(corering_into(nobody(), &live("1000000")), 0);
 }
 
-/// Where nobody reads any more, as behind `| head -1`.
+/// Returns a pipe whose reader is closed, as after `| head -1`.
 fn nobody() -> Stdio {
     std::io::pipe().unwrap().1.into()
 }
 
-/// The status of the program that writes there.
+/// Runs the program with this stdout and returns its exit code.
 fn corering_into(stdout: Stdio, args: &[&str]) -> i32 {
     let program = Command::new(env!("CARGO_BIN_EXE_corering")).args(args).stdout(stdout).status();
-    program.unwrap().code().expect("it ends by itself")
+    program.unwrap().code().expect("no signal killed the process")
 }
 
-/// A file in a directory of that name.
+/// Finds a file below `dir` whose parent directory is named `parent`.
 fn find_file(dir: &Path, parent: &str) -> std::path::PathBuf {
     let mut dirs = vec![dir.to_path_buf()];
     while let Some(dir) = dirs.pop() {
@@ -464,7 +466,7 @@ fn the_benchmark_counts_what_it_did() {
             );
         }
     }
-    // 500 keys written by the fill, and the counters beside them.
+    // The 500 preloaded keys, plus the counters.
     let mut client = server.client();
     let counters = client.words("KEYS n:*").as_array().unwrap().len() as i64;
     assert_eq!(client.integer("DBSIZE"), 500 + counters);
@@ -473,7 +475,7 @@ fn the_benchmark_counts_what_it_did() {
     assert_eq!(status(&corering(&["bench", "--socket", "127.0.0.1:1", "--ops", "1"])), 1);
 }
 
-/// One request to a port that speaks HTTP; the status line and the body.
+/// Sends one HTTP request. Returns the status line and the body.
 fn http(port: u16, request: &str) -> (String, String) {
     let mut stream = std::net::TcpStream::connect(("127.0.0.1", port)).unwrap();
     stream.write_all(request.as_bytes()).unwrap();
@@ -505,10 +507,10 @@ fn prometheus_is_answered() {
     assert_eq!(value("corering_connected_clients "), 1.0);
     assert!(value("corering_writes_total{shard=\"0\"} ") + value("corering_writes_total{shard=\"1\"} ") >= 100.0);
     let all = value("corering_write_stage_seconds_count{stage=\"applied\"} ");
-    // One in 32 is timed.
+    // One write in 32 is timed.
     assert!(all >= 1.0 && value("corering_write_stage_seconds_bucket{stage=\"applied\",le=\"+Inf\"} ") == all);
     assert!(value("process_resident_memory_bytes ") > 1e6);
-    // Each line is a sample or says what one means, and no metric comes twice.
+    // Every line is a sample or a comment, and no series appears twice.
     let mut seen = std::collections::BTreeSet::new();
     for line in body.lines().filter(|line| !line.starts_with('#')) {
         let (name, value) = line.rsplit_once(' ').unwrap();
@@ -517,12 +519,12 @@ fn prometheus_is_answered() {
     assert_eq!(http(port, "GET / HTTP/1.0\r\n\r\n").0, "HTTP/1.1 404 Not Found");
     assert_eq!(http(port, "POST /metrics HTTP/1.0\r\n\r\n").0, "HTTP/1.1 405 Method Not Allowed");
     assert_eq!(http(port, "HEAD /metrics HTTP/1.0\r\n\r\n").1, "");
-    // Whoever says nothing holds up nobody.
+    // A client that sends nothing does not block others.
     let _silent = std::net::TcpStream::connect(("127.0.0.1", port)).unwrap();
     assert_eq!(http(port, "GET /metrics HTTP/1.0\r\n\r\n").0, "HTTP/1.1 200 OK");
 }
 
-/// Where it does, a `SET` of a new key takes half as long again.
+/// Keeping key order makes a `SET` of a new key 50% slower.
 #[test]
 fn a_server_keeps_no_key_order_until_a_client_scans() {
     const SORTS: &str = "memory is kept in key order";

@@ -1,8 +1,9 @@
-//! Locks raced for over sockets: leases that run out while their holders write, holders and servers that are stopped beyond a lease
-//! and woken, and histories of takes and releases through kills and pauses of the server.
+//! Lock races over sockets: leases that expire while their holders write, holders and servers that
+//! are paused beyond a lease and resumed, and histories of acquires and releases across server
+//! crashes and pauses.
 //!
-//! `CORERING_TEST_FENCE_RACES` sets how many leases run out (default 2000), `CORERING_TEST_HISTORY_ROUNDS` how many lives the server of the
-//! history has (default 5).
+//! `CORERING_TEST_FENCE_RACES` sets how many leases expire (default 2000).
+//! `CORERING_TEST_HISTORY_ROUNDS` sets how often the history test restarts its server (default 5).
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
@@ -25,7 +26,7 @@ fn open(client: &mut Client, options: &str) -> (String, String) {
     (text(0), text(1))
 }
 
-/// The token of a grant, or the first word of a refusal.
+/// Returns the fencing token of a grant, or the error code of a refusal.
 fn token(reply: &Value) -> Result<i64, String> {
     match reply.as_array() {
         Some([token, _]) => Ok(token.as_integer().unwrap()),
@@ -38,7 +39,7 @@ fn code(reply: &Value) -> String {
     String::from_utf8_lossy(reply.as_bytes().unwrap()).split(' ').next().unwrap().to_owned()
 }
 
-/// Appends a token to a list of its name's, kept as text: what a guarded write does to data.
+/// Builds a guarded write that appends the token to the lock's data key, a list in text form.
 fn guarded(name: &str, token: i64) -> Vec<String> {
     ["GUARD", name, &token.to_string(), "APPEND", &format!("{{{name}}}data"), &format!("{token} ")]
         .map(str::to_owned)
@@ -47,7 +48,8 @@ fn guarded(name: &str, token: i64) -> Vec<String> {
 
 const NAMES: u64 = 100;
 
-/// Leases of a few milliseconds on many names over one connection, and writes under them while they end; behind each a rival.
+/// Takes leases of a few milliseconds on many locks over one connection, and writes under them
+/// while they expire. A rival then acquires each lock.
 fn rounds(port: u16, thread: u64, rounds: u64, fenced: &AtomicU64) {
     let (mut holder, mut rival) = (Client::connect(port), Client::connect(port));
     open(&mut holder, "TTL 600000 BIND 0");
@@ -61,7 +63,8 @@ fn rounds(port: u16, thread: u64, rounds: u64, fenced: &AtomicU64) {
             holder.send(&["LOCK.ACQUIRE", name, "LEASE", &lease.to_string(), level]).unwrap();
         }
         let tokens: Vec<i64> = names.iter().map(|_| token(&holder.reply().unwrap()).unwrap()).collect();
-        // The rival waits for one after the other; the leases end while it does, and behind each grant the old holder writes.
+        // The holder keeps writing while its leases expire. The rival then acquires the locks one
+        // by one, and the old holder writes after each grant.
         let began = Instant::now();
         while began.elapsed() < Duration::from_millis(u64::from(lease) + 3) {
             let n = random.usize(..names.len());
@@ -72,20 +75,20 @@ fn rounds(port: u16, thread: u64, rounds: u64, fenced: &AtomicU64) {
         }
         for (name, stale) in names.iter().zip(&tokens) {
             rival.send(&["LOCK.ACQUIRE", name, "BLOCK", level]).unwrap();
-            // Asked for while the next grant is under way.
+            // Sent while the next grant is in progress.
             holder.send(&guarded(name, *stale)).unwrap();
             let next = token(&rival.reply().unwrap()).unwrap();
             assert!(next > *stale);
             let during = holder.reply().unwrap();
             assert!(matches!(during, Value::Integer(_)) || code(&during) == "FENCED", "{during:?}");
-            // Asked for after it was heard of.
+            // Sent after the grant was acknowledged.
             assert_eq!(code(&holder.call(&guarded(name, *stale))), "FENCED");
             fenced.fetch_add(1, Ordering::Relaxed);
             assert!(matches!(rival.call(&guarded(name, next)), Value::Integer(_)));
             assert_eq!(rival.call(&["LOCK.RELEASE", name, level]), Value::Integer(0));
         }
     }
-    // No write of an earlier token behind one of a later.
+    // No write with an older token follows a write with a newer one.
     for n in 0..NAMES {
         let data = holder.text(&format!("GET {{t{thread}:{n}}}data"));
         let written: Vec<i64> = data.split_whitespace().map(|token| token.parse().unwrap()).collect();
@@ -104,19 +107,21 @@ fn no_write_of_a_stale_holder_gets_in_over_sockets() {
             scope.spawn(move || rounds(port, thread, each, fenced));
         }
     });
-    println!("{} leases ran out, no stale write in", fenced.load(Ordering::Relaxed));
+    println!("{} leases expired, and no stale write was accepted", fenced.load(Ordering::Relaxed));
     assert!(fenced.into_inner() >= races);
 }
 
 const ROLE: &str = "CORERING_TEST_HOLDER_PORT";
 
-/// Not a test by itself: the process that [`a_holder_that_was_stopped_beyond_its_lease_is_fenced`] starts, stops and wakes. It takes
-/// the lock when told to on its standard input, and says what becomes of each write that it is told to make.
+/// Not a test by itself: the child process that
+/// [`a_holder_that_was_stopped_beyond_its_lease_is_fenced`] starts, pauses and resumes. It acquires
+/// the lock, then runs each command from standard input and prints the outcome.
 #[test]
 fn holder_in_a_process_of_its_own() {
     let Some(port) = std::env::var(ROLE).ok().and_then(|port| port.parse().ok()) else { return };
     let mut client = Client::connect(port);
-    // Bound: the server keeps the session alive as long as the connection stands, which it does while this process is stopped.
+    // The session is bound, so the server keeps it alive while the connection is open. The
+    // connection stays open while this process is paused.
     open(&mut client, "TTL 600000 BIND 0");
     let held = token(&client.words("LOCK.ACQUIRE stopped LEASE 300")).unwrap();
     eprintln!("holds {held}");
@@ -160,7 +165,7 @@ fn a_holder_that_was_stopped_beyond_its_lease_is_fenced() {
             writeln!(orders, "{order}").unwrap();
             lines.next().unwrap().unwrap()
         };
-        // On a busy machine even this may come too late; then it is refused.
+        // On a busy machine even the first write may come after the lease has expired.
         let first = tell("write");
         assert!(first == "done" || first == "FENCED", "{first}");
         let signal = |name: &str| {
@@ -168,17 +173,17 @@ fn a_holder_that_was_stopped_beyond_its_lease_is_fenced() {
             assert!(done.success());
         };
         signal("STOP");
-        // Served when lease and margin are over, though nobody renewed, released or hung up.
+        // Granted once the lease and the margin have passed, without a release or a disconnect.
         let fresh = token(&next.words("LOCK.ACQUIRE stopped BLOCK")).unwrap();
         assert!(fresh > stale);
         assert!(matches!(next.call(&guarded("stopped", fresh)), Value::Integer(_)));
         signal("CONT");
-        // It wakes and goes on as if nothing had happened.
+        // The holder resumes, unaware that it was paused.
         assert_eq!(tell("write"), "FENCED", "round {round}");
         assert_eq!(tell("renew"), "NOTHELD");
         assert_eq!(tell("release"), "NOTHELD");
         assert_eq!(next.integer("LOCK.RELEASE stopped"), 0);
-        assert_eq!(tell("write"), "FENCED", "nobody holds it, and yet");
+        assert_eq!(tell("write"), "FENCED", "the token stays fenced while the lock is free");
     }
 }
 
@@ -192,7 +197,8 @@ fn a_server_that_was_stopped_beyond_a_lease_wakes_to_its_end() {
         let stale = token(&old.words("LOCK.ACQUIRE l LEASE 100")).unwrap();
         next.send(&["LOCK.ACQUIRE", "l", "BLOCK"]).unwrap();
         server.signal("STOP");
-        // They lie in its socket when it wakes: one that came too late, and nothing that revives.
+        // Both requests are in the socket when the server resumes. The write is too late, and the
+        // renewal must not revive the lease.
         old.send(&guarded("l", stale)).unwrap();
         old.send(&["LOCK.RENEW", "l"]).unwrap();
         std::thread::sleep(Duration::from_millis(250));
@@ -206,12 +212,12 @@ fn a_server_that_was_stopped_beyond_a_lease_wakes_to_its_end() {
     }
 }
 
-/// The value of a lock that nobody holds.
+/// The register value of a free lock.
 const FREE: i64 = -1;
 const LOCKS: u64 = 3;
 
-/// Take and release until the server is gone. Each session is a number of its own; one whose request was not answered is ended in
-/// the next life.
+/// Acquires and releases locks until the connection fails. Each session has a unique number and is
+/// added to `leftover_sessions`, to be killed after the restart.
 fn takes(
     port: u16,
     clock: Monotonic,
@@ -245,7 +251,7 @@ fn takes(
                     held[key as usize] = true;
                     Told::Answer(Ret::Taken(true))
                 }
-                // Others stand in line for it: that says nothing of who holds it.
+                // A refusal can be due to queued waiters, so it says nothing about the holder.
                 Err(code) if ["LOCKED", "LOCKTIMEOUT", "DEADLOCK", "TRYAGAIN"].contains(&code.as_str()) => {
                     Told::Refused
                 }
@@ -278,7 +284,7 @@ fn takes_and_releases_are_linearizable_through_kills_and_pauses() {
     let lives = asked("CORERING_TEST_HISTORY_ROUNDS", 5) as u32;
     for life in 0..=lives {
         let mut server = Server::start_in(&dir, &["--shards", "2"]);
-        // What the sessions of the life before held still, is let go now, once for each lock.
+        // Release whatever the previous round's sessions still hold. Record one operation per lock.
         let mut killer = server.client();
         for (id, number) in left.drain(..) {
             let mut open: Vec<_> = (0..LOCKS).map(|_| Recorder::new(clock, 1000)).collect();
@@ -286,11 +292,11 @@ fn takes_and_releases_are_linearizable_through_kills_and_pauses() {
                 recorder.ask(key, Op::PutIf(Condition::Equal(number), FREE));
             }
             killer.ok(&format!("SESSION.KILL {id}"));
-            // Whether it held them is not known; what follows shows it.
+            // The outcomes stay unknown. Later operations show whether the session held the locks.
             open.into_iter().for_each(|recorder| history.extend(recorder.into_calls()));
         }
         if life == lives {
-            // All are free now: each can be had at once.
+            // All locks are free now, so each can be acquired immediately.
             open(&mut killer, "");
             for key in 0..LOCKS {
                 recorder.ask(key, Op::PutIf(Condition::Equal(FREE), 0));

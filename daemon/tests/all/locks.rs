@@ -1,4 +1,4 @@
-//! Locks and sessions as Redis clients use them: over sockets, with clients and servers that die.
+//! Locks and sessions as Redis clients use them: over sockets, with client and server crashes.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use corering_resp::Value;
 use crate::common::client::encode;
 use crate::common::{Client, Server, until};
 
-/// A session's id and secret.
+/// Opens a session and returns its id and secret.
 fn open(client: &mut Client, options: &str) -> (String, String) {
     let reply = client.words(&format!("SESSION.OPEN {options}"));
     let text = |i: usize| {
@@ -21,7 +21,7 @@ fn open(client: &mut Client, options: &str) -> (String, String) {
     (text(0), text(1))
 }
 
-/// Token and count.
+/// Parses a grant into its fencing token and hold count.
 fn grant(reply: &Value) -> (i64, i64) {
     match reply.as_array() {
         Some([token, count]) => (token.as_integer().unwrap(), count.as_integer().unwrap()),
@@ -34,14 +34,14 @@ fn acquire(client: &mut Client, line: &str) -> (i64, i64) {
     grant(&reply)
 }
 
-/// The first word of an error.
+/// Runs a command that must fail, and returns its error code.
 fn code(client: &mut Client, line: &str) -> String {
     let reply = client.words(line);
     assert!(reply.is_error(), "{line}: {reply:?}");
     String::from_utf8_lossy(reply.as_bytes().unwrap()).split(' ').next().unwrap().to_owned()
 }
 
-/// The value of a field, in either protocol.
+/// Returns a field of a map reply in RESP2 or RESP3.
 fn field<'a>(value: &'a Value, name: &str) -> &'a Value {
     let is = |key: &Value| key.as_bytes() == Some(name.as_bytes());
     let found = match value {
@@ -83,7 +83,7 @@ fn two_clients_share_a_lock_by_turns() {
     assert_eq!(grant(&down), (second, 1));
     acquire(&mut a, "l SHARED");
     assert_eq!(code(&mut a, "LOCK.ACQUIRE l"), "LOCKED");
-    // Who ends a session ends its holds.
+    // Both sessions hold the lock in shared mode.
     assert_eq!(len(&mut a, "l", "holders"), 2);
 }
 
@@ -98,11 +98,11 @@ fn waiters_are_served_in_the_order_in_which_they_came_and_hold_up_nobody() {
         let mut client = server.client();
         open(&mut client, "");
         client.send(&["LOCK.ACQUIRE", "l", "BLOCK"]).unwrap();
-        // What is sent behind a wait is run behind it.
+        // A request pipelined after a blocking acquire runs after it.
         client.send(&["ECHO", "later"]).unwrap();
         waiters.push(client);
-        // On the same shard everybody else is served meanwhile.
-        until("the waiter stands in line", || len(&mut holder, "l", "waiting") == i + 1);
+        // Other clients of the same shard are still served.
+        until("the waiter is queued", || len(&mut holder, "l", "waiting") == i + 1);
         holder.ok("SET k v");
     }
     assert!(holder.text("INFO clients").contains("blocked_clients:12"));
@@ -142,7 +142,7 @@ fn a_connection_that_ends_while_it_waits_leaves_the_line() {
     until("the killed one has left", || len(&mut holder, "l", "waiting") == 1);
     holder.integer("LOCK.RELEASE l");
     let (_, count) = grant(&stays.reply().unwrap());
-    assert_eq!(count, 1, "the others' waits left nothing");
+    assert_eq!(count, 1, "the cancelled waits added no holds");
     assert_eq!(stays.integer("LOCK.RELEASE l"), 0);
     assert_eq!(len(&mut holder, "l", "holders"), 0);
 }
@@ -152,14 +152,14 @@ fn a_bound_session_ends_with_its_connection_unless_it_is_taken_over() {
     let server = Server::start(&["--shards", "2"]);
     let mut other = server.client();
     open(&mut other, "");
-    // At once.
+    // Without a grace period the session ends immediately.
     let mut client = server.client();
     open(&mut client, "TTL 600000 BIND 0");
     acquire(&mut client, "l");
     other.send(&["LOCK.ACQUIRE", "l", "BLOCK"]).unwrap();
     drop(client);
     grant(&other.reply().unwrap());
-    // Taken over in its grace, by USE and by KEEPALIVE.
+    // USE and KEEPALIVE take the session over during its grace period.
     for takes in ["SESSION.USE", "SESSION.KEEPALIVE"] {
         let mut client = server.client();
         let (id, secret) = open(&mut client, "TTL 600000 BIND 300");
@@ -172,7 +172,7 @@ fn a_bound_session_ends_with_its_connection_unless_it_is_taken_over() {
         other.ok(&format!("SESSION.CLOSE {id} {secret}"));
         assert_eq!(len(&mut other, takes, "holders"), 0);
     }
-    // Who bound it last is whom it lives by, on whichever shard's thread.
+    // The session follows the connection that bound it last, on any shard's thread.
     for _ in 0..4 {
         let (mut first, mut second) = (server.client(), server.client());
         let (id, secret) = open(&mut first, "TTL 600000 BIND 0");
@@ -185,7 +185,7 @@ fn a_bound_session_ends_with_its_connection_unless_it_is_taken_over() {
         drop(second);
         until("its lock is free", || len(&mut other, "moved", "holders") == 0);
     }
-    // It is kept alive as long as the connection lives, and no longer.
+    // The session is kept alive exactly as long as its connection.
     let mut client = server.client();
     let (id, _) = open(&mut client, "TTL 2000 BIND 100");
     std::thread::sleep(Duration::from_millis(2600));
@@ -209,7 +209,8 @@ fn a_killed_process_holds_nothing_and_waits_for_nothing() {
     let mut other = server.client();
     open(&mut other, "");
     acquire(&mut other, "wanted");
-    // A process of its own that holds one lock and waits for another, and then cannot say goodbye.
+    // A separate process that holds one lock, waits for another, and is then killed without
+    // cleanup.
     let script = format!(
         "exec 3<>/dev/tcp/127.0.0.1/{}; printf 'SESSION.OPEN BIND 0\\r\\nLOCK.ACQUIRE held\\r\\nLOCK.ACQUIRE wanted BLOCK\\r\\n' >&3; \
          exec sleep 600",
@@ -223,7 +224,7 @@ fn a_killed_process_holds_nothing_and_waits_for_nothing() {
     child.0.kill().unwrap();
     child.0.wait().unwrap();
     acquire(&mut other, "held WAIT 10000");
-    until("nobody waits", || len(&mut other, "wanted", "waiting") == 0);
+    until("the waiter has left", || len(&mut other, "wanted", "waiting") == 0);
     assert_eq!(other.integer("LOCK.RELEASE wanted"), 0);
     assert_eq!(len(&mut other, "wanted", "holders"), 0);
 }
@@ -235,7 +236,7 @@ fn locks_and_tokens_outlive_a_killed_server() {
     let mut last = 0;
     let mut held: Option<(String, String, i64)> = None;
     for round in 0..4 {
-        // The number of shards is the database's.
+        // The shard count is a property of the database.
         let mut server = Server::start_in(&dir, &["--shards", "2"]);
         let mut client = server.client();
         if let Some((id, secret, token)) = &held {
@@ -392,18 +393,18 @@ fn a_guard_refuses_a_stale_holder_whatever_it_writes() {
     let Value::Bulk(dump) = old.call(&["DUMP", "k"]) else { panic!("there is no k") };
     let token = stale.to_string();
     let restore = [&b"GUARD"[..], b"l", token.as_bytes(), b"RESTORE", b"n", b"0", &dump];
-    let Value::Error(refused) = old.call(&restore) else { panic!("RESTORE went past the guard") };
+    let Value::Error(refused) = old.call(&restore) else { panic!("RESTORE bypassed the guard") };
     assert!(refused.starts_with(b"FENCED"), "{}", String::from_utf8_lossy(&refused));
     assert_eq!(old.text("GET k"), "mine");
     assert_eq!(old.integer("EXISTS n m"), 0);
     assert_eq!(old.integer("PTTL k"), -1);
-    // Every command that writes keys by name is among them: nothing goes past the guard.
+    // The list covers every command that writes named keys, so none bypasses the guard.
     let names = old.words("COMMAND LIST FILTERBY ACLCAT write");
     for name in names.as_array().unwrap() {
         let name = String::from_utf8(name.as_bytes().unwrap().to_vec()).unwrap().to_ascii_uppercase();
         let name = name.split('|').next().unwrap();
         let tried = name.starts_with("RESTORE") || writes.iter().any(|write| write.split(' ').next() == Some(name));
-        // A transaction step by step has guards of its own.
+        // Interactive transactions have their own guards.
         let of_transactions = name.starts_with("TX.");
         let waits = name.starts_with('B') && !name.starts_with("BIT") || name == "XREADGROUP";
         let of_locks = name.starts_with("LOCK.") || name.starts_with("SESSION.");
@@ -416,7 +417,7 @@ fn a_guard_refuses_a_stale_holder_whatever_it_writes() {
     for line in ["GET k", "FLUSHALL", "NOSUCH", "PING", "LOCK.RELEASE l", "TX.SET 1 k v", "BLPOP n 1"] {
         assert_eq!(code(&mut new, &format!("GUARD l {fresh} {line}")), "ERR", "{line}");
     }
-    // The present holder's go through, in a pipeline as well.
+    // The current holder's writes succeed, in a pipeline too.
     let mut bytes = Vec::new();
     for i in 0..50 {
         let token = if i % 2 == 0 { fresh } else { stale }.to_string();
@@ -453,7 +454,7 @@ fn semaphores_and_deadlocks() {
     acquire(&mut b, "y");
     a.send(&["LOCK.ACQUIRE", "y", "BLOCK"]).unwrap();
     until("it waits", || len(&mut c, "y", "waiting") == 1);
-    // Who came last gives way, and milliseconds tell who did.
+    // The latest waiter is the victim, and waiters are ordered by millisecond.
     std::thread::sleep(Duration::from_millis(20));
     let began = Instant::now();
     assert_eq!(code(&mut b, "LOCK.ACQUIRE x BLOCK"), "DEADLOCK");
@@ -583,7 +584,7 @@ fn hostile_inputs() {
     grant(&client.call(&[b"LOCK.ACQUIRE".as_slice(), &long[1..]]));
     grant(&client.call(&[b"LOCK.ACQUIRE".as_slice(), b"\0\r\n\xff{}"]));
     assert_eq!(client.call(&[b"LOCK.RELEASE".as_slice(), b"\0\r\n\xff{}"]), Value::Integer(0));
-    // A client that sends without end while it waits is not read without end.
+    // The server bounds how much it reads from a client that keeps sending while it is blocked.
     let mut other = server.client();
     open(&mut other, "");
     acquire(&mut client, "l");
@@ -652,8 +653,8 @@ fn the_program_tells_who_holds_and_who_waits() {
     assert_eq!(run(&["--port", "1"], "x").status.code(), Some(1));
 }
 
-/// The lock of many a program, as it is written for Redis 8.4 and Valkey 9: a random value set if there is none, with an expiry,
-/// and deleted by whoever set it.
+/// The common lock pattern for Redis 8.4 and Valkey 9: SET NX of a unique value with an expiry, and
+/// a conditional delete by the owner.
 #[test]
 fn the_lock_that_everybody_writes_excludes() {
     let server = Server::start(&["--shards", "2"]);
@@ -690,7 +691,7 @@ fn a_holder_that_pauses_beyond_its_lease_writes_nothing_when_it_wakes() {
         let (fresh, _) = acquire(&mut next, "l WAIT 10000");
         assert!(fresh > stale);
         next.ok(&format!("GUARD l {fresh} SET k next{round}"));
-        // It wakes, and believes that it holds the lock.
+        // The old holder resumes and still believes that it holds the lock.
         assert_eq!(code(&mut paused, &format!("GUARD l {stale} SET k stale")), "FENCED");
         assert_eq!(code(&mut paused, &format!("LOCK.RENEW l TOKEN {stale}")), "NOTHELD");
         assert_eq!(code(&mut paused, &format!("LOCK.RELEASE l TOKEN {stale}")), "NOTHELD");
@@ -699,7 +700,8 @@ fn a_holder_that_pauses_beyond_its_lease_writes_nothing_when_it_wakes() {
     }
 }
 
-/// As if the machine had been stopped while a lock was held of which nothing was on disk.
+/// Edits the superblock as if the machine had crashed while a lock was held that had not been
+/// synced to disk.
 fn stop_the_machine(dir: &Path, lease_ms: u64) {
     let path = dir.join(SUPERBLOCK_FILE);
     let mut bytes = std::fs::read(&path).unwrap();
@@ -761,7 +763,7 @@ fn info_counts() {
     ] {
         assert!(info.lines().any(|own| own == line), "{line} in {info}");
     }
-    // What ends with its session is not what ends with its lease.
+    // Locks lost with their session are counted separately from expired leases.
     a.ok(&format!("SESSION.KILL {id}"));
     grant(&b.reply().unwrap());
     let info = a.text("INFO locks");
@@ -771,7 +773,7 @@ fn info_counts() {
     );
     acquire(&mut b, "leased LEASE 20");
     until("the lease runs out", || a.text("INFO locks").contains("lock_expiries:1\r\nlock_lost_with_session:2\r\n"));
-    // A wait whose connection goes is cancelled.
+    // A wait is cancelled when its connection closes.
     let mut gone = server.client();
     open(&mut gone, "");
     gone.send(&["LOCK.ACQUIRE", "one", "BLOCK"]).unwrap();
@@ -813,7 +815,7 @@ fn conditional_sets_and_deletes() {
     assert_eq!(client.integer("DELEX k"), 1);
     assert_eq!(client.text("DELEX k IFEQ"), "ERR wrong number of arguments for 'delex' command");
     assert_eq!(code(&mut client, "DELEX k ODD v"), "ERR");
-    // The lock that everybody writes.
+    // The common SET NX lock pattern.
     client.ok("SET lock me NX PX 200");
     assert_eq!(client.words("SET lock you NX PX 200"), Value::Null);
     assert_eq!(client.integer("DELIFEQ lock you"), 0);
@@ -849,7 +851,7 @@ fn all_locks_are_found_page_by_page_and_waits_are_measured() {
     }
     let all: std::collections::BTreeSet<_> = names.iter().cloned().collect();
     assert_eq!((names.len(), all.len()), (60, 60));
-    // The list has the first of all by name.
+    // LOCK.LIST returns the first matches in name order.
     let list = a.words("LOCK.LIST COUNT 2 MATCH page:1*");
     let first: Vec<_> = list.as_array().unwrap().iter().map(|lock| field(lock, "name").as_bytes().unwrap()).collect();
     assert_eq!(first, [b"page:1".as_slice(), b"page:10"]);
@@ -866,6 +868,6 @@ fn all_locks_are_found_page_by_page_and_waits_are_measured() {
     for bad in ["LOCK.SCAN x", "LOCK.SCAN 0 COUNT 0", "LOCK.SCAN 0 MATCH"] {
         assert_eq!(code(&mut a, bad), "ERR", "{bad}");
     }
-    // A cursor from elsewhere ends the scan and hurts nobody.
+    // An invalid cursor ends the scan and does no harm.
     assert_eq!(a.words("LOCK.SCAN 18446744073709551615").as_array().unwrap()[0].as_bytes(), Some(b"0".as_slice()));
 }

@@ -1,5 +1,6 @@
-//! The daemon as clients meet it. One program, because linking the engine for each module costs more than the tests; each test
-//! starts servers of its own, on ports that the system chooses.
+//! Integration tests of the daemon, as clients see it. They form one binary, because linking the
+//! engine per module would take longer than the tests. Each test starts its own servers on free
+//! ports.
 
 mod backup;
 mod backup_integrity;

@@ -9,14 +9,14 @@ use crate::dumps::flat;
 
 const MIB: usize = 1 << 20;
 
-/// Bytes of the server's memory that no file backs.
+/// Returns the server's anonymous memory (RssAnon) in bytes.
 fn anonymous_bytes(pid: u32) -> usize {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
     line.split_ascii_whitespace().next().unwrap().parse::<usize>().unwrap() << 10
 }
 
-/// By how many MiB that memory grows at most while `work` runs.
+/// Returns the peak growth of the server's anonymous memory while `work` runs, in MiB.
 fn peak_growth_mib(server: &Server, work: impl FnOnce()) -> usize {
     let (pid, is_done) = (server.pid(), AtomicBool::new(false));
     let before = anonymous_bytes(pid);
@@ -40,7 +40,7 @@ fn start(memory: &str, more: &[&str]) -> Server {
     Server::start(&[&["--durability", "none", "--shards", "1", "--memory", memory], more].concat())
 }
 
-/// Runs a command for each number, in pipelines, and returns [`peak_growth_mib`].
+/// Runs `count` commands in pipelines and returns [`peak_growth_mib`].
 fn growth_by(server: &Server, count: u64, command: impl Fn(u64) -> String) -> usize {
     let mut client = server.client();
     peak_growth_mib(server, || {
@@ -53,7 +53,7 @@ fn growth_by(server: &Server, count: u64, command: impl Fn(u64) -> String) -> us
 }
 
 const IN_FUTURE_MS: u64 = 4_000_000_000_000;
-/// With keys of 2 KB, these take 40 MB in a table with one entry for each.
+/// With 2 KB keys, a table with one entry per command would take 40 MB.
 const COMMANDS: u64 = 20_000;
 
 #[test]
@@ -74,7 +74,7 @@ fn the_tables_of_expiry_times_stay_within_memory() {
     assert!(grown < 50, "{grown} MiB for keys");
 }
 
-/// Merges run all the time, and must not hold on to memtables that have been flushed.
+/// Compaction runs continuously, and must not keep flushed memtables alive.
 #[test]
 fn random_writes_to_a_large_collection_stay_near_memory() {
     let (server, value) = (start("32mb", &[]), "v".repeat(200));
@@ -85,7 +85,7 @@ fn random_writes_to_a_large_collection_stay_near_memory() {
 
 #[test]
 fn hashes_that_do_not_fit_into_the_expiry_table_are_removed_too() {
-    // The table has room for 16 of them.
+    // The expiry table fits 16 of these hashes.
     let server = start("8mb", &[]);
     let mut client = server.client();
     for nth in 0..50 {

@@ -1,4 +1,4 @@
-//! MIGRATE moves keys between servers, ours and Redis's, and loses nothing on the way.
+//! MIGRATE moves keys between this server and Redis, in any combination, without losing data.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -41,8 +41,8 @@ fn moves(from: &mut Client, to: &mut Client, port: u16) {
     };
     assert_eq!(from.call(&with(&format!("COPY {ALL}"))), Value::Simple(b"OK".to_vec()));
     assert_eq!(from.integer("DBSIZE"), 7);
-    assert!(from.call(&with(ALL)).is_error(), "they are there");
-    assert_eq!(from.integer("DBSIZE"), 7, "what was refused stays");
+    assert!(from.call(&with(ALL)).is_error(), "the keys exist on the target");
+    assert_eq!(from.integer("DBSIZE"), 7, "refused keys stay on the source");
     assert_eq!(from.call(&with(&format!("REPLACE {ALL}"))), Value::Simple(b"OK".to_vec()));
     assert_eq!(from.integer("DBSIZE"), 0);
     assert_eq!(LOOK.iter().map(|line| to.words(line)).collect::<Vec<_>>(), before);
@@ -72,7 +72,8 @@ fn keys_move_between_servers() {
     moves(&mut redis_client, &mut from, one.port);
 }
 
-/// Each key is counted up while it moves: what was counted is here or there.
+/// Each key is incremented while it migrates. Every increment must end up on the source or the
+/// target.
 #[test]
 fn no_write_is_lost_while_a_key_moves() {
     const KEYS: usize = 40;
@@ -113,7 +114,7 @@ fn a_key_stays_if_the_other_server_dies() {
     client.ok("SET k v");
     let target = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = target.local_addr().unwrap().port();
-    // It takes the key, and dies before it says so.
+    // The target receives the key and disconnects before it acknowledges.
     let dies = std::thread::spawn(move || {
         let (mut stream, _) = target.accept().unwrap();
         let mut buffer = [0; 4096];
@@ -126,12 +127,12 @@ fn a_key_stays_if_the_other_server_dies() {
     });
     assert!(client.text(&format!("MIGRATE 127.0.0.1 {port} k 0 5000")).starts_with("IOERR"));
     dies.join().unwrap();
-    assert!(client.text(&format!("MIGRATE 127.0.0.1 {port} k 0 200")).starts_with("IOERR"), "nobody is there");
+    assert!(client.text(&format!("MIGRATE 127.0.0.1 {port} k 0 200")).starts_with("IOERR"), "the target is down");
     assert_eq!(client.text("GET k"), "v");
 }
 
-/// Forwards one connection after the other to `target`. The first is held back until the returned sender is dropped; the receiver
-/// tells when it has arrived.
+/// Starts a proxy that forwards connections to `target`, one at a time. It delays the first until
+/// the returned sender is dropped. The receiver signals that a connection has arrived.
 fn slow_link(target: u16, connections: usize) -> (u16, mpsc::Receiver<()>, mpsc::Sender<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();

@@ -1,8 +1,9 @@
 //! Commands and options from Redis 8 and Valkey 9.
 //!
-//! Each line of the scripts in `newer_commands/` is `COMMAND => reply {events}`; a blank line empties the server. `:?` stands for any
-//! integer that is not negative. The expectations are literal, so that they are checked on every machine. Where
-//! `CORERING_TEST_REDIS_8` and `CORERING_TEST_VALKEY` name those servers, they have to meet them too.
+//! Each line of the scripts in `newer_commands/` is `COMMAND => reply {events}`, and a blank line
+//! flushes the server. `:?` matches any non-negative integer. The expected replies are literal, so
+//! they are checked on every machine. If `CORERING_TEST_REDIS_8` and `CORERING_TEST_VALKEY` name
+//! those servers, they are checked against the same replies.
 
 use corering_resp::Value;
 
@@ -14,7 +15,7 @@ const STRINGS: &str = include_str!("newer_commands/strings.txt");
 const STREAMS: &str = include_str!("newer_commands/streams.txt");
 const VALKEY: &str = include_str!("newer_commands/valkey.txt");
 
-/// A reply of RESP2 as the scripts write it.
+/// Formats a RESP2 reply in the notation of the scripts.
 pub fn show(reply: &Value) -> String {
     match reply {
         Value::Simple(text) => format!("+{}", String::from_utf8_lossy(text)),
@@ -55,7 +56,7 @@ impl Way {
     }
 }
 
-/// The names of the events since the last call.
+/// Returns the names of the events published since the last call.
 fn events(client: &mut Client, listener: &mut Client) -> Vec<String> {
     client.words("PUBLISH __keyevent@0__:end now");
     let next = || show(&listener.reply().unwrap().as_array().unwrap()[2]).replace("__keyevent@0__:", "");
@@ -181,7 +182,7 @@ fn records_of_producers_that_are_gone_are_removed() {
     });
 }
 
-/// A client that has sent `command`, and waits.
+/// Returns a client that has sent `command` and is blocked on it.
 pub fn waiter(server: &Server, command: &str) -> Client {
     let (mut client, mut observer) = (server.client(), server.client());
     let id = client.integer("CLIENT ID");

@@ -1,4 +1,4 @@
-//! Numbers in every form that Redis takes, and commands with very many words.
+//! Number formats that Redis accepts, OBJECT ENCODING, and commands with very many arguments.
 
 use corering_resp::Value;
 
@@ -12,13 +12,13 @@ fn numbers_are_read_and_written_as_redis_does() {
     for (member, score) in [("hex", "16"), ("long", "20190509102112648"), ("zero", "0")] {
         assert_eq!(client.text(&format!("ZSCORE z {member}")), score);
     }
-    // A bound without a digit is 0, a blank before it is passed over.
+    // A bound without digits is 0, and a leading space is skipped.
     for (min, members) in [("", 3), (" 16", 2), ("(", 2)] {
         assert_eq!(client.call(&["ZCOUNT", "z", min, "1e400"]), Value::Integer(members), "{min:?}");
     }
     assert_eq!(client.text("ZRANGE z 0 1 BYSCORE BYSCORE"), "ERR syntax error");
     assert_eq!(client.text("ZINTERCARD 0 z"), "ERR at least 1 input key is needed for 'zintercard' command");
-    // The string grows, though nothing fits.
+    // The string grows although the increment overflows.
     assert_eq!(client.words("BITFIELD bits OVERFLOW FAIL INCRBY u8 0 -1"), Value::Array(vec![Value::Null]));
     assert_eq!(client.integer("STRLEN bits"), 1);
 }

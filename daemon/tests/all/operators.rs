@@ -1,4 +1,4 @@
-//! What an operator does by hand, and where he finds what happened.
+//! Operating a server: CONFIG, signals, metrics, the slow log and other diagnostics.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -23,7 +23,7 @@ fn names(client: &mut Client) -> Vec<String> {
     reply.as_array().unwrap().iter().step_by(2).map(text).collect()
 }
 
-/// Fixtures and scripts of operators begin so.
+/// Test fixtures and operators' scripts often start with such commands.
 #[test]
 fn config_knows_what_redis_knows_and_takes_what_is_so_already() {
     let server = Server::start(&["--shards", "1"]);
@@ -76,12 +76,12 @@ fn a_service_of_our_name_in_kubernetes_does_not_keep_the_server_from_starting() 
 fn sighup_changes_nothing() {
     let mut server = Server::start(&["--shards", "1"]);
     server.signal("HUP");
-    until("a line about it", || server.log_text().contains("SIGHUP"));
+    until("the signal is logged", || server.log_text().contains("SIGHUP"));
     server.client().ok("SET k v");
     assert!(server.is_running() && server.stop().success());
 }
 
-/// systemd starts again what ended for another reason.
+/// The exit code matters: systemd restarts a server that exited for another reason.
 #[test]
 fn a_database_without_its_manifest_is_damaged() {
     let mut server = Server::start(&["--shards", "1"]);
@@ -116,15 +116,15 @@ fn half_a_request_for_metrics_holds_up_nobody() {
         stream.write_all(b"GET /metr").unwrap();
         stream
     };
-    // More than are served at once: the oldest are given up.
+    // Open more connections than are served at once, so that the oldest are dropped.
     let mut halves: Vec<TcpStream> = (0..100).map(|_| half()).collect();
     let began = Instant::now();
     assert!(scrape(port).contains("corering_connected_clients"));
-    // One after the other they would take a minute and a half.
+    // Served sequentially, they would take a minute and a half.
     assert!(began.elapsed() < Duration::from_secs(30), "{:?}", began.elapsed());
     for stream in &mut halves {
         stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-        // Its end, orderly or not.
+        // The connection was closed or reset.
         assert!(matches!(stream.read(&mut [0; 10]), Ok(0) | Err(_)));
     }
 }
@@ -170,7 +170,7 @@ fn what_commands_cost_and_why_clients_were_refused_is_told() {
     assert!(client.text("INFO errorstats").contains("errorstat_WRONGPASS:count=3"));
     assert!(client.text("INFO persistence").contains("aof_last_write_status:ok"));
 
-    // No password is kept.
+    // The slow log redacts passwords.
     client.ok("AUTH word");
     client.ok("SET long value");
     let slow = client.words("SLOWLOG GET");
@@ -186,7 +186,7 @@ fn what_commands_cost_and_why_clients_were_refused_is_told() {
     client.ok("SLOWLOG RESET");
     assert_eq!(client.integer("SLOWLOG LEN"), 1, "the reset itself");
 
-    // A sum of a million numbers takes a while everywhere.
+    // Summing a million numbers exceeds the threshold on any machine.
     client.ok("CONFIG SET latency-monitor-threshold 1");
     client.call(&["EVAL", "local n = 0 for i = 1, 1000000 do n = n + i end return n", "0"]);
     let latest = client.words("LATENCY LATEST");
@@ -215,7 +215,7 @@ fn what_commands_cost_and_why_clients_were_refused_is_told() {
     ] {
         assert!(metrics.lines().any(|found| found.starts_with(line)), "{line}: {metrics}");
     }
-    // Once, not three times.
+    // Logged once, not three times.
     assert_eq!(server.log_text().matches("a client gave a wrong password").count(), 1, "{}", server.log_text());
 }
 
@@ -246,7 +246,7 @@ fn what_redis_7_2_added_to_commands_is_there() {
         format!("{:?}", client.words("XINFO STREAM s FULL"))
             .contains(&format!("{:?}", Value::Bulk(b"active-time".to_vec())))
     );
-    // A script's pop does not wait.
+    // A blocking pop in a script does not block.
     client.words("RPUSH jobs first");
     let mut pop = || client.try_call(&["EVAL", "return redis.call('BLPOP', KEYS[1], 0)", "1", "jobs"]).unwrap();
     assert_eq!(pop(), Value::Array(vec![Value::Bulk(b"jobs".to_vec()), Value::Bulk(b"first".to_vec())]));
@@ -270,7 +270,8 @@ fn keys_that_expire_are_counted_once_info_was_asked_for() {
     }
 }
 
-/// sd_notify(3): a name that begins with `@` stands in no directory. sd_watchdog_enabled(3): without WATCHDOG_PID it is for whoever reads it.
+/// sd_notify(3): a name that starts with `@` is in the abstract namespace. sd_watchdog_enabled(3):
+/// without WATCHDOG_PID, the watchdog applies to any process that reads the variable.
 #[test]
 fn a_service_manager_may_listen_in_the_abstract() {
     use std::os::linux::net::SocketAddrExt;
@@ -295,7 +296,7 @@ fn a_service_manager_may_listen_in_the_abstract() {
         let mut said = String::new();
         while !said.lines().any(|line| line == wanted) {
             let mut buffer = [0; 4096];
-            let count = socket.recv(&mut buffer).unwrap_or_else(|error| panic!("{wanted} was not said: {error}"));
+            let count = socket.recv(&mut buffer).unwrap_or_else(|error| panic!("{wanted} was not sent: {error}"));
             said = String::from_utf8_lossy(&buffer[..count]).into_owned();
         }
     }
@@ -306,7 +307,7 @@ fn every_node_of_a_cluster_has_metrics_and_the_leader_tells_of_a_lost_one() {
     let mut cluster = Cluster::new(&["--metrics", "127.0.0.1:0"]);
     let ports: Vec<u16> = cluster.nodes.iter().flatten().map(metrics_port).collect();
     let says = |at: usize, line: &str| scrape(ports[at]).contains(&format!("\ncorering_{line}"));
-    until("one leads, and all know it", || {
+    until("all nodes report one leader", || {
         (0..3).all(|at| says(at, "cluster_has_leader 1") && says(at, "disk_free_bytes "))
             && (0..3).filter(|at| says(*at, "cluster_leads 1")).count() == 1
             && says(cluster.leader(), "cluster_spare_voters 1")
@@ -319,7 +320,7 @@ fn every_node_of_a_cluster_has_metrics_and_the_leader_tells_of_a_lost_one() {
     let lost = cluster.leader();
     cluster.stop(lost);
     let silent = format!("cluster_node_heard{{node=\"{lost}\"}} 0");
-    until("the loss is told", || {
+    until("the lost node is reported", || {
         (0..3).any(|at| at != lost && says(at, &silent) && says(at, "cluster_spare_voters 0"))
     });
 }

@@ -1,5 +1,5 @@
-//! What clients rely on in the order of things: walks that end, pipelines whose effects come in
-//! their order, and keys that stay gone.
+//! Ordering guarantees for clients: scans terminate, pipelines take effect in order, and deleted or
+//! expired keys stay gone.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,13 +10,13 @@ use corering_resp::Value;
 use crate::common::client::encode;
 use crate::common::{Client, Server};
 
-/// A cursor as phpredis keeps it (a signed number) and as node-redis does (a double).
+/// Round-trips a cursor through the types of phpredis (a signed integer) and node-redis (a double).
 fn through_a_client(cursor: &str) -> String {
     let signed: i64 = cursor.parse().expect("a cursor fits a signed number of 64 bits");
     format!("{}", signed as f64)
 }
 
-/// The first words of each page of a walk from its beginning to its end.
+/// Runs a scan to completion and returns every element that it yielded.
 fn walk(client: &mut Client, command: &str, rest: &str) -> BTreeSet<Vec<u8>> {
     let (mut cursor, mut seen) = ("0".to_owned(), BTreeSet::new());
     for _ in 0..1000 {
@@ -28,7 +28,7 @@ fn walk(client: &mut Client, command: &str, rest: &str) -> BTreeSet<Vec<u8>> {
             return seen;
         }
     }
-    panic!("the walk does not end");
+    panic!("the scan does not terminate");
 }
 
 #[test]
@@ -56,7 +56,7 @@ fn walks_end_for_clients_that_keep_cursors_as_doubles_or_signed_numbers() {
     assert_eq!(walk(&mut client, "ZSCAN a-zset", "COUNT 70").len(), 1001, "the members, and their one score");
 }
 
-/// The levels of durability, each of which keeps the order of a pipeline by a way of its own.
+/// Durability levels, each of which preserves pipeline order by a different mechanism.
 const LEVELS: [&str; 2] = ["sync", "none"];
 
 #[test]
@@ -71,7 +71,8 @@ fn a_worker_that_pops_a_job_finds_its_payload() {
                 scope.spawn(move || {
                     let mut client = server.client();
                     for job in 0..JOBS {
-                        // A long payload takes longer to the disk than its announcement; other writes may be before and behind.
+                        // A long payload takes longer to reach the disk than the LPUSH that
+                        // announces it. Other writes come before and after.
                         let payload = "x".repeat([10, 100_000, 300][job % 3]);
                         let name = format!("payload:{producer}:{job}");
                         let mut bytes = encode(&["SET", &format!("before:{producer}:{job}"), "v"]);
@@ -99,13 +100,13 @@ fn a_worker_that_pops_a_job_finds_its_payload() {
     }
 }
 
-/// Writes of one pipeline.
+/// Number of writes in one pipeline.
 const IN_A_ROW: u64 = 24;
-/// Keys that they go to in turn, on all shards.
+/// Number of keys that the writes cycle through. They span all shards.
 const KEYS: u64 = 7;
 
-/// What is there of a client's numbered writes: each that is found says that all before it were
-/// done.
+/// Returns the number of a writer's newest stored write, and asserts that all its earlier writes
+/// were applied too.
 fn newest(server: &Server, writer: usize, level: &str) -> u64 {
     let mut client = server.client();
     let at = |key| match client.words(&format!("GET w{writer}:{key}")) {
@@ -118,7 +119,7 @@ fn newest(server: &Server, writer: usize, level: &str) -> u64 {
         let needed = (1..=newest).rev().find(|number| number % KEYS == key).unwrap_or(0);
         assert!(
             *there >= needed,
-            "{level}: write {newest} of {writer} is there, and {needed} before it is not: {found:?}"
+            "{level}: write {newest} of {writer} is stored, but the earlier write {needed} is not: {found:?}"
         );
     }
     newest
@@ -134,7 +135,7 @@ fn a_kill_keeps_no_later_write_without_an_earlier_one() {
             let mut server = Server::start_in(&home.path().join("data"), &["--shards", "2", "--durability", level]);
             for (writer, answered) in known.iter_mut().enumerate() {
                 let found = newest(&server, writer, level);
-                assert!(found >= *answered, "{level}: {answered} were answered, {found} are there");
+                assert!(found >= *answered, "{level}: {answered} writes were acknowledged, {found} are stored");
                 *answered = found;
             }
             let over = AtomicBool::new(false);
@@ -181,7 +182,7 @@ fn flushall_is_whole_after_a_kill() {
         client.send_raw(&bytes).unwrap();
         (0..KEYS + 2).for_each(|_| assert!(!matches!(client.reply().unwrap(), Value::Error(_))));
         client.send_raw(&encode(&["FLUSHALL"])).unwrap();
-        // Until some are gone, and not all.
+        // Wait until some keys are gone, to crash in the middle of the FLUSHALL.
         let began = Instant::now();
         let mut other = server.client();
         while began.elapsed() < Duration::from_millis(300) && other.integer("EXISTS key:0 key:1 key:17 key:99") == 4 {}
@@ -210,7 +211,7 @@ fn what_expired_while_the_process_stood_still_is_gone() {
     ] {
         let mut client = server.client();
         client.ok("SET lock old PX 150");
-        // Once this returns, all threads stand still, so that the server cannot have read the request before.
+        // All threads are stopped when this returns, so the server cannot read the request early.
         server.signal("STOP");
         client.send_raw(&encode(ask)).unwrap();
         std::thread::sleep(Duration::from_millis(300));
@@ -251,7 +252,7 @@ fn randomkey_gives_lonely_keys_no_more_often_than_others() {
     let given: Vec<String> = (0..400).map(|_| client.text("RANDOMKEY")).collect();
     assert!(given.iter().filter(|key| *key == "x").count() <= 2, "x came too often");
     let low = given.iter().filter_map(|key| key.strip_prefix("user:")?.parse::<usize>().ok()).filter(|i| *i < KEYS / 2);
-    // 200 with a deviation of 10.
+    // The expected count is 200, with a standard deviation of 10.
     assert!((130..=270).contains(&low.count()), "one half comes more often");
     assert!(given.iter().collect::<BTreeSet<_>>().len() > 380, "the same keys come again");
 }

@@ -1,5 +1,6 @@
-//! What people do to a directory while a server has it: rename it, remove a file or all of it, copy it, look into it. No write that was answered
-//! is lost without a word, and two servers never write into one database.
+//! Interference with the data directory of a running server: renaming, removing files or all of it,
+//! copying, and inspecting. No acknowledged write is lost silently, and two servers never write to
+//! one database.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -10,7 +11,7 @@ use corering_resp::Value;
 
 use crate::common::{Client, Server, SetAtEnd, corering};
 
-/// Small files, so that new ones are made soon.
+/// Small memtables and segments, so that new files are created early.
 const SMALL: [&str; 6] = ["--shards", "2", "--memtable-bytes", "1mb", "--segment-bytes", "1mb"];
 
 fn put(client: &mut Client, keys: std::ops::Range<u32>) {
@@ -21,7 +22,7 @@ fn put(client: &mut Client, keys: std::ops::Range<u32>) {
 #[track_caller]
 fn assert_has(client: &mut Client, keys: std::ops::Range<u32>) {
     let missing: Vec<u32> = keys.filter(|key| client.integer(&format!("EXISTS key:{key}")) == 0).collect();
-    assert!(missing.is_empty(), "keys that were answered are gone: {missing:?}");
+    assert!(missing.is_empty(), "acknowledged keys are missing: {missing:?}");
 }
 
 fn copy(from: &Path, to: &Path) {
@@ -68,7 +69,7 @@ fn writes_to_a_removed_directory_are_not_acknowledged() {
     let mut client = server.client();
     client.ok("SET before 1");
     std::fs::remove_dir_all(server.dir()).unwrap();
-    // The server ends then, and may do so before it has answered.
+    // The server then exits, possibly before it replies.
     let answer = client.try_call(&["SET", "after", "1"]);
     assert!(matches!(answer, Err(_) | Ok(Value::Error(_))), "{answer:?}");
 }
@@ -95,7 +96,8 @@ fn a_copy_of_a_database_at_rest_opens_and_one_made_while_it_is_written_to_is_ref
             let (copied, before) = (home.path().join(format!("live-{number}")), written.load(Ordering::Relaxed));
             copy(&dir, &copied);
             match Server::try_start_in(&copied, &[]) {
-                // The writer waited for the disk all the while, so this copy is of one moment: keys up to some number, and no others.
+                // The writer waited for the disk during the whole copy, so the copy is consistent:
+                // it has exactly the keys up to some number.
                 Ok(server) => {
                     let mut client = server.client();
                     let keys = u32::try_from(client.integer("DBSIZE")).unwrap();
@@ -112,7 +114,7 @@ fn a_copy_of_a_database_at_rest_opens_and_one_made_while_it_is_written_to_is_ref
             }
         }
     });
-    assert_eq!(refused, 6, "copies of an open database open");
+    assert_eq!(refused, 6, "copies of an open database were accepted");
     let written = written.into_inner();
 
     server.kill();

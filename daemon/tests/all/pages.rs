@@ -1,4 +1,5 @@
-//! Links lead somewhere: those of the pages, headings included, and the names of pages in the sources' comments.
+//! Checks the manual for broken links: links between pages, including anchors, and page names in
+//! source comments.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -7,7 +8,7 @@ fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
 }
 
-/// Text files of the project, without what is built, downloaded or hidden.
+/// Collects the project's files with these endings, skipping built, downloaded and hidden ones.
 fn files(below: &Path, endings: &[&str], found: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(below).unwrap() {
         let path = entry.unwrap().path();
@@ -23,7 +24,8 @@ fn files(below: &Path, endings: &[&str], found: &mut Vec<PathBuf>) {
     }
 }
 
-/// Headings as links name them: small letters, `-` for spaces, nothing else but digits.
+/// Returns the anchors of a page's headings: lower case, `-` for spaces, and no other punctuation
+/// but `-` and `_`.
 fn headings(page: &str) -> BTreeSet<String> {
     let lines = page.lines().filter(|line| line.starts_with('#'));
     let kept = |letter: char| match letter {
@@ -34,7 +36,7 @@ fn headings(page: &str) -> BTreeSet<String> {
     lines.map(|line| line.trim_start_matches('#').trim().chars().filter_map(kept).collect()).collect()
 }
 
-/// What is wrong with a link of `page`.
+/// Returns an error message if `link` in `page` is broken.
 fn fault(page: &Path, link: &str) -> Option<String> {
     let (target, heading) = link.split_once('#').unwrap_or((link, ""));
     let path = if target.is_empty() { page.to_path_buf() } else { page.parent().unwrap().join(target) };
@@ -46,7 +48,7 @@ fn fault(page: &Path, link: &str) -> Option<String> {
     (!is_there).then(|| format!("{place}: {link}: that page has no such heading"))
 }
 
-/// Targets of `[text](target)` outside of code.
+/// Returns the targets of `[text](target)` links outside code blocks.
 fn links(text: &str) -> Vec<&str> {
     let mut is_code = false;
     let prose = text.lines().filter(|line| {
@@ -70,7 +72,8 @@ fn links_between_pages_lead_somewhere() {
     assert!(faults.is_empty(), "{}", faults.join("\n"));
 }
 
-/// `docs/a.md`, `docs/b/c.md#heading` in comments, scripts and settings.
+/// Checks references such as `docs/a.md` and `docs/b/c.md#heading` in comments, scripts and
+/// configuration.
 #[test]
 fn pages_that_sources_name_are_there() {
     let mut sources = Vec::new();

@@ -1,4 +1,4 @@
-//! CLIENT PAUSE holds back what Redis would hold back, and for as long.
+//! CLIENT PAUSE delays the same commands as in Redis, and for as long.
 
 use std::time::{Duration, Instant};
 
@@ -52,14 +52,14 @@ fn a_pause_of_all_is_over_by_itself() {
     let (mut a, mut b, mut watcher) = (server.client(), server.client(), server.client());
     watcher.words("PING");
     let began = Instant::now();
-    // The server counts from the start of the present millisecond.
+    // The server counts from the start of the current millisecond.
     a.ok("CLIENT PAUSE 401");
     a.send(&["CLIENT", "PAUSE", "10", "WRITE"]).unwrap();
     b.send(&["GET", "k"]).unwrap();
     b.reply().unwrap();
-    assert!(began.elapsed() >= Duration::from_millis(400), "the longer and the stricter holds");
+    assert!(began.elapsed() >= Duration::from_millis(400), "the longer and stricter pause applies");
     a.reply().unwrap();
-    // One that was ended while it waited does nothing later.
+    // A client that is killed while paused does not run its command later.
     a.ok("CLIENT PAUSE 100000 WRITE");
     let id = b.integer("CLIENT ID");
     b.send(&["SET", "k", "1"]).unwrap();

@@ -1,4 +1,4 @@
-//! Permissions cannot be bypassed.
+//! ACL permissions cannot be bypassed.
 
 mod generated;
 mod lasting;
@@ -15,7 +15,7 @@ fn start() -> (Server, Client) {
     (server, admin)
 }
 
-/// A RESP3 connection of the user `u`, who gets these rules and no others.
+/// Resets the user `u` to exactly these rules and returns a RESP3 connection authenticated as `u`.
 fn log_in(server: &Server, rules: &str) -> Client {
     server.client().ok(&format!("ACL SETUSER u reset on nopass {rules}"));
     let mut client = server.client();

@@ -1,4 +1,4 @@
-//! Pipelines longer than what sockets hold.
+//! Pipelines that exceed the socket buffers.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -22,7 +22,7 @@ fn connect(path: &Path) -> UnixStream {
     stream
 }
 
-/// As redis-py, hiredis and others do.
+/// redis-py, hiredis and other clients do this.
 #[test]
 fn a_client_may_write_all_its_requests_before_it_reads() {
     let dir = tempfile::tempdir().unwrap();
@@ -36,7 +36,7 @@ fn a_client_may_write_all_its_requests_before_it_reads() {
     let expected = format!("$1000\r\n{value}\r\n").repeat(REQUESTS) + ENDED;
     let mut replies = vec![0; expected.len()];
     stream.read_exact(&mut replies).unwrap();
-    assert!(replies == expected.as_bytes(), "answers are missing, or not in order");
+    assert!(replies == expected.as_bytes(), "replies are missing or out of order");
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! Places on the earth: random ones, looked for in random areas, by redis-server and by us.
+//! Geospatial commands: differential test against redis-server, with random points and search
+//! areas.
 
 use crate::common::Server;
 use crate::common::redis::Redis;
@@ -8,7 +9,8 @@ fn words(line: &str) -> Vec<Vec<u8>> {
     line.split_ascii_whitespace().map(|word| word.as_bytes().to_vec()).collect()
 }
 
-/// Many lie close to each other, some near the edges of the map.
+/// Returns a random longitude and latitude. Many points are close together, and some are near the
+/// edges of the map.
 fn degrees(random: &mut Random) -> (f64, f64) {
     let part = |random: &mut Random| random.below(1_000_000) as f64 / 1e6 - 0.5;
     match random.below(4) {

@@ -1,4 +1,5 @@
-//! Channels and keyspace events: the same to redis-server's listeners and to ours, and what a slow listener costs.
+//! Pub/sub and keyspace events: subscribers receive the same as from redis-server, and slow
+//! subscribers are disconnected.
 
 use std::io::Read;
 use std::time::{Duration, Instant};
@@ -9,12 +10,13 @@ use crate::common::client::encode;
 use crate::common::redis::Redis;
 use crate::common::{Client, Server, dialogue, until};
 
-/// Replies and messages, as bytes.
+/// Reads the next `count` replies or messages, as escaped text.
 fn next(client: &mut Client, count: usize) -> Vec<String> {
     (0..count).map(|_| client.raw_reply().unwrap().escape_ascii().to_string()).collect()
 }
 
-/// What listeners hear of `commands`, up to a last message that says it is the end.
+/// Subscribes, runs `commands` on another connection, and returns what the subscriber receives
+/// before a final marker message.
 fn heard(port: u16, protocol: u8, subscribe: &[&str], commands: &[&str]) -> Vec<String> {
     let (mut listener, mut speaker) = (Client::connect(port), Client::connect(port));
     listener.words(&format!("HELLO {protocol}"));
@@ -31,8 +33,8 @@ fn heard(port: u16, protocol: u8, subscribe: &[&str], commands: &[&str]) -> Vec<
             None => drop(speaker.words(line)),
         }
     }
-    // A server may learn a moment later that the listener before this one has gone.
-    until("one listener to the end", || {
+    // The server may notice the previous subscriber's disconnect only after a delay.
+    until("the marker channel has one subscriber", || {
         speaker.call(&["PUBSUB", "NUMSUB", "the end"]).as_array().unwrap()[1] == Value::Integer(1)
     });
     assert_eq!(speaker.call(&["PUBLISH", "the end", ""]), Value::Integer(1));
@@ -66,7 +68,7 @@ fn messages_reach_listeners_as_redis_sends_them() {
     compare(&redis, &server, &[2, 3], &["PSUBSCRIBE a?c", "PSUBSCRIBE [ab]"], &commands);
 }
 
-/// In one pipeline: what stands before the message can be seen by who hears it.
+/// A subscriber that receives a message sees the writes that precede the PUBLISH in its pipeline.
 #[test]
 fn who_hears_a_message_sees_the_writes_before_it() {
     let server = Server::start(&["--shards", "2"]);
@@ -186,10 +188,11 @@ fn events_of_keys_are_those_of_redis() {
         for port in [redis.port, server.port] {
             Client::connect(port).ok(&format!("CONFIG SET notify-keyspace-events {classes}"));
         }
-        // One listener to all: the order of events is compared too. Keys of one command are on one shard.
+        // One subscriber gets all events, so their order is compared too. The keys of each command
+        // are on one shard.
         compare(&redis, &server, protocols, &["PSUBSCRIBE __key*"], &commands);
     }
-    // Off again, nothing is told.
+    // No events are published once the setting is off again.
     let mut client = server.client();
     assert_eq!(client.call(&["CONFIG", "SET", "notify-keyspace-events", ""]), Value::Simple(b"OK".to_vec()));
     let told = heard(server.port, 2, &["PSUBSCRIBE __key*"], &["SET a 1 PX 10", "DEL a", "pause 200"]);
@@ -262,7 +265,7 @@ fn many_listen_and_many_speak() {
             let text = String::from_utf8(message.as_array().unwrap()[2].as_bytes().unwrap().to_vec()).unwrap();
             let (speaker, i) = text.split_once(' ').unwrap();
             let (speaker, i): (usize, i32) = (speaker.parse().unwrap(), i.parse().unwrap());
-            assert_eq!(i, last[speaker] + 1, "each speaker's messages come whole and in order");
+            assert_eq!(i, last[speaker] + 1, "each publisher's messages arrive complete and in order");
             last[speaker] = i;
         }
     }
@@ -273,7 +276,7 @@ fn a_listener_that_does_not_read_is_given_up() {
     let server = Server::start(&["--shards", "2", "--client-output-buffer-limit", "pubsub 4mb 1mb 1"]);
     let mut client = server.client();
     let message = "m".repeat(100 << 10);
-    // The hard limit: at once. The kernel's buffers hold some of it.
+    // The hard limit disconnects immediately. The kernel's socket buffers hold some of the data.
     let (mut slow, mut quick) = (server.client(), server.client());
     slow.words("SUBSCRIBE c");
     quick.words("SUBSCRIBE c");
@@ -282,14 +285,14 @@ fn a_listener_that_does_not_read_is_given_up() {
     while client.call(&["PUBLISH", "c", &message]) == Value::Integer(2) {
         quick.reply().unwrap();
         published += 1;
-        assert!(published < 2000, "200 MB wait for a listener");
+        assert!(published < 2000, "200 MB are buffered for one subscriber");
     }
     assert!(began.elapsed() < Duration::from_secs(20));
     quick.reply().unwrap();
     let mut sink = Vec::new();
     let _ = slow.stream().read_to_end(&mut sink);
     assert!(sink.len() < published * (100 << 10));
-    // The soft limit: after its time.
+    // The soft limit disconnects after its grace period.
     let mut slow = server.client();
     slow.words("SUBSCRIBE s");
     let line = |client: &mut Client| client.text("CLIENT LIST TYPE pubsub").lines().count();
@@ -298,13 +301,14 @@ fn a_listener_that_does_not_read_is_given_up() {
         client.call(&["CONFIG", "SET", "client-output-buffer-limit", "pubsub 256mb 1mb 1"]),
         Value::Simple(b"OK".to_vec())
     );
-    // Far more than the kernel takes. On a slow machine the time is over before all is sent.
+    // Publish far more than the kernel buffers. On a slow machine the grace period ends before all
+    // of it is sent.
     assert_eq!(client.call(&["PUBLISH", "s", &message]), Value::Integer(1));
     for _ in 1..400 {
         let heard = client.call(&["PUBLISH", "s", &message]);
         assert!(matches!(heard, Value::Integer(0 | 1)), "{heard:?}");
     }
-    until("the listener who takes nothing is gone", || line(&mut client) < 2);
+    until("the slow subscriber is disconnected", || line(&mut client) < 2);
     assert!(server.rss() < 400 << 20);
 }
 
@@ -325,7 +329,8 @@ fn a_listener_that_ends_is_forgotten() {
     assert_eq!(client.words("PUBSUB CHANNELS"), Value::Array(Vec::new()));
 }
 
-/// A client that wants no replies is told what it listens to, and by RESP3 hears itself before it is answered.
+/// A client with replies turned off still gets subscription confirmations. In RESP3 a client also
+/// receives its own messages.
 #[test]
 fn confirmations_and_own_messages_come_as_redis_sends_them() {
     let Some(redis) = Redis::start(&[]) else { return };
@@ -348,7 +353,7 @@ fn confirmations_and_own_messages_come_as_redis_sends_them() {
                 scene.split('|').flat_map(|line| encode(&line.split(' ').collect::<Vec<_>>())).collect();
             client.send_raw(&bytes).unwrap();
             let mut all = next(&mut client, *replies);
-            // The versions of the servers.
+            // Drop the HELLO reply, which has the server's version.
             all.retain(|reply| !reply.contains("server"));
             all
         });
@@ -391,13 +396,14 @@ fn keys_that_are_new_or_missed_are_events() {
 
 #[test]
 fn keys_from_before_the_start_or_the_setting_are_told_of_when_they_expire() {
-    // On a machine that is busy the start takes longer than the keys live; then they live longer.
+    // On a busy machine the restart takes longer than the keys' TTL. Retry with a longer TTL then.
     let told = [4000, 16_000, 64_000].into_iter().find_map(hear_of_old_keys).expect("a server starts within a minute");
     let expected = ["before:start", "before:setting", "list", "since"];
     assert!(told.iter().zip(expected).all(|(told, key)| told.contains(key)), "{told:?}");
 }
 
-/// What a listener hears of four keys that live so long. `None`: it came too late.
+/// Returns the expired events of four keys with a TTL of `ms`, or `None` if the setup took too
+/// long.
 fn hear_of_old_keys(ms: u64) -> Option<Vec<String>> {
     let dir = tempfile::tempdir().unwrap();
     let mut server = Server::start_in(dir.path(), &["--shards", "2"]);
@@ -415,12 +421,12 @@ fn hear_of_old_keys(ms: u64) -> Option<Vec<String>> {
     listener.words("SUBSCRIBE __keyevent@0__:expired");
     client.integer("DEL deleted");
     client.ok(&format!("SET since 1 PX {ms}"));
-    // The stored keys are looked through within a tick or two.
+    // The scan of stored keys takes a tick or two.
     if began.elapsed() > Duration::from_millis(ms * 3 / 4) {
         return None;
     }
     let mut told = next(&mut listener, 4);
-    // The length of the key comes first.
+    // The messages sort by key length, which precedes the key.
     told.sort();
     Some(told)
 }

@@ -1,6 +1,8 @@
-//! docs/commands.md and docs/settings.md are what the daemon's tables say: made again and compared.
+//! Generates docs/commands.md and docs/settings.md from the daemon's tables, and compares them with
+//! the committed pages.
 //!
-//! `make references` writes them anew. Their texts stand beside the code: `summary`, `differs` and `details` of a command's row, `help` of a setting's.
+//! `make references` rewrites the pages. Their text is in the code: a command's `summary`,
+//! `differs` and `details`, and a setting's `help`.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -13,7 +15,8 @@ use corering_engine::options::{BATCH_BYTES_MAX, KEY_LEN_MAX, SHARDS_MAX, VALUE_L
 use corering_engine::watch::WATCH_LIMIT_BYTES;
 use corering_exec::config::{Change, DATABASES, Known, SETTINGS, Setting, known, known_names};
 
-/// A part of the reference: its heading, what stands below it, and which commands it has.
+/// A section of the command reference: its heading, its introduction, and a predicate that selects
+/// its commands.
 struct Part {
     heading: &'static str,
     intro: &'static str,
@@ -29,37 +32,38 @@ const PARTS: &[Part] = &[
     of_redis("Hashes", |command| command.group == Group::Hash),
     of_redis("Lists", |command| command.group == Group::List),
     of_redis("Sets", |command| command.group == Group::Set),
-    of_redis("Sorted sets and places", |command| matches!(command.group, Group::SortedSet | Group::Geo)),
+    of_redis("Sorted sets and geospatial indexes", |command| matches!(command.group, Group::SortedSet | Group::Geo)),
     of_redis("Streams", |command| command.group == Group::Stream),
-    of_redis("Keys of any type", |command| command.group == Group::Generic && !is_ours(command)),
+    of_redis("Generic key commands", |command| command.group == Group::Generic && !is_ours(command)),
     of_redis("Scripts and functions", |command| command.group == Group::Scripting),
-    of_redis("Channels", |command| command.group == Group::Pubsub),
+    of_redis("Pub/Sub", |command| command.group == Group::Pubsub),
     of_redis("Transactions", |command| command.group == Group::Transactions && !is_ours(command)),
-    of_redis("Connections", |command| command.group == Group::Connection),
-    of_redis("The server", |command| command.group == Group::Server),
+    of_redis("Connection management", |command| command.group == Group::Connection),
+    of_redis("Server management", |command| command.group == Group::Server),
     Part {
         heading: "Sessions and locks",
-        intro: "Only this server has them. What they promise: [locks](locks.md).",
+        intro: "These commands are Corering extensions. See [locks](locks.md) for leases, fencing tokens and their guarantees.",
         has: |command| command.group == Group::Lock,
     },
     Part {
         heading: "Transactions, step by step",
-        intro: "Only this server has them. What they promise: [transactions](transactions.md).",
+        intro: "These commands are Corering extensions for interactive transactions. See [transactions](transactions.md) for their guarantees.",
         has: |command| command.name.starts_with("tx."),
     },
     Part {
         heading: "Keys of sessions, numbered keys, watches",
-        intro: "Only this server has them. What they promise: [watch](watch.md).",
+        intro: "These commands are Corering extensions for ephemeral keys, sequential keys and watches. See [watch](watch.md) for their guarantees.",
         has: |command| command.name.starts_with("key."),
     },
 ];
 
-/// Redis began with 1.0.
+/// Whether a command is a Corering extension. Ours have a `since` of 0.x, while Redis's start at
+/// 1.0.
 fn is_ours(command: &Command) -> bool {
     command.since.starts_with("0.")
 }
 
-/// Lines of at most 140 letters. What is marked as code stays in one piece.
+/// Appends a paragraph, wrapped at 140 characters. Code spans are never split.
 fn wrap(text: &mut String, indent: &str, paragraph: &str) {
     const WIDTH: usize = 140;
     let (mut width, mut word, mut is_code) = (indent.len(), String::new(), false);
@@ -97,23 +101,29 @@ fn write_command(text: &mut String, command: &Command, full_name: &str) {
         _ = write!(said, " {}", command.details);
     }
     if !command.differs.is_empty() {
-        _ = write!(said, " **Here:** {}", command.differs);
+        _ = write!(said, " **Differs from Redis:** {}", command.differs);
     }
     _ = write!(text, "{indent}- ");
     wrap(text, &format!("{indent}  "), &said);
-    // Each container has a HELP.
+    // Every container has a HELP subcommand. List it only if it differs from Redis.
     for sub in command.subcommands.iter().filter(|sub| sub.name != "help" || !sub.differs.is_empty()) {
         write_command(text, sub, &format!("{}|{}", command.name, sub.name));
     }
 }
 
 fn commands() -> String {
-    let mut text = "<!-- Made by `make references` from the tables in daemon/src/command/. -->\n\n\
+    let mut text = "<!-- Generated by `make references` from the tables in daemon/src/command/. Do not edit. -->\n\n\
         # Commands\n\n\
-        How each command is written, and what it does. **Here** says where that differs from Redis 7.2. What differs for all commands is in\n\
-        [redis-differences](redis-differences.md).\n\n\
-        `<name>` and words in small letters stand for values, capitals for themselves. What is in `[ ]` may be left out, `|` means *or*, and\n\
-        `...` *as often as you like*. `COMMAND DOCS` tells programs the same.\n"
+        This page lists the syntax and effect of every command. The daemon behaves as Redis 7.4 and also has newer commands of Redis 8.8 and\n\
+        Valkey 9.1. A note marked **Differs from Redis** describes how one command differs. [Coming from Redis](redis-differences.md) lists\n\
+        the differences that apply to all commands.\n\n\
+        | notation | meaning |\n|---|---|\n\
+        | `WORD` | a literal keyword |\n\
+        | `<name>`, `name` | a value that you supply |\n\
+        | `[ ]` | optional |\n\
+        | `a \\| b` | either `a` or `b` |\n\
+        | `...` | may be repeated |\n\n\
+        `COMMAND DOCS` returns the syntax and summary of each command at runtime.\n"
         .to_owned();
     for Part { heading, intro, has } in PARTS {
         _ = write!(text, "\n## {heading}\n\n");
@@ -127,7 +137,7 @@ fn commands() -> String {
     text
 }
 
-/// The help without its default, and the default.
+/// Splits a setting's help text into its description and its default value.
 fn split_help(setting: &Setting) -> (&'static str, &'static str) {
     match setting.help.split_once(" [default: ") {
         Some((help, default)) => (help, default.trim_end_matches(']')),
@@ -136,14 +146,16 @@ fn split_help(setting: &Setting) -> (&'static str, &'static str) {
 }
 
 fn settings() -> String {
-    let mut text = "<!-- Made by `make references` from the tables in daemon/src/config/. -->\n\n\
+    let mut text = "<!-- Generated by `make references` from the tables in daemon/exec/src/config/. Do not edit. -->\n\n\
         # Settings\n\n\
-        Each setting is a flag (`--tcp-keepalive 60`), an environment variable (`CORERING_TCP_KEEPALIVE=60`) and a line of the file that\n\
-        `--config` names (`tcp-keepalive = 60`, in TOML). A flag wins over the environment, and that over the file. `corering serve --check`\n\
-        tells whether the settings are right, and starts nothing.\n\n\
-        BYTES may have a unit: `64kb`, `64mb`, `1gb`. So may SECONDS: `30s`, `5m`, `2h`, `1d`. MS are milliseconds.\n\n\
-        *Live* settings can be changed while the server runs, by `CONFIG SET`. The next start reads the file again, so change it, too.\n\n\
-        | name | value | default | live | what it does |\n|---|---|---|---|---|\n"
+        Every setting can be given in three ways, listed here from highest to lowest precedence:\n\n\
+        1. a command-line flag: `--tcp-keepalive 60`\n\
+        2. an environment variable: `CORERING_TCP_KEEPALIVE=60`\n\
+        3. a line in the TOML file named by `--config`: `tcp-keepalive = 60`\n\n\
+        `corering serve --check` validates the settings without starting the server.\n\n\
+        BYTES values accept a unit (`64kb`, `64mb`, `1gb`), and so do SECONDS values (`30s`, `5m`, `2h`, `1d`). MS values are milliseconds.\n\n\
+        *Live* settings can be changed at runtime with `CONFIG SET`. Such a change is lost at the next restart, so update the file as well.\n\n\
+        | name | value | default | live | description |\n|---|---|---|---|---|\n"
         .to_owned();
     let cell = |text: &str| text.replace('|', "\\|");
     for setting in SETTINGS.iter().filter(|setting| matches!(setting.change, Change::AtStart | Change::AtRuntime)) {
@@ -153,12 +165,14 @@ fn settings() -> String {
         _ = writeln!(text, "| `{}` | {value} | {default} | {runtime} | {help} |", setting.name);
     }
     text.push_str(
-        "\n## Other names, which Redis's clients know\n\n`CONFIG` takes and tells them; the file, flags and the environment have the names above.\n\n\
-        | name | means |\n|---|---|\n\
-        | `appendfsync` | `durability`: `always` is `sync`, `everysec` is `interval:1000`, `no` is `none` |\n\
-        | `loglevel` | `log-level` |\n\
-        | `appendonly` | always `yes`: every write is in the log |\n\
-        | `maxmemory` | always 0: there is no eviction |\n\
+        "\n## Redis-compatible names\n\n\
+        `CONFIG GET` and `CONFIG SET` also accept these names, which Redis clients expect. Flags, environment variables and the file use the\n\
+        names above.\n\n\
+        | name | meaning |\n|---|---|\n\
+        | `appendfsync` | alias of `durability`: `always` is `sync`, `everysec` is `interval:1000`, `no` is `none` |\n\
+        | `loglevel` | alias of `log-level` |\n\
+        | `appendonly` | always `yes`: every write goes to the write-ahead log |\n\
+        | `maxmemory` | always 0: keys are never evicted |\n\
         | `min-replicas-to-write` | always 0: a cluster waits for a quorum instead |\n\
         | `databases` | always 16 |\n",
     );
@@ -173,11 +187,12 @@ fn settings() -> String {
             _ => {}
         }
     }
-    text.push_str("\n## Settings of Redis that do nothing here\n\n");
-    let taken = "`CONFIG SET` takes what Redis would take, and `CONFIG GET` gives it back:";
+    text.push_str("\n## Other Redis settings\n\n");
+    let taken = "These settings have no effect, except that `stream-node-max-bytes` and `stream-node-max-entries` control approximate \
+        stream trimming. `CONFIG SET` accepts the same values for them as Redis does, and `CONFIG GET` returns them:";
     wrap(&mut text, "", &format!("{taken} {}.", idle.join(", ")));
     text.push('\n');
-    wrap(&mut text, "", &format!("Older names are known, too: {}.", others.join(", ")));
+    wrap(&mut text, "", &format!("These older names are accepted as aliases: {}.", others.join(", ")));
     text
 }
 
@@ -188,7 +203,7 @@ fn compare(name: &str, new: &str) {
         std::fs::write(&path, new).unwrap();
     }
     let old = std::fs::read_to_string(&path).unwrap_or_default();
-    assert!(old == new, "docs/{name} is not what the daemon's tables say; bring it up to date with `make references`");
+    assert!(old == new, "docs/{name} does not match the daemon's tables; regenerate it with `make references`");
 }
 
 #[test]
@@ -197,12 +212,12 @@ fn the_committed_references_are_the_daemons() {
     compare("settings.md", &settings());
 }
 
-/// Bytes as docs/limits.md has them.
+/// Formats a size as docs/limits.md does.
 fn bytes(n: usize) -> String {
     if n >= 1 << 20 { format!("{} MiB", n >> 20) } else { format!("{} KiB", n >> 10) }
 }
 
-/// A number with commas.
+/// Formats a number with thousands separators.
 fn count(n: usize) -> String {
     let digits = n.to_string();
     let groups: Vec<&str> =
@@ -230,10 +245,11 @@ fn the_limits_that_are_marked_are_the_codes() {
         let row = format!("| {what} * | {limit} |");
         assert!(page.contains(&row), "docs/limits.md should have the row {row}");
     }
-    assert_eq!(page.matches(" * |").count(), rows.len(), "a row is marked that nothing compares");
+    assert_eq!(page.matches(" * |").count(), rows.len(), "docs/limits.md marks a row that this test does not check");
 }
 
-/// The comparison with redis-server knows of these differences. Users have to find them, too: beside the command, or on the page for all.
+/// Every difference that the comparison with redis-server allows must be documented, in the
+/// command's entry or in docs/redis-differences.md.
 #[test]
 fn what_differs_from_redis_is_in_the_reference() {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/all");
@@ -243,7 +259,7 @@ fn what_differs_from_redis_is_in_the_reference() {
     for path in scripts.chain([tests.join("compat.rs")]) {
         let text = std::fs::read_to_string(&path).unwrap();
         let marked = text.lines().filter_map(|line| line.trim().strip_prefix("~differs ")?.split_once(" | "));
-        // Redis itself differs from version to version.
+        // Skip differences between Redis versions.
         for (reason, line) in
             marked.filter(|(reason, _)| !reason.starts_with("Redis 7.0") && !reason.starts_with("Redis 8"))
         {
@@ -259,7 +275,7 @@ fn what_differs_from_redis_is_in_the_reference() {
             }
         }
     }
-    assert!(untold.is_empty(), "say by `differs` in the command's row what differs:\n{}", untold.join("\n"));
+    assert!(untold.is_empty(), "describe these differences in the command's `differs` field:\n{}", untold.join("\n"));
 }
 
 #[test]
@@ -270,12 +286,12 @@ fn every_command_is_in_one_part_and_explained() {
         assert!(!command.summary.is_empty(), "{name} has no summary");
         assert!(
             !is_ours(command) || command.differs.is_empty(),
-            "{name} is no command of Redis: say more by `details`"
+            "{name} is not a Redis command: use `details` instead of `differs`"
         );
         let is_plain = matches!(command.handler, Handler::Container) || command.arity.abs() == 1;
         assert!(
             is_plain || syntax(command, name).is_some(),
-            "{name}: the reference cannot say how it is written (`usage`)"
+            "{name} has no syntax for the reference: set its `usage`"
         );
     }
 }

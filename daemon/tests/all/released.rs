@@ -1,7 +1,9 @@
-//! Databases of every release open in this build with all that they hold, with as many shards as they had and with others.
+//! Backward compatibility: the databases of every release open in this build with all their data,
+//! with their original shard count and with others.
 //!
-//! `tests/released/COMMIT/` has an archive of each, made by the release itself, and what its server answered to some questions.
-//! `closed` was shut down, `killed` was not. `backup` has an image and its log archive.
+//! `tests/released/COMMIT/` has archives of databases that the release itself wrote, and its
+//! server's replies to some queries. `closed` was shut down cleanly, and `killed` crashed. `backup`
+//! has a backup and its log archive.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,7 +13,7 @@ use serde_json::Value as Json;
 
 use crate::common::{Client, Server, corering};
 
-/// The files of a release that end so.
+/// Lists the files of a release whose names have this ending.
 fn files(commit: &str, ending: &str) -> Vec<PathBuf> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(commit);
     let all = std::fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path());
@@ -20,7 +22,8 @@ fn files(commit: &str, ending: &str) -> Vec<PathBuf> {
     files
 }
 
-/// A reply as the questions' file has it: bytes are characters of the same number, a status begins with `+`, an error with `-`.
+/// Converts a reply to the JSON of the query files. Each byte becomes the character with that code
+/// point. A status starts with `+`, and an error with `-`.
 fn json_of(reply: Value) -> Json {
     let text = |bytes: &[u8]| bytes.iter().map(|byte| char::from(*byte)).collect::<String>();
     match reply {
@@ -49,7 +52,7 @@ fn assert_answers(client: &mut Client, questions: &Json, context: &str) {
     }
 }
 
-/// The database that `image/` and `log/` in `backup` give.
+/// Restores `image/` and `log/` in `backup`, and returns the new database's directory.
 fn restored(backup: &Path) -> PathBuf {
     let (image, log, new) = (backup.join("image"), backup.join("log"), backup.with_file_name("restored"));
     let output = corering(&["restore", image.to_str().unwrap(), new.to_str().unwrap(), "--log", log.to_str().unwrap()]);
@@ -64,7 +67,7 @@ fn opens_whole(commit: &str) {
         let name = archive.file_name().unwrap().to_string_lossy().replace(".tar.xz", "");
         let answers = std::fs::read(archive.with_file_name(format!("{name}.json"))).unwrap();
         let questions: Json = serde_json::from_slice(&answers).unwrap();
-        // None: as it was.
+        // `None` keeps the original shard count.
         for shards in [None, Some("1"), Some("3")] {
             let home = tempfile::tempdir().unwrap();
             let dir = home.path().join("data");

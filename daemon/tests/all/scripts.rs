@@ -1,4 +1,5 @@
-//! Scripts in Lua over sockets: atomic on any shards, durable, guarded, bounded, ended. That their answers are Redis's, `compat.rs` shows.
+//! Lua scripts and functions over sockets: cross-shard atomicity, durability, guards, limits and
+//! SCRIPT KILL. `compat.rs` compares their replies with Redis.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,7 +21,7 @@ fn error(reply: &Value) -> String {
 fn no_update_of_scripts_is_lost_and_each_is_seen_whole() {
     for durability in ["sync", "none"] {
         let server = Server::start(&["--shards", "2", "--durability", durability]);
-        // Keys of both shards, many of them: some pairs are apart.
+        // Use several pairs of keys, so that some pairs span both shards.
         let keys: Vec<(String, String)> = (0..4).map(|n| (format!("a{n}"), format!("b{n}"))).collect();
         let over = AtomicBool::new(false);
         let (clients, each) = (6, 100);
@@ -44,14 +45,14 @@ fn no_update_of_scripts_is_lost_and_each_is_seen_whole() {
                 while !over.load(Ordering::Relaxed) {
                     for (a, b) in &keys {
                         let both = reader.call(&["MGET", a, b]);
-                        assert_eq!(both.as_array().unwrap()[0], both.as_array().unwrap()[1], "half of a script");
+                        assert_eq!(both.as_array().unwrap()[0], both.as_array().unwrap()[1], "a script is only partly visible");
                     }
                 }
             });
             let mut seen = BTreeSet::new();
             for writer in writers {
                 for answer in writer.join().unwrap() {
-                    assert!(seen.insert(answer), "{answer:?} was answered twice");
+                    assert!(seen.insert(answer), "{answer:?} was returned twice");
                 }
             }
             over.store(true, Ordering::Relaxed);
@@ -76,13 +77,13 @@ fn what_a_script_did_outlives_a_kill_and_its_failure() {
     let again = Server::start_in(server.dir(), &["--shards", "2"]);
     let mut client = again.client();
     assert_eq!((client.text("GET x"), client.text("GET y")), ("before".to_owned(), "1".to_owned()));
-    // Its cache is gone with the server, as clients expect.
+    // The script cache does not survive a restart, as clients expect.
     assert!(error(&client.words("EVALSHA e0e1f9fabfc9d4800c877a703b823ac0578ff8db 0")).starts_with("NOSCRIPT"));
 }
 
 const ENDLESS: &str = "while true do end";
 
-/// Wait until others are told BUSY.
+/// Waits until the client gets a BUSY error, and returns it.
 fn busy(client: &mut Client) -> String {
     for _ in 0..1000 {
         let reply = client.words("GET k");
@@ -91,7 +92,7 @@ fn busy(client: &mut Client) -> String {
         }
         std::thread::sleep(Duration::from_millis(10));
     }
-    panic!("nobody is told BUSY");
+    panic!("no BUSY error arrived");
 }
 
 #[test]
@@ -106,7 +107,7 @@ fn a_long_script_runs_beside_others_until_somebody_kills_it() {
         "while true do redis.call('GET', 'k') end",
     ] {
         long.send(&["EVAL", source, "0"]).unwrap();
-        assert_eq!(other.text("GET k"), "v", "others go on at first");
+        assert_eq!(other.text("GET k"), "v", "other clients are served at first");
         assert!(busy(&mut other).starts_with("BUSY Redis is busy running a script"), "{source}");
         other.ok("MULTI");
         assert!(error(&other.words("EXEC")).starts_with("EXECABORT Transaction discarded because of: BUSY"));
@@ -114,7 +115,8 @@ fn a_long_script_runs_beside_others_until_somebody_kills_it() {
         assert!(error(&long.reply().unwrap()).starts_with("ERR Script killed by user"), "{source}");
         assert_eq!(other.text("GET k"), "v");
     }
-    // One that has written runs on, or ends with the server; of that nothing stays.
+    // A script that has written cannot be killed. It ends at shutdown, and its writes are
+    // discarded.
     long.send(&["EVAL", "redis.call('SET', 'k', 'half') while true do end", "0"]).unwrap();
     busy(&mut other);
     assert!(error(&other.words("SCRIPT KILL")).starts_with("UNKILLABLE"));
@@ -124,7 +126,7 @@ fn a_long_script_runs_beside_others_until_somebody_kills_it() {
     assert_eq!(again.client().text("GET k"), "v");
 }
 
-/// Others change what it looks at, faster than it can run.
+/// Other clients change the key that the script reads faster than the script can run.
 #[test]
 fn a_slow_script_comes_to_its_end_though_its_keys_change_all_the_time() {
     let server = Server::start(&["--shards", "2", "--durability", "none"]);
@@ -181,7 +183,7 @@ fn commands_over_all_keys_are_about_all_shards() {
     let delete =
         "for _, key in ipairs(redis.call('KEYS', 'k1*')) do redis.call('DEL', key) end return redis.call('DBSIZE')";
     assert_eq!(client.call(&["EVAL", delete, "0"]), Value::Integer(9));
-    // Keys that come while it looks are not missed.
+    // Keys that are inserted concurrently do not appear in the middle of a script.
     std::thread::scope(|scope| {
         let others: Vec<_> = (0..2)
             .map(|n| {
@@ -194,7 +196,7 @@ fn commands_over_all_keys_are_about_all_shards() {
                 "local n = redis.call('DBSIZE') redis.call('SET', 'count', n) return {n, redis.call('DBSIZE')}";
             let counts = client.call(&["EVAL", source, "0"]);
             let counts: Vec<i64> = counts.as_array().unwrap().iter().map(|n| n.as_integer().unwrap()).collect();
-            assert!(counts[1] - counts[0] <= 1, "{counts:?}: somebody came between");
+            assert!(counts[1] - counts[0] <= 1, "{counts:?}: another write was interleaved");
         }
     });
 }
@@ -224,7 +226,7 @@ fn a_script_writes_under_a_guard_or_not_at_all() {
     client.words("LOCK.RELEASE l");
     client.words("DEL k other");
     assert!(error(&client.call(&["EVAL", source, "2", "k", "other", &token])).starts_with("FENCED"));
-    assert_eq!(client.integer("EXISTS k other"), 0, "all of it, or nothing");
+    assert_eq!(client.integer("EXISTS k other"), 0, "a fenced script writes nothing");
     for (words, why) in [
         ("LOCK.ACQUIRE", "not allowed"),
         ("SUBSCRIBE", "not allowed"),
@@ -237,7 +239,8 @@ fn a_script_writes_under_a_guard_or_not_at_all() {
         let said = String::from_utf8_lossy(said.as_bytes().unwrap()).into_owned();
         assert!(said.contains(why) || said.contains("Wrong number of args"), "{words}: {said}");
     }
-    // In an EXEC the guard is for all of it, scripts among them; and one alone in a script is for the script.
+    // A guard in an EXEC covers the whole transaction, including its scripts. A standalone guard in
+    // a script covers that script.
     client.ok("MULTI");
     client.words(&format!("GUARD l {token}"));
     client.words("SET other y");
@@ -248,7 +251,7 @@ fn a_script_writes_under_a_guard_or_not_at_all() {
     assert_eq!(client.integer("EXISTS k other"), 0);
 }
 
-/// Transfers by scripts within EXECs, beside others: nothing comes between, and nothing is lost.
+/// Concurrent transfers by scripts inside EXEC: nothing is interleaved, and nothing is lost.
 #[test]
 fn scripts_within_an_exec_are_part_of_its_one_step() {
     let server = Server::start(&["--shards", "2"]);
@@ -289,7 +292,7 @@ fn those_who_listen_are_told_what_a_script_did() {
     assert_eq!(told(&mut listener), "__keyevent@0__:del");
 }
 
-/// Libraries of functions are there after a kill, as the last change of them left them.
+/// Function libraries survive a crash in their latest state.
 #[test]
 fn functions_stay_with_the_database() {
     let home = tempfile::tempdir().unwrap();
@@ -313,7 +316,7 @@ fn functions_stay_with_the_database() {
     client.ok("FUNCTION FLUSH");
 }
 
-/// A function that runs for long is told of, and ended by FUNCTION KILL alone.
+/// FUNCTION STATS shows a long-running function, and only FUNCTION KILL stops it.
 #[test]
 fn a_long_function_is_shown_and_ended() {
     let server = Server::start(&["--durability", "none"]);
@@ -336,7 +339,7 @@ fn a_long_function_is_shown_and_ended() {
 fn a_script_may_write_a_key_as_often_as_it_wants_but_no_more_than_the_limit() {
     let server = Server::start(&["--shards", "2", "--durability", "none"]);
     let mut client = server.client();
-    // Each push writes a page of the list anew.
+    // Each push rewrites a page of the list.
     let pushes = "for i = 1, 60000 do redis.call('RPUSH', KEYS[1], i) end return redis.call('LLEN', KEYS[1])";
     assert_eq!(client.call(&["EVAL", pushes, "1", "list"]), Value::Integer(60_000));
     assert_eq!(client.words("LLEN list"), Value::Integer(60_000));
@@ -369,7 +372,7 @@ fn a_script_that_was_meant_for_the_debugger_is_not_run() {
         client.call(&command);
         assert!(error(&client.call(&["EXEC"]).as_array().unwrap()[0]).contains("was not run"));
     }
-    // Only the next script is refused, and `NO` takes the request back.
+    // Only the next script is refused, and `NO` cancels the request.
     assert_eq!(client.call(&["EVAL", "return 7", "0"]), Value::Integer(7));
     error(&client.call(&["SCRIPT", "DEBUG", "YES"]));
     client.call(&["SCRIPT", "DEBUG", "NO"]);

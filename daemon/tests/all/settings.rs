@@ -1,4 +1,4 @@
-//! Mistakes in settings are named, and secrets are not.
+//! Configuration errors name their cause and never reveal secrets.
 
 use crate::common::{Server, corering, until};
 

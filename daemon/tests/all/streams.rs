@@ -1,11 +1,12 @@
-//! Streams, by thousands of generated commands to redis-server and to us, wrong ones among them: the same replies, and the same events.
+//! Streams: differential test against redis-server with thousands of generated commands, including
+//! invalid ones. Replies and keyspace events must match.
 
 use crate::common::redis::Redis;
 use crate::common::{Client, Server, until};
 use crate::compat::split;
 use crate::newer_commands::{show, waiter};
 
-/// Words in capitals stand for one of [`choices`]; what stands between bars is one of these, or nothing.
+/// Command templates. [`Random::expand`] replaces the placeholders, such as `K`, `ID` and `TRIM`.
 const COMMANDS: &[&str] = &[
     "XADD K NEW f v",
     "XADD K NEW f v",
@@ -48,7 +49,7 @@ const COMMANDS: &[&str] = &[
 
 struct Random {
     state: u64,
-    /// The last name given.
+    /// The millisecond part of the last generated entry ID.
     clock: u64,
 }
 
@@ -78,7 +79,7 @@ impl Random {
             "G" => self.one_of(&["g", "g", "g", "h", "none"]),
             "C" => self.one_of(&["one", "two", "three", "four"]),
             "N" => self.one_of(&["0", "1", "2", "3", "7", "100000", "-1", "-2", "x", "8070450532247928833"]),
-            // No time that may be over on one of the servers only.
+            // Avoid idle times that could have passed on only one of the servers.
             "IDLE" => self.one_of(&["0", "0", "-5", "100000", "x"]),
             "NEW" => {
                 self.clock += self.below(2);
@@ -109,7 +110,7 @@ impl Random {
     }
 }
 
-/// What a listener hears until a key is set.
+/// Returns the events that a subscriber receives before the one for the key `end-of-test`.
 fn events(listener: &mut Client) -> Vec<String> {
     let mut all = Vec::new();
     loop {
@@ -146,7 +147,7 @@ fn generated_commands_on_streams_are_answered_as_by_redis() {
             let words: Vec<&str> = command.split(' ').collect();
             let [expected, got] = clients.each_mut().map(|client| client.call_raw(&words));
             let [expected, got] = [expected, got].map(|reply| reply.escape_ascii().to_string());
-            // How long ago each entry was given is another number on each server; how many there are is not.
+            // Idle times differ between the servers, so compare only the number of entries.
             let has_times = command.starts_with("XPENDING") && words.len() > 3 && expected.get(..2) == got.get(..2);
             assert!(expected == got || has_times, "seed {seed}, {nth}: {command}\n{expected}\n{got}");
         }
@@ -184,7 +185,7 @@ fn approximate_trimming_keeps_as_many_entries_as_redis() {
     }
 }
 
-/// The number after `name` in a reply.
+/// Runs a command and returns the integer after `name` in its reply.
 fn field(client: &mut Client, command: &str, name: &str) -> i64 {
     let reply = show(&client.words(command));
     let number = reply.split_once(&format!(" {name} :")).unwrap_or_else(|| panic!("no {name} in {reply}")).1;
@@ -271,7 +272,7 @@ fn watch_ignores_the_groups_of_a_stream_and_sees_all_other_changes() {
     }
 }
 
-/// Consumers of a group are served in the order of their arrival, whatever else their requests say.
+/// A group's blocked consumers are served in arrival order, whatever their other options.
 #[test]
 fn waiting_consumers_are_served_in_order() {
     let server = Server::start(&["--durability", "none"]);

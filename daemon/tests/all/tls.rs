@@ -1,4 +1,4 @@
-//! Encrypted connections, by a client that is another program's library.
+//! TLS connections, tested with a third-party client library (rustls).
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -16,7 +16,7 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, Support
 use crate::common::client::{PATIENCE, encode};
 use crate::common::{Client, Server};
 
-/// Whoever signs the certificates of a test, and where these lie.
+/// A certificate authority for one test, and the directory of its certificate files.
 struct Authority {
     issuer: CertifiedIssuer<'static, KeyPair>,
     home: tempfile::TempDir,
@@ -36,7 +36,7 @@ impl Authority {
         self.home.path().join(name)
     }
 
-    /// A certificate for `host` and its key, as files.
+    /// Issues a certificate for `host`. Returns the paths of the certificate and its key.
     fn certify(&self, name: &str, host: &str) -> [String; 2] {
         let key = KeyPair::generate().unwrap();
         let certificate = CertificateParams::new(vec![host.to_owned()]).unwrap().signed_by(&key, &self.issuer).unwrap();
@@ -52,7 +52,8 @@ impl Authority {
         roots
     }
 
-    /// Speak with a server that calls itself `host`; `own` are the files of the client's certificate.
+    /// Connects to `server` and verifies it as `host`. `client_cert` has the paths of the client's
+    /// certificate and key.
     fn client(&self, server: &Server, host: &str, own: Option<&[String; 2]>) -> std::io::Result<Secret> {
         self.client_of(&TLS13, server, host, own)
     }
@@ -82,7 +83,8 @@ impl Authority {
         let stream = TcpStream::connect(("127.0.0.1", server.port))?;
         stream.set_read_timeout(Some(PATIENCE))?;
         let mut secret = Secret { stream: StreamOwned::new(connection, stream), replies: ReplyReader::new() };
-        // The client's certificate is looked at after its side of the handshake is done.
+        // The server verifies the client's certificate only after the client has finished its side
+        // of the handshake.
         secret.words("PING")?;
         Ok(secret)
     }
@@ -128,7 +130,7 @@ fn encrypted_clients_have_all_that_others_have() {
     let server = Server::start(&flags("optional", &files));
     let mut secret = authority.client(&server, "localhost", None).unwrap();
     let mut plain = server.client();
-    // Much at once, in both directions: longer than records, buffers and what is sent in one piece.
+    // Bulk data in both directions, larger than a TLS record, the buffers and a single write.
     let value = "0123456789abcdef".repeat(100_000);
     for n in 0..20 {
         secret.send(&["SET", &format!("key:{n}"), &value[n..]]).unwrap();
@@ -143,7 +145,7 @@ fn encrypted_clients_have_all_that_others_have() {
     for n in 0..20 {
         assert_eq!(secret.reply().unwrap().as_bytes(), Some(&value.as_bytes()[n..]), "{n}");
     }
-    // Many small ones in a pipeline, and one byte at a time.
+    // Many small requests in a pipeline, then one request a byte at a time.
     let many: Vec<u8> = (0..5_000).flat_map(|_| encode(&["INCR", "n"])).collect();
     secret.stream.write_all(&many).unwrap();
     for n in 1..=5_000 {
@@ -153,7 +155,7 @@ fn encrypted_clients_have_all_that_others_have() {
         secret.stream.write_all(&[byte]).unwrap();
     }
     assert_eq!(secret.reply().unwrap().as_integer(), Some(5_001));
-    // Waiting for an element while more requests come, and being told without having asked.
+    // A blocking pop with a request pipelined after it, then a pub/sub message.
     secret.send(&["BLPOP", "list", "0"]).unwrap();
     secret.send(&["INCR", "n"]).unwrap();
     std::thread::sleep(std::time::Duration::from_millis(50));
@@ -163,7 +165,7 @@ fn encrypted_clients_have_all_that_others_have() {
     secret.words("SUBSCRIBE channel").unwrap();
     assert_eq!(plain.integer("PUBLISH channel message"), 1);
     assert_eq!(secret.reply().unwrap().as_array().unwrap()[2].as_bytes(), Some(&b"message"[..]));
-    // The end is said, as the protocol wants it.
+    // The server sends close_notify, as TLS requires.
     secret.words("UNSUBSCRIBE").unwrap();
     assert_eq!(secret.words("QUIT").unwrap(), Value::Simple(b"OK".to_vec()));
     assert_eq!(secret.stream.read(&mut [0; 16]).unwrap(), 0);
@@ -193,7 +195,7 @@ fn many_encrypted_clients_go_from_thread_to_thread() {
     let stats = client.words("INFO stats").unwrap();
     let stats = String::from_utf8_lossy(stats.as_bytes().unwrap()).into_owned();
     let moved = stats.lines().find_map(|line| line.strip_prefix("moved_connections:")).unwrap();
-    assert_ne!(moved, "0", "no connection was moved, so that nothing was shown");
+    assert_ne!(moved, "0", "no connection was moved, so the test proves nothing");
 }
 
 #[test]
@@ -203,31 +205,32 @@ fn who_may_connect() {
     let server = Server::start(&flags("yes", &files));
     let refused = server.client().words("PING");
     assert!(matches!(&refused, Value::Error(text) if text.starts_with(b"ERR this server wants TLS")), "{refused:?}");
-    // Another's certificate, and another authority.
+    // A wrong host name, and an untrusted CA.
     assert!(authority.client(&server, "example.org", None).is_err());
     assert!(Authority::new().client(&server, "localhost", None).is_err());
-    // What only begins like a handshake.
+    // Garbage that starts like a handshake.
     for rubbish in [&b"\x16"[..], b"\x16\x03\x01\xff\xff", b"\x16\x03\x01\x00\x05hello", &[22; 40_000]] {
         let mut client = server.client();
-        // It may be given up before it has said all.
+        // The server may close the connection before everything is sent.
         let _ = client.send_raw(rubbish);
         let _ = client.stream().shutdown(std::net::Shutdown::Write);
         let _ = client.read_to_end();
     }
     authority.client(&server, "localhost", None).unwrap();
 
-    // With certificates of clients.
+    // Mutual TLS.
     let ca = authority.path("ca.crt").display().to_string();
     let server = Server::start(&[&flags("yes", &files)[..], &["--tls-ca-cert-file", &ca]].concat());
-    assert!(authority.client(&server, "localhost", None).is_err(), "one without a certificate");
+    assert!(authority.client(&server, "localhost", None).is_err(), "a client without a certificate");
     let elsewhere = Authority::new();
     let stranger = elsewhere.certify("client", "somebody");
-    assert!(authority.client(&server, "localhost", Some(&stranger)).is_err(), "one whom nobody knows");
+    assert!(authority.client(&server, "localhost", Some(&stranger)).is_err(), "a client with an untrusted certificate");
     authority.client(&server, "localhost", Some(&authority.certify("client", "somebody"))).unwrap();
 }
 
-/// Files of `tests/certificates`, made by `openssl x509 -req` and `openssl req -x509`: the first version of X.509, or their own authority.
-/// `stranger` is signed by another authority of the same name, `expired` was over before it began.
+/// Returns the paths of a certificate and key in `tests/certificates`. They were made by
+/// `openssl x509 -req` (X.509 version 1) or `openssl req -x509` (self-signed). `stranger` is signed
+/// by another CA with the same name, and `expired` ends before it starts.
 fn made_by_openssl(name: &str) -> [String; 2] {
     let dir = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/certificates");
     ["crt", "key"].map(|end| dir.join(format!("{name}.{end}")).display().to_string())
@@ -277,7 +280,7 @@ fn a_certificate_says_who_its_client_is() {
     let unknown = connect("own").words("ACL WHOAMI").unwrap();
     assert!(
         unknown.as_bytes().unwrap().starts_with(b"NOAUTH"),
-        "one who is no user has to give the password: {unknown:?}"
+        "a certificate that names no user still needs the password: {unknown:?}"
     );
 }
 
@@ -285,7 +288,7 @@ fn a_certificate_says_who_its_client_is() {
 fn the_server_may_have_a_certificate_as_openssl_makes_them() {
     let files = made_by_openssl("server");
     let server = Server::start(&flags("yes", &files));
-    // This client's library does not take it, and says so: the server has shown it.
+    // rustls rejects this certificate's version, which proves that the server presented it.
     let refused = Authority::new().client(&server, "localhost", None).err().unwrap().to_string();
     assert!(refused.contains("UnsupportedCertVersion"), "{refused}");
     let [cert, _] = files;
@@ -305,13 +308,13 @@ fn a_certificate_is_renewed_without_a_restart() {
     assert!(authority.client(&server, "new.example", None).is_err());
     assert_eq!(authority.certify("server", "new.example"), files);
     let [cert, key] = &files;
-    // Who has the files alone changes nothing.
+    // Replacing the files has no effect by itself.
     authority.client(&server, "old.example", None).unwrap();
     let set = format!("CONFIG SET tls-cert-file {cert} tls-key-file {key}");
     assert_eq!(early.words(&set).unwrap(), Value::Simple(b"OK".to_vec()));
     authority.client(&server, "new.example", None).unwrap();
     assert!(authority.client(&server, "old.example", None).is_err());
-    // One that cannot be read is refused, and all stays as it was.
+    // An unreadable file is rejected, and the old certificate stays in use.
     let refused = early.words("CONFIG SET tls-cert-file /nothing/there.crt").unwrap();
     assert!(
         matches!(&refused, Value::Error(text) if text.ends_with(b"No such file or directory (os error 2)")),

@@ -1,4 +1,5 @@
-//! Clients that keep what they have read are told of each change of it, as Redis tells them, and never too early.
+//! Client-side caching (CLIENT TRACKING): every change to a tracked key sends an invalidation, as
+//! in Redis, and never too early.
 
 use std::collections::HashMap;
 use std::sync::Barrier;
@@ -130,7 +131,7 @@ fn clients_are_told_as_by_redis() {
     compare(&redis, &server, &[2, 3], of_others);
 }
 
-/// A client that keeps what it reads until it is told otherwise.
+/// A client that caches what it reads until it is invalidated.
 struct Caching {
     client: Client,
     cache: HashMap<String, Vec<u8>>,
@@ -148,7 +149,7 @@ impl Caching {
         Caching { client, cache: HashMap::new() }
     }
 
-    /// The next reply; what it is told before that is out of the cache.
+    /// Returns the next reply, after applying the invalidations that precede it.
     fn reply(&mut self) -> Value {
         loop {
             match self.client.reply().unwrap() {
@@ -163,7 +164,7 @@ impl Caching {
         }
     }
 
-    /// Ask for all of these that it does not have, in one go.
+    /// Reads the keys that are not cached, in one pipeline.
     fn read(&mut self, keys: &[String]) {
         let missing: Vec<&String> = keys.iter().filter(|key| !self.cache.contains_key(*key)).collect();
         let mut requests: Vec<u8> = missing.iter().flat_map(|key| encode(&["GET", key])).collect();
@@ -173,12 +174,13 @@ impl Caching {
             let value = self.reply();
             self.cache.insert(key.clone(), bytes(&value));
         }
-        // Also where nothing is missing it hears what has changed.
+        // The PING picks up invalidations even when no key is missing.
         self.reply();
     }
 }
 
-/// Writers change keys in all the ways there are while caches are filled. Whenever all is quiet, each cache has what the server has.
+/// Writers change keys by every kind of write while readers fill their caches. After each round,
+/// every cache must match the server.
 fn race(server: &Server, options: &str) {
     const KEYS: usize = 12;
     const ROUNDS: usize = 60;
@@ -238,7 +240,7 @@ fn race(server: &Server, options: &str) {
                             caching.read(keys);
                         }
                         end.wait();
-                        // Everything that was told before this is heard before its answer.
+                        // All earlier invalidations arrive before the reply to this PING.
                         caching.client.send(&["PING"]).unwrap();
                         caching.reply();
                         for (key, value) in &caching.cache {
@@ -284,14 +286,14 @@ fn an_answer_that_was_waited_for_is_not_kept() {
         caching.client.send(&["PING"]).unwrap();
         loop {
             match caching.client.reply().unwrap() {
-                Value::Push(_) => all.push("told"),
+                Value::Push(_) => all.push("invalidation"),
                 Value::Simple(_) => return all,
-                _ => all.push("answered"),
+                _ => all.push("reply"),
             }
         }
     };
     let all = told(&mut caching);
-    assert_eq!(all.last(), Some(&"told"), "{all:?}");
+    assert_eq!(all.last(), Some(&"invalidation"), "{all:?}");
 }
 
 #[test]
@@ -311,18 +313,19 @@ fn what_is_remembered_is_bounded_and_counted() {
     assert_eq!((stat(&mut z, "tracking_total_keys"), stat(&mut z, "tracking_total_items")), (20, 20));
     assert_eq!(stat(&mut z, "tracking_clients"), 1);
     z.ok("CONFIG SET tracking-table-max-keys 5");
-    until("all but five are forgotten", || stat(&mut z, "tracking_total_keys") == 5);
+    until("all but five keys are evicted", || stat(&mut z, "tracking_total_keys") == 5);
     a.send(&["PING"]).unwrap();
     let mut told = 0;
     while let Value::Push(_) = a.reply().unwrap() {
         told += 1;
     }
-    assert_eq!(told, 15, "their reader is told");
+    assert_eq!(told, 15, "evicted keys are invalidated");
     drop(a);
-    until("nobody tracks", || stat(&mut z, "tracking_clients") == 0 && stat(&mut z, "tracking_total_keys") == 0);
+    until("no client is tracking", || stat(&mut z, "tracking_clients") == 0 && stat(&mut z, "tracking_total_keys") == 0);
 }
 
-/// The invalidations that a client gets when it runs `lines` and another then writes the keys `a`, `b` and `c`.
+/// Returns the invalidations that a client gets when it runs `lines` and another client then writes
+/// the keys `a`, `b` and `c`.
 fn invalidated(server: &Server, lines: &[&str]) -> Vec<String> {
     let (mut client, mut writer) = (server.client(), server.client());
     client.words("HELLO 3");

@@ -1,4 +1,4 @@
-//! MULTI, EXEC and WATCH between several connections, on keys of several shards.
+//! MULTI, EXEC and WATCH with concurrent connections and cross-shard keys.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -28,7 +28,8 @@ fn all_accounts() -> String {
     (0..ACCOUNTS).map(|i| format!(" account:{i}")).collect()
 }
 
-/// Money moves by WATCH, MULTI and EXEC, by MULTI alone, and by RENAME; whoever looks sees all of it.
+/// Transfers money by MULTI and EXEC, with and without WATCH, and moves a key by RENAME. Readers
+/// always see the full total and exactly one key.
 #[test]
 fn money_is_neither_made_nor_lost() {
     let server = Server::start(&["--shards", "2"]);
@@ -110,7 +111,7 @@ fn money_is_neither_made_nor_lost() {
             let places: String = (0..7).map(|i| format!(" place:{i}")).collect();
             while client.words(&format!("EXISTS{places}")) == Value::Integer(0) {}
             while !over.load(Ordering::Relaxed) {
-                assert_eq!(client.words(&format!("EXISTS{places}")), Value::Integer(1), "a key is at one place");
+                assert_eq!(client.words(&format!("EXISTS{places}")), Value::Integer(1), "the key exists under exactly one name");
             }
         });
         let retries: u64 = watchers.into_iter().map(|watcher| watcher.join().unwrap()).sum();
@@ -124,17 +125,18 @@ fn money_is_neither_made_nor_lost() {
     assert!(text.contains(&format!("exec_refused_watched:{retries}\r\n")), "{retries} {text}");
 }
 
-/// How often each of two makes all keys by MSETNX.
+/// Number of successful MSETNX calls by each of the two writers.
 const ROUNDS: i64 = 150;
 
-/// MSETNX, RENAMENX, DEL and UNLINK over shards against each other, and against readers that see all keys at one moment.
+/// Races cross-shard MSETNX, RENAMENX, DEL and UNLINK against each other, and against a reader that
+/// takes snapshots of all keys.
 #[test]
 fn commands_on_many_keys_are_one_step_over_shards() {
     let server = Server::start(&["--shards", "3"]);
     let keys = |name: &str| (0..8).map(|i| format!(" {name}:{i}")).collect::<String>();
     let pairs = |name: &str, value: i64| (0..8).map(|i| format!(" {name}:{i} {value}")).collect::<String>();
     let over = AtomicBool::new(false);
-    // Each wants to be the one that has made all of them; each makes them away again, in one step too.
+    // Two writers compete to create all keys. The winner then deletes them, also atomically.
     let set_and_delete = |who: i64, delete: &str| {
         let mut client = server.client();
         let (mut made, mut refused) = (0, 0_i64);
@@ -142,7 +144,7 @@ fn commands_on_many_keys_are_one_step_over_shards() {
             match client.integer(&format!("MSETNX{}", pairs("many", who))) {
                 1 => {
                     made += 1;
-                    // Nobody else deletes them while they are ours.
+                    // No other client deletes the keys while this one owns them.
                     assert_eq!(balances(client.words(&format!("MGET{}", keys("many")))), [who; 8]);
                     assert_eq!(client.integer(&format!("{delete}{}", keys("many"))), 8, "{delete}");
                 }
@@ -152,7 +154,7 @@ fn commands_on_many_keys_are_one_step_over_shards() {
         }
         refused
     };
-    // Both delete whatever is there, and what is there is all.
+    // Two clients delete whatever exists, which must be all keys or none.
     let delete_whatever_is_there = |delete: &str| {
         let mut client = server.client();
         let mut deleted = 0;
@@ -166,7 +168,8 @@ fn commands_on_many_keys_are_one_step_over_shards() {
         }
         deleted
     };
-    // A few tokens on more places: who moves one to a place that is taken is refused, and none is lost.
+    // Three tokens move between eight keys. A move to an occupied key is refused, and no token is
+    // lost.
     let rename = |seed: u64| {
         let mut client = server.client();
         let mut random = fastrand::Rng::with_seed(seed);
@@ -193,7 +196,7 @@ fn commands_on_many_keys_are_one_step_over_shards() {
             let mut tokens: Vec<i64> =
                 tokens.as_array().unwrap().iter().filter(|value| **value != Value::Null).map(number).collect();
             tokens.sort_unstable();
-            assert_eq!(tokens, [0, 1, 2], "a token is at one place");
+            assert_eq!(tokens, [0, 1, 2], "each token is in exactly one key");
         }
     };
     server.client().ok("MSET token:0 0 token:1 1 token:2 2");
@@ -202,14 +205,15 @@ fn commands_on_many_keys_are_one_step_over_shards() {
         let deleters = ["DEL", "UNLINK"].map(|delete| scope.spawn(move || delete_whatever_is_there(delete)));
         let movers = [3, 4].map(|seed| scope.spawn(move || rename(seed)));
         let looker = scope.spawn(look);
-        // They end by themselves, also by a check that fails, and end the others.
+        // These threads end by themselves, even if an assertion fails. The others are stopped
+        // afterwards.
         let made = makers.map(|maker| maker.join());
         over.store(true, Ordering::Relaxed);
         let refused: i64 = made.into_iter().map(|refused| refused.unwrap()).sum();
         let deleted = deleters.map(|deleter| deleter.join().unwrap());
         let moved = movers.map(|mover| mover.join().unwrap());
         looker.join().unwrap();
-        // All of it happened.
+        // Every case occurred.
         assert!(refused > 0 && deleted.iter().all(|deleted| *deleted > 0), "{refused} {deleted:?}");
         assert!(moved.iter().all(|(moved, refused)| *moved > 0 && *refused > 0), "{moved:?}");
     });
@@ -247,7 +251,7 @@ fn watch_hears_of_other_connections() {
     }
 }
 
-/// One guard holds for the whole transaction.
+/// A guard on one command applies to the whole transaction.
 #[test]
 fn guards_are_those_of_the_transaction() {
     let server = Server::start(&["--shards", "2"]);
@@ -273,7 +277,8 @@ fn guards_are_those_of_the_transaction() {
     }
 }
 
-/// A guard of its own holds for all that is between MULTI and EXEC, and for an EXEC that does nothing else.
+/// A standalone GUARD applies to everything between MULTI and EXEC, even if the transaction has no
+/// other command.
 #[test]
 fn a_guard_alone_is_for_the_whole_transaction() {
     let server = Server::start(&["--shards", "2"]);
@@ -282,7 +287,7 @@ fn a_guard_alone_is_for_the_whole_transaction() {
     let token = client.words("LOCK.ACQUIRE name").as_array().unwrap()[0].as_integer().unwrap();
     let queued = Value::Simple(b"QUEUED".to_vec());
     let ok = Value::Simple(b"OK".to_vec());
-    assert!(client.words(&format!("GUARD name {token}")).is_error(), "outside it guards nothing");
+    assert!(client.words(&format!("GUARD name {token}")).is_error(), "a standalone GUARD needs MULTI");
     for (token, passes) in [(token, true), (token + 1, false)] {
         client.ok("FLUSHALL");
         client.ok("MULTI");
@@ -301,7 +306,7 @@ fn a_guard_alone_is_for_the_whole_transaction() {
     }
 }
 
-/// What looks at all keys has its place in the step as every other command.
+/// Commands on the whole keyspace run in order within the transaction, like any other command.
 #[test]
 fn commands_on_all_keys_are_part_of_the_step() {
     let server = Server::start(&["--shards", "2"]);
@@ -339,10 +344,10 @@ fn commands_on_all_keys_are_part_of_the_step() {
     assert!([&b"a"[..], b"c", b"d"].contains(&parts[5].as_bytes().unwrap()));
     assert_eq!(parts[7..9], [Value::Integer(0), Value::Null]);
     assert_eq!((&parts[11], &parts[14]), (&Value::Integer(1), &names(&[])));
-    // The cursor goes on outside.
+    // The FLUSHALL is visible outside the transaction.
     assert_eq!(client.integer("DBSIZE"), 0);
     assert_eq!(other.integer("DBSIZE"), 0);
-    // One that moves keys and one that counts them see each other's steps whole.
+    // A client that counts keys sees each transaction of a client that renames them as atomic.
     for i in 0..50 {
         client.ok(&format!("SET k{i} x"));
     }
@@ -377,7 +382,7 @@ fn commands_on_all_keys_are_part_of_the_step() {
     });
 }
 
-/// What a line of CLIENT LIST says of a transaction that is being queued.
+/// CLIENT LIST shows the state of a transaction that is being queued.
 #[test]
 fn client_list_counts_what_is_queued() {
     let server = Server::start(&["--shards", "1"]);
@@ -397,7 +402,8 @@ fn client_list_counts_what_is_queued() {
     assert!(line().contains(" multi=-1 ") && line().contains(" flags=N "), "{}", line());
 }
 
-/// Nothing of an EXEC is seen in part, whatever is left of a server that was killed in the middle of many.
+/// The server is killed during concurrent EXECs. No transaction is partly applied after the
+/// restart.
 #[test]
 fn a_kill_during_exec_leaves_all_of_it_or_nothing() {
     let home = tempfile::tempdir().unwrap();
@@ -411,10 +417,10 @@ fn a_kill_during_exec_leaves_all_of_it_or_nothing() {
             let Value::Array(found) = client.words(&format!("MGET {n}a {n}b {n}c {n}d")) else { panic!("no array") };
             let found: Vec<i64> =
                 found.iter().map(|value| if *value == Value::Null { 0 } else { number(value) }).collect();
-            assert!(found.iter().all(|number| *number == found[0]), "life {life}, client {n}: {found:?}");
+            assert!(found.iter().all(|number| *number == found[0]), "round {life}, client {n}: {found:?}");
             assert!(
                 (*answered..=*answered + 1).contains(&found[0]),
-                "life {life}, client {n}: {found:?} after {answered}"
+                "round {life}, client {n}: {found:?} after {answered}"
             );
             *answered = found[0];
         }
@@ -464,7 +470,8 @@ fn what_cannot_be_inside_is_refused_when_it_is_queued() {
     }
 }
 
-/// A pipeline with `transaction=True`, as redis-py and others send it: all at once, before the first reply is read.
+/// A pipeline with `transaction=True`, as redis-py and others send it: all at once, before the
+/// first reply is read.
 #[test]
 fn a_transaction_in_one_piece() {
     let server = Server::start(&["--shards", "2"]);
@@ -495,7 +502,8 @@ fn a_transaction_in_one_piece() {
     }
 }
 
-/// Steps over both shards, and commands on one, that find no room among those of others: none overtakes another of its connection.
+/// Cross-shard and single-shard commands keep their order within a connection, even when the
+/// shards' inboxes are full.
 #[test]
 fn what_follows_a_step_over_shards_sees_it_also_without_room() {
     crowd(|client, writer| {
@@ -530,8 +538,8 @@ fn what_follows_a_step_over_shards_sees_it_also_without_room() {
     });
 }
 
-/// MSETs and SETs of connections that are there at the same time run together: each is whole all the same, and has its place in its
-/// connection. Some are too long for that.
+/// Concurrent MSETs and SETs of different connections are batched. Each is still atomic and keeps
+/// its order within its connection. Some are too large to be batched.
 #[test]
 fn sets_that_run_together_are_each_whole_and_in_order() {
     let server = Server::start(&["--shards", "2"]);
@@ -589,7 +597,7 @@ fn sets_that_run_together_are_each_whole_and_in_order() {
     }
 }
 
-/// SETs of a pipeline go into the log together, those of each shard.
+/// The SETs of a pipeline share log records, per shard.
 #[test]
 fn sets_in_a_pipeline_share_records() {
     let mut server = Server::start(&["--shards", "2"]);
@@ -607,15 +615,17 @@ fn sets_in_a_pipeline_share_records() {
     (0..400).for_each(|i| assert_eq!(client.text(&format!("GET key{i}")), i.to_string()));
 }
 
-/// As after a stop of the machine, all that was in memory is gone: what was answered is in the logs, or in the journal that they share.
+/// Simulates a machine crash by also deleting the log buffers. Acknowledged writes must be in the
+/// shards' logs or in their shared journal.
 #[test]
 fn what_was_answered_does_not_need_the_memory_of_the_process() {
     let home = tempfile::tempdir().unwrap();
     let mut server = Server::start_in(&home.path().join("data"), &["--shards", "2"]);
     let (mut lives, mut journaled) = (0, 0);
-    // How much of a life is only in the journal at its end depends on when the logs took over.
+    // How many records are only in the journal at a crash depends on when the shards' logs last
+    // caught up.
     while journaled < 200 {
-        assert!(lives < 20, "the journal has too little to show anything: {journaled} records in {lives} lives");
+        assert!(lives < 20, "too few records were only in the journal to prove anything: {journaled} records in {lives} crashes");
         std::thread::scope(|scope| {
             for writer in 0..8 {
                 let server = &server;
@@ -645,14 +655,16 @@ fn what_was_answered_does_not_need_the_memory_of_the_process() {
     }
 }
 
-/// What `corering check` says of a server's logs, summed over the shards.
+/// Runs `corering check` on a server's directory. Returns a function that sums a field over the
+/// shards.
 fn logged(server: &Server) -> impl Fn(&str) -> u64 {
     let report = corering(&["check", "--json", &server.dir().display().to_string()]);
     let report: Json = serde_json::from_slice(&report.stdout).unwrap();
     move |what| report["shards"].as_array().unwrap().iter().map(|shard| shard[what].as_u64().unwrap()).sum()
 }
 
-/// A connection does not wait for each step over several shards before it asks for the next: they become durable together.
+/// A connection submits the next cross-shard command without waiting for the previous one, so they
+/// become durable together.
 #[test]
 fn steps_over_shards_in_a_pipeline_share_flushes() {
     let steps = 400;
@@ -668,7 +680,7 @@ fn steps_over_shards_in_a_pipeline_share_flushes() {
     }
     server.kill();
     let sum = logged(&server);
-    // Each alone would be a batch on each of both shards.
+    // Without group commit, each command would be one batch on each of the two shards.
     assert!(sum("log_batches") < steps / 2, "{} batches", sum("log_batches"));
     assert_eq!(sum("log_records") + sum("unlogged_records"), 2 * steps);
 }

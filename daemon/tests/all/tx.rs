@@ -21,7 +21,7 @@ fn refused(client: &mut Client, line: &str, code: &str) {
     assert!(reply.is_error() && text.starts_with(&format!("{code} ")), "{line}: {reply:?}, not {code}");
 }
 
-/// The field of INFO transactions.
+/// Returns a counter from INFO transactions.
 fn counted(client: &mut Client, field: &str) -> u64 {
     let text = client.text("INFO transactions");
     let value = text.lines().find_map(|line| line.strip_prefix(&format!("{field}:")));
@@ -71,7 +71,7 @@ fn the_options_of_set_hold_within() {
     refused(&mut client, &format!("TX.SET {id} k 1 NX XX"), "ERR");
     refused(&mut client, &format!("TX.SET {id} k 1 EX 0"), "ERR");
     client.integer(&format!("TX.COMMIT {id}"));
-    // SET without KEEPTTL took the expiry away before.
+    // An earlier SET without KEEPTTL removed the expiry.
     assert_eq!((client.words("GET k"), client.integer("PTTL k")), (bulk("3"), -1));
     assert_eq!(client.words("GET none"), Value::Null);
 }
@@ -151,7 +151,8 @@ fn one_that_lost_is_begun_again_when_it_is_its_turn() {
         lost.push(id);
     }
     let first = begin(&mut old, &format!("AGAIN {}", lost[0]));
-    // It keeps the key now: nobody comes between, and who lost after it waits.
+    // The retry now holds a lock on the key. New transactions cannot write it, and the later retry
+    // waits.
     let id = begin(&mut third, "");
     third.ok(&format!("TX.SET {id} k 3"));
     refused(&mut third, &format!("TX.COMMIT {id}"), "CONFLICT");
@@ -164,7 +165,8 @@ fn one_that_lost_is_begun_again_when_it_is_its_turn() {
     let Value::Bulk(second) = second else { panic!("{second:?}") };
     let second = String::from_utf8(second).unwrap();
     assert_eq!(young.words(&format!("TX.GET {second} k")), bulk("4"));
-    // It does not wait beside another of its own connection, which could never end.
+    // A retry does not wait while its connection has another open transaction, which could then
+    // never finish.
     let beside = begin(&mut third, "");
     let other = begin(&mut third, &format!("AGAIN {id}"));
     for id in [beside, other] {
@@ -194,7 +196,7 @@ fn write_skew_is_for_those_who_ask_for_it() {
     }
 }
 
-/// The younger waits, in turn; meanwhile the server serves others, on the same thread too.
+/// The younger transaction waits. The server keeps serving other clients, even on the same thread.
 #[test]
 fn a_wait_for_a_key_holds_up_nobody_else() {
     let server = Server::start(&["--shards", "1"]);
@@ -207,7 +209,7 @@ fn a_wait_for_a_key_holds_up_nobody_else() {
     third.ok("SET other x");
     old.ok(&format!("TX.SET {first} k 2"));
     old.integer(&format!("TX.COMMIT {first}"));
-    assert_eq!(young.reply().unwrap(), bulk("2"), "it sees what it waited for");
+    assert_eq!(young.reply().unwrap(), bulk("2"), "the waiter sees the committed write");
     young.ok(&format!("TX.SET {second} k 3"));
     assert!(young.integer(&format!("TX.COMMIT {second}")) > 0);
     assert_eq!(third.words("GET k"), bulk("3"));
@@ -228,7 +230,7 @@ fn the_older_takes_a_key_from_the_younger() {
     assert_eq!(counted(&mut old, "transactions_aborted_wounded"), 1);
 }
 
-/// Of a client that is gone, and of one that is silent, nothing is left.
+/// Neither a disconnected client nor an idle one leaves a transaction open.
 #[test]
 fn a_transaction_ends_with_its_connection_and_with_its_time() {
     let server = Server::start(&["--shards", "2"]);
@@ -250,7 +252,7 @@ fn a_transaction_ends_with_its_connection_and_with_its_time() {
     waits_ended(&mut other);
     refused(&mut silent, &format!("TX.COMMIT {id}"), "NOTX");
     assert_eq!(counted(&mut other, "transactions_aborted_too_old"), 1);
-    // A reset ends them too.
+    // RESET aborts them too.
     let id = begin(&mut silent, "");
     assert_eq!(silent.text("RESET"), "RESET");
     refused(&mut silent, &format!("TX.COMMIT {id}"), "NOTX");
@@ -271,7 +273,7 @@ fn a_waiting_client_that_goes_leaves_no_wait() {
     until("the wait goes with its client", || counted(&mut third, "transactions_open") == 1);
     old.ok(&format!("TX.ROLLBACK {first}"));
     let last = begin(&mut third, "");
-    assert_eq!(third.words(&format!("TX.GETFORUPDATE {last} k")), Value::Null, "nobody keeps it");
+    assert_eq!(third.words(&format!("TX.GETFORUPDATE {last} k")), Value::Null, "the key is not locked");
 }
 
 #[test]
@@ -344,14 +346,14 @@ fn misuse_is_told_by_its_code() {
     refused(&mut client, &format!("TX.GETFORUPDATE {reads} k"), "READONLYTX");
     assert_eq!(client.words(&format!("TX.GET {reads} k")), bulk("1"));
     assert_eq!(client.integer(&format!("TX.COMMIT {reads}")), 0);
-    // Another connection has no part in it, nor may GUARD or MULTI carry it.
+    // The transaction cannot be used from another connection, under GUARD, or inside MULTI.
     let mut other = server.client();
     refused(&mut other, &format!("TX.SET {open} k 2"), "NOTX");
     refused(&mut client, &format!("GUARD name 1 TX.SET {open} k 2"), "ERR");
     client.ok("MULTI");
     assert!(client.words(&format!("TX.SET {open} k 2")).is_error());
     assert!(client.text("EXEC").starts_with("EXECABORT "));
-    // So many and no more.
+    // A connection may have at most 100 open transactions.
     let mut many = server.client();
     let ids: Vec<String> = (0..100).map(|_| begin(&mut many, "")).collect();
     refused(&mut many, "TX.BEGIN", "TXTOOMANY");
@@ -384,9 +386,9 @@ fn limits_are_told_and_how_much_of_them_is_used() {
             refusal = Some(reply);
         }
     }
-    let refusal = refusal.expect("more than is allowed was taken");
+    let refusal = refusal.expect("writes beyond the limit are refused");
     assert!(refusal.as_bytes().unwrap().starts_with(b"TXTOOLARGE "), "{refusal:?}");
-    // It goes on without what was refused.
+    // The transaction stays open without the refused write.
     client.ok(&format!("TX.ROLLBACK {id}"));
 }
 
@@ -411,7 +413,7 @@ fn a_guard_fences_the_commit() {
     }
 }
 
-/// Whoever was told that it did not happen was told the truth, though its client goes on.
+/// Once TX.FATE has reported "not committed", that stays true even if the owner tries to commit.
 #[test]
 fn the_fate_of_an_open_one_is_settled_by_asking() {
     let server = Server::start(&["--shards", "2"]);
@@ -424,7 +426,7 @@ fn the_fate_of_an_open_one_is_settled_by_asking() {
     assert_eq!(other.words(&format!("TX.FATE {id}")), Value::Null);
 }
 
-/// The fate outlives the server; what was not committed never happened.
+/// Commit outcomes survive a crash, and uncommitted transactions leave no trace.
 #[test]
 fn a_kill_leaves_what_was_committed_and_nothing_else() {
     let home = tempfile::tempdir().unwrap();
@@ -435,10 +437,10 @@ fn a_kill_leaves_what_was_committed_and_nothing_else() {
         let mut server = Server::start_in(&dir, &["--shards", "2"]);
         let mut client = server.client();
         for (id, commit) in &known {
-            assert_eq!(client.integer(&format!("TX.FATE {id}")), *commit, "life {life}");
+            assert_eq!(client.integer(&format!("TX.FATE {id}")), *commit, "round {life}");
         }
         for id in &lost {
-            assert_eq!(client.words(&format!("TX.FATE {id}")), Value::Null, "life {life}");
+            assert_eq!(client.words(&format!("TX.FATE {id}")), Value::Null, "round {life}");
         }
         for i in 0..10 {
             let id = begin(&mut client, "");

@@ -1,9 +1,10 @@
-//! Histories of transactions recorded by clients over sockets, through kills, restarts and pauses of the daemon: strictly serializable by two
-//! checkers.
+//! Strict serializability: clients record transaction histories over sockets while the daemon
+//! crashes, restarts and pauses. Two checkers verify them.
 //!
-//! Clients append to lists, write registers, move money and add to a set: by TX.*, by MULTI and EXEC in one piece, by WATCH, by MGET and
-//! by single reads. What was under way at a kill is asked about by TX.FATE where it has a name, and stays unknown where it has none.
-//! `CORERING_TEST_TXNS` says how many transactions in all (6000).
+//! The clients append to lists, write registers, transfer money and add to a set. They use TX.*,
+//! pipelined MULTI and EXEC, WATCH, MGET and single reads. A transaction that is in flight at a
+//! crash is resolved by TX.FATE if it has an id. Otherwise its outcome stays unknown.
+//! `CORERING_TEST_TXNS` sets the total number of transactions (default 6000).
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU16, AtomicU64, Ordering};
@@ -18,16 +19,16 @@ use crate::common::door::Door;
 use crate::common::{Client, Server};
 
 const CLIENTS: u32 = 6;
-/// Of each client in one course.
+/// Transactions per client in one workload.
 const EACH: u32 = 40;
 
-/// Why a transaction did not get to its end.
+/// Why a transaction did not complete.
 enum Ended {
-    /// For certain, nothing was done.
+    /// The server refused it, so it certainly had no effect.
     Refused,
-    /// The connection went before it was asked to commit.
+    /// The connection failed before the commit was sent.
     Gone,
-    /// It went behind that.
+    /// The connection failed after the commit was sent.
     Unknown,
 }
 
@@ -37,7 +38,7 @@ impl From<std::io::Error> for Ended {
     }
 }
 
-/// One client; it connects again whenever the server is back.
+/// One client. It reconnects whenever the server is back.
 struct Player<'a> {
     door: Door<'a>,
     client: Option<Client>,
@@ -77,7 +78,8 @@ impl Player<'_> {
         self.door.heard(reply)
     }
 
-    /// A reply that is not an error, unless it is one that says that nothing was done.
+    /// Sends a request. An error reply that means "no effect" becomes `TxnFailure::Refused`, and
+    /// any other panics.
     fn call(&mut self, args: &[&[u8]]) -> Result<Value, Ended> {
         Player::accept(self.try_call(args)?)
     }
@@ -179,28 +181,29 @@ impl Player<'_> {
                 self.fate(&id).ok_or(Ended::Refused)?
             }
         };
-        // Now and then, what is told is told again.
+        // Occasionally check that TX.FATE agrees with the commit's reply.
         if commit > 0 && self.random.u32(..16) == 0 {
-            assert_eq!(self.fate(&id), Some(commit), "the fate is not what was answered");
+            assert_eq!(self.fate(&id), Some(commit), "TX.FATE disagrees with the reply to TX.COMMIT");
         }
         self.wrong = wrong.or(self.wrong.take());
         Ok(())
     }
 
-    /// What became of a transaction of which nobody told.
+    /// Queries the commit outcome with TX.FATE, reconnecting as needed. Returns the commit's
+    /// number, or `None` if it did not commit.
     fn fate(&mut self, id: &[u8]) -> Option<i64> {
         loop {
             match self.try_call(&[b"TX.FATE", id]) {
                 Ok(Value::Null) => return None,
                 Ok(Value::Integer(commit)) => return Some(commit),
                 Ok(Value::Error(text)) if text.starts_with(b"TRYAGAIN ") => {}
-                Ok(other) => panic!("TX.FATE answered {other:?}"),
+                Ok(other) => panic!("unexpected reply to TX.FATE: {other:?}"),
                 Err(_) => self.client = None,
             }
         }
     }
 
-    /// MULTI, the commands and EXEC in one piece.
+    /// Sends MULTI, the commands and EXEC as one pipeline.
     fn at_once(&mut self, plan: &Plan, doing: &mut Doing) -> Result<(), Ended> {
         let lists = self.course.workload == corering_proof::txn::load::Workload::Lists;
         let set = self.course.workload == corering_proof::txn::load::Workload::Set;
@@ -216,7 +219,7 @@ impl Player<'_> {
                         _ => encode(&[&b"SET"[..], &name, &value, b"GET"]),
                     });
                 }
-                Step::LookAtAll => unreachable!("only step by step"),
+                Step::LookAtAll => unreachable!("only interactive transactions scan"),
             }
         }
         sent.extend(encode(&["EXEC"]));
@@ -246,7 +249,7 @@ impl Player<'_> {
         Ok(())
     }
 
-    /// WATCH, reads, and an EXEC that writes what follows from them.
+    /// Sends WATCH and the reads, then an EXEC with the writes that depend on them.
     fn watching(&mut self, plan: &Plan, doing: &mut Doing) -> Result<(), Ended> {
         let keys: Vec<Vec<u8>> = plan.steps.iter().filter_map(changed).map(|key| self.course.key(key)).collect();
         let watch: Vec<&[u8]> = std::iter::once(&b"WATCH"[..]).chain(keys.iter().map(|key| &key[..])).collect();
@@ -306,7 +309,7 @@ pub fn played(door: Door<'_>, course: Course) -> Vec<Txn> {
             .collect();
         clients.into_iter().flat_map(|client| client.join().expect("a client")).collect::<Vec<Txn>>()
     });
-    // What is there at the end belongs to the history.
+    // The final state is part of the history.
     let mut last = player(CLIENTS);
     loop {
         last.connected();
@@ -329,7 +332,7 @@ struct Disasters {
     pauses: u32,
 }
 
-/// Kills, stops and pauses the server, and starts it again, until told that it is over.
+/// Crashes, shuts down, pauses and restarts the server until `stop` is set.
 fn disasters(dir: &Path, port: &AtomicU16, over: &AtomicBool, life_ms_max: u64) -> Disasters {
     let flags = ["--shards", "2", "--memtable-bytes", "1mb", "--segment-bytes", "1mb"];
     let mut random = fastrand::Rng::with_seed(11);
@@ -345,7 +348,7 @@ fn disasters(dir: &Path, port: &AtomicU16, over: &AtomicBool, life_ms_max: u64) 
             told.pauses += 1;
         }
         std::thread::sleep(Duration::from_millis(random.u64(20..life_ms_max)));
-        // Whoever takes the port next is not ours.
+        // Another test's server may take the port next, so stop connecting to it.
         port.store(0, Ordering::SeqCst);
         match random.u32(..6) {
             0 => {
@@ -372,7 +375,7 @@ fn disasters(dir: &Path, port: &AtomicU16, over: &AtomicBool, life_ms_max: u64) 
 #[test]
 fn transactions_over_sockets_are_strictly_serializable() {
     let wanted = std::env::var("CORERING_TEST_TXNS").map_or(6_000, |n| n.parse().expect("a number"));
-    // A start takes as long as some hundred transactions.
+    // A restart takes as long as a few hundred transactions.
     let life_ms_max = if wanted > 100_000 { 2500 } else { 400 };
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("data");

@@ -1,4 +1,5 @@
-//! Users and their rights: what each may do by each way in, and what becomes of its connections.
+//! ACL users and permissions: enforcement on every path that runs a command, and the effect of
+//! changes on open connections.
 
 use corering_resp::Value;
 
@@ -6,12 +7,12 @@ use crate::common::cluster::{Cluster, NODES};
 use crate::common::redis::Redis;
 use crate::common::{Client, Server, until};
 
-/// By which way a command is tried. Each gives the error, or `None` if the command was allowed.
+/// The path by which a command is attempted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Way {
     Direct,
     Exec,
-    /// The rights change between MULTI and EXEC.
+    /// The permissions change between MULTI and EXEC.
     Late,
     Eval,
     Fcall,
@@ -62,7 +63,8 @@ impl Tried {
         client
     }
 
-    /// Why a user with these rules may not run a command by this way.
+    /// Runs a command as a user with these rules. Returns the error, or `None` if the command was
+    /// allowed.
     fn refusal(&mut self, rules: &str, way: Way, command: &str) -> Option<String> {
         let more = match way {
             Way::Direct | Way::DryRun | Way::Late => "",
@@ -112,7 +114,7 @@ impl Tried {
     }
 }
 
-/// Rules, a command, and whether these allow it.
+/// Each case has ACL rules, a command, and whether the rules allow it.
 const ATTEMPTS: &[(&str, &str, bool)] = &[
     ("+@all ~* &*", "SET k v", true),
     ("+@all", "PING", true),
@@ -137,12 +139,12 @@ const ATTEMPTS: &[(&str, &str, bool)] = &[
     ("+sunionstore %R~s* %W~d", "SUNIONSTORE s1 d s2", false),
     ("+bitfield %R~b", "BITFIELD b GET u8 0", true),
     ("+bitfield %R~b", "BITFIELD b SET u8 0 1", false),
-    // The last one is stored in.
+    // The last STORE names the destination.
     ("+sort %R~l %W~a", "SORT l STORE a", true),
     ("+sort %R~l %W~a", "SORT l STORE a STORE b", false),
     ("+sort %R~l %W~a", "SORT l STORE b STORE a", true),
     ("+sort %R~l %W~store", "SORT l BY store STORE b", false),
-    // What patterns name may be any key.
+    // A pattern can name any key.
     ("+sort ~l ~w*", "SORT l BY w*", false),
     ("+sort ~l ~w*", "SORT l GET w*", false),
     ("+sort ~*", "SORT l BY w* GET w*", true),
@@ -150,7 +152,7 @@ const ATTEMPTS: &[(&str, &str, bool)] = &[
     ("+georadius %R~g %W~a", "GEORADIUS g 1 1 1 km STORE a STORE b", false),
     ("+georadius %R~g %W~a", "GEORADIUS g 1 1 1 km STOREDIST a STORE b", false),
     ("+georadiusbymember %R~g %W~a", "GEORADIUSBYMEMBER g m 1 km STORE a STOREDIST b", false),
-    // A group or a consumer may be called like the option.
+    // A group or a consumer may have the same name as the option.
     ("+xreadgroup ~STREAMS", "XREADGROUP COUNT 1 GROUP g streams STREAMS s >", false),
     ("+sort ~l", "SORT l GET by BY nosort", true),
     ("+set %W~k", "SET k get", true),
@@ -163,7 +165,7 @@ const ATTEMPTS: &[(&str, &str, bool)] = &[
     ("+get ~a (+set ~b)", "SET a 1", false),
     ("+get ~a (+set ~b)", "GET b", false),
     ("+@all -flushall ~*", "FLUSHALL", false),
-    // GUARD asks for rights of its own, of the command behind it, and of the lock's name.
+    // GUARD needs permission for itself, for the guarded command, and for the lock's name.
     ("+guard +set ~k ~lock", "GUARD lock 1 SET k v", true),
     ("+guard ~k ~lock", "GUARD lock 1 SET k v", false),
     ("+guard +set ~lock", "GUARD lock 1 SET k v", false),
@@ -172,7 +174,7 @@ const ATTEMPTS: &[(&str, &str, bool)] = &[
     ("+guard +set ~k ~a", "GUARD a 1 GUARD b 1 SET k v", false),
 ];
 
-/// Commands that no script and no EXEC takes.
+/// Cases that are attempted only directly and by ACL DRYRUN, not in scripts or EXEC.
 const ALONE: &[(&str, &str, bool)] = &[
     ("+subscribe &news", "SUBSCRIBE news", true),
     ("+subscribe &news", "SUBSCRIBE news other", false),
@@ -216,7 +218,7 @@ fn rights_hold_for_every_way_in() {
 
 #[test]
 fn rights_hold_for_every_way_in_through_a_node_that_relays() {
-    // No take-over is to end the connections, however busy the machine is.
+    // A long timeout, so that no failover closes the connections on a busy machine.
     let cluster = Cluster::new(&["--failover", "5000"]);
     let mut tried = Tried::at(cluster.port((cluster.leader() + 1) % NODES));
     try_every_way_in(&mut tried);
@@ -228,7 +230,8 @@ fn try_every_way_in(tried: &mut Tried) {
     for (rules, command, allowed) in ATTEMPTS {
         for way in WAYS {
             let refusal = tried.refusal(rules, way, command).filter(|why| {
-                // A guard without its lock is refused for that, which is what was asked for.
+                // These errors come after the ACL check has passed, as for a guard whose lock is
+                // not held.
                 !why.contains("FENCED") && !why.contains("NOTHELD") && !why.contains("no such key")
             });
             let is_right = match &refusal {
@@ -260,7 +263,7 @@ fn try_every_way_in(tried: &mut Tried) {
             }
         }
     }
-    assert!(wrong.is_empty(), "{} attempts ended otherwise:\n{}", wrong.len(), wrong.join("\n"));
+    assert!(wrong.is_empty(), "{} attempts had the wrong result:\n{}", wrong.len(), wrong.join("\n"));
 }
 
 fn try_steps_of_a_transaction(tried: &mut Tried) {
@@ -288,7 +291,7 @@ fn try_steps_of_a_transaction(tried: &mut Tried) {
     }
     tried.set_user("u", "+@transaction %R~r*");
     let ended = error(&client.words(&format!("TX.COMMIT {id}"))).unwrap();
-    assert!(ended.starts_with("NOTX"), "what it wrote, it wrote by rights that it has no more: {ended}");
+    assert!(ended.starts_with("NOTX"), "a transaction is rolled back when its write permission is revoked: {ended}");
 }
 
 #[test]
@@ -305,12 +308,12 @@ fn connections_end_or_stay_as_their_users_change() {
     let heard = listener.raw_reply().unwrap();
     assert!(heard.ends_with(b"a\r\n$1\r\n1\r\n"), "it may still listen to a: {}", heard.escape_ascii());
     tried.admin.ok("ACL SETUSER u resetchannels &b");
-    assert_eq!(listener.read_to_end().unwrap(), b"", "it may not any more");
+    assert_eq!(listener.read_to_end().unwrap(), b"", "the subscriber is disconnected");
     assert_eq!(idle.text("PING"), "PONG");
     tried.admin.ok("ACL SETUSER u resetkeys ~other");
     tried.admin.ok("SET k secret");
-    assert_eq!(watcher.read_to_end().unwrap(), b"", "a watch ends with the right to read its key");
-    assert!(idle.text("GET k").starts_with("NOPERM"), "new rights hold at once");
+    assert_eq!(watcher.read_to_end().unwrap(), b"", "a watch ends when the permission to read its key is revoked");
+    assert!(idle.text("GET k").starts_with("NOPERM"), "new permissions apply at once");
     assert_eq!(tried.admin.integer("ACL DELUSER u nobody"), 1);
     assert_eq!(idle.read_to_end().unwrap(), b"");
     assert_eq!(other.text("ACL WHOAMI"), "v");
@@ -318,7 +321,7 @@ fn connections_end_or_stay_as_their_users_change() {
     assert!(tried.admin.text("CLIENT LIST").contains(" user=v "));
     assert_eq!(tried.admin.integer("CLIENT KILL USER v"), 1);
     assert!(tried.admin.text("CLIENT KILL USER u").contains("No such user"));
-    // One that waits for a key would have it by rights that are gone.
+    // A blocked client must not be served under a revoked permission.
     tried.set_user("u", "+@all ~list");
     let mut waiting = tried.client_of("u");
     waiting.send(&["BLPOP", "list", "0"]).unwrap();
@@ -328,7 +331,7 @@ fn connections_end_or_stay_as_their_users_change() {
     assert_eq!(waiting.raw_reply().unwrap(), b"-NOPERM No permissions to access a key\r\n");
     assert_eq!(tried.admin.integer("RPUSH list 1"), 1);
     assert_eq!(tried.admin.integer("LLEN list"), 1);
-    // One that deletes itself has its answer, and runs nothing behind it.
+    // A user that deletes itself gets the reply, but its later requests do not run.
     tried.set_user("u", "+@all ~*");
     let mut own = tried.client_of("u");
     own.send_raw(b"ACL DELUSER u\r\nSET k changed\r\n").unwrap();
@@ -344,7 +347,7 @@ fn a_file_of_users_is_read_written_and_refused_whole() {
     let flags = ["--aclfile", file.to_str().unwrap(), "--requirepass", "word"];
     let mut server = Server::start(&flags);
     let mut client = server.client();
-    assert!(client.text("GET a").starts_with("NOAUTH"), "a file without a default user does not open the door");
+    assert!(client.text("GET a").starts_with("NOAUTH"), "a file without a default user leaves `requirepass` in force");
     client.ok("AUTH alice secret");
     assert_eq!(client.words("GET a"), Value::Null);
     client.ok("AUTH word");
@@ -363,12 +366,12 @@ fn a_file_of_users_is_read_written_and_refused_whole() {
     let mut bob = server.client();
     bob.ok("AUTH bob other");
     client.ok("ACL LOAD");
-    assert_eq!(bob.read_to_end().unwrap(), b"", "one who is not in the file is gone");
+    assert_eq!(bob.read_to_end().unwrap(), b"", "a user that is not in the file is disconnected");
     assert_eq!(client.text("ACL WHOAMI"), "default");
     server.stop();
     std::fs::write(&file, "user alice +nosuch\n").unwrap();
     let (_, why) =
-        Server::try_start_in(dir.path(), &flags).err().expect("a server does not start with half of its users");
+        Server::try_start_in(dir.path(), &flags).err().expect("the server does not start with an invalid ACL file");
     assert!(why.contains("Unknown command or category"), "{why}");
 }
 
@@ -387,13 +390,13 @@ fn users_in_the_settings_and_passwords_that_nobody_sees() {
     }
     told.push_str(&server.story());
     for password in ["sesame", "word\r\n", "fourth", "third"] {
-        assert!(!told.contains(password), "{password} is told");
+        assert!(!told.contains(password), "{password} is exposed");
     }
     let [name, hash] = &client.words("CONFIG GET requirepass").as_array().unwrap().to_vec()[..] else {
         panic!("a pair")
     };
     assert_eq!(name.as_bytes(), Some(&b"requirepass"[..]));
-    // What it gives, it takes: the password stays.
+    // CONFIG SET accepts the hash that CONFIG GET returns, and the password is unchanged.
     let set = [b"CONFIG", &b"SET"[..], b"requirepass", hash.as_bytes().unwrap()];
     assert_eq!(client.call(&set), Value::Simple(b"OK".to_vec()));
     server.client().ok("AUTH fourth");
@@ -421,7 +424,7 @@ fn refusals_are_logged_and_counted() {
     assert_eq!(tried.admin.words("ACL LOG"), Value::Array(Vec::new()));
 }
 
-/// A list of rules, the same each time for a seed.
+/// Generates a random list of ACL rules, deterministic for a seed.
 fn rules(random: &mut fastrand::Rng, commands: &[String], categories: &[String]) -> Vec<String> {
     let count = random.usize(1..12);
     let one = |random: &mut fastrand::Rng, inner: bool| {
@@ -462,7 +465,8 @@ fn texts(reply: &Value) -> Vec<String> {
     reply.as_array().unwrap().iter().map(text).collect()
 }
 
-/// A user's line, without what its rules say of commands: redis-server 7.0 works these out anew, in an order that changes from run to run.
+/// Removes the command rules from an ACL LIST line. redis-server 7.0 recomputes them, in an order
+/// that varies between runs.
 fn without_commands(line: &str) -> String {
     let is_of_commands = |word: &&str| word.trim_start_matches('(').starts_with(['+', '-']);
     let kept = |word: &str| if word.ends_with(')') { ")".to_owned() } else { String::new() };
@@ -477,7 +481,7 @@ fn without_commands(line: &str) -> String {
 
 fn has_uncertain_keys(client: &mut Client, name: &str) -> bool {
     let told = String::from_utf8(client.call_raw(&["COMMAND", "INFO", name])).unwrap();
-    // Without a source, PFMERGE has no keys to Redis, though it makes one.
+    // Redis finds no keys in a PFMERGE without a source, although it creates one.
     told.contains("movablekeys") || name == "pfmerge"
 }
 
@@ -489,7 +493,7 @@ fn generated_rules_mean_what_they_mean_to_redis() {
     // Redis 7.2 changed the texts of refusals, and the default of `sanitize-payload`.
     let is_old = !redis.since("7.2", "the exact lines of ACL LIST");
     let categories: Vec<String> = texts(&theirs.words("ACL CAT"));
-    // What both have, with the same members in each category.
+    // The commands that both servers have must be in the same categories.
     let members = |client: &mut Client| -> Vec<Vec<String>> {
         categories.iter().map(|category| texts(&client.words(&format!("ACL CAT {category}")))).collect()
     };
@@ -507,7 +511,8 @@ fn generated_rules_mean_what_they_mean_to_redis() {
             assert_eq!(theirs.contains(name), ours.contains(name), "{name} in @{category}");
         }
     }
-    // Where a count says which arguments are keys, one that makes no sense is none to Redis, and the rest are keys to us.
+    // Skip commands with a key count. If the count is invalid, Redis finds no keys, while we treat
+    // the remaining arguments as keys.
     let plain: Vec<&String> = common.iter().filter(|name| !has_uncertain_keys(&mut ours, name)).collect();
     for seed in 0..300 {
         let mut random = fastrand::Rng::with_seed(seed);
@@ -524,7 +529,7 @@ fn generated_rules_mean_what_they_mean_to_redis() {
         let Some(line) = our_list.iter().find(|line| line.starts_with(&format!("user {} ", words[2]))) else {
             continue;
         };
-        // What ours tells, Redis takes, and it means the same.
+        // Redis accepts our ACL LIST line and gives it the same meaning.
         let mut again = vec!["ACL", "SETUSER", "again"];
         again.extend(line.split(' ').skip(2));
         assert_eq!(theirs.call(&again), Value::Simple(b"OK".to_vec()), "{shown}: {line}");
@@ -540,7 +545,7 @@ fn generated_rules_mean_what_they_mean_to_redis() {
             };
             let expected = ask(&mut theirs, &words[2]);
             if expected.starts_with("ERR wrong number of arguments") {
-                // Later versions take more of them.
+                // Later Redis versions accept more arguments.
                 continue;
             }
             let asked = arguments.join(" ");

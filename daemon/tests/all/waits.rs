@@ -1,4 +1,5 @@
-//! Clients that wait for elements and entries: what they are told, and that what is pushed reaches one of them, once.
+//! Blocking list, sorted set and stream commands: the replies to blocked clients, and exactly-once
+//! delivery of each element.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,13 +10,13 @@ use crate::common::client::encode;
 use crate::common::redis::Redis;
 use crate::common::{Client, Server, until};
 
-/// Scenes for several clients, each line begun by the name of one:
-/// - `a > COMMAND`: it sends that, and waits;
-/// - `a COMMAND | COMMAND`: it sends all of them at once, and reads the replies;
-/// - `a <`: it reads the reply for which it waited;
-/// - `waiting`: how many wait.
+/// Scenarios for several clients. A line starts with a client's name:
+/// - `a > COMMAND`: the client sends the command and blocks;
+/// - `a COMMAND | COMMAND`: the client pipelines the commands and reads the replies;
+/// - `a <`: the client reads the reply to its blocking command;
+/// - `waiting`: records the number of blocked clients.
 const SCENES: &[&str] = &[
-    // A push and what it means to others are one step.
+    // A push and the serving of blocked clients are one atomic operation.
     "a > BLPOP q 0
      b RPUSH q x | LRANGE q 0 -1 | DEL q
      a <",
@@ -34,20 +35,20 @@ const SCENES: &[&str] = &[
     "a > BLPOP q 0
      b EVAL \"redis.call('rpush',KEYS[1],'x','y')return(redis.call('lrange',KEYS[1],0,-1))\" 1 q | LRANGE q 0 -1
      a <",
-    // What EXEC leaves counts.
+    // Only the state after EXEC counts.
     "a > BLPOP q 0
      b MULTI | RPUSH q x | DEL q | EXEC
      waiting
      b RPUSH q y
      a <",
-    // Elements that come by other ways.
+    // Elements that arrive by other commands than a push.
     "a > BLPOP q 0
      b RPUSH other 1 2 | RENAME other q | LRANGE q 0 -1
      a <",
     "a > BZPOPMAX z 0
      b ZADD other 1 one 2 two | ZUNIONSTORE z 1 other | ZRANGE z 0 -1
      a <",
-    // Moves, over whatever shards.
+    // Chains of moves, across any shards.
     "a > BLMOVE q1 q2 LEFT RIGHT 0
      b > BLMOVE q2 q3 LEFT RIGHT 0
      c > BRPOPLPUSH q3 q4 0
@@ -58,7 +59,7 @@ const SCENES: &[&str] = &[
     "a > BLMOVE q q LEFT RIGHT 0
      d RPUSH q 1 2 | LRANGE q 0 -1
      a <",
-    // Who cannot take it is told, and holds up nobody.
+    // A client that cannot take the element gets an error and does not block the others.
     "b SET t text
      a > BRPOPLPUSH q t 0
      b > BLMOVE q t LEFT LEFT 0
@@ -86,7 +87,7 @@ const SCENES: &[&str] = &[
      a <
      b <
      c <",
-    // Each group gets each entry, and consumers that wait can be seen.
+    // Every group gets every entry, and blocked consumers are visible in XINFO.
     "d XGROUP CREATE s g $ MKSTREAM | XGROUP CREATE s h $
      a > XREADGROUP GROUP h one COUNT 1 BLOCK 0 STREAMS s >
      b > XREADGROUP GROUP g two COUNT 1 BLOCK 0 STREAMS s >
@@ -99,7 +100,7 @@ const SCENES: &[&str] = &[
      c <
      e <
      f <",
-    // Somebody else ends a wait.
+    // CLIENT UNBLOCK.
     "a > BLPOP q 0
      b CLIENT UNBLOCK ID(a)
      a <
@@ -111,7 +112,7 @@ const SCENES: &[&str] = &[
      a <",
 ];
 
-/// Ways for a stream to go, or to become something else, while `a` waits as a consumer.
+/// Commands that delete or replace a stream or its group while `a` is blocked as a consumer.
 const ENDS: &[&str] = &[
     "DEL s",
     "DEL s t",
@@ -152,7 +153,7 @@ impl Stage<'_> {
     fn play(connect: &dyn Fn() -> Client, scene: &str) -> Vec<String> {
         connect().ok("FLUSHALL");
         let mut stage = Stage { connect, clients: BTreeMap::new(), said: Vec::new() };
-        until("nobody waits any more", || stage.waiting() == 0);
+        until("no client is blocked", || stage.waiting() == 0);
         for line in scene.lines().map(str::trim) {
             stage.run(line);
         }
@@ -195,7 +196,8 @@ impl Stage<'_> {
     }
 }
 
-/// As in Redis 7.0. Later versions run the waiting command again, which looks at its keys in its own order.
+/// As in Redis 7.0. Later versions rerun the blocked command, which checks its keys in argument
+/// order.
 #[test]
 fn a_waiter_is_served_from_the_key_that_a_transaction_wrote_first() {
     let server = Server::start(&["--shards", "4"]);
@@ -216,7 +218,8 @@ fn who_waits_hears_what_redis_says() {
         format!("b XADD s 1-1 f v | XGROUP CREATE s g $\na > XREADGROUP GROUP g me BLOCK 0 STREAMS s >\nb {end}\na <")
     });
     for scene in SCENES.iter().map(|scene| (*scene).to_owned()).chain(ends) {
-        // In each of these a consumer's stream goes away, for which Redis 7.0 has other errors.
+        // In each of these a consumer's stream is removed, for which Redis 7.0 has different
+        // errors.
         if scene.contains("XREADGROUP") && !redis.since("7.2", &scene.replace('\n', ";")) {
             continue;
         }
@@ -278,11 +281,11 @@ fn a_moved_element_is_in_one_list_whenever_the_server_dies() {
                 *found.entry(String::from_utf8(element.as_bytes().unwrap().to_vec()).unwrap()).or_default() += 1;
             }
         }
-        assert!(found.values().all(|times| *times == 1), "some are there twice");
+        assert!(found.values().all(|times| *times == 1), "some elements are duplicated");
         for (producer, answered) in answered.iter().enumerate() {
             assert!(*answered > 0, "it pushed something");
             let lost = (0..*answered).find(|n| !found.contains_key(&format!("{producer}:{n}")));
-            assert_eq!(lost, None, "of {answered} that were answered");
+            assert_eq!(lost, None, "{answered} pushes were acknowledged");
         }
     }
 }
@@ -297,7 +300,8 @@ fn each_element_is_given_once_and_in_order() {
                 let mut client = server.client();
                 scope.spawn(move || {
                     let mut taken = Vec::new();
-                    // Each of several keys, in different orders; one of them takes more at once.
+                    // Workers block on several keys, in different orders. One variant pops several
+                    // elements at once.
                     let line = ["BLPOP a b c 0", "BLPOP c b a 0", "BLMPOP 0 3 b c a LEFT COUNT 3"][worker % 3];
                     loop {
                         let reply = client.words(line);

@@ -1,16 +1,17 @@
-//! KEY.*: watches by both protocols, ephemeral and sequential keys, from Redis clients; and what is left of those that were killed.
+//! KEY.* commands: watches over RESP2 and RESP3, ephemeral and sequential keys, and their state
+//! after a disconnect or crash.
 
 use corering_resp::Value;
 
 use crate::common::client::encode;
 use crate::common::{Client, Server, until};
 
-/// The next message or reply, as text.
+/// Returns the next push or reply as text.
 fn next(client: &mut Client) -> String {
     String::from_utf8_lossy(&client.raw_reply().unwrap()).replace("\r\n", " ")
 }
 
-/// Id and secret of a new session, which the connection uses.
+/// Opens a session on this connection and returns its id and secret.
 fn open_session(client: &mut Client, options: &str) -> (String, String) {
     let Value::Array(parts) = client.words(&format!("SESSION.OPEN {options}")) else { panic!("no session") };
     let text = |at: usize| String::from_utf8(parts[at].as_bytes().unwrap().to_vec()).unwrap();
@@ -41,12 +42,13 @@ fn changes_are_pushed_in_order_by_both_protocols() {
         assert!(next(&mut watcher).contains("$3 put $3 k:2 $1 b "));
         assert!(next(&mut watcher).contains("*2 $3 del $3 k:1 "));
         let version = number(&put, 1);
-        // Progress comes behind what it covers, and goes on without changes.
+        // The progress reply follows the changes that it covers, and advances even if no watched
+        // key changes.
         let seen = watcher.integer("KEY.PROGRESS 1");
         assert!(seen > version);
         writer.ok("SET other y");
         until("progress", || watcher.integer("KEY.PROGRESS 1") > seen);
-        // From before, again.
+        // Replay from an earlier version.
         let (two, again) = numbers(watcher.words(&format!("KEY.WATCH k:2 FROM {version}")));
         assert_eq!((two, again), (2, version));
         assert!(next(&mut watcher).contains(":2 :"));
@@ -66,7 +68,7 @@ fn changes_are_pushed_in_order_by_both_protocols() {
     }
 }
 
-/// Those that come together run together, but for those of one key.
+/// Pipelined SETs are batched, except those that write the same key.
 #[test]
 fn each_change_of_a_key_by_sets_in_a_pipeline_is_told() {
     let server = Server::start(&["--shards", "2"]);
@@ -84,7 +86,7 @@ fn each_change_of_a_key_by_sets_in_a_pipeline_is_told() {
     }
 }
 
-/// One of the integers of a message.
+/// Returns the integer at this index among the integers of a message.
 fn number(shown: &str, at: usize) -> i64 {
     shown.split(' ').filter_map(|part| part.strip_prefix(':')).nth(at).unwrap().parse().unwrap()
 }
@@ -131,7 +133,7 @@ fn keys_go_with_their_session_and_numbers_grow() {
     other.ok(&format!("KEY.PUT theirs 1 PX 100000 SESSION {id} {secret}"));
     assert_eq!(client.text("KEY.SESSION e"), id);
     assert_eq!(client.words("KEY.SESSION missing"), Value::Null);
-    // What changes a value leaves it whose it is; SET does not.
+    // Commands that modify a value keep its session. SET makes the key an ordinary one.
     assert_eq!(client.integer("APPEND changed 2"), 2);
     assert_eq!(client.integer("INCR changed"), 13);
     assert_eq!(client.integer("PEXPIRE changed 100000"), 1);
@@ -156,7 +158,8 @@ fn keys_go_with_their_session_and_numbers_grow() {
     assert!(next(&mut watcher).contains("*2 $3 del $1 e "));
 }
 
-/// A client that goes without a word leaves nothing, and who watches is told.
+/// When a client disconnects without cleanup, its ephemeral keys are deleted and watchers are
+/// notified.
 #[test]
 fn a_bound_session_takes_its_keys_with_the_connection() {
     let server = Server::start(&["--shards", "2"]);
@@ -170,7 +173,7 @@ fn a_bound_session_takes_its_keys_with_the_connection() {
     assert!(next(&mut watcher).contains("$3 del $27 member-"));
 }
 
-/// A watch goes on from its version on a server that was killed and started again.
+/// A watch resumes from its version after a crash and restart.
 #[test]
 fn a_watch_goes_on_after_the_server_was_killed() {
     let mut server = Server::start(&["--shards", "2"]);
@@ -197,7 +200,8 @@ fn a_watch_goes_on_after_the_server_was_killed() {
     assert!(other.text(&format!("SESSION.INFO {id}")).starts_with("NOSESSION"));
 }
 
-/// Who does not read is cut off, told from where to go on, and loses nothing.
+/// The watch of a client that does not read is ended with a version to resume from. No change is
+/// lost.
 #[test]
 fn a_watcher_that_does_not_read_is_told_from_where_to_go_on() {
     let server = Server::start(&["--shards", "1"]);
@@ -242,7 +246,8 @@ fn a_key_that_ends_by_its_time_is_told_as_deleted() {
     assert_eq!(writer.integer("DBSIZE"), 0);
 }
 
-/// With a log kept for it, a watch can begin behind what tables and a small log would have forgotten.
+/// With `history-bytes`, a watch can start at a version whose log segments would otherwise have
+/// been discarded.
 #[test]
 fn history_is_kept_as_long_as_it_was_asked_for() {
     let write = |extra: &[&str]| -> String {

@@ -1,10 +1,11 @@
-//! The daemon where the kernel gives no ring of io_uring, as in most containers: it serves, and keeps its promises, by system calls.
+//! The daemon without io_uring, as in most containers: it falls back to plain system calls and
+//! keeps the same guarantees.
 
 use std::process::{Command, Stdio};
 
 use crate::common::Server;
 
-/// Inherited by the servers of the tests that run with it.
+/// Selects the I/O backend. The servers that the nested tests start inherit it.
 const WAY: &str = "CORERING_TEST_IO";
 
 #[test]

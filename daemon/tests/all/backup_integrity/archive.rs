@@ -1,4 +1,5 @@
-//! The log archive of a running server: replaced directories, gaps, a disk that hangs, and what operators are told.
+//! The log archive of a running server: replaced directories, gaps, a hanging disk, and what is
+//! reported to operators.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -15,7 +16,7 @@ fn serve_with_archive(home: &Home, name: &str) -> Server {
     home.serve(name, &["--keep-log", text(&home.at(&format!("{name}-kept"))), "--metrics", "127.0.0.1:0"])
 }
 
-/// The value of `a` after a restore of "image" to the end of "data-kept".
+/// Restores "image" with the whole archive "data-kept", and returns the value of `a`.
 fn restored_value(home: &Home, name: &str) -> String {
     done(&home.run("restore", &["image", name], &["--log", text(&home.at("data-kept"))]));
     home.serve(name, &[]).client().text("GET a")
@@ -109,7 +110,7 @@ fn a_gap_is_in_the_report_and_the_stats_until_the_next_backup() {
     engine.close().unwrap();
     done(&home.run("restore", &["image", "new"], &["--log", text(&kept)]));
 
-    // A database that was rolled back to a copy has another history than its archive.
+    // A database that was rolled back to an earlier copy has a different history than its archive.
     home.copy("data", "earlier");
     let engine = open(Some(kept.clone()));
     assert_eq!(gap(&engine), None);
@@ -149,7 +150,7 @@ fn unusable_directories_and_failed_backups_are_reported() {
     assert_eq!(state(), [false, true, true]);
 }
 
-/// A file system on which every write waits.
+/// A frozen file system, on which every write blocks. Thawed on drop.
 struct Frozen(PathBuf);
 
 impl Drop for Frozen {
@@ -173,7 +174,7 @@ fn a_destination_that_hangs_delays_no_write() {
     done(&Command::new("fsfreeze").arg("--freeze").arg(&frozen.0).output().unwrap());
     assert!(!client.words("BGSAVE").is_error());
     until("the archive lags", || metric(&server, "corering_keep_log_lag_seconds") > 2.0);
-    // Several segments and checkpoints.
+    // Write enough for several segments and memtable flushes.
     (0..80).for_each(|key| client.ok(&format!("SET k{key} {}", "v".repeat(100_000))));
     assert!(client.text("INFO persistence").contains("rdb_bgsave_in_progress:1"));
     drop(frozen);

@@ -1,4 +1,4 @@
-//! What else a directory may hold, who owns its files, and how much space its log leaves behind.
+//! Data directories: foreign entries, file ownership, and the disk space of the log.
 
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use corering_proof::disk::say_skipped;
 use super::{Home, fill};
 use crate::backup::done;
 
-/// Everything below a directory.
+/// Lists all paths below a directory, recursively.
 fn entries(dir: &Path) -> Vec<PathBuf> {
     let own: Vec<PathBuf> = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
     own.iter().filter(|path| path.is_dir()).flat_map(|path| entries(path)).chain(own.iter().cloned()).collect()
@@ -42,7 +42,7 @@ fn the_directory_of_a_killed_server_opens_read_only() {
     server.client().ok("SET a 1");
     server.kill();
     assert!(home.at("data/control").exists());
-    // Nobody can read this, like `lost+found` for all users but root.
+    // An unreadable entry, as `lost+found` is for every user but root.
     std::os::unix::fs::symlink("nowhere", home.at("data/lost+found")).unwrap();
     let engine = Engine::open(home.at("data"), Options { read_only: true, ..Options::default() }).unwrap();
     assert_eq!(engine.client().get(Keyspace::DEFAULT, b"a").unwrap().unwrap().bytes, b"1");
@@ -62,7 +62,7 @@ fn files_that_root_creates_belong_to_the_owner_of_the_directory() {
     fill(&mut server.client());
     server.kill();
     std::fs::remove_file(home.at("data/control")).unwrap();
-    // Recovers the log, and writes tables.
+    // The backup recovers the log and writes tables.
     done(&home.run("backup", &["data", "linked"], &[]));
     home.copy("linked", "image");
     entries(&home.at("image")).iter().for_each(|path| chown(path, Some(0), Some(0)).unwrap());

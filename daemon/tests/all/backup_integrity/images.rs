@@ -1,4 +1,4 @@
-//! Damage in a database or in its backup, and backups of the wrong database.
+//! Corruption in a database or in its backup, and backups of the wrong database.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use crate::backup::{done, refused, text};
 use crate::common::cluster::Cluster;
 use crate::common::{Client, corering};
 
-/// The keys that answer an error. All others must have their values.
+/// Returns the keys whose GET fails, and asserts that all others have their values.
 fn failing_keys(client: &mut Client) -> BTreeSet<usize> {
     (0..KEYS).for_each(|key| client.send(&["GET", &format!("k{key}")]).unwrap());
     let fails = |key: &usize| match client.reply().unwrap() {
@@ -108,7 +108,7 @@ fn a_damaged_backup_is_found_salvaged_and_repaired_by_the_next() {
     let len = table.metadata().unwrap().len();
     // A data block, the filter and the footer.
     for at in [100_000, len - 8192 + 100, len - 4090] {
-        // The backup has linked the database's own file, which must stay intact.
+        // The backup hard-links the database's file, which must stay intact.
         std::fs::copy(&table, home.at("copy")).unwrap();
         std::fs::rename(home.at("copy"), &table).unwrap();
         flip(&table, at);
@@ -136,14 +136,15 @@ fn the_backup_of_another_database_is_replaced_only_on_request() {
     assert!(status == 1 && said.contains("another database") && said.contains("--replace"), "{said}");
     assert!(empty.client().words("SAVE").is_error());
 
-    // A restored database goes on there, also when none of the original's tables is left.
+    // A restored database may back up to the same directory, even when none of the original's
+    // tables is left.
     done(&home.run("restore", &["image", "restored"], &[]));
     let restored = home.serve("restored", &[]);
     assert_eq!(restored.client().text("GET a"), "1");
     compact(&mut restored.client());
     done(&home.run("backup", &["restored", "image"], &[]));
 
-    // The names of the tables identify a backup whose root is damaged.
+    // The table names identify a backup whose root file is corrupt.
     flip(&home.at("image/image"), 50);
     assert_eq!(refused(&home.run("backup", &["empty", "image"], &[])).0, 1);
     done(&home.run("backup", &["restored", "image"], &[]));

@@ -1,10 +1,11 @@
-//! Wrong directories on the command line: status 1, the cause, and no harm.
+//! Wrong directories on the command line: the tools exit with status 1, name the cause, and change
+//! nothing.
 
 use super::Home;
 use crate::backup::{done, refused, text};
 use crate::common::corering;
 
-/// Has the closed database "data" and its backup "image".
+/// Creates a directory with the closed database "data" and its backup "image".
 fn home_with_backup() -> Home {
     let home = Home::new();
     let mut server = home.serve("data", &[]);
@@ -38,7 +39,7 @@ fn a_wrong_directory_is_a_usage_error() {
         assert!(status == 1 && said.contains(cause), "{cause}: {status}: {said}");
     }
     assert!(!home.at("new").exists());
-    // Damage keeps its own status.
+    // Corruption has its own exit status.
     std::fs::remove_file(home.at("data/superblock")).unwrap();
     assert_eq!(refused(&home.run("backup", &["data", "new"], &[])).0, 2);
 }

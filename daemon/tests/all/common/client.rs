@@ -1,4 +1,4 @@
-//! A small blocking client.
+//! A small blocking RESP client.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use corering_resp::{ReplyReader, Value};
 
-/// A reply that takes longer has been lost.
+/// A reply that takes longer is considered lost.
 pub const PATIENCE: Duration = Duration::from_secs(120);
 
 pub struct Client {
@@ -54,7 +54,7 @@ impl Client {
         self.send_raw(&encode(args))
     }
 
-    /// The bytes of the next reply.
+    /// Returns the raw bytes of the next reply.
     pub fn raw_reply(&mut self) -> std::io::Result<Vec<u8>> {
         loop {
             if let Some(reply) = self.replies.next_raw().map_err(std::io::Error::other)? {
@@ -83,7 +83,8 @@ impl Client {
         Ok(())
     }
 
-    /// When the time for a reply has passed, the whole machine may have stood still, and the server with it: it has a moment more.
+    /// Retries a read that timed out, for two more seconds: the whole machine may have stalled,
+    /// including the server.
     fn read_late(&self, buffer: &mut [u8], error: std::io::Error) -> std::io::Result<usize> {
         if error.kind() != std::io::ErrorKind::WouldBlock {
             return Err(error);
@@ -112,7 +113,7 @@ impl Client {
         self.raw_reply().unwrap()
     }
 
-    /// Words separated by blanks.
+    /// Splits `line` at whitespace, sends it as a command, and returns the reply.
     pub fn words(&mut self, line: &str) -> Value {
         self.call(&line.split_ascii_whitespace().collect::<Vec<_>>())
     }
@@ -126,19 +127,19 @@ impl Client {
         reply.as_integer().unwrap_or_else(|| panic!("{line}: {reply:?}"))
     }
 
-    /// The text of a string or error reply.
+    /// Runs a command and returns the text of its string or error reply.
     pub fn text(&mut self, line: &str) -> String {
         let reply = self.words(line);
         let bytes = reply.as_bytes().unwrap_or_else(|| panic!("{line}: {reply:?}"));
         String::from_utf8_lossy(bytes).into_owned()
     }
 
-    /// Whatever the server still sends, until it closes the connection.
+    /// Reads everything that the server sends until it closes the connection.
     pub fn read_to_end(&mut self) -> std::io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         match self.stream.read_to_end(&mut bytes) {
             Ok(_) => Ok(bytes),
-            // What was sent before a reset has been read.
+            // The data sent before the reset has been read.
             Err(error) if error.kind() == std::io::ErrorKind::ConnectionReset => Ok(bytes),
             Err(error) => Err(error),
         }

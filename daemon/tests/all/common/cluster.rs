@@ -1,4 +1,4 @@
-//! Three nodes that are one database, as processes on this machine.
+//! A three-node cluster of local processes.
 
 use std::net::TcpListener;
 use std::path::PathBuf;
@@ -13,16 +13,17 @@ const FLAGS: &[&str] = &["--shards", "2", "--shutdown-timeout", "1"];
 
 pub struct Cluster {
     home: tempfile::TempDir,
-    /// For nodes that are started from now on.
+    /// Flags for the nodes that are started from now on.
     pub flags: &'static [&'static str],
-    /// For clients and for other nodes. The last pair is for a spare node.
+    /// Each node's client port and cluster port. The last pair is for a spare node.
     pub ports: Vec<(u16, u16)>,
     pub nodes: Vec<Option<Server>>,
     _reserved: TcpListener,
 }
 
-/// A block of ports that no connection gets by chance while their node is away. The listener on its first port keeps other tests out,
-/// also those in other processes.
+/// Reserves a block of ports outside the ephemeral range, so that no connection takes one while its
+/// node is down. The listener on the first port excludes other tests, including those in other
+/// processes.
 fn reserve_ports() -> (TcpListener, Vec<(u16, u16)>) {
     const BLOCK: u16 = 2 * (NODES as u16 + 1) + 1;
     let bind = |port: u16| TcpListener::bind(("127.0.0.1", port)).ok();
@@ -40,12 +41,12 @@ fn reserve_ports() -> (TcpListener, Vec<(u16, u16)>) {
 }
 
 impl Cluster {
-    /// Every node gets these flags.
+    /// Starts a cluster in which every node gets these flags.
     pub fn new(flags: &'static [&'static str]) -> Cluster {
         Cluster::founded_after(flags, |_| ())
     }
 
-    /// `before` has the first node while that is a server alone.
+    /// Starts a cluster. `before` runs first, while node 0 is still a standalone server.
     pub fn founded_after(flags: &'static [&'static str], before: impl FnOnce(&mut Cluster)) -> Cluster {
         let mut cluster = Cluster::unstarted(flags);
         cluster.start(0, &[]);
@@ -58,7 +59,7 @@ impl Cluster {
         cluster
     }
 
-    /// Directories and ports, and no process yet.
+    /// Allocates directories and ports, but starts no process.
     pub fn unstarted(flags: &'static [&'static str]) -> Cluster {
         let nodes = (0..NODES).map(|_| None).collect();
         let (_reserved, ports) = reserve_ports();
@@ -70,7 +71,7 @@ impl Cluster {
         text.split_whitespace().skip_while(|word| *word != "--join").nth(1).expect("an invitation").to_owned()
     }
 
-    /// A fourth node joins.
+    /// Starts a fourth node and joins it to the cluster.
     pub fn add_spare(&mut self) {
         let invitation = self.invitation("invite");
         self.nodes.push(None);
@@ -85,7 +86,7 @@ impl Cluster {
         self.try_start(at, flags).unwrap_or_else(|(status, log)| panic!("node {at} ended with {status}:\n{log}"));
     }
 
-    /// Else its exit status and its log.
+    /// Starts a node. On failure, returns its exit status and log.
     pub fn try_start(&mut self, at: usize, flags: &[&str]) -> Result<(), (ExitStatus, String)> {
         let (port, cluster_port) = self.ports[at];
         let cluster_port = cluster_port.to_string();
@@ -94,7 +95,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The end of each node's log.
+    /// Returns the tail of each node's log.
     pub fn logs(&self) -> String {
         let end = |at: usize| {
             let log = self.dir(at).with_extension("log");
@@ -109,7 +110,7 @@ impl Cluster {
         self.ports[at].0
     }
 
-    /// What the leader says, through any node.
+    /// Returns the leader's CLUSTER STATUS, requested through the first running node.
     pub fn status(&self) -> Option<Value> {
         let at = self.nodes.iter().position(Option::is_some)?;
         let mut client = Client::try_connect(self.port(at)).ok()?;
@@ -117,7 +118,7 @@ impl Cluster {
         client.try_call(&["CLUSTER", "STATUS"]).ok().filter(|status| matches!(status, Value::Map(_)))
     }
 
-    /// Who does what, in the order of the numbers.
+    /// Returns each node's role (`leads`, `votes` or `follows`), in the order of node numbers.
     pub fn does(&self) -> Vec<String> {
         let Some(status) = self.status() else { return Vec::new() };
         let text = |node: &Value| String::from_utf8_lossy(field(node, "does").as_bytes().unwrap()).into_owned();
@@ -128,19 +129,19 @@ impl Cluster {
         until("the nodes vote", || self.does().iter().filter(|does| *does != "follows").count() == count);
     }
 
-    /// Entries that a node lacks, if the leader hears it.
+    /// Returns the node's replication lag in entries, or `None` if the leader cannot reach it.
     pub fn behind(&self, at: usize) -> Option<i64> {
         field(&field(&self.status()?, "nodes").as_array()?[at], "behind").as_integer()
     }
 
-    /// What people type, at a node that serves.
+    /// Runs `corering cluster SUBCOMMAND NODE`, and panics if it fails.
     pub fn order(&self, what: &str, node: usize) {
         if let Err(why) = self.run(&["cluster", what, &node.to_string()]) {
             panic!("{what} {node}: {why}\n{}", self.logs());
         }
     }
 
-    /// Runs the program against the first node that is there. Gives what it printed, or its complaint.
+    /// Runs the CLI against the first running node. Returns its stdout, or its stderr on failure.
     pub fn run(&self, words: &[&str]) -> Result<String, String> {
         let port = self.port(self.nodes.iter().position(Option::is_some).unwrap()).to_string();
         let ran = corering(&[words, &["--port", &port]].concat());
@@ -160,7 +161,7 @@ impl Cluster {
             leader = self.does().iter().position(|does| does == "leads");
             leader.is_some()
         });
-        // Numbers are given in the order of joining, and no two join at once here.
+        // Nodes are numbered in joining order, and these tests never join two at once.
         leader.unwrap()
     }
 }

@@ -1,13 +1,14 @@
-//! What several clients say to a server and hear from it, compared with Redis.
+//! Scripted dialogues between several clients and a server, compared with Redis.
 //!
-//! Each line begins with the name of a client:
-//! - `a COMMAND`: it sends that; then whatever any of them has heard is read;
-//! - `a > COMMAND`: it sends that, and nothing is read from it before `a <`.
+//! Each line starts with a client's name:
+//! - `a COMMAND`: the client sends the command, and then every client's pending messages are read;
+//! - `a > COMMAND`: the client sends the command, and nothing is read from it until `a <`.
 //!
-//! `$a` is the number that the server gave to the client; `pause 100` lets time pass.
+//! `$a` is the client's CLIENT ID. `pause 100` sleeps for 100 ms.
 //!
-//! Where Redis changed its behaviour, ours is that of 7.4. A line that begins with `~since 7.2` is sent to both servers, but compared
-//! only with Redis 7.2 or later. On a line of its own, the mark ends the dialogue with an older Redis.
+//! Where Redis versions differ, the daemon behaves as 7.4. A line that starts with `~since 7.2` is
+//! sent to both servers, but compared only with Redis 7.2 or later. On a line of its own, the
+//! marker ends the dialogue for an older Redis.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,7 +21,7 @@ struct Clients {
     protocol: u8,
     all: BTreeMap<String, (Client, i64)>,
     held: BTreeSet<String>,
-    /// Between MULTI and EXEC, where nothing but the replies to their commands can be read.
+    /// Clients between MULTI and EXEC. Only the replies to their own commands can be read.
     queueing: BTreeSet<String>,
     marks: u32,
 }
@@ -36,7 +37,7 @@ impl Clients {
         })
     }
 
-    /// All that a client has heard.
+    /// Reads all of a client's pending messages, using a PING as the end marker.
     fn heard(&mut self, name: &str) -> Vec<String> {
         self.marks += 1;
         let mark = format!("mark {}", self.marks);
@@ -66,7 +67,7 @@ impl Clients {
         let (name, rest) = line.split_once(' ').unwrap();
         let mut words: Vec<String> = Vec::new();
         for word in rest.split(' ') {
-            // The scripts here have no blanks.
+            // The Lua scripts in dialogues contain no spaces.
             let word = match word.strip_prefix('$').filter(|name| name.len() == 1) {
                 Some(other) => self.get(other).1.to_string(),
                 None => word.replace("_EMPTY_", ""),
@@ -86,7 +87,7 @@ impl Clients {
             ">" => {
                 self.held.insert(name.to_owned());
                 self.get(name).0.send(&words[1..]).unwrap();
-                // It must have come there before the next line does.
+                // Let the command reach the server before the next line does.
                 std::thread::sleep(Duration::from_millis(50));
                 self.all_heard(None)
             }
@@ -110,7 +111,7 @@ impl Clients {
                 let client = &mut self.get(name).0;
                 client.send(&words).unwrap();
                 let mut all = Vec::new();
-                // What it is told besides comes by pushes.
+                // Any other messages arrive as pushes.
                 while all.last().is_none_or(|reply: &Vec<u8>| reply.starts_with(b">")) {
                     all.push(client.raw_reply().unwrap());
                 }
@@ -134,7 +135,7 @@ impl Clients {
     }
 }
 
-/// Have both give the next client the same number.
+/// Opens connections until both servers assign the same ID to their next client.
 fn align(ours: u16, theirs: u16) {
     loop {
         let id = |port| Client::connect(port).integer("CLIENT ID");

@@ -1,4 +1,5 @@
-//! Where the clients whose histories are judged find their servers: one that comes and goes, or the nodes of a cluster.
+//! The servers that history-recording clients connect to: one server that restarts, or the nodes of
+//! a cluster.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -10,9 +11,9 @@ use super::Client;
 
 #[derive(Clone, Copy)]
 pub enum Door<'a> {
-    /// The server's port of the moment.
+    /// A standalone server's current port.
     Alone(&'a AtomicU16),
-    /// Clients pause so long between two calls.
+    /// The nodes' addresses, and the clients' mean pause between two calls.
     Nodes(&'a [SocketAddr], Duration),
 }
 
@@ -30,8 +31,8 @@ impl Door<'_> {
         }
     }
 
-    /// The answer to a call; an error also if a node tells that it has lost the lead, or finds no leader. Whether the call was done is
-    /// unknown then.
+    /// Passes a reply through, but turns it into an I/O error if the node reports that it lost
+    /// leadership or has no leader. The outcome of the call is then unknown.
     pub fn heard(self, reply: std::io::Result<Value>) -> std::io::Result<Value> {
         let is_lost = |text: &str| {
             ["CLUSTERDOWN", "another copy leads", "the engine is closed"].iter().any(|cause| text.contains(cause))

@@ -1,4 +1,4 @@
-//! What the integration tests share: servers that are started and ended, and a client.
+//! Shared helpers of the integration tests: server processes, clusters and a client.
 
 #![allow(dead_code)]
 
@@ -17,7 +17,7 @@ use std::process::{Command, Output};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// Sets a flag also when the test fails, so that a thread which waits for it ends.
+/// Sets a flag on drop, even if the test panics, so that threads that poll it stop.
 pub struct SetAtEnd<'a>(pub &'a AtomicBool);
 
 impl Drop for SetAtEnd<'_> {
@@ -26,12 +26,13 @@ impl Drop for SetAtEnd<'_> {
     }
 }
 
-/// Run the program to its end.
+/// Runs the `corering` binary to completion.
 pub fn corering(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_corering")).args(args).output().unwrap()
 }
 
-/// Each of 24 clients at once does its work on a server with little room, that waits for the disk, and on one that does not.
+/// Runs `work` in 24 concurrent clients on servers with small shard inboxes: once at durability
+/// `sync`, once at `none`.
 pub fn crowd(work: impl Fn(&mut Client, usize) + Sync) -> [Server; 2] {
     ["sync", "none"].map(|durability| {
         let server = Server::start(&["--shards", "2", "--inbox-len", "16", "--durability", durability]);
@@ -45,12 +46,13 @@ pub fn crowd(work: impl Fn(&mut Client, usize) + Sync) -> [Server; 2] {
     })
 }
 
-/// Look again and again until it holds: what another process does comes a while after its cause.
+/// Polls until `condition` is true, for up to 30 s. Use it for effects in another process, which
+/// are not immediate.
 #[track_caller]
 pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let began = Instant::now();
     while !holds() {
-        assert!(began.elapsed() < Duration::from_secs(30), "not within 30 s: {what}");
+        assert!(began.elapsed() < Duration::from_secs(30), "timed out after 30 s waiting until: {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }

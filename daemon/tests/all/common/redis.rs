@@ -1,4 +1,4 @@
-//! A redis-server to compare with.
+//! A redis-server process to compare with.
 
 use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
@@ -21,7 +21,8 @@ fn parse_version(text: &str) -> (u32, u32) {
 }
 
 impl Redis {
-    /// `None` only where the tests were told to do without: a comparison that nobody notices missing proves nothing.
+    /// Starts Redis. Returns `None` only if the tests were explicitly configured to run without it,
+    /// so that comparisons are never skipped unnoticed.
     pub fn start(flags: &[&str]) -> Option<Redis> {
         let program = std::env::var("CORERING_TEST_REDIS").unwrap_or_else(|_| "redis-server".to_owned());
         if Command::new(&program).arg("--version").stdout(Stdio::null()).status().is_err() {
@@ -47,7 +48,7 @@ impl Redis {
         Redis::named_by("CORERING_TEST_VALKEY", &[])
     }
 
-    /// The server that one of those two variables names, if it is set.
+    /// Starts the server that this environment variable names, if it is set.
     pub fn named_by(variable: &str, flags: &[&str]) -> Option<Redis> {
         let program = std::env::var(variable).ok().filter(|program| !program.is_empty());
         if program.is_none() {
@@ -57,7 +58,8 @@ impl Redis {
         program.map(|program| Redis::start_program(&program, flags))
     }
 
-    /// Whether this server has at least `version`, such as "7.2". If not, `what` is listed as left out.
+    /// Whether this server has at least `version`, such as "7.2". If not, reports `what` as left
+    /// out.
     pub fn since(&self, version: &str, what: &str) -> bool {
         let (major, minor) = self.version;
         let is_recent = self.version >= parse_version(version);
@@ -67,7 +69,8 @@ impl Redis {
         is_recent
     }
 
-    /// A script's line without a leading `~since VERSION`, and whether this server is recent enough for it.
+    /// Strips a leading `~since VERSION` from a script line. Also returns whether this server is
+    /// recent enough for the line.
     pub fn strip_since<'a>(&self, line: &'a str, what: &str) -> (&'a str, bool) {
         let Some(rest) = line.strip_prefix("~since ") else { return (line, true) };
         let (version, rest) = rest.split_once(' ').unwrap_or((rest, ""));
@@ -75,7 +78,7 @@ impl Redis {
     }
 
     fn start_program(program: &str, flags: &[&str]) -> Redis {
-        // Another test may take the free port first; its server would answer us.
+        // Retry, because another test may take the free port first.
         (0..20).find_map(|_| Redis::try_start(program, flags)).unwrap_or_else(|| panic!("{program} does not start"))
     }
 

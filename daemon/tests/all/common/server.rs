@@ -1,4 +1,4 @@
-//! The built program, serving on a free port until it is dropped.
+//! A `corering serve` process on a free port, killed on drop.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use super::Client;
 
-/// A start or a stop that takes longer has failed.
+/// A startup or shutdown that takes longer has failed.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A process that does not outlive its test.
+/// A child process that is killed on drop, so that it does not outlive its test.
 pub struct Guarded(pub Child);
 
 impl Drop for Guarded {
@@ -25,12 +25,12 @@ pub struct Server {
     pub port: u16,
     pub log: PathBuf,
     dir: PathBuf,
-    /// Removed with the server, if it is ours.
+    /// The temporary directory, if the server owns one. Removed on drop.
     _home: Option<tempfile::TempDir>,
 }
 
 impl Server {
-    /// In a new directory.
+    /// Starts a server in a new temporary directory.
     pub fn start(flags: &[&str]) -> Server {
         let home = tempfile::tempdir().unwrap();
         let dir = home.path().join("data");
@@ -39,7 +39,7 @@ impl Server {
         server
     }
 
-    /// In `dir`, which stays.
+    /// Starts a server in `dir`, which is not removed on drop.
     pub fn start_in(dir: &Path, flags: &[&str]) -> Server {
         Server::try_start_in(dir, flags)
             .unwrap_or_else(|(status, log)| panic!("the server ended with {status}:\n{log}"))
@@ -49,12 +49,12 @@ impl Server {
         Server::start_logging(dir, dir.parent().expect("a directory for data lies in another"), flags)
     }
 
-    /// With the log and the port's file in `beside`.
+    /// Starts a server with its log and port file in `log_dir`.
     pub fn start_logging(dir: &Path, beside: &Path, flags: &[&str]) -> Result<Server, (ExitStatus, String)> {
         Server::start_at(0, dir, beside, flags)
     }
 
-    /// At this port; 0 for a free one.
+    /// Starts a server on this port, or on a free one if `port` is 0.
     pub fn start_at(port: u16, dir: &Path, beside: &Path, flags: &[&str]) -> Result<Server, (ExitStatus, String)> {
         let name = beside.join(dir.file_name().expect("a directory for data has a name"));
         let port_file = name.with_extension("port");
@@ -110,10 +110,10 @@ impl Server {
         text
     }
 
-    /// How it ended, if it has, and what it logged: for messages of failures.
+    /// Returns the exit status, if any, and the log, for failure messages.
     pub fn story(&mut self) -> String {
         let ended = self.child.as_mut().and_then(|child| child.try_wait().unwrap());
-        let state = ended.map_or_else(|| "it runs".to_string(), |status| format!("it ended with {status}"));
+        let state = ended.map_or_else(|| "the server is running".to_string(), |status| format!("the server exited with {status}"));
         format!("{state}:\n{}", self.log_text())
     }
 
@@ -121,11 +121,11 @@ impl Server {
         self.child.as_mut().is_some_and(|child| child.try_wait().unwrap().is_none())
     }
 
-    /// Send a signal by its name.
+    /// Sends a signal by name. For STOP, waits until the process has stopped.
     pub fn signal(&self, name: &str) {
         let status = Command::new("kill").args([&format!("-{name}"), &self.pid().to_string()]).status().unwrap();
         assert!(status.success());
-        // It stops a thread at a time, and on a busy machine that takes a while.
+        // SIGSTOP stops one thread at a time, which takes a while on a busy machine.
         let began = Instant::now();
         while name == "STOP" && !is_stopped(self.pid()) {
             assert!(began.elapsed() < PATIENCE, "the server does not stop");
@@ -146,13 +146,13 @@ impl Server {
         }
     }
 
-    /// SIGTERM, and the status it leads to.
+    /// Sends SIGTERM and returns the exit status.
     pub fn stop(&mut self) -> ExitStatus {
         self.signal("TERM");
         self.wait()
     }
 
-    /// SIGKILL.
+    /// Sends SIGKILL and waits for the exit.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             child.kill().unwrap();
@@ -160,7 +160,7 @@ impl Server {
         }
     }
 
-    /// Bytes of memory that the process has.
+    /// Returns the resident set size in bytes.
     pub fn rss(&self) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap_or_default();
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap_or("0 kB");
@@ -179,7 +179,7 @@ fn is_stopped(pid: u32) -> bool {
     let Ok(tasks) = std::fs::read_dir(format!("/proc/{pid}/task")) else { return false };
     tasks.flatten().all(|task| {
         let stat = std::fs::read_to_string(task.path().join("stat")).unwrap_or_default();
-        // The state stands behind the name, which may hold anything.
+        // The state follows the command name, which may contain any character.
         stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with('T'))
     })
 }

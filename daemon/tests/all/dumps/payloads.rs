@@ -1,4 +1,4 @@
-//! Payloads of other servers, in hexadecimal.
+//! DUMP payloads of other servers, in hexadecimal.
 
 /// Dumped by Redis 8.8.0 after `SET a hi`, `RPUSH l a 1`, `SADD s a`, `SADD i 1 2`, `ZADD z 1.5 a`, `HSET h a 1 b 2` with an expiry
 /// for `a`, and a stream `x` whose entries 1-1 and 2-1 are pending for consumer `c` of group `g`. XNACK has released 2-1.
@@ -60,7 +60,8 @@ pub const FUNCTIONS: [&str; 2] = [
              696f6e28292072657475726e203120656e64295000adbfa177c1134c16",
 ];
 
-// Old types, written by hand. The tests expect what Redis 8.8.0 answers after restoring them.
+// Old RDB types, constructed without a server. The tests expect what Redis 8.8.0 replies after
+// restoring them.
 
 /// Type 9: `a` is `1`, with two unused bytes, and `bb` is empty.
 pub const ZIPMAP: &str = "090e0201610102317a7a0262620000ff06001b71f704b082329c";

@@ -1,7 +1,9 @@
-//! Every command on keys, with arguments generated from its own `COMMAND DOCS`, as a user who is denied some keys.
+//! Fuzzes ACL key checks: runs every command on keys, with arguments generated from its
+//! `COMMAND DOCS`, as a user who is denied some keys.
 //!
-//! Values are often the command's own option words or forbidden names, and options repeat and change places. That is where two
-//! parsers disagree. No forbidden key may change, and no reply may show its content.
+//! Values are often the command's own option words or forbidden key names, and options are repeated
+//! and reordered. These are the inputs on which two parsers disagree. No forbidden key may change,
+//! and no reply may reveal its content.
 
 use corering_resp::Value;
 
@@ -11,7 +13,7 @@ use crate::common::client::encode;
 
 /// Requests in one pipeline.
 const BATCH: usize = 50;
-/// Batches for a command whose keys are found behind options or counts.
+/// Number of batches for a command whose key positions depend on options or counts.
 const BATCHES_FOR_MOVABLE_KEYS: usize = 40;
 const SECRET: &str = "classified";
 /// Commands on whole databases, which need no permission for keys.
@@ -43,7 +45,7 @@ fn forbidden_state(admin: &mut Client) -> Value {
     admin.call(&["EVAL_RO", script, "0"].into_iter().chain(TYPES).collect::<Vec<_>>())
 }
 
-/// A field of a map in RESP2.
+/// Returns a field of a RESP2 map.
 fn field<'a>(map: &'a Value, name: &str) -> Option<&'a Value> {
     map.as_array()?.chunks(2).find(|pair| pair[0].as_bytes() == Some(name.as_bytes())).map(|pair| &pair[1])
 }
@@ -63,9 +65,10 @@ fn tokens(argument: &Value) -> Vec<String> {
 /// Generates one request.
 struct Generator<'a> {
     random: &'a mut fastrand::Rng,
-    /// The option word that stands in for values.
+    /// The option word that is sometimes used as a value.
     decoy: Option<&'a String>,
-    /// How often a repeatable argument comes. It is the same for all, as keys and their IDs need it.
+    /// How often a repeatable argument occurs. All use the same count, because keys and their IDs
+    /// must pair up.
     repeats: usize,
     /// The type of the keys that the command works on, if it has one.
     key_type: Option<&'static str>,
@@ -126,7 +129,7 @@ impl Generator<'_> {
             for _ in 0..times {
                 let words = self.once(argument);
                 match parts.last_mut() {
-                    // The further values of an option move with it.
+                    // An option's further values move with it.
                     Some((_, last)) if !is_option => last.extend(words),
                     _ => parts.push((is_option, words)),
                 }
@@ -147,7 +150,7 @@ fn no_command_reaches_a_forbidden_key() {
     fill(&mut admin, "x", SECRET);
     let before = forbidden_state(&mut admin);
     assert!(!before.is_error(), "{before:?}");
-    // Every name but those that begin with `x`, in rules that also cover prefixes.
+    // Allow every name that does not start with `x`, with patterns that also cover prefixes.
     let patterns: Vec<String> =
         ('0'..='9').chain('A'..='Z').chain('a'..='w').map(|first| format!("~{first}*")).collect();
     let mut user = log_in(&server, &format!("+@all {}", patterns.join(" ")));
@@ -194,7 +197,8 @@ fn no_command_reaches_a_forbidden_key() {
     assert!(refused > 1000 && succeeded > 1000, "{refused} were refused and {succeeded} succeeded");
 }
 
-/// The replies to a pipeline. A command that may block is wrapped in MULTI, where it does not.
+/// Pipelines the requests and returns the replies. A command that may block is wrapped in MULTI,
+/// where it cannot.
 fn run(client: &mut Client, requests: &[Vec<String>], may_block: bool) -> Vec<String> {
     let wrapped = |request: &Vec<String>| match may_block {
         true => [encode(&["MULTI"]), encode(request), encode(&["EXEC"])].concat(),

@@ -1,4 +1,5 @@
-//! Waits, watches, subscriptions, tracking and transactions last only as long as their permissions, and no shorter.
+//! Revoking permissions: blocked commands, watches, subscriptions, tracking and transactions last
+//! exactly as long as their permissions.
 
 use corering_resp::Value;
 
@@ -10,7 +11,8 @@ fn block(client: &mut Client, admin: &mut Client, line: &str) {
     until("it waits", || admin.text("INFO clients").contains("blocked_clients:1\r\n"));
 }
 
-/// The pushes that arrive before the reply to a PING, or `None` if the connection is closed without any.
+/// Returns the pushes that arrive before the reply to a PING, or `None` if the connection closes
+/// without any.
 fn pushes(client: &mut Client) -> Option<String> {
     let mut heard = String::new();
     client.send(&["PING"]).ok()?;
@@ -23,7 +25,7 @@ fn pushes(client: &mut Client) -> Option<String> {
     }
 }
 
-/// A command that blocks, and one that serves it.
+/// Pairs of a blocking command and a write that serves it.
 const WAITS: [(&str, &str); 4] = [
     ("BLPOP k 0", "RPUSH k element"),
     ("BLMOVE k other LEFT LEFT 0", "RPUSH k element"),
@@ -51,7 +53,8 @@ fn a_wait_is_not_served_after_its_permission_is_gone() {
         for change in ["resetkeys ~other", "-@blocking"] {
             let mut user = log_in(&server, "+@all ~*");
             block(&mut user, &mut admin, wait);
-            // In one packet, so that the write runs before the waiter's connection has a turn.
+            // Send both in one packet, so that the write runs before the blocked connection is
+            // scheduled.
             admin.send_raw(format!("ACL SETUSER u {change}\r\n{write}\r\n").as_bytes()).unwrap();
             assert!(!admin.reply().unwrap().is_error() && !admin.reply().unwrap().is_error());
             assert!(text(&user.reply().unwrap()).starts_with("NOPERM "), "{wait}, {change}");
@@ -159,7 +162,7 @@ fn tracking_reports_only_permitted_keys() {
     user.words("GET cart:1");
     admin.ok("ACL SETUSER u resetkeys ~shop:*");
     admin.ok("SET cart:1 v");
-    // The client hears no more of the key, so it is told to empty its cache.
+    // The client gets no more invalidations for the key, so the server invalidates its whole cache.
     let heard = pushes(&mut user).unwrap() + &pushes(&mut user).unwrap();
     assert_eq!(heard, ">2\r\n$10\r\ninvalidate\r\n_\r\n");
 }
