@@ -1,13 +1,13 @@
--- Libraries of functions: what they see while they load, and how a loaded one is called.
+-- Function libraries: their environment during loading, and how their functions are called.
 --
--- A machine loads a library once. Each call still finds the library's variables as they were after loading, because a call may run
--- on any thread and may be repeated: what the last call could reach is reset before the next.
+-- A VM loads a library once. Each call sees the variables as they were after loading, because it may
+-- run on any thread and may be retried. All state that a call could reach is reset before the next.
 local native, env, shared = ...
 local failing, sealed, get_upvalue, set_upvalue = native.failing, native.sealed, native.get_upvalue, native.set_upvalue
 local seal, problem, refuse, nothing = shared.seal, shared.problem, shared.refuse, shared.nothing
 local find = string.find
 
--- Those that the library being loaded has named, in their order; nil while none is.
+-- Functions registered by the library being loaded, in order; nil when none is loading.
 local named
 local FLAGS = {
     ["no-writes"] = true, ["allow-oom"] = true, ["allow-stale"] = true, ["no-cluster"] = true,
@@ -20,7 +20,7 @@ end
 
 local function is_text(value) return type(value) == "string" or type(value) == "number" end
 
--- What is wrong with the arguments of redis.register_function, or the function that they name.
+-- Parses the arguments of redis.register_function. Returns an error, or nil and the function.
 local function read_function(...)
     local count, first, second = select("#", ...), ...
     if count < 1 or count > 2 then return "wrong number of arguments to redis.register_function" end
@@ -59,7 +59,7 @@ local function read_function(...)
     return nil, own
 end
 
--- All that a library sees while it is loaded.
+-- The only globals that a library sees while it loads.
 local loading = { redis = seal(setmetatable({
     LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3, log = shared.log,
     REDIS_VERSION = native.version, REDIS_VERSION_NUM = native.version_number,
@@ -77,7 +77,7 @@ local loading = { redis = seal(setmetatable({
 }, { __index = nonexistent })) }
 loading.server = loading.redis
 
--- Globals of libraries: what KEYS and ARGV are for scripts, their functions are given.
+-- The globals of libraries. They lack KEYS and ARGV, which functions receive as arguments.
 local of_library = setmetatable({}, {
     __index = function(_, name)
         local value
@@ -90,13 +90,13 @@ local of_library = setmetatable({}, {
     __newindex = refuse, __metatable = nothing,
 })
 
--- Functions of ours that a library can keep while it loads, and that have no state.
+-- Stateless built-in functions that a library can capture while it loads.
 local stateless = {}
 for _, functions in ipairs({ string, sealed[loading.redis] }) do
     for _, value in next, functions do stateless[value] = true end
 end
 
--- A copy of the tables and upvalues that a function can reach. False if it reaches state that cannot be copied: a string iterator.
+-- Copies the tables and upvalues that a function can reach. False if it reaches a string iterator, which cannot be copied.
 local function snapshot(callback)
     local tables, upvalues, seen, pending = {}, {}, {}, {}
     local function reach(value)
@@ -131,7 +131,7 @@ local function snapshot(callback)
     return { tables = tables, upvalues = upvalues }
 end
 
--- Resets what a snapshot covers. False if that is not possible: a metatable may forbid its own removal.
+-- Restores a snapshot. False if that is impossible, because a metatable may forbid its own removal.
 local function restore(state)
     if not state then return false end
     for object, copy in next, state.tables do
@@ -153,11 +153,11 @@ local function register(load)
     return functions
 end
 
--- By their compiled source. `last` is the function that was called last.
+-- Loaded libraries, keyed by compiled chunk. `last` is the most recently called function.
 local loaded = setmetatable({}, { __mode = "k" })
 
 local function call(load, name, keys, args)
-    -- A library that failed to load has left its list.
+    -- A failed load leaves its list of functions behind.
     named = nil
     local library = loaded[load]
     if not library or (library.last and not restore(library.last.state)) then
@@ -177,7 +177,7 @@ local function describe(load)
     return described
 end
 
--- What calls the function with this name, or without a name lists the library's functions.
+-- Returns a closure that calls the named function, or lists the functions if there is no name.
 local function of_source(load, name, keys, args)
     return function()
         if name then return call(load, name, keys, args) end

@@ -1,4 +1,4 @@
--- What scripts see. Made once for a machine and sealed, so that no run leaves anything behind for the next.
+-- The sandbox's globals. Built once per VM and read-only, so no run leaves state for the next.
 local native = ...
 local pcall, xpcall = native.protected, native.handled
 local error, select, type, tostring, tonumber = error, select, type, tostring, tonumber
@@ -6,18 +6,18 @@ local rawget, rawset, setmetatable, getmetatable = rawget, rawset, setmetatable,
 local concat, insert, sort, unpack, collectgarbage = table.concat, table.insert, table.sort, unpack, collectgarbage
 local sub, find, gsub = string.sub, string.find, string.gsub
 
--- Values that fit on the stack of one call.
+-- Maximum number of values that fit on the stack of one call.
 local UNPACKED_MAX = 7997
--- Longer lists are sorted by a function in Lua, so that this can be stopped.
+-- Longer lists are sorted with a Lua comparator, so that the sort can be aborted.
 local SORTED_AT_ONCE = 100000
 
--- Functions made by `native.failing` return first what went wrong: a text, before which the place of the call is put, or a table.
+-- A wrapped function first returns its error: a string, which gets the call's location, or a table.
 local failing = native.failing
 
--- An error that has no place before its text.
+-- An error without a location prefix.
 local function problem(text) return { err = "ERR " .. text } end
 
--- Tables that scripts can read and not change: what they get is empty, and leads to the real one.
+-- Read-only tables: scripts get an empty proxy that forwards reads to the real table.
 local sealed = native.sealed
 local READONLY = "Attempt to modify a readonly table"
 local function refuse() error(READONLY, 2) end
@@ -29,7 +29,7 @@ local function seal(real)
 end
 nothing = seal({})
 
--- What was raised as a table is caught as its text.
+-- Converts a caught error table to its message.
 local function caught(ok, problem, ...)
     if not ok and type(problem) == "table" and type(rawget(problem, "err")) == "string" then
         return false, rawget(problem, "err")
@@ -89,7 +89,7 @@ redis.setresp = failing(function(...)
     native.setresp(version == 3)
 end)
 
--- All effects are those of one commit, whatever is asked for here.
+-- A script's effects always form one commit, so the replication settings are ignored.
 function redis.replicate_commands() return true end
 redis.set_repl = failing(function(...)
     if select("#", ...) ~= 1 then return problem("redis.set_repl() requires one argument.") end
@@ -103,7 +103,7 @@ end)
 function redis.breakpoint() return false end
 function redis.debug() end
 
--- ---- the libraries of Lua, where they could run for ever or change what is shared
+-- ---- replacements for standard functions that could run forever or change shared state
 
 function string.gsub(text, pattern, new, max)
     local by = new
@@ -112,7 +112,7 @@ function string.gsub(text, pattern, new, max)
     elseif type(new) ~= "function" then
         return gsub(text, pattern, new, max)
     end
-    -- What was between two matches, what a match captured, and the match; and so on.
+    -- Repeating triples: the text before a match, its captures, and the match.
     local pieces, count = native.matches(text, pattern, max)
     for at = 2, #pieces, 3 do
         local captured = pieces[at]
@@ -162,7 +162,7 @@ local env = {
     loadstring = native.loadstring, gcinfo = gcinfo,
 }
 
--- Valkey's name for it.
+-- Valkey's name for `redis`.
 env.server = env.redis
 
 function env.pcall(...) return caught(pcall(...)) end
@@ -190,7 +190,7 @@ function env.load(reader, name)
     return native.loadstring(concat(pieces), name or "=(load)")
 end
 
--- How the machine collects its garbage is not a script's to say.
+-- Scripts cannot stop or tune the garbage collector.
 env.collectgarbage = failing(function(what, value)
     if what == nil or what == "collect" or what == "count" or what == "step" then
         return nil, collectgarbage(what, value)
