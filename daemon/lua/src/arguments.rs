@@ -1,4 +1,4 @@
-//! What a script gave to a function, with the errors that Lua has for what does not fit.
+//! Arguments of a library function called from Lua, with Lua's error messages for invalid ones.
 
 use std::borrow::Cow;
 
@@ -7,17 +7,17 @@ use super::plain::Plain;
 
 /// The arguments of one call.
 pub struct Arguments {
-    /// As the script knows the function.
+    /// The function's name in Lua.
     pub name: &'static str,
     pub items: Vec<Plain>,
 }
 
-/// Lua's text for an argument that does not fit; the first is 1.
+/// Formats Lua's error for an invalid argument. `index` starts at 1.
 pub fn bad_argument(name: &str, at: usize, why: &str) -> String {
     format!("bad argument #{at} to '{name}' ({why})")
 }
 
-/// A number that a text holds, as C's `strtod` reads it.
+/// Parses a string as a number, like C's `strtod`.
 pub fn number_of(text: &[u8]) -> Option<f64> {
     let text =
         std::str::from_utf8(text).ok()?.trim_matches(|letter: char| letter.is_ascii_whitespace() || letter == '\x0b');
@@ -39,7 +39,7 @@ impl Arguments {
         self.bad(at, &format!("{wanted} expected, got {got}"))
     }
 
-    /// Nil and what was not given are the same.
+    /// Treats nil as a missing argument.
     pub fn is_given(&self, at: usize) -> bool {
         !matches!(self.items.get(at), None | Some(Plain::Nil))
     }

@@ -1,4 +1,4 @@
-//! The library `bit` (BitOp 1.0), which Redis gives to scripts: numbers as 32 bits with a sign.
+//! Redis's Lua library `bit` (BitOp 1.0): bitwise operations on signed 32-bit integers.
 
 use super::arguments::Arguments;
 use super::plain::Plain;
@@ -6,7 +6,8 @@ use super::plain::Plain;
 pub const NAMES: &[&str] =
     &["tobit", "bnot", "band", "bor", "bxor", "lshift", "rshift", "arshift", "rol", "ror", "bswap", "tohex"];
 
-/// The lower 32 bits of the nearest whole number, also of one that is out of range: adding this puts them at the end of the fraction.
+/// Returns the low 32 bits of the nearest integer, even if it is out of range. Adding the constant
+/// moves them to the low end of the mantissa.
 fn bits(number: f64) -> u32 {
     (number + 6_755_399_441_055_744.0).to_bits() as u32
 }
@@ -32,7 +33,7 @@ pub fn run(args: &Arguments) -> Result<Vec<Plain>, String> {
     Ok(vec![Plain::Number(f64::from(made as i32))])
 }
 
-/// With so many digits, eight at most; negative: in capitals.
+/// The second argument is the number of digits, at most eight. A negative one selects upper case.
 fn to_hex(number: u32, args: &Arguments) -> Result<Vec<Plain>, String> {
     let wanted = if args.is_given(1) { bits(args.number(1)?) as i32 } else { 8 };
     let digits = wanted.unsigned_abs().min(8) as usize;

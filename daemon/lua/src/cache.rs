@@ -1,6 +1,7 @@
-//! The scripts that EVALSHA finds.
+//! The script cache, in which EVALSHA looks up scripts.
 //!
-//! Guards: those that were loaded stay until SCRIPT FLUSH; of those that were only run, the last few hundred do. Both are bounded.
+//! Guards: scripts from SCRIPT LOAD stay until SCRIPT FLUSH. Of those passed only to EVAL, the last
+//! few hundred stay. Both sets are bounded.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -10,12 +11,12 @@ use parking_lot::RwLock;
 use super::functions::Functions;
 use super::running::Busy;
 
-/// Scripts that were run and not loaded.
+/// Maximum number of cached scripts that came from EVAL.
 const RUN_MAX: usize = 500;
-/// Bytes of all that were loaded.
+/// Maximum total size of the scripts from SCRIPT LOAD.
 const LOADED_BYTES_MAX: usize = 64 << 20;
 
-/// By what a script is called: the SHA-1 of its text, which proves nothing here and only names.
+/// A script's identifier: the SHA-1 of its source. It is only a name and has no security role.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Sha([u8; 20]);
 
@@ -24,7 +25,7 @@ impl Sha {
         Sha(sha1_smol::Sha1::from(text).digest().bytes())
     }
 
-    /// As clients write it, in either case.
+    /// Parses 40 hexadecimal digits in upper or lower case.
     pub fn parse(hex: &[u8]) -> Option<Sha> {
         if hex.len() != 40 {
             return None;
@@ -56,7 +57,7 @@ struct Known {
 #[derive(Default)]
 pub struct Scripts {
     known: RwLock<Known>,
-    /// Those that run for long.
+    /// Long-running scripts.
     pub busy: Arc<Busy>,
     pub functions: Functions,
 }
@@ -67,13 +68,13 @@ impl Scripts {
         known.loaded.get(sha).or_else(|| known.run.get(sha)).cloned()
     }
 
-    /// How many it has.
+    /// Returns the number of distinct cached scripts.
     pub fn count(&self) -> usize {
         let known = self.known.read();
         known.loaded.len() + known.run.keys().filter(|sha| !known.loaded.contains_key(*sha)).count()
     }
 
-    /// A script that was given to EVAL.
+    /// Caches a script that was passed to EVAL.
     pub fn remember(&self, sha: &Sha, source: &[u8]) -> Arc<[u8]> {
         if let Some(known) = self.get(sha) {
             return known;
@@ -91,7 +92,7 @@ impl Scripts {
         source
     }
 
-    /// False: there is no room for it.
+    /// Caches a script for SCRIPT LOAD. Returns false if the cache is full.
     pub fn load(&self, sha: &Sha, source: &[u8]) -> bool {
         let mut known = self.known.write();
         if known.loaded.contains_key(sha) {
@@ -128,7 +129,7 @@ mod tests {
             let source = n.to_string();
             scripts.remember(&Sha::of(source.as_bytes()), source.as_bytes());
         }
-        assert!(scripts.get(&Sha::of(b"0")).is_none(), "the oldest went");
+        assert!(scripts.get(&Sha::of(b"0")).is_none(), "the oldest script was not evicted");
         assert!(scripts.get(&Sha::of(b"1")).is_some() && scripts.get(&sha).is_some());
         assert!(!scripts.load(&Sha::of(b"long"), &vec![b' '; LOADED_BYTES_MAX]));
         scripts.flush();

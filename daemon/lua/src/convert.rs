@@ -1,11 +1,11 @@
-//! Replies as Lua's values and back, by Redis's rules.
+//! Converts RESP replies to Lua values and back, by Redis's rules.
 
 use corering_resp::{Protocol, Reply, Value};
 
 use super::numbers;
 use super::plain::Plain;
 
-/// A command's words.
+/// Converts the arguments of `redis.call` to a command's arguments.
 pub fn words(items: Vec<Plain>) -> Result<Vec<Vec<u8>>, &'static str> {
     if items.is_empty() {
         return Err("ERR Please specify at least one argument for this redis lib call");
@@ -28,7 +28,7 @@ pub fn problem(text: Vec<u8>) -> Plain {
     named("err", Plain::Text(text))
 }
 
-/// A command's reply, which was written for a client of this protocol.
+/// Converts a command's reply, which was encoded for `protocol`, to a Lua value.
 pub fn from_reply(value: Value, protocol: Protocol) -> Plain {
     let resp3 = protocol == Protocol::Resp3;
     let one = |value| from_reply(value, protocol);
@@ -59,10 +59,10 @@ pub fn from_reply(value: Value, protocol: Protocol) -> Plain {
     }
 }
 
-/// What a script returned, as it is written for its client.
+/// Encodes a script's return value as the reply to its client.
 pub struct Returned<'a> {
     pub reply: Reply<'a>,
-    /// The script speaks RESP3: truth is not a number to it.
+    /// The script selected RESP3, so booleans are not converted to integers.
     pub resp3: bool,
 }
 
@@ -125,7 +125,7 @@ pub fn field<'a>(pairs: &'a [(Plain, Plain)], name: &str) -> Option<&'a Plain> {
     pairs.iter().find_map(|(key, value)| matches!(key, Plain::Text(key) if key == name.as_bytes()).then_some(value))
 }
 
-/// The text of a table that is an error.
+/// Returns the message of an error table.
 pub fn error_in(pairs: &[(Plain, Plain)]) -> Option<&[u8]> {
     match field(pairs, "err")? {
         Plain::Text(text) => Some(text),
@@ -133,7 +133,7 @@ pub fn error_in(pairs: &[(Plain, Plain)]) -> Option<&[u8]> {
     }
 }
 
-/// What stands at 1, 2, 3 …, up to the first gap.
+/// Returns the values at indexes 1, 2, 3 …, up to the first gap.
 fn sequence(pairs: &[(Plain, Plain)]) -> Vec<&Plain> {
     let mut items = vec![None; pairs.len()];
     for (key, value) in pairs {
@@ -148,7 +148,7 @@ fn sequence(pairs: &[(Plain, Plain)]) -> Vec<&Plain> {
     items.into_iter().map_while(|item| item).collect()
 }
 
-/// A line of the protocol holds no end of a line.
+/// Replaces CR and LF with spaces, because a RESP line cannot contain them.
 pub fn one_line(text: &[u8]) -> Vec<u8> {
     text.iter().map(|byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { *byte }).collect()
 }

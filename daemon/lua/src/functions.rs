@@ -1,8 +1,8 @@
-//! Libraries of functions: what FCALL finds.
+//! The registry of function libraries, in which FCALL looks up functions.
 //!
-//! Guards: no two libraries have a function of the same name, and what is changed is changed as a whole. Whoever changes the libraries holds
-//! [`Change`] meanwhile, so that what is in memory is what was written last.
-//! Does not: write them down. That is for whoever has a database.
+//! Guards: function names are unique across libraries, and every update is atomic. A writer holds
+//! an [`UpdateGuard`] throughout, so memory matches what was persisted last.
+//! Does not: persist the libraries. The caller, which has the database, does that.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -30,14 +30,14 @@ impl Function {
 pub struct Library {
     pub name: Vec<u8>,
     pub source: Vec<u8>,
-    /// What is compiled: the source without its first line.
+    /// The code to compile: the source without its first line.
     pub body: Arc<[u8]>,
     pub sha: Sha,
-    /// As the library said them.
+    /// In the order of registration.
     pub functions: Vec<Function>,
 }
 
-/// What the first line says: `#!lua name=NAME`.
+/// Parses the library's name from its first line, `#!lua name=NAME`.
 pub fn name_of(source: &[u8]) -> Result<Vec<u8>, String> {
     let line = source.strip_prefix(b"#!").ok_or("Missing library metadata")?;
     let words = shebang::words(line).ok_or("Invalid library metadata")?;
@@ -62,12 +62,12 @@ pub fn name_of(source: &[u8]) -> Result<Vec<u8>, String> {
     Ok(name.to_vec())
 }
 
-/// Redis says so of functions, too.
+/// Redis uses the same message for function names.
 const BAD_NAME: &str =
     "Library names can only contain letters, numbers, or underscores(_) and must be at least one character long";
 
 impl Library {
-    /// `told`: what the library said of its functions when it ran, as a reply.
+    /// `registration` is the RESP reply, produced by running the library, that lists its functions.
     pub fn new(source: &[u8], told: &[u8]) -> Option<Library> {
         let mut reader = ReplyReader::new();
         reader.feed(told);
@@ -88,7 +88,7 @@ impl Library {
 }
 
 impl Library {
-    /// What [`Library::new`] reads.
+    /// Writes the function list that [`Library::new`] parses.
     pub fn tell(&self, reply: &mut Reply<'_>) {
         reply.array(self.functions.len());
         for Function { name, description, flags } in &self.functions {
@@ -104,7 +104,7 @@ impl Library {
     }
 }
 
-/// All libraries, by their names.
+/// All libraries, by name.
 pub type All = BTreeMap<Vec<u8>, Arc<Library>>;
 
 /// A library, and the index of one of its functions.
@@ -124,7 +124,7 @@ pub struct Functions {
     is_changing: AtomicBool,
 }
 
-/// Nobody else changes the libraries while it is there.
+/// Exclusive right to update the libraries.
 pub struct Change<'a>(&'a Functions);
 
 impl Drop for Change<'_> {
@@ -133,14 +133,14 @@ impl Drop for Change<'_> {
     }
 }
 
-/// What becomes of libraries that are there when others are loaded.
+/// What happens to existing libraries when new ones are loaded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Policy {
-    /// All go.
+    /// All existing libraries are deleted.
     Flush,
-    /// One of the same name is an error.
+    /// An existing library of the same name is an error.
     Append,
-    /// One of the same name goes.
+    /// An existing library of the same name is replaced.
     Replace,
 }
 
@@ -149,12 +149,12 @@ impl Functions {
         Arc::clone(&self.loaded.read().all)
     }
 
-    /// None: somebody else is at it.
+    /// Returns `None` if another update is in progress.
     pub fn begin_change(&self) -> Option<Change<'_>> {
         (!self.is_changing.swap(true, Ordering::Acquire)).then(|| Change(self))
     }
 
-    /// The function called `name`, in any case, and its library.
+    /// Looks up a function by name, ignoring case, and returns it with its library.
     pub fn find(&self, name: &[u8]) -> Option<(Arc<Library>, Function)> {
         let loaded = self.loaded.read();
         let (library, index) =
@@ -162,7 +162,7 @@ impl Functions {
         Some((Arc::clone(library), library.functions[*index].clone()))
     }
 
-    /// With these libraries beside those that are there, or in their place.
+    /// Returns the current libraries merged with `new` according to `policy`.
     pub fn with(&self, new: Vec<Library>, policy: Policy) -> Result<All, String> {
         let mut all = if policy == Policy::Flush { All::new() } else { (*self.all()).clone() };
         for library in new {
@@ -185,7 +185,7 @@ impl Functions {
 }
 
 impl Change<'_> {
-    /// From now on these are the libraries.
+    /// Replaces all libraries.
     pub fn set(&self, all: All) {
         let (mut by_name, mut by_lowercase_name) = (HashMap::new(), HashMap::new());
         for library in all.values() {

@@ -1,11 +1,12 @@
-//! JSON as the library `cjson` 2.1 has it, which Redis gives to scripts: the same options, output and errors.
+//! JSON encoding and decoding for Redis's Lua library `cjson` 2.1, with the same options, output
+//! and errors.
 //!
-//! Guards: what is read is bounded in depth, and what is written in length.
+//! Guards: decoding is bounded in depth, and encoding in length.
 
 use super::numbers;
 use super::plain::Plain;
 
-/// Bytes of one encoded value.
+/// Maximum length in bytes of an encoded value.
 const LEN_MAX: usize = 512 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -15,7 +16,7 @@ pub enum InvalidNumbers {
     Null,
 }
 
-/// What scripts can choose.
+/// Options that scripts can set.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Options {
     pub sparse_convert: bool,
@@ -45,7 +46,7 @@ impl Default for Options {
     }
 }
 
-// -- writing
+// -- encoding
 
 pub fn encode(value: &Plain, options: &Options) -> Result<Vec<u8>, String> {
     let mut out = Vec::new();
@@ -86,7 +87,7 @@ fn write(out: &mut Vec<u8>, value: &Plain, options: &Options) -> Result<(), Stri
     Ok(())
 }
 
-/// How long the array is that a table makes; `None`: it is an object.
+/// Returns the table's length as a JSON array, or `None` if it is encoded as an object.
 fn array_len(table: &Plain, pairs: &[(Plain, Plain)], options: &Options) -> Result<Option<usize>, String> {
     let mut max = 0.0_f64;
     for (key, _) in pairs {
@@ -190,7 +191,7 @@ fn write_text(out: &mut Vec<u8>, text: &[u8]) {
     out.push(b'"');
 }
 
-// -- reading
+// -- decoding
 
 #[derive(Clone, PartialEq, Debug)]
 enum Token {
@@ -230,7 +231,7 @@ impl Token {
 struct Parser<'a> {
     text: &'a [u8],
     at: usize,
-    /// Where the last token began, or went wrong.
+    /// Offset of the start of the last token, or of its error.
     place: usize,
     depth: u32,
     options: &'a Options,
@@ -391,7 +392,7 @@ impl Parser<'_> {
     }
 }
 
-/// The letter of `\uXXXX`, or of two of these, and how long that was.
+/// Decodes `\uXXXX` or a surrogate pair. Returns the character and the bytes consumed.
 fn unicode(text: &[u8]) -> Option<(char, usize)> {
     let unit = |text: &[u8]| {
         let digits = text.strip_prefix(b"\\u")?.get(..4).filter(|digits| digits.iter().all(u8::is_ascii_hexdigit))?;
@@ -406,7 +407,8 @@ fn unicode(text: &[u8]) -> Option<(char, usize)> {
     Some((char::from_u32(0x10000 + (high << 10) + (second - 0xdc00))?, 12))
 }
 
-/// What C reads as a number, and JSON does not: hexadecimal, a plus, a zero before other digits, infinity, or no number at all.
+/// Whether C accepts the number but JSON does not: hexadecimal, a plus sign, a leading zero,
+/// infinity or NaN.
 fn is_invalid_number(text: &[u8]) -> bool {
     let is_positive = text.starts_with(b"+");
     let text = text.strip_prefix(b"+").or_else(|| text.strip_prefix(b"-")).unwrap_or(text);
@@ -418,7 +420,7 @@ fn is_invalid_number(text: &[u8]) -> bool {
     }
 }
 
-/// The number at the beginning, as C's `strtod` reads it.
+/// Parses the number at the start of `text`, like C's `strtod`.
 fn number(text: &[u8]) -> (Token, usize) {
     let digits = |from: usize| text[from..].iter().take_while(|byte| byte.is_ascii_digit()).count();
     let sign = usize::from(matches!(text.first(), Some(b'-' | b'+')));

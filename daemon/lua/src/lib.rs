@@ -1,8 +1,10 @@
-//! Scripts in Lua 5.1, in a box: what EVAL runs.
+//! The Lua 5.1 sandbox that runs EVAL scripts and FCALL functions.
 //!
-//! Guards: a script runs to its end, however long that takes, and its thread goes on with others meanwhile; it can be ended wherever it
-//! is, also within a pattern; its memory and its depth are bounded.
-//! Does not: know what a command is, or a database. Whoever runs a script is asked for both.
+//! Guards: a script runs to completion, however long it takes, while its thread keeps serving other
+//! clients. It can be aborted at any point, even inside a pattern match. Its memory and recursion
+//! depth are bounded.
+//! Does not: know about commands or the database. The host (the task that runs the script) provides
+//! both.
 
 #![deny(unsafe_code)]
 
@@ -42,56 +44,58 @@ use corering_resp::Protocol;
 
 use self::machine::Machine;
 
-/// Tables within tables, where data are read or written.
+/// Maximum nesting of tables when values are read or written.
 const DEPTH_MAX: usize = 1000;
-/// Bytes of one text that a script makes, and of a script.
+/// Maximum length in bytes of a script, and of a string that it builds.
 const TEXT_LEN_MAX: usize = 512 << 20;
-/// Bytes of a script's own stack. Only what is used of it takes memory.
+/// Size in bytes of a script's coroutine stack. Only the used part takes memory.
 const STACK_LEN: usize = 8 << 20;
-/// Machines that a thread keeps for the next scripts.
+/// Maximum number of idle VMs that a thread keeps for reuse.
 const KEPT_MAX: usize = 2;
 
-/// Why a script has no answer.
+/// Why a script produced no reply.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Failure {
-    /// What the client is told, from the error's code on. What the script did stays, as in Redis.
+    /// The error reply, starting with its code. As in Redis, the script's writes are not rolled
+    /// back.
     Error(Vec<u8>),
-    /// It was told to end.
+    /// The host aborted the script.
     Stopped,
-    /// It wanted more memory than there is for it.
+    /// The script exceeded its memory limit.
     NoMemory,
 }
 
-/// What all machines have in common.
+/// Settings shared by all VMs.
 #[derive(Clone, Copy, Debug)]
 pub struct Setup<'a> {
     pub memory_max: usize,
     pub redis_version: &'a str,
 }
 
-/// What a source is.
+/// How a piece of Lua source is run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Of {
-    /// It is run, and what it returns is its reply.
+    /// A script. Its return value is the reply.
     Script,
-    /// A library of functions. Its reply tells which they are: for each its name, its description and its flags.
+    /// A function library. The reply lists the name, description and flags of each function.
     Library,
-    /// A library, of which one function is run. Each call finds the library's variables as they were after loading.
+    /// One function of a library. Each call sees the library's variables as they were after
+    /// loading.
     Function(Vec<u8>),
 }
 
-/// What is run, on what.
+/// The source to run, with its keys and arguments.
 pub struct Given {
     pub of: Of,
     pub sha: Sha,
     pub source: Arc<[u8]>,
     pub keys: Vec<Vec<u8>>,
     pub args: Vec<Vec<u8>>,
-    /// How its reply is written.
+    /// The protocol of the reply.
     pub protocol: Protocol,
 }
 
-/// A machine, and the stack that scripts run on in it.
+/// A VM and the coroutine stack that its scripts run on.
 struct Place {
     machine: Machine,
     stack: DefaultStack,
@@ -103,14 +107,14 @@ thread_local! {
 
 type Ended = (Machine, Result<Vec<u8>, Failure>);
 
-/// A script on its way.
+/// A running script.
 pub struct Script {
-    /// `None` once it has ended.
+    /// `None` once the script has finished.
     side: Option<Coroutine<Answer, Ask, Ended, DefaultStack>>,
     memory_max: usize,
 }
 
-/// What comes next.
+/// The result of resuming a script.
 #[derive(Debug)]
 pub enum Next {
     Asks(Ask),
@@ -127,7 +131,8 @@ impl Script {
         Ok(Script { side: Some(side), memory_max: setup.memory_max })
     }
 
-    /// Run it until it asks for something; first with [`Answer::GoOn`].
+    /// Runs the script until it yields or finishes. The first call passes
+    /// [`HostResponse::Continue`].
     pub fn go_on(&mut self, answer: Answer) -> Next {
         let Some(side) = &mut self.side else { return Next::Ended(Err(Failure::Stopped)) };
         match side.resume(answer) {
@@ -144,7 +149,7 @@ impl Script {
     }
 }
 
-/// One that nobody waits for any more ends here: its stack cannot be given up while Lua is on it.
+/// Aborts an unfinished script, because its stack cannot be freed while it holds Lua frames.
 impl Drop for Script {
     fn drop(&mut self) {
         while self.side.as_ref().is_some_and(Coroutine::started) {
@@ -158,7 +163,7 @@ fn place(setup: &Setup<'_>) -> Result<Place, Failure> {
     if let Some(kept) = kept.filter(|kept| kept.machine.can_be_used_again(setup.memory_max)) {
         return Ok(kept);
     }
-    let failed = |why: String| Failure::Error(format!("ERR no script can run: {why}").into_bytes());
+    let failed = |why: String| Failure::Error(format!("ERR cannot create a Lua VM: {why}").into_bytes());
     let stack = DefaultStack::new(STACK_LEN).map_err(|error| failed(error.to_string()))?;
     Ok(Place { machine: Machine::new(setup).map_err(|error| failed(error.to_string()))?, stack })
 }
@@ -171,7 +176,7 @@ fn keep(place: Place) {
     });
 }
 
-/// Whether a script can be compiled; what the client is told if not.
+/// Checks that a script compiles. The error holds the reply for the client.
 pub fn check(sha: &Sha, source: &[u8], setup: &Setup<'_>) -> Result<(), Failure> {
     let place = place(setup)?;
     let compiled = place.machine.compile(sha, source, &Of::Script).map(drop);
@@ -179,7 +184,7 @@ pub fn check(sha: &Sha, source: &[u8], setup: &Setup<'_>) -> Result<(), Failure>
     compiled
 }
 
-/// Compiled scripts are forgotten, by this thread.
+/// Drops this thread's idle VMs and their compiled scripts.
 pub fn forget() {
     KEPT.take();
 }

@@ -1,4 +1,4 @@
-//! The libraries `cjson`, `cmsgpack`, `struct` and `bit`, and chance, as scripts have them.
+//! Lua bindings of the libraries `cjson`, `cmsgpack`, `struct` and `bit`, and of `math.random`.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -10,13 +10,14 @@ use super::json::{InvalidNumbers, Options};
 use super::plain::{Depth, Plain, Unread};
 use super::{DEPTH_MAX, bits, json, msgpack, native, plain, structs};
 
-/// For arguments that are no tables.
+/// The depth limit for arguments that must not be tables.
 pub const FLAT: Depth = Depth::Refuse(0);
 const INT_MAX: i64 = i32::MAX as i64;
-/// Numbers that [`Chance`] draws are below this.
+/// Exclusive upper bound of the integers that [`Rand48`] generates.
 const DRAWN_BELOW: u64 = i32::MAX as u64;
 
-/// A function over plain values. `depth` is how deep tables in its arguments may be.
+/// Wraps a function over [`OwnedValue`]s as a Lua function. `depth` limits the nesting of tables in
+/// its arguments.
 pub fn function(
     lua: &Lua,
     name: &'static str,
@@ -39,7 +40,7 @@ pub fn function(
     native::failing_with_list(lua, lua.create_function(run)?)
 }
 
-/// The arguments in a list that may have gaps.
+/// Reads `count` arguments from a table that may have gaps.
 pub fn items(lua: &Lua, list: LuaValue, count: usize, depth: Depth) -> Result<Vec<Plain>, Unread> {
     let mut items = vec![Plain::Nil; count];
     if let Plain::Table(pairs) = plain::read(lua, list, depth.with_levels(depth.levels() + 1))? {
@@ -95,7 +96,8 @@ pub fn message_pack(lua: &Lua) -> mlua::Result<Table> {
     Ok(library)
 }
 
-/// At most `limit` values from `offset` on, behind the place where the next one begins; zero for both: all of them, without that.
+/// Decodes at most `limit` values from `offset`, and returns them preceded by the next offset. If
+/// both are zero, returns all values and no offset.
 fn unpack(args: &Arguments, limit: i64, offset: i64) -> Result<Vec<Plain>, String> {
     let bytes = args.text(0)?;
     let len = bytes.len();
@@ -121,7 +123,7 @@ fn unpack(args: &Arguments, limit: i64, offset: i64) -> Result<Vec<Plain>, Strin
 
 // -- cjson
 
-/// A module of its own, with options of its own.
+/// Creates a `cjson` instance with its own options.
 pub fn json(lua: &Lua, options: Rc<RefCell<Options>>) -> mlua::Result<Table> {
     let library = lua.create_table()?;
     library.raw_set("_NAME", "cjson")?;
@@ -158,7 +160,7 @@ pub fn json(lua: &Lua, options: Rc<RefCell<Options>>) -> mlua::Result<Table> {
 
 type Choose = fn(&Arguments, &mut Options) -> Result<Vec<Plain>, String>;
 
-/// Each function sets what is given, and tells what holds from now on.
+/// Each function sets the options that are passed and returns their current values.
 const CHOICES: &[(&str, Choose)] = &[
     ("encode_sparse_array", |args, options| {
         at_most(args, 3)?;
@@ -222,9 +224,9 @@ fn yes_no(args: &Arguments, before: bool) -> Result<bool, String> {
     }
 }
 
-// -- chance
+// -- random numbers
 
-/// The numbers of C's `lrand48`: after `randomseed` they are those that Redis gives.
+/// C's `lrand48` generator. After `randomseed` it produces the same sequence as Redis.
 pub struct Chance(Cell<u64>);
 
 impl Chance {
@@ -236,7 +238,7 @@ impl Chance {
         self.0.set((u64::from(seed as u32) << 16) | 0x330e);
     }
 
-    /// From zero up to, but not, one.
+    /// Returns a number in `[0, 1)`.
     fn draw(&self) -> f64 {
         let next = self.0.get().wrapping_mul(0x5_deec_e66d).wrapping_add(0xb) & 0xffff_ffff_ffff;
         self.0.set(next);

@@ -1,7 +1,8 @@
-//! One Lua with all that scripts see.
+//! A sandboxed Lua VM with the environment that scripts see.
 //!
-//! Guards: a script reaches nothing but its keys, its arguments, pure functions and the commands that it may call; it leaves nothing behind
-//! for the next run; it can be ended wherever it is; its memory and its depth are bounded.
+//! Guards: a script can reach only its keys, its arguments, pure functions and the commands that it
+//! may call. It leaves no state behind for the next run. It can be aborted at any point. Its memory
+//! and recursion depth are bounded.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -19,36 +20,37 @@ use super::plain::{Depth, Plain, Unread};
 use super::talk::{Side, Talk};
 use super::{DEPTH_MAX, Failure, Given, Of, Setup, TEXT_LEN_MAX, convert, library, native, plain, strings};
 
-/// Instructions of the machine between two looks at whether the script goes on. One of them can take long: Lua finds equal strings by hashes that
-/// leave out most of a long one.
+/// VM instructions between two abort checks. One instruction can be slow, because Lua interns
+/// strings by a hash that skips most of a long string.
 const LOOK_EVERY: u32 = 1_000;
-/// With which Lua's compiled chunks begin; those can do anything, and are no scripts.
+/// The first byte of Lua bytecode, which is rejected because it can escape the sandbox.
 const COMPILED_MARK: u8 = 0x1b;
-/// Compiled scripts that are kept.
+/// Maximum number of cached compiled scripts.
 const COMPILED_MAX: usize = 512;
-/// Memory that a machine may have when the next script gets it, and no more than a quarter of what that may use: Lua 5.1 does not collect
-/// garbage when it finds no room. What a large script took is given back whole.
+/// A VM is reused only if its memory use is below this and below a quarter of the memory limit,
+/// because Lua 5.1 does not collect garbage when an allocation fails. Dropping the VM frees all
+/// that a large script allocated.
 const KEPT_BYTES_MAX: usize = 32 << 20;
-/// How scripts and libraries of functions are called in errors.
+/// Chunk names of scripts and function libraries in error messages.
 const SCRIPT_NAME: &str = "@user_script";
 const LIBRARY_NAME: &str = "@user_function";
-/// Functions on the stack that are looked at for where an error happened.
+/// Stack frames searched for the location of an error.
 const LEVELS_MAX: usize = 8;
-/// Lua's own words.
+/// Lua's own message.
 const NO_MEMORY: &[u8] = b"not enough memory";
 
-/// What a script raised and did not catch, and where that was.
+/// The message and location of an uncaught error.
 type Raised = Rc<RefCell<Option<(Vec<u8>, String)>>>;
 
 pub struct Machine {
     lua: Lua,
     talk: Rc<Talk>,
-    /// What stands behind the sealed globals.
+    /// The real table behind the read-only globals.
     env: Table,
     globals: Table,
     /// As `globals`, for libraries.
     library_globals: Table,
-    /// Makes what calls a library's function.
+    /// Creates the closure that calls a library's function.
     of_library: Function,
     xpcall: Function,
     handler: Function,
@@ -58,7 +60,8 @@ pub struct Machine {
     json: Rc<RefCell<Options>>,
     resp3: Rc<Cell<bool>>,
     memory_max: usize,
-    /// Lua's parser does not hold on to the names of what it reads.
+    /// Keeps the chunk names alive, because Lua's parser does not protect them from garbage
+    /// collection.
     _names: [LuaString; 2],
 }
 
@@ -131,7 +134,7 @@ impl Machine {
             if own.goes_on() {
                 return Ok(VmState::Continue);
             }
-            // From here on each instruction fails, so that the script cannot catch it for ever.
+            // From now on every instruction fails, so the script cannot keep catching the error.
             lua.set_global_hook(HookTriggers::new().every_nth_instruction(1), |_, _| Err(has_to_end()))?;
             Err(has_to_end())
         })?;
@@ -177,14 +180,14 @@ impl Machine {
         Ok(compiled)
     }
 
-    /// Whether the next script finds all as it was, and room.
+    /// Whether the VM is in a clean state and has enough free memory for another script.
     pub fn can_be_used_again(&self, memory_max: usize) -> bool {
         !self.talk.has_ended()
             && self.memory_max == memory_max
             && self.lua.used_memory() < KEPT_BYTES_MAX.min(memory_max / 4)
     }
 
-    /// Run a script to its end; gives its reply for a client of `protocol`.
+    /// Runs a script to completion and returns its reply, encoded for `input.protocol`.
     pub fn run(&self, given: Given, side: &Side) -> Result<Vec<u8>, Failure> {
         let compiled = self.compile(&given.sha, &given.source, &given.of)?;
         self.chance.begin(fastrand::i32(..));
@@ -233,7 +236,7 @@ impl Machine {
         };
         let (done, value): (bool, LuaValue) = self.xpcall.call((run, &self.handler))?;
         if !done {
-            // Nobody is asked about what happens for want of memory.
+            // Lua does not call the error handler for an allocation failure.
             let no_memory = || mlua::Error::MemoryError(String::from_utf8_lossy(NO_MEMORY).into_owned());
             return if self.raised.borrow().is_some() { Ok(Plain::Nil) } else { Err(no_memory()) };
         }
@@ -246,17 +249,17 @@ impl Machine {
 }
 
 fn has_to_end() -> mlua::Error {
-    mlua::Error::RuntimeError("the script has to end".to_owned())
+    mlua::Error::RuntimeError("the script was aborted".to_owned())
 }
 
 fn told(error: &mlua::Error) -> Vec<u8> {
     let text = error.to_string();
-    // What follows is a trace through functions that are none of the script's.
+    // The remaining lines are a traceback through functions outside the script.
     let first = text.lines().next().unwrap_or_default();
     [b"ERR ", first.strip_prefix("runtime error: ").unwrap_or(first).as_bytes()].concat()
 }
 
-/// `redis.call` and `redis.pcall`: an error of the command is raised, or returned.
+/// Creates `redis.call`, which raises a command's error, or `redis.pcall`, which returns it.
 fn command(lua: &Lua, talk: &Rc<Talk>, resp3: &Rc<Cell<bool>>, raises: bool) -> mlua::Result<Function> {
     let (talk, resp3) = (Rc::clone(talk), Rc::clone(resp3));
     let call = lua.create_function(move |lua, (list, count): (LuaValue, usize)| {
@@ -277,7 +280,7 @@ fn command(lua: &Lua, talk: &Rc<Talk>, resp3: &Rc<Cell<bool>>, raises: bool) -> 
     native::failing_with_list(lua, call)
 }
 
-/// `redis.acl_check_cmd`.
+/// Creates `redis.acl_check_cmd`.
 fn check_command(lua: &Lua, talk: &Rc<Talk>) -> mlua::Result<Function> {
     let talk = Rc::clone(talk);
     let check = lua.create_function(move |lua, (list, count): (LuaValue, usize)| {
@@ -297,7 +300,7 @@ fn check_command(lua: &Lua, talk: &Rc<Talk>) -> mlua::Result<Function> {
     native::failing_with_list(lua, check)
 }
 
-/// `redis.log`, by Redis's levels.
+/// Implements `redis.log`, with Redis's log levels.
 fn log(_: &Lua, (level, text): (f64, LuaString)) -> mlua::Result<()> {
     let text = text.as_bytes();
     let text = String::from_utf8_lossy(&text);
@@ -310,19 +313,19 @@ fn log(_: &Lua, (level, text): (f64, LuaString)) -> mlua::Result<()> {
     Ok(())
 }
 
-/// As Redis writes its version in one number.
+/// Packs a version into one number, as Redis does.
 fn version_number(version: &str) -> u32 {
     let parts = version.split('.').map(|part| part.parse::<u32>().unwrap_or(0) & 0xff);
     parts.chain([0, 0, 0]).take(3).fold(0, |number, part| (number << 8) | part)
 }
 
-/// Compile a text. What is wrong with it is told as Lua tells it.
+/// Compiles Lua source. Syntax errors have Lua's own message.
 fn load(lua: &Lua, source: &[u8], name: &str, globals: &Table) -> Result<Function, Vec<u8>> {
     if source.first() == Some(&COMPILED_MARK) {
-        return Err(b"it is not a text".to_vec());
+        return Err(b"binary chunks are not allowed".to_vec());
     }
     if source.len() > TEXT_LEN_MAX {
-        return Err(b"it is too long".to_vec());
+        return Err(b"the source is too long".to_vec());
     }
     let chunk = lua.load(source).set_name(name).set_mode(ChunkMode::Text).set_environment(globals.clone());
     chunk.into_function().map_err(|error| match error {
@@ -331,12 +334,12 @@ fn load(lua: &Lua, source: &[u8], name: &str, globals: &Table) -> Result<Functio
     })
 }
 
-/// `loadstring`.
+/// Creates `loadstring`.
 fn loader(lua: &Lua, globals: Rc<RefCell<Option<Table>>>) -> mlua::Result<Function> {
     let load = lua.create_function(move |lua, (source, name): (LuaString, Option<LuaString>)| {
         let name = name.unwrap_or_else(|| source.clone());
         let name = String::from_utf8_lossy(&name.as_bytes()).split('\0').next().unwrap_or_default().to_owned();
-        // As with the scripts' own name: it has to live until all is parsed.
+        // Like a script's chunk name, this one must stay alive until parsing has finished.
         let held = lua.create_string(&name)?;
         let globals = globals.borrow().clone().unwrap_or_else(|| lua.globals());
         let loaded = load(lua, &source.as_bytes(), &name, &globals);
@@ -351,7 +354,8 @@ fn loader(lua: &Lua, globals: Rc<RefCell<Option<Table>>>) -> mlua::Result<Functi
     native::failing(lua, load)
 }
 
-/// Keeps what was raised, as a client will be told, and the place in the script.
+/// Creates the `xpcall` handler, which records an error's reply text and its location in the
+/// script.
 fn handler(lua: &Lua, raised: Raised) -> mlua::Result<Function> {
     lua.create_function(move |lua, value: LuaValue| {
         let text = match &value {

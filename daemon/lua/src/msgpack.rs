@@ -1,10 +1,10 @@
-//! MessagePack as the library `cmsgpack` 0.4 has it, which Redis gives to scripts.
+//! MessagePack encoding and decoding for Redis's Lua library `cmsgpack` 0.4.
 
 use super::plain::Plain;
 
-/// Tables within tables; deeper ones are written as nil.
+/// Maximum nesting of encoded tables. Deeper tables are encoded as nil.
 pub const NESTING_MAX: usize = 16;
-/// Tables within tables that are read.
+/// Maximum nesting when decoding.
 const READ_DEPTH_MAX: usize = super::DEPTH_MAX;
 
 pub const BAD_FORMAT: &str = "Bad data format in input.";
@@ -33,7 +33,7 @@ pub fn pack(out: &mut Vec<u8>, value: &Plain) {
     }
 }
 
-/// The values of a table whose keys are 1, 2, 3 … without a gap.
+/// Returns the values of a table whose keys are 1, 2, 3 … without a gap.
 fn sequence(pairs: &[(Plain, Plain)]) -> Option<Vec<&Plain>> {
     let mut items = vec![None; pairs.len()];
     for (key, value) in pairs {
@@ -46,7 +46,8 @@ fn sequence(pairs: &[(Plain, Plain)]) -> Option<Vec<&Plain>> {
     items.into_iter().collect()
 }
 
-/// A kind and a length: in one byte up to `short.1`, in two if there is a mark for that, in three, or in five.
+/// Writes a type and a length: in one byte up to `short.1`, in two if the type has an 8-bit marker,
+/// otherwise in three or five.
 fn pack_head(out: &mut Vec<u8>, len: usize, short: (u8, usize), byte: Option<u8>, wide: u8) {
     match (len, byte) {
         (len, _) if len <= short.1 => out.push(short.0 | len as u8),
@@ -96,7 +97,7 @@ fn pack_number(out: &mut Vec<u8>, number: f64) {
     out.extend_from_slice(&bytes[8 - len..]);
 }
 
-/// The value at the beginning, and what follows it.
+/// Decodes the first value and returns it with the remaining bytes.
 pub fn unpack(bytes: &[u8]) -> Result<(Plain, &[u8]), &'static str> {
     let mut reader = Reader(bytes);
     let value = reader.value(0)?;

@@ -1,46 +1,52 @@
-//! The few functions that have to speak to Lua in its own way.
+//! Functions that must use Lua's C API directly.
 //!
-//! Guards: a function of ours fails as Lua's do, with a text that says where the script called it, or with a table; `mlua` can only raise
-//! values of its own. All unsafe code of scripts is here, in `plain.rs` and in `talk.rs`.
+//! Guards: our functions raise errors as Lua's own do, either as a string prefixed with the call's
+//! location or as a table. `mlua` can only raise its own error values. All of the crate's unsafe
+//! code is here, in `owned_value.rs` and in `host.rs`.
 //!
-//! Nothing in these frames needs to be dropped, so that Lua may jump over them when it raises an error.
+//! These frames own nothing that needs dropping, so Lua may `longjmp` over them when it raises an
+//! error.
 
 use std::ffi::{CStr, c_int};
 use std::{mem, ptr};
 
 use mlua::{Function, Lua, Table, ffi, lua_State};
 
-/// How the prelude's functions are called in Lua's errors.
+/// The prelude's chunk name in Lua's errors.
 pub const PRELUDE: &CStr = c"=prelude";
-/// Functions between one of ours and the script.
+/// Maximum number of stack frames between one of our functions and the script.
 const LEVELS_MAX: c_int = 4;
 
-/// `f`, which answers first what went wrong: nil, a text (where it was called is put before it), or any other value, which is raised as it is.
-/// Its other results are those of the function.
+/// Wraps `f`, whose first result is its error: nil for none, a string, which is prefixed with the
+/// call's location, or any other value, which is raised unchanged. The remaining results are
+/// returned to the caller.
 pub fn failing(lua: &Lua, f: Function) -> mlua::Result<Function> {
     // SAFETY: the one argument on the stack becomes the closure's only upvalue.
     unsafe { lua.exec_raw(f, |state| ffi::lua_pushcclosure(state, call_failing, 1)) }
 }
 
-/// As [`failing`]; `f` gets a table of the arguments, and how many they are. So there may be as many as Lua allows.
+/// Like [`fallible`], but `f` receives a table of the arguments and their count, so it accepts as
+/// many as Lua allows.
 pub fn failing_with_list(lua: &Lua, f: Function) -> mlua::Result<Function> {
     // SAFETY: as above.
     unsafe { lua.exec_raw(f, |state| ffi::lua_pushcclosure(state, call_with_list, 1)) }
 }
 
-/// Lua's `pairs`, which gives what stands behind the tables that are `sealed`.
+/// Creates a `pairs` that iterates over the real table behind a read-only proxy in `sealed`.
 pub fn pairs(lua: &Lua, next: Function, sealed: Table) -> mlua::Result<Function> {
     // SAFETY: the two arguments on the stack become the closure's two upvalues.
     unsafe { lua.exec_raw((next, sealed), |state| ffi::lua_pushcclosure(state, call_pairs, 2)) }
 }
 
-/// Lua's `pcall` and `xpcall`, with room for what they put before many results.
+/// Creates `pcall` and `xpcall` that reserve a stack slot for the status, however many results
+/// follow.
 pub fn protected(lua: &Lua) -> mlua::Result<(Function, Function)> {
     // SAFETY: neither has upvalues.
     unsafe { Ok((lua.create_c_function(call_protected)?, lua.create_c_function(call_handled)?)) }
 }
 
-/// `get(f, n)`: whether the function has an nth upvalue, and its value. `set(f, n, value)` changes it. Scripts must never reach these.
+/// Creates `get(f, n)`, which returns whether `f` has an nth upvalue and its value, and
+/// `set(f, n, value)`. Scripts must never reach these.
 pub fn upvalues(lua: &Lua) -> mlua::Result<(Function, Function)> {
     // SAFETY: neither has upvalues of its own.
     unsafe { Ok((lua.create_c_function(get_upvalue)?, lua.create_c_function(set_upvalue)?)) }
@@ -68,7 +74,8 @@ unsafe extern "C-unwind" fn set_upvalue(state: *mut lua_State) -> c_int {
 }
 
 unsafe extern "C-unwind" fn call_protected(state: *mut lua_State) -> c_int {
-    // SAFETY: the function is there once it was checked; a call takes it and its arguments, and leaves its results.
+    // SAFETY: the first argument is checked to exist. The call pops it and its arguments, and
+    // pushes its results.
     unsafe {
         ffi::luaL_checkany(state, 1);
         let status = ffi::lua_pcall(state, ffi::lua_gettop(state) - 1, ffi::LUA_MULTRET, 0);
@@ -80,7 +87,7 @@ unsafe extern "C-unwind" fn call_protected(state: *mut lua_State) -> c_int {
 }
 
 unsafe extern "C-unwind" fn call_handled(state: *mut lua_State) -> c_int {
-    // SAFETY: as above; the handler stays below the results, and its place is the status's.
+    // SAFETY: as above. The handler stays below the results, and the status replaces it.
     unsafe {
         ffi::luaL_checkany(state, 2);
         ffi::lua_settop(state, 2);
@@ -94,7 +101,7 @@ unsafe extern "C-unwind" fn call_handled(state: *mut lua_State) -> c_int {
 }
 
 unsafe extern "C-unwind" fn call_failing(state: *mut lua_State) -> c_int {
-    // SAFETY: a C function may use twenty slots beside its arguments; this one needs three.
+    // SAFETY: a C function may use twenty slots besides its arguments. This one needs three.
     unsafe {
         let given = ffi::lua_gettop(state);
         ffi::lua_pushvalue(state, ffi::lua_upvalueindex(1));
@@ -105,7 +112,7 @@ unsafe extern "C-unwind" fn call_failing(state: *mut lua_State) -> c_int {
 }
 
 unsafe extern "C-unwind" fn call_with_list(state: *mut lua_State) -> c_int {
-    // SAFETY: as above; each argument is taken from the top of the stack, where the one after it stood.
+    // SAFETY: as above. The arguments are popped from the top of the stack, last first.
     unsafe {
         let given = ffi::lua_gettop(state);
         ffi::lua_createtable(state, given, 0);
@@ -121,9 +128,9 @@ unsafe extern "C-unwind" fn call_with_list(state: *mut lua_State) -> c_int {
     }
 }
 
-/// The results of a function on an otherwise empty stack become those of its caller, or an error.
+/// Returns or raises the wrapped function's results, which are the only values on the stack.
 unsafe fn finish(state: *mut lua_State) -> c_int {
-    // SAFETY: a call leaves room for what it may return and twenty slots more.
+    // SAFETY: a call leaves stack space for its results and twenty more slots.
     unsafe {
         match ffi::lua_type(state, 1) {
             ffi::LUA_TNONE => 0,
@@ -144,10 +151,10 @@ unsafe fn finish(state: *mut lua_State) -> c_int {
     }
 }
 
-/// Where the script called the function, as errors begin with; the prelude's functions are none of the script's. Nothing, if a function
-/// of C called it.
+/// Pushes the call's location in the script, as the prefix of an error message. Skips the prelude's
+/// frames. Pushes an empty string if the caller is a C function.
 unsafe fn push_place(state: *mut lua_State) {
-    // SAFETY: `lua_getinfo` fills what is read here, for a level that exists.
+    // SAFETY: the level exists, and `lua_getinfo` fills the fields that are read here.
     unsafe {
         let mut frame = mem::zeroed::<ffi::lua_Debug>();
         for level in 1..=LEVELS_MAX {
@@ -168,7 +175,8 @@ unsafe fn push_place(state: *mut lua_State) {
 }
 
 unsafe extern "C-unwind" fn call_pairs(state: *mut lua_State) -> c_int {
-    // SAFETY: the first argument is a table once it was checked; four slots are used beside the arguments.
+    // SAFETY: the first argument is checked to be a table. Four slots are used besides the
+    // arguments.
     unsafe {
         ffi::luaL_checktype(state, 1, ffi::LUA_TTABLE);
         ffi::lua_settop(state, 1);

@@ -1,8 +1,8 @@
-//! Numbers as C's `printf` writes them.
+//! Formats numbers as C's `printf` does.
 
 use corering_resp::double_text;
 
-/// As by `%.*g`.
+/// Formats like `%.*g`.
 pub fn general(value: f64, precision: usize) -> String {
     let sign = if value.is_sign_negative() { "-" } else { "" };
     if value.is_nan() {
@@ -35,7 +35,7 @@ pub fn general(value: f64, precision: usize) -> String {
     format!("{sign}{}", trimmed(body))
 }
 
-/// A number as a command's argument: the shortest text that reads back the same, and zero without a sign.
+/// Formats a command argument: the shortest text that round-trips, and zero without a sign.
 pub fn word(value: f64) -> String {
     match value {
         0.0 => "0".to_owned(),
@@ -44,12 +44,12 @@ pub fn word(value: f64) -> String {
     }
 }
 
-/// As Lua converts it itself, in `..` and `tostring`.
+/// Formats like Lua's `..` and `tostring`.
 pub fn lua_text(value: f64) -> String {
     general(value, 14)
 }
 
-/// As C converts a number that may be too large: to the smallest that there is.
+/// Converts like a C cast: an out-of-range value becomes `i64::MIN`.
 pub fn to_i64(value: f64) -> i64 {
     const LIMIT: f64 = 9_223_372_036_854_775_808.0;
     if (-LIMIT..LIMIT).contains(&value) { value as i64 } else { i64::MIN }

@@ -1,22 +1,23 @@
-//! Lua's patterns (manual of Lua 5.1, section 5.4.1).
+//! Lua pattern matching (Lua 5.1 manual, section 5.4.1).
 //!
-//! Guards: a match can be stopped at any time, and its depth is bounded, whatever pattern and text a script brings.
-//! Does not: know of Lua's values.
+//! Guards: a match can be aborted at any time, and its recursion depth is bounded for any pattern
+//! and subject.
+//! Does not: handle Lua values.
 
-/// Captures in one pattern.
+/// Maximum number of captures in a pattern.
 const CAPTURES_MAX: usize = 32;
-/// Items of a pattern that can be open at once. Each takes a frame of the script's stack.
+/// Maximum recursion depth. Each open pattern item takes a frame of the script's stack.
 const DEPTH_MAX: u32 = 2000;
-/// Steps between two looks at whether the match goes on.
+/// Matching steps between two abort checks.
 const STEPS_PER_LOOK: u32 = 20_000;
-/// What makes a text a pattern.
+/// Bytes with a special meaning in a pattern.
 const SPECIALS: &[u8] = b"^$*+?.([%-";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Problem {
-    /// What Lua says of the pattern.
+    /// Lua's error message for the pattern.
     Bad(&'static str),
-    /// `goes_on` said no.
+    /// `should_continue` returned false.
     Stopped,
 }
 
@@ -27,7 +28,7 @@ pub enum Capture {
     Place(usize),
 }
 
-/// What a pattern found.
+/// The range and captures of a match.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Found {
     pub from: usize,
@@ -35,9 +36,9 @@ pub struct Found {
     pub captures: Vec<Capture>,
 }
 
-/// Whether a text finds only itself.
+/// Whether a pattern is a literal string.
 pub fn is_plain(pattern: &[u8]) -> bool {
-    // As C sees it: up to a zero byte.
+    // Like a C string, the pattern ends at a NUL byte.
     !until_zero(pattern).iter().any(|byte| SPECIALS.contains(byte))
 }
 
@@ -58,13 +59,13 @@ pub struct Matcher<'a> {
 type Matched = Result<Option<usize>, Problem>;
 
 impl<'a> Matcher<'a> {
-    /// `goes_on` is asked from time to time.
+    /// `should_continue` is polled periodically.
     pub fn new(text: &'a [u8], pattern: &'a [u8], goes_on: &'a dyn Fn() -> bool) -> Matcher<'a> {
         let captures = [Capture::Place(0); CAPTURES_MAX];
         Matcher { text, pattern: until_zero(pattern), captures, level: 0, depth: 0, steps: 0, goes_on }
     }
 
-    /// The first place from `from` on that matches; with `anchored`, only `from` itself is looked at.
+    /// Finds the first match at or after `from`. With `anchored`, tries only `from`.
     pub fn find(&mut self, from: usize, anchored: bool) -> Result<Option<Found>, Problem> {
         for at in from..=self.text.len() {
             self.level = 0;
@@ -92,7 +93,8 @@ impl<'a> Matcher<'a> {
         self.pattern.get(place).copied()
     }
 
-    /// Where the match of the pattern from `p` on ends that begins at `s`.
+    /// Matches the pattern from offset `p` against the text from offset `s`. Returns the end of the
+    /// match.
     fn matches(&mut self, s: usize, p: usize) -> Matched {
         if self.depth == DEPTH_MAX {
             return Err(Problem::Bad("pattern too complex"));
@@ -208,7 +210,7 @@ impl<'a> Matcher<'a> {
         Ok(matched)
     }
 
-    /// `%b()`: up to the byte that closes what begins here.
+    /// Matches `%b()`: up to the delimiter that balances the one at `s`.
     fn balanced(&mut self, s: usize, p: usize) -> Matched {
         let (Some(opens), Some(closes)) = (self.at(p), self.at(p + 1)) else {
             return Err(Problem::Bad("unbalanced pattern"));
@@ -233,12 +235,12 @@ impl<'a> Matcher<'a> {
         Ok(end)
     }
 
-    /// `%1`: what a capture found, once more.
+    /// Matches a back reference such as `%1`.
     fn again(&mut self, s: usize, digit: u8) -> Matched {
         let at = usize::from(digit).wrapping_sub(usize::from(b'1'));
         let Some(Capture::Text { from, to }) = self.captures[..self.level].get(at).copied() else {
             return match self.captures[..self.level].get(at) {
-                // A place has no text that could come again.
+                // A position capture has no text to match.
                 Some(Capture::Place(_)) => Ok(None),
                 _ => Err(Problem::Bad("invalid capture index")),
             };
@@ -247,7 +249,7 @@ impl<'a> Matcher<'a> {
         Ok(self.text[s..].starts_with(&self.text[from..to]).then_some(s + (to - from)))
     }
 
-    /// Behind the single item that begins at `p`.
+    /// Returns the offset after the pattern item that starts at `p`.
     fn item_end(&self, p: usize) -> Result<usize, Problem> {
         match self.at(p) {
             Some(b'%') if self.at(p + 1).is_none() => Err(Problem::Bad("malformed pattern (ends with '%')")),
@@ -255,7 +257,7 @@ impl<'a> Matcher<'a> {
             Some(b'[') => {
                 let missing = Problem::Bad("malformed pattern (missing ']')");
                 let mut at = p + 1 + usize::from(self.at(p + 1) == Some(b'^'));
-                // The first one may be a `]` that stands for itself.
+                // A `]` in the first position is a literal.
                 loop {
                     match self.at(at).ok_or(missing)? {
                         b'%' => at += 2,
@@ -354,7 +356,7 @@ mod tests {
             ("", "x*", Some((0, 0))),
             ("10:20", "[^:]+$", Some((3, 5))),
         ] {
-            // The caller takes a first `^` away.
+            // The caller strips a leading `^`.
             let pattern = pattern.strip_prefix('^').unwrap_or(pattern);
             let expected = if text.starts_with("key") { Some((0, 11)) } else { expected };
             assert_eq!(find(text, pattern), Ok(expected), "{pattern}");

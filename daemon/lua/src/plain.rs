@@ -1,7 +1,8 @@
-//! Lua's values as plain data, and back.
+//! Copies Lua values to owned Rust values and back.
 //!
-//! Guards: any number of elements, every number exact, and tables in the order in which Lua walks over them. The values go over Lua's own
-//! stack one by one; `mlua`'s would hold all of them at once, and takes numbers near zero for zero.
+//! Guards: tables of any size are copied in Lua's iteration order, and numbers are exact. Values
+//! pass over Lua's stack one at a time. `mlua`'s conversion would hold them all at once, and it
+//! rounds numbers near zero to zero.
 
 use std::ffi::CStr;
 use std::{ptr, slice};
@@ -11,15 +12,15 @@ use mlua::{Lua, Value as LuaValue, ffi, lua_State};
 #[derive(Clone, PartialEq, Debug)]
 pub enum Plain {
     Nil,
-    /// What JSON's null is for scripts: a pointer to nothing.
+    /// JSON's null as scripts see it: a null light userdata.
     Null,
     Boolean(bool),
     Number(f64),
     Text(Vec<u8>),
-    /// Made from 1 on. What is read is always a [`Plain::Table`].
+    /// A sequence indexed from 1. Only written: reading always gives an [`OwnedValue::Table`].
     List(Vec<Plain>),
     Table(Vec<(Plain, Plain)>),
-    /// A function or the like, by the name of its type.
+    /// A function or another unsupported value, with the name of its type.
     Other(&'static str),
 }
 
@@ -43,7 +44,7 @@ impl Plain {
 
 #[derive(Debug)]
 pub enum Unread {
-    /// Tables within tables, deeper than was asked for.
+    /// Tables are nested deeper than the limit.
     TooDeep,
     Lua(mlua::Error),
 }
@@ -54,11 +55,11 @@ enum Token {
     Close,
 }
 
-/// How many tables within each other are read, and what becomes of deeper ones.
+/// The maximum nesting of tables, and what happens to deeper ones.
 #[derive(Clone, Copy, Debug)]
 pub enum Depth {
     Refuse(usize),
-    /// They are read as [`Plain::Other`].
+    /// Deeper tables are read as [`OwnedValue::Other`].
     Cut(usize),
 }
 
@@ -76,18 +77,19 @@ impl Depth {
     }
 }
 
-/// A table is read once for each reference to it, so a few tables that refer to each other can have more values than any memory holds.
-/// This many are read beyond what the machine's memory could hold without such references.
+/// A table is copied once per reference, so a few tables that refer to each other can expand to
+/// more values than fit in memory. This many values are allowed beyond what the VM's memory could
+/// hold without shared references.
 const REPEATED_VALUES_MAX: usize = 1 << 23;
-/// The least that an element takes in Lua, for its key and its value each.
+/// Minimum size in Lua of a table's key, and of its value.
 const VALUE_BYTES_MIN: usize = 8;
 
-/// Read a value with all that is in it.
+/// Makes a deep copy of a Lua value.
 pub fn read(lua: &Lua, value: LuaValue, depth: Depth) -> Result<Plain, Unread> {
     let tokens_max = REPEATED_VALUES_MAX + lua.used_memory() / VALUE_BYTES_MIN;
     let mut tokens = Vec::new();
     let mut fits = true;
-    // SAFETY: Lua may leave the closure by an error; all that it owns is outside of it.
+    // SAFETY: a Lua error may jump out of the closure, which only borrows its state.
     let done: mlua::Result<()> = unsafe {
         lua.exec_raw(value, |state| {
             fits = read_top(state, depth, &mut tokens, tokens_max);
@@ -106,10 +108,11 @@ pub fn read(lua: &Lua, value: LuaValue, depth: Depth) -> Result<Plain, Unread> {
     Ok(tokens.next().map_or(Plain::Nil, |first| assemble(first, &mut tokens)))
 }
 
-/// The value on top of the stack, which stays there. False: it is too deep, or too large.
+/// Reads the value on top of the stack without popping it. Returns false if it is too deep or too
+/// large.
 unsafe fn read_top(state: *mut lua_State, depth: Depth, tokens: &mut Vec<Token>, tokens_max: usize) -> bool {
-    // SAFETY: room was made for what a table puts on the stack; a string is not changed while it lies there, and its bytes are copied
-    // before Lua is called again.
+    // SAFETY: stack space is reserved for iterating over a table. A string does not change while it
+    // is on the stack, and its bytes are copied before Lua is called again.
     unsafe {
         let value = match ffi::lua_type(state, -1) {
             ffi::LUA_TNIL | ffi::LUA_TNONE => Plain::Nil,
@@ -160,19 +163,20 @@ fn assemble(first: Token, rest: &mut impl Iterator<Item = Token>) -> Plain {
     value
 }
 
-/// Make a value of Lua's.
+/// Creates a Lua value.
 pub fn write(lua: &Lua, value: &Plain) -> mlua::Result<LuaValue> {
     // SAFETY: the closure owns nothing that needs to be dropped; it leaves one value on the stack.
     unsafe { lua.exec_raw((), |state| push(state, value)) }
 }
 
-/// Make several values, for a function that returns them.
+/// Creates the return values of a function.
 pub fn write_all(lua: &Lua, values: &[Plain]) -> mlua::Result<mlua::MultiValue> {
     values.iter().map(|value| write(lua, value)).collect()
 }
 
 unsafe fn push(state: *mut lua_State, value: &Plain) {
-    // SAFETY: each value is pushed into room that was asked for; without room this raises an error.
+    // SAFETY: stack space is reserved before each push. If there is none, the check raises an
+    // error.
     unsafe {
         ffi::luaL_checkstack(state, 8, c"too many nested tables".as_ptr());
         match value {
@@ -191,7 +195,7 @@ unsafe fn push(state: *mut lua_State, value: &Plain) {
                 }
             }
             Plain::Table(pairs) => {
-                // Without a size: the order of a table depends on how it grew.
+                // Not preallocated, because a table's iteration order depends on how it grew.
                 ffi::lua_createtable(state, 0, 0);
                 for (key, value) in pairs {
                     push(state, key);

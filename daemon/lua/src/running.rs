@@ -1,7 +1,8 @@
-//! Scripts that run for long, and what others have of it.
+//! Tracks long-running scripts for BUSY replies and SCRIPT KILL.
 //!
-//! Guards: while one runs longer than `busy-reply-threshold`, others are told BUSY; one whose keys others change all the time has them wait
-//! for its next try, so that each script comes to its end; SCRIPT KILL ends only what wrote nothing.
+//! Guards: while a script runs longer than `busy-reply-threshold`, other clients get BUSY. A script
+//! that keeps conflicting with other writers blocks them during its next attempt, so every script
+//! finishes. SCRIPT KILL aborts only a script that has not written.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -9,46 +10,46 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use futures_channel::oneshot;
 use parking_lot::Mutex;
 
-/// What SCRIPT KILL did.
+/// The result of SCRIPT KILL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kill {
     Ended,
-    /// None that runs may be ended: each has written.
+    /// No running script can be killed, because each has written.
     AllWrote,
-    /// Of those that run none is a script, or none is a function.
+    /// Only functions are running and a script was to be killed, or the reverse.
     OtherKind,
     NoneRuns,
 }
 
 #[derive(Default)]
 pub struct Busy {
-    /// Scripts for which others wait or are told BUSY.
+    /// Nonzero while a script makes other clients wait or get BUSY.
     closed: AtomicUsize,
-    /// Those that run for too long.
+    /// Number of scripts that have exceeded the threshold.
     long: AtomicUsize,
-    /// The longest running first.
+    /// Ordered with the longest-running first.
     runs: Mutex<Vec<Arc<Life>>>,
     waiting: Mutex<Vec<oneshot::Sender<()>>>,
 }
 
-/// A function that runs.
+/// A running function call.
 #[derive(Clone, Debug)]
 pub struct Called {
     pub name: Vec<u8>,
-    /// The words of the command that runs it.
+    /// The command that called it, with its arguments.
     pub words: Vec<Vec<u8>>,
     pub began_ms: u64,
 }
 
 #[derive(Default)]
 struct Life {
-    /// None: it is a script.
+    /// `None` for a script.
     called: Option<Called>,
     wrote: AtomicBool,
     killed: AtomicBool,
 }
 
-/// One script that runs for a while.
+/// Registers one long-running script until it is dropped.
 pub struct Run {
     all: Arc<Busy>,
     life: Arc<Life>,
@@ -57,19 +58,19 @@ pub struct Run {
 }
 
 impl Busy {
-    /// `called`: the function that it is, if it is one.
+    /// Registers a run. `function` is `None` for a script.
     pub fn begin(self: &Arc<Busy>, called: Option<Called>) -> Run {
         let life = Arc::new(Life { called, ..Life::default() });
         self.runs.lock().push(Arc::clone(&life));
         Run { all: Arc::clone(self), life, is_long: false, is_alone: false }
     }
 
-    /// Whether others go on as always.
+    /// Whether other clients can proceed.
     pub fn is_open(&self) -> bool {
         self.closed.load(Ordering::Relaxed) == 0
     }
 
-    /// Wait until that is so. False: a script runs for too long.
+    /// Waits until other clients can proceed. Returns false if a script exceeds the threshold.
     pub async fn opened(&self) -> bool {
         loop {
             let changed = {
@@ -84,7 +85,7 @@ impl Busy {
                 waiting.push(sender);
                 changed
             };
-            // Whoever changes it drops the sender.
+            // A state change drops the sender.
             let _ = changed.await;
         }
     }
@@ -95,12 +96,12 @@ impl Busy {
         waiting.clear();
     }
 
-    /// The function that has run for longest, if it has for a while.
+    /// Returns the longest-running registered function call.
     pub fn function(&self) -> Option<Called> {
         self.runs.lock().iter().find_map(|life| life.called.clone())
     }
 
-    /// End a script, or a function.
+    /// Kills a script, or a function if `is_function` is set.
     pub fn kill(&self, is_function: bool) -> Kill {
         let runs = self.runs.lock();
         let alive = || {
@@ -124,7 +125,7 @@ impl Run {
         self.life.wrote.store(true, Ordering::Release);
     }
 
-    /// What it wrote does not count: it begins anew.
+    /// Clears the write flag, because the script restarts and its writes are discarded.
     pub fn begin_again(&self) {
         self.life.wrote.store(false, Ordering::Release);
     }
@@ -133,7 +134,7 @@ impl Run {
         self.life.killed.load(Ordering::Acquire)
     }
 
-    /// Others are told BUSY from now on.
+    /// Makes other clients get BUSY from now on.
     pub fn be_long(&mut self) {
         if !std::mem::replace(&mut self.is_long, true) {
             self.all.change(|| {
@@ -143,7 +144,7 @@ impl Run {
         }
     }
 
-    /// Others wait from now on.
+    /// Makes other clients wait from now on.
     pub fn be_alone(&mut self) {
         if !std::mem::replace(&mut self.is_alone, true) {
             self.all.change(|| {

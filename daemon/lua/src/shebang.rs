@@ -1,13 +1,14 @@
-//! The first line of a script or a library: `#!lua name=NAME`, `#!lua flags=no-writes`.
+//! Parses the shebang line of a script or library: `#!lua name=NAME`, `#!lua flags=no-writes`.
 
 use corering_resp::split_inline;
 
-/// The words after `#!`, with quotes as in an inline request. `None` if the line has no end, or its quotes do not pair up.
+/// Splits the line after `#!` like an inline request. Returns `None` if it has no newline or its
+/// quotes are unbalanced.
 pub fn words(after_mark: &[u8]) -> Option<Vec<Vec<u8>>> {
     split_inline(&after_mark[..memchr::memchr(b'\n', after_mark)?])
 }
 
-/// The text without its first line, whose end stays, so that lines keep their numbers.
+/// Returns the source without its first line. The newline stays, to preserve line numbers.
 pub fn body(source: &[u8]) -> &[u8] {
     memchr::memchr(b'\n', source).map_or(&[], |end| &source[end..])
 }

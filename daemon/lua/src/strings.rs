@@ -1,4 +1,5 @@
-//! `string.find`, `match`, `gmatch`, `gsub` and `rep`, in place of Lua's own, which cannot be stopped and have no bound.
+//! Replacements for `string.find`, `match`, `gmatch`, `gsub` and `rep`. Lua's own are unbounded and
+//! cannot be aborted.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -10,7 +11,7 @@ use super::pattern::{Capture, Found, Matcher, Problem, is_plain};
 use super::talk::Talk;
 use super::{TEXT_LEN_MAX, native, numbers};
 
-/// Why a function of these failed.
+/// Why a string function failed.
 enum Failure {
     Told(String),
     Lua(mlua::Error),
@@ -26,7 +27,7 @@ impl From<Problem> for Failure {
     fn from(problem: Problem) -> Failure {
         Failure::Told(match problem {
             Problem::Bad(why) => why.to_owned(),
-            Problem::Stopped => "the script has to end".to_owned(),
+            Problem::Stopped => "the script was aborted".to_owned(),
         })
     }
 }
@@ -44,7 +45,7 @@ struct Given<'a> {
 
 type Results = Result<Vec<LuaValue>, Failure>;
 
-/// Put the functions into the library `string`.
+/// Installs the functions in the `string` library.
 pub fn install(lua: &Lua, library: &Table, talk: &Rc<Talk>) -> mlua::Result<()> {
     type Function = fn(&Given<'_>) -> Results;
     let functions: [(&'static str, Function); 4] = [
@@ -67,7 +68,7 @@ pub fn install(lua: &Lua, library: &Table, talk: &Rc<Talk>) -> mlua::Result<()> 
     library.raw_set("gfind", all)
 }
 
-/// For `gsub` of the prelude.
+/// Creates the helper for the prelude's `gsub`.
 pub fn matches(lua: &Lua, talk: &Rc<Talk>) -> mlua::Result<Function> {
     function(lua, "gsub", Rc::clone(talk), |given| given.matches())
 }
@@ -93,7 +94,7 @@ fn answer(lua: &Lua, results: Results) -> mlua::Result<MultiValue> {
     }
 }
 
-/// What `gmatch` gives: each call finds the next.
+/// Creates the iterator that `gmatch` returns.
 fn walk(lua: &Lua, talk: Rc<Talk>, text: LuaString, pattern: LuaString) -> mlua::Result<Function> {
     let from = Cell::new(0);
     let next = lua.create_function(move |lua, ()| {
@@ -116,7 +117,7 @@ fn walk(lua: &Lua, talk: Rc<Talk>, text: LuaString, pattern: LuaString) -> mlua:
     native::failing(lua, next)
 }
 
-/// What was captured; with `whole`, the whole match if nothing was.
+/// Returns the captures. If there are none and `or_whole_match` is set, returns the whole match.
 fn captures(lua: &Lua, text: &[u8], found: &Found, whole: bool) -> Results {
     if found.captures.is_empty() && whole {
         return Ok(vec![LuaValue::String(lua.create_string(&text[found.from..found.to])?)]);
@@ -196,7 +197,7 @@ impl Given<'_> {
         Ok(results)
     }
 
-    /// Each match of the pattern, as `gsub` goes from one to the next; what is between them is given as well.
+    /// Calls `f` for each match in `gsub`'s order, and with `None` for the text between matches.
     fn each(&self, mut f: impl FnMut(&[u8], Option<&Found>) -> Result<(), Failure>) -> Result<i64, Failure> {
         let (text, pattern) = (self.text(0)?, self.text(1)?);
         let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
@@ -243,7 +244,8 @@ impl Given<'_> {
         Ok(vec![LuaValue::String(self.lua.create_string(out)?), LuaValue::Integer(count)])
     }
 
-    /// For replacements by a function, which the prelude calls: text, captures, match, text and so on.
+    /// Lists the matches for the prelude, which calls the replacement function: text, captures,
+    /// match, text and so on.
     fn matches(&self) -> Results {
         let pieces = self.lua.create_table()?;
         let mut len = 0;
@@ -281,7 +283,7 @@ fn unanchored(pattern: &[u8]) -> (&[u8], bool) {
     pattern.strip_prefix(b"^").map_or((pattern, false), |pattern| (pattern, true))
 }
 
-/// A replacement, in which `%1` stands for the first capture.
+/// Appends a replacement string, in which `%1` stands for the first capture.
 fn add_text(out: &mut Vec<u8>, text: &[u8], found: &Found, new: &[u8]) -> Result<(), Failure> {
     let mut rest = new;
     while let Some(at) = memchr::memchr(b'%', rest) {
@@ -298,7 +300,7 @@ fn add_text(out: &mut Vec<u8>, text: &[u8], found: &Found, new: &[u8]) -> Result
                 Some(Capture::Open { .. }) => return told("unfinished capture"),
             },
             Some(other) => out.push(other),
-            // As the end of C's strings.
+            // A trailing `%` reads the terminator of a C string.
             None => out.push(0),
         }
     }

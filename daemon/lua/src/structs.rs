@@ -1,24 +1,24 @@
-//! The library `struct` 0.2, which Redis gives to scripts: values as C's structures have them.
+//! Redis's Lua library `struct` 0.2: packs values as C structs and unpacks them.
 
 use super::arguments::{Arguments, bad_argument};
 use super::numbers;
 use super::plain::Plain;
 
-/// Bytes of an integer.
+/// Maximum size of an integer in bytes.
 const INTEGER_MAX: usize = 32;
-/// Where `!` without a number puts values.
+/// The alignment that `!` selects without a number.
 const ALIGN_MAX: usize = 8;
 
-/// A format on its way.
+/// A parser for a format string.
 struct Format<'a> {
-    /// The function that was given it.
+    /// The calling function's name, for errors.
     name: &'static str,
     rest: &'a [u8],
     little: bool,
     align: usize,
 }
 
-/// One value: its letter, and how many bytes it has.
+/// One format item: its type code and its size in bytes.
 struct Item {
     letter: u8,
     size: usize,
@@ -40,7 +40,7 @@ impl<'a> Format<'a> {
         number.map(|number| number as usize).ok_or_else(|| "integral size overflow".to_owned())
     }
 
-    /// The next value; what only changes how they lie is followed at once.
+    /// Returns the next item, after applying any byte order and alignment options before it.
     fn next(&mut self) -> Result<Option<Item>, String> {
         while let Some((letter, rest)) = self.rest.split_first() {
             self.rest = rest;
@@ -76,7 +76,7 @@ impl<'a> Format<'a> {
                     continue;
                 }
                 other if !other.is_ascii_alphanumeric() => return Err(unknown(self.name, *other)),
-                // Whoever wants a value of it refuses it.
+                // `pack` and `unpack` reject an unknown code.
                 _ => 0,
             };
             return Ok(Some(Item { letter: *letter, size }));
@@ -84,7 +84,8 @@ impl<'a> Format<'a> {
         Ok(None)
     }
 
-    /// Bytes between `at` and where a value may lie. For sizes that are no power of two that is what it is in Redis, too.
+    /// Returns the padding that aligns `item` at `offset`. It matches Redis for sizes that are not
+    /// a power of two, too.
     fn gap(&self, at: usize, item: &Item) -> usize {
         let size = item.size.min(self.align);
         if size == 0 || item.letter == b'c' { 0 } else { size.wrapping_sub(at & (size - 1)) & (size - 1) }

@@ -1,7 +1,8 @@
-//! How a running script speaks with the task that runs it.
+//! The channel between a running script and its host, the task that runs it.
 //!
-//! Guards: a script runs on a stack of its own and leaves it whenever it wants something, or has run for a while; so its thread goes on with
-//! others. One that is told to end is asked nothing more, and every look at [`Talk::goes_on`] says so.
+//! Guards: a script runs as a coroutine on its own stack. It yields for each request and at
+//! intervals, so its thread keeps serving other clients. An aborted script makes no further
+//! requests, and [`HostChannel::should_continue`] keeps returning false.
 
 use std::cell::Cell;
 use std::ptr;
@@ -9,14 +10,15 @@ use std::ptr;
 use corering_resp::{Protocol, Value};
 use corosensei::Yielder;
 
-/// What a script wants.
+/// A script's request to its host.
 #[derive(Debug)]
 pub enum Ask {
-    /// Run a command, and answer in this protocol.
+    /// Run a command and reply in this protocol.
     Call { words: Vec<Vec<u8>>, protocol: Protocol },
-    /// Whether the client may run a command: answered by a number, or an error if there is none.
+    /// Check whether the ACL permits a command. The reply is an integer, or an error for an unknown
+    /// command.
     Check { words: Vec<Vec<u8>> },
-    /// Only a moment for others.
+    /// Let other tasks run.
     Pause,
 }
 
@@ -24,13 +26,13 @@ pub enum Ask {
 pub enum Answer {
     GoOn,
     Reply(Value),
-    /// The script has to end; nothing that it does counts.
+    /// Abort the script. Nothing that it does takes effect.
     End,
 }
 
 pub type Side = Yielder<Answer, Ask>;
 
-/// The script's end.
+/// The script's end of the channel.
 pub struct Talk {
     /// Null while no script runs.
     side: Cell<*const Side>,
@@ -42,7 +44,7 @@ impl Talk {
         Talk { side: Cell::new(ptr::null()), ended: Cell::new(false) }
     }
 
-    /// Run `f`, which may ask.
+    /// Runs `f`, during which requests go through `yielder`.
     pub fn with<T>(&self, side: &Side, f: impl FnOnce() -> T) -> T {
         struct Over<'a>(&'a Cell<*const Side>);
         impl Drop for Over<'_> {
@@ -60,7 +62,7 @@ impl Talk {
         if self.ended.get() {
             return None;
         }
-        // SAFETY: set by `with`, which clears it before what it points to is gone.
+        // SAFETY: `with_yielder` sets the pointer and clears it before the yielder's borrow ends.
         let side = unsafe { self.side.get().as_ref() }?;
         match side.suspend(ask) {
             Answer::End => {
@@ -71,12 +73,12 @@ impl Talk {
         }
     }
 
-    /// `None`: the script has to end.
+    /// Runs a command. Returns `None` if the script was aborted.
     pub fn call(&self, words: Vec<Vec<u8>>, protocol: Protocol) -> Option<Value> {
         self.reply(Ask::Call { words, protocol })
     }
 
-    /// As [`Talk::call`].
+    /// Checks a command against the ACL. Returns `None` if the script was aborted.
     pub fn check(&self, words: Vec<Vec<u8>>) -> Option<Value> {
         self.reply(Ask::Check { words })
     }
@@ -88,7 +90,7 @@ impl Talk {
         }
     }
 
-    /// Let others have their turn. False: the script has to end.
+    /// Yields to other tasks. Returns false if the script was aborted.
     pub fn goes_on(&self) -> bool {
         self.side.get().is_null() || self.ask(Ask::Pause).is_some()
     }

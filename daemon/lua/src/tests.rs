@@ -1,4 +1,5 @@
-//! Scripts alone, with somebody who knows a few words in the place of a database. That answers are Redis's, the tests over sockets show.
+//! Tests of the sandbox alone, with a stub of a few commands in place of a database. The socket
+//! tests check that replies match Redis's.
 
 use corering_resp::{ReplyReader, Value};
 
@@ -31,7 +32,7 @@ fn command(words: &[Vec<u8>]) -> Value {
     }
 }
 
-/// Run a script to its end, or tell it to end when it has paused so often.
+/// Runs a script to completion, or aborts it after `yields_max` yields.
 fn run(source: &str, pauses_max: u32) -> Result<Value, Failure> {
     let mut script = script(source);
     let (mut answer, mut pauses) = (Answer::GoOn, 0);
@@ -143,12 +144,12 @@ fn a_script_reaches_nothing_else_and_leaves_nothing_behind() {
     }
     assert_eq!(eval("cjson.encode_number_precision(3) KEYS.x = 1 return cjson.encode(0.12345)"), Ok(bulk("0.123")));
     assert_eq!(eval("return cjson.encode({0.12345, KEYS.x})"), Ok(bulk("[0.12345]")));
-    // Bytes of a compiled chunk are no script.
+    // Bytecode is rejected.
     assert!(check(&Sha::of(b"\x1bLua"), b"\x1bLuaQ\0", &SETUP).is_err());
     assert_eq!(eval("return loadstring('\\27LuaQ')"), Ok(Value::Null));
 }
 
-/// What ended servers of Redis, by the entries of the CVEs; and what goes on for ever.
+/// Scripts that crashed Redis servers according to CVE entries, and scripts that never finish.
 #[test]
 fn nothing_that_a_script_does_ends_or_hangs_its_thread() {
     for (source, why) in [
@@ -193,7 +194,7 @@ fn nothing_that_a_script_does_ends_or_hangs_its_thread() {
         "load(function() return ' ' end)",
     ] {
         assert_eq!(run(source, 20), Err(Failure::Stopped), "{source}");
-        // One that nobody waits for any more ends, too.
+        // Dropping an unfinished script aborts it, too.
         let mut dropped = script(source);
         assert!(matches!(dropped.go_on(Answer::GoOn), Next::Asks(_)), "{source}");
     }
@@ -205,11 +206,12 @@ fn others_run_while_one_waits() {
     let mut first = script("local a = redis.call('x') return a .. KEYS[1]");
     assert!(matches!(first.go_on(Answer::GoOn), Next::Asks(Ask::Call { .. })));
     assert_eq!(eval("return redis.call('echo', 'second')"), Ok(bulk("second")));
-    let Next::Ended(ended) = first.go_on(Answer::Reply(bulk("first "))) else { panic!("it has ended") };
+    let Next::Ended(ended) = first.go_on(Answer::Reply(bulk("first "))) else { panic!("the script did not finish") };
     assert_eq!(ended, Ok(b"$8\r\nfirst k1\r\n".to_vec()));
 }
 
-/// Calls a function of a library on this thread's machine. Also gives the turns that the call took, which grow with its instructions.
+/// Calls a library function on this thread's VM. Also returns the number of yields, which grows
+/// with the instructions executed.
 fn fcall(library: &str, name: &str) -> (Result<String, Failure>, u32) {
     let given = Given {
         of: Of::Function(name.into()),
@@ -237,7 +239,7 @@ fn a_call_does_not_load_its_library_again() {
     assert!(loading > 10, "{loading}");
     let (second, calling) = fcall(library, "f777");
     assert_eq!(second.unwrap(), ":777\r\n");
-    assert!(calling <= 1, "{calling} turns; loading took {loading}");
+    assert!(calling <= 1, "{calling} yields; loading took {loading}");
 }
 
 #[test]

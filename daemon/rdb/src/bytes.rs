@@ -1,10 +1,10 @@
-//! Lengths, strings and numbers as RDB files have them.
+//! The RDB encodings of lengths, strings and numbers.
 //!
 //! ```text
-//!  00 length: 6                       01 length: 14, highest byte first
-//!  10000000 | length: 4, so, too      10000001 | length: 8, so, too
-//!  11000000 | integer: 1              11000001 | integer: 2, lowest byte first      11000010 | integer: 4, so, too
-//!  11000011 | length compressed | length | compressed by LZF
+//!  00 length: 6                       01 length: 14, big-endian
+//!  10000000 | length: 4, big-endian   10000001 | length: 8, big-endian
+//!  11000000 | integer: 1              11000001 | integer: 2, little-endian      11000010 | integer: 4, little-endian
+//!  11000011 | compressed length | length | LZF data
 //! ```
 
 use corering_resp::parse_i64;
@@ -19,7 +19,7 @@ const INTEGER_4: u8 = 0xc2;
 const COMPRESSED: u8 = 0xc3;
 /// Shorter strings are not worth compressing.
 const COMPRESSED_LEN_MIN: usize = 21;
-/// Longer ones are no integer of 32 bits.
+/// A longer string cannot be a 32-bit integer.
 const INTEGER_LEN_MAX: usize = 11;
 
 pub fn put_len(out: &mut Vec<u8>, len: u64) {
@@ -64,12 +64,12 @@ pub fn put_string(out: &mut Vec<u8>, text: &[u8]) {
     out.extend_from_slice(text);
 }
 
-/// What is left to read.
+/// A cursor over the unread bytes of a payload.
 pub struct Reader<'a> {
     bytes: &'a [u8],
-    /// No string is longer.
+    /// Maximum length of a string.
     max: usize,
-    /// Bytes of all strings so far, after decompression.
+    /// Total size of the strings read so far, after decompression.
     decoded: usize,
 }
 
@@ -78,7 +78,8 @@ impl<'a> Reader<'a> {
         Reader { bytes, max, decoded: 0 }
     }
 
-    /// Counts bytes that are about to be allocated. A short payload can stand for many, by compression or shared field names.
+    /// Accounts for bytes that are about to be allocated. Compression and shared field names let a
+    /// short payload expand greatly.
     pub fn charge(&mut self, bytes: usize) -> Result<()> {
         self.decoded = self.decoded.saturating_add(bytes);
         if self.is_too_large() { Err(Damaged) } else { Ok(()) }
@@ -122,7 +123,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// A length of a string.
+    /// Reads a string length and checks it against the limit.
     fn size(&mut self) -> Result<usize> {
         let len = self.len()?;
         usize::try_from(len).ok().filter(|len| *len <= self.max).ok_or(Damaged)
@@ -149,7 +150,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// As many as a length says, each of which takes a byte at least.
+    /// Reads a count and then that many items. Each item takes at least one byte.
     pub fn many<T>(&mut self, mut one: impl FnMut(&mut Reader<'a>) -> Result<T>) -> Result<Vec<T>> {
         let count = usize::try_from(self.len()?).ok().filter(|count| *count <= self.bytes.len()).ok_or(Damaged)?;
         (0..count).map(|_| one(self)).collect()
@@ -159,7 +160,7 @@ impl<'a> Reader<'a> {
         Ok(f64::from_le_bytes(self.array()?))
     }
 
-    /// A number as text, which Redis wrote before 4.0.
+    /// Reads a double stored as text, as Redis wrote it before 4.0.
     pub fn old_double(&mut self) -> Result<f64> {
         match self.byte()? {
             253 => Err(Damaged),

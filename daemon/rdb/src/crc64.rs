@@ -1,4 +1,5 @@
-//! The checksum of Redis's files: CRC-64 with the polynomial of Jones, bits reversed, without a first or last value of its own.
+//! The RDB checksum: CRC-64 with the Jones polynomial, reflected, with no initial value or final
+//! XOR.
 
 use crc::{CRC_64_REDIS, Crc, Table};
 

@@ -1,11 +1,12 @@
-//! Values in the format of Redis's RDB files, as DUMP gives them and RESTORE takes them.
+//! Encodes and decodes values in Redis's RDB format, for DUMP and RESTORE.
 //!
-//! Guards: a payload is read correctly or refused by every Redis since 7.0 and every Valkey; all of them read it, with the exceptions in
-//! `target.rs`. Whatever bytes are read, they give a value that is sound or an error, and decode to at most [`DECODED_MAX`] bytes.
-//! Knows no engine, no command and no client.
+//! Guards: every Redis since 7.0 and every Valkey either reads a payload correctly or rejects it.
+//! All of them read it, with the exceptions in `target.rs`. Any input gives a valid value or an
+//! error, and decodes to at most [`DECODED_MAX`] bytes.
+//! Does not: know about the engine, commands or clients.
 //!
 //! ```text
-//!  type: 1 | value | version of the format: 2 | CRC-64 of all before it: 8
+//!  type: 1 | value | RDB version: 2 | CRC-64 of the preceding bytes: 8
 //! ```
 
 #![deny(unsafe_code)]
@@ -27,10 +28,10 @@ use self::listpack::BackLength;
 pub use self::stream::{Consumer, Entry, Group, Id, Open, Stream};
 pub use self::target::Target;
 
-/// A field, its value, and the milliseconds since 1970 at which it expires; 0: never.
+/// A field, its value, and its expiry time in Unix milliseconds (0: never).
 pub type FieldWithTime = (Vec<u8>, Vec<u8>, u64);
 
-/// A key's value, whoever keeps it.
+/// A key's value, independent of how a server stores it.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Value {
     String(Vec<u8>),
@@ -40,33 +41,33 @@ pub enum Value {
     SortedSet(Vec<(Vec<u8>, f64)>),
     /// Fields and their values.
     Hash(Vec<(Vec<u8>, Vec<u8>)>),
-    /// Fields of which some expire.
+    /// A hash in which some fields expire.
     HashWithTimes(Vec<FieldWithTime>),
     Stream(Stream),
 }
 
-/// Why a payload gives no value.
+/// Why a payload cannot be restored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RestoreError {
     Checksum,
-    /// It has a type that is not supported, with this number and this description.
+    /// An unsupported type, with its number and description.
     Unsupported(u8, &'static str),
-    /// It decodes to more than [`DECODED_MAX`] bytes.
+    /// The payload decodes to more than [`DECODED_MAX`] bytes.
     TooLarge,
     Damaged,
 }
 
-/// Why a payload gives no libraries of functions.
+/// Why a payload of function libraries cannot be restored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Refusal {
-    /// Its checksum is wrong.
+    /// The checksum is wrong.
     Foreign,
-    /// It is something else that Redis dumps.
+    /// The payload holds something other than function libraries.
     OtherType,
     Damaged,
 }
 
-/// The bytes are not what they should be.
+/// The bytes are malformed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Damaged;
 
@@ -84,20 +85,21 @@ impl From<Damaged> for RestoreError {
 
 type Result<T> = std::result::Result<T, Damaged>;
 
-/// What Redis 7.0 writes.
+/// The RDB version of Redis 7.0.
 const VERSION: u16 = 10;
-/// What Redis 7.4 writes: the first with fields that expire.
+/// The RDB version of Redis 7.4, the first with hash field expiry.
 const VERSION_FIELD_EXPIRY: u16 = 12;
-/// What Redis 8.8 writes: the first with [`BackLength::Minimal`].
+/// The RDB version of Redis 8.8, the first with [`BackLength::Minimal`].
 const VERSION_MINIMAL_BACK_LENGTH: u16 = 14;
-/// What Valkey 9 writes. From this version on, type numbers above 21 are Valkey's own.
+/// The RDB version of Valkey 9. From this version on, type numbers above 21 are Valkey's own.
 const VERSION_VALKEY: u16 = 80;
-/// Bytes of all strings of one payload, after decompression. No larger value can be stored.
+/// Maximum total size of a payload's strings after decompression. No larger value can be stored.
 pub const DECODED_MAX: usize = 512 << 20;
 const FOOTER_LEN: usize = 10;
 const VALKEY_NO_EXPIRY: i64 = -1;
 
-/// Kinds of values. The compact ones are only read: the plain ones are smaller to write, and Redis makes of them what it likes best.
+/// RDB type numbers. The compact encodings are only read: the plain ones are simpler to write, and
+/// Redis converts them to its preferred encoding.
 mod kinds {
     pub const STRING: u8 = 0;
     pub const LIST: u8 = 1;
@@ -132,7 +134,7 @@ mod kinds {
 }
 
 impl Value {
-    /// The payload for a reader that is not known.
+    /// Encodes a payload for an unknown target server.
     pub fn dump(&self) -> Vec<u8> {
         self.dump_for(Target::UNKNOWN)
     }
@@ -149,7 +151,8 @@ impl Value {
             Value::SortedSet(members) => {
                 out.push(kinds::ZSET_2);
                 put_len(&mut out, members.len() as u64);
-                // The highest first: Redis adds them at the head of its list.
+                // Highest score first, because Redis inserts each member at the head of its skip
+                // list.
                 for (member, score) in members.iter().rev() {
                     put_string(&mut out, member);
                     out.extend_from_slice(&score.to_le_bytes());
@@ -196,16 +199,16 @@ impl Value {
         sign(out, VERSION)
     }
 
-    /// `max`: bytes that one string may have, whatever it says of itself.
+    /// Decodes a payload. `max` limits the length of each string, whatever length it declares.
     pub fn restore(dump: &[u8], max: usize) -> std::result::Result<Value, RestoreError> {
         let (value, version) = signed(dump).ok_or(RestoreError::Checksum)?;
         let mut reader = Reader::new(value, max);
-        // As Redis, it does not mind what is behind the value.
+        // Like Redis, ignore any bytes after the value.
         Value::read(&mut reader, version)
             .map_err(|error| if reader.is_too_large() { RestoreError::TooLarge } else { error })
     }
 
-    /// No version is refused: a new layout gets a new type number.
+    /// Accepts every version, because a new layout gets a new type number.
     fn read(reader: &mut Reader<'_>, version: u16) -> std::result::Result<Value, RestoreError> {
         let value = match reader.byte()? {
             kinds::STRING => return Ok(Value::String(reader.string()?)),
@@ -235,7 +238,7 @@ impl Value {
                 Ok((field, value, at_ms))
             })?),
             kind @ kinds::HASH_LISTPACK_EX_PRE_GA.. if version >= VERSION_VALKEY => {
-                return Err(RestoreError::Unsupported(kind, "an unknown type of Valkey"));
+                return Err(RestoreError::Unsupported(kind, "an unknown Valkey type"));
             }
             kind @ (kinds::HASH_METADATA | kinds::HASH_METADATA_PRE_GA) => {
                 let first = if kind == kinds::HASH_METADATA { u64::from_le_bytes(reader.array()?) } else { 1 };
@@ -256,7 +259,7 @@ impl Value {
             kinds::STREAM_LISTPACKS_4 => return Ok(Value::Stream(Stream::read(reader, 4)?)),
             kinds::STREAM_LISTPACKS_5 => return Ok(Value::Stream(Stream::read(reader, 5)?)),
             kind @ (kinds::MODULE | kinds::MODULE_PRE_GA) => {
-                return Err(RestoreError::Unsupported(kind, "a module's value, such as JSON or a vector set"));
+                return Err(RestoreError::Unsupported(kind, "a module value, such as JSON or a vector set"));
             }
             kind @ kinds::ARRAY => return Err(RestoreError::Unsupported(kind, "an array")),
             kind => return Err(RestoreError::Unsupported(kind, "an unknown type")),
@@ -264,7 +267,7 @@ impl Value {
         if value.is_sound() { Ok(value) } else { Err(RestoreError::Damaged) }
     }
 
-    /// No collection is empty, and none has a name twice.
+    /// Checks that a collection is not empty and has no duplicate member or field.
     fn is_sound(&self) -> bool {
         fn differ<'a>(names: impl ExactSizeIterator<Item = &'a Vec<u8>>) -> bool {
             let len = names.len();
@@ -283,7 +286,7 @@ impl Value {
     }
 }
 
-/// With the version and the checksum behind it.
+/// Appends the version and the checksum.
 fn sign(mut out: Vec<u8>, version: u16) -> Vec<u8> {
     out.extend_from_slice(&version.to_le_bytes());
     let checksum = crc64::checksum(&out);
@@ -291,7 +294,7 @@ fn sign(mut out: Vec<u8>, version: u16) -> Vec<u8> {
     out
 }
 
-/// The body and the version of a payload whose checksum is right.
+/// Verifies the checksum and returns the payload's body and version.
 fn signed(dump: &[u8]) -> Option<(&[u8], u16)> {
     let (covered, checksum) = dump.split_last_chunk()?;
     let (body, version) = covered.split_last_chunk()?;
@@ -303,7 +306,7 @@ pub fn depends_on_target(dump: &[u8]) -> bool {
     dump.last_chunk::<FOOTER_LEN>().is_some_and(|footer| !footer.starts_with(&VERSION.to_le_bytes()))
 }
 
-/// A payload of [`Value::dump`] in the form that `target` reads.
+/// Converts a payload of [`Value::dump`] to the form that `target` reads.
 pub fn convert(dump: &[u8], target: Target) -> Cow<'_, [u8]> {
     let is_valkey_or_stream = target.is_valkey || dump.first() == Some(&kinds::STREAM_LISTPACKS_2);
     if depends_on_target(dump)
@@ -315,10 +318,10 @@ pub fn convert(dump: &[u8], target: Target) -> Cow<'_, [u8]> {
     Cow::Borrowed(dump)
 }
 
-/// Libraries of functions, each with this before it.
+/// The opcode before each function library.
 const FUNCTION: u8 = 245;
 
-/// Texts of libraries, as FUNCTION DUMP gives them.
+/// Encodes library sources as FUNCTION DUMP does.
 pub fn dump_functions<'a>(sources: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
     let mut out = Vec::new();
     for source in sources {
@@ -328,7 +331,7 @@ pub fn dump_functions<'a>(sources: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
     sign(out, VERSION)
 }
 
-/// What [`dump_functions`] was given.
+/// Decodes the library sources in a payload of [`dump_functions`].
 pub fn restore_functions(dump: &[u8], max: usize) -> std::result::Result<Vec<Vec<u8>>, Refusal> {
     let (libraries, _) = signed(dump).ok_or(Refusal::Foreign)?;
     let mut reader = Reader::new(libraries, max);
@@ -356,7 +359,7 @@ fn strings(reader: &mut Reader<'_>) -> Result<Vec<Vec<u8>>> {
     reader.many(Reader::string)
 }
 
-/// Elements of a list that Redis keeps together, or one that is too long for that.
+/// Reads a quicklist node: a listpack of elements, or one element that is too long for a listpack.
 fn quicklist_node(reader: &mut Reader<'_>) -> Result<Vec<Vec<u8>>> {
     const PLAIN: u64 = 1;
     const PACKED: u64 = 2;
@@ -375,7 +378,7 @@ fn pairs(strings: Vec<Vec<u8>>) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
     Ok(std::iter::from_fn(|| strings.next().zip(strings.next())).collect())
 }
 
-/// Fields, values and dates.
+/// Groups strings into triples of field, value and expiry time.
 fn with_times(strings: Vec<Vec<u8>>) -> Result<Vec<FieldWithTime>> {
     if !strings.len().is_multiple_of(3) {
         return Err(Damaged);

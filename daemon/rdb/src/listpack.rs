@@ -1,8 +1,9 @@
-//! Listpacks: strings and integers in one piece of memory, as Redis keeps small collections and the entries of streams.
+//! Listpacks: Redis's contiguous encoding of strings and integers, used for small collections and
+//! stream entries.
 //!
 //! ```text
-//!  all bytes: 4 | entries, or 0xffff: 2 | entry | … | 0xff
-//!  entry: what it is, with a length or an integer | string | how long both are, 7 bits a byte, to be read from the end
+//!  total bytes: 4 | entry count, or 0xffff: 2 | entry | … | 0xff
+//!  entry: encoding, with a length or an integer | string | length of both, 7 bits a byte, read backwards
 //! ```
 //!
 //! The last part of an entry is its back length. Servers disagree about its size for three entry lengths ([`BackLength`]).
@@ -14,7 +15,7 @@ use super::{Damaged, Result};
 const HEAD: usize = 6;
 const END: u8 = 0xff;
 const MANY: u16 = u16::MAX;
-/// Bytes before a string of 4,096 bytes or more.
+/// Header length of a string of 4,096 bytes or more.
 const LONG_STRING_HEAD: usize = 5;
 
 /// The form of the back length for entries of 16,383, 2,097,151 and 268,435,455 bytes. No encoding suits both kinds of server,
@@ -26,7 +27,7 @@ pub enum BackLength {
     Minimal,
 }
 
-/// One that is being written.
+/// Builds a listpack.
 pub struct Writer {
     form: BackLength,
     bytes: Vec<u8>,
@@ -94,7 +95,7 @@ impl Writer {
     }
 }
 
-/// Bytes of the back length of an entry of `len` bytes.
+/// Returns the size of the back length of an entry of `len` bytes.
 fn back_len(len: usize, form: BackLength) -> usize {
     let is_padded = form == BackLength::Padded && len > 127;
     (len + usize::from(is_padded)).ilog2() as usize / 7 + 1
@@ -106,7 +107,7 @@ pub fn depends_on_form(text: &[u8]) -> bool {
     back_len(len, BackLength::Padded) != back_len(len, BackLength::Minimal)
 }
 
-/// All entries; integers as text.
+/// Decodes all entries. Integers are returned as text.
 pub fn read(bytes: &[u8]) -> Result<Vec<Vec<u8>>> {
     let (head, mut rest) = bytes.split_at_checked(HEAD).ok_or(Damaged)?;
     let (len, count) = head.split_first_chunk().ok_or(Damaged)?;
@@ -124,7 +125,7 @@ pub fn read(bytes: &[u8]) -> Result<Vec<Vec<u8>>> {
     if count == MANY || usize::from(count) == entries.len() { Ok(entries) } else { Err(Damaged) }
 }
 
-/// The first of them, and its bytes without those that say how many they are.
+/// Decodes the first entry and returns it with its size, excluding the back length.
 fn entry(bytes: &[u8]) -> Result<(Vec<u8>, usize)> {
     let first = *bytes.first().ok_or(Damaged)?;
     let string = |head: usize, len: usize| {
@@ -140,7 +141,7 @@ fn entry(bytes: &[u8]) -> Result<(Vec<u8>, usize)> {
         0..0x80 => Ok((first.to_string().into_bytes(), 1)),
         0x80..0xc0 => string(1, usize::from(first & 0x3f)),
         0xc0..0xe0 => {
-            // 13 bits, the highest of which is the sign.
+            // A signed 13-bit integer.
             let number = (usize::from(first & 0x1f) << 8 | second()?) as i16;
             Ok(((number << 3 >> 3).to_string().into_bytes(), 2))
         }
@@ -157,7 +158,7 @@ fn entry(bytes: &[u8]) -> Result<(Vec<u8>, usize)> {
     }
 }
 
-/// A signed integer, its lowest byte first.
+/// Decodes a signed little-endian integer.
 pub fn integer(bytes: &[u8]) -> i64 {
     let mut all = [if bytes.last().is_some_and(|last| last >> 7 == 1) { 0xff } else { 0 }; 8];
     all[..bytes.len()].copy_from_slice(bytes);

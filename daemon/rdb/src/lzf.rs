@@ -1,7 +1,7 @@
-//! The compression of strings in RDB files: LZF, which replaces what was there a little earlier by its place.
+//! LZF, the compression of RDB strings. It replaces repeated bytes with back references.
 //!
 //! ```text
-//!  000 count - 1: 5 | so many bytes as they are
+//!  000 count - 1: 5 | `count` literal bytes
 //!  length - 2: 3, below 7 | distance - 1: 13                   copies 3 to 8 bytes
 //!  111 | distance - 1, high: 5 | length - 9: 8 | low: 8        copies 9 to 264 bytes
 //! ```
@@ -12,15 +12,16 @@ const DISTANCE_MAX: usize = 1 << 13;
 const COPIED_MIN: usize = 3;
 const COPIED_MAX: usize = 264;
 const PLAIN_MAX: usize = 32;
-/// Places of what begins with three bytes, by a hash of these.
+/// Log2 of the maximum size of the hash table that maps three bytes to their last position.
 const PLACES_BITS_MAX: u32 = 14;
-/// Redis keeps a string as it is unless this much is saved.
+/// Redis stores a string uncompressed unless compression saves this many bytes.
 const SAVED_MIN: usize = 4;
 
-/// None if it would not become shorter.
+/// Returns `None` if compression does not save enough.
 pub fn compress(text: &[u8]) -> Option<Vec<u8>> {
     let max = text.len().checked_sub(SAVED_MIN)?;
-    // No larger than the text needs: a collection has many short strings, and each clears a table of its own.
+    // Size the table to the input, because a collection has many short strings and each initialises
+    // its own table.
     let places_bits = (text.len().ilog2() + 1).min(PLACES_BITS_MAX);
     let mut places = vec![usize::MAX; 1 << places_bits];
     let (mut out, mut at, mut plain) = (Vec::with_capacity(max), 0, 0);
@@ -56,14 +57,14 @@ fn put_plain(out: &mut Vec<u8>, text: &[u8]) {
     }
 }
 
-/// The `len` bytes that were compressed.
+/// Decompresses to exactly `len` bytes.
 pub fn expand(mut bytes: &[u8], len: usize) -> Result<Vec<u8>> {
     fn next(bytes: &mut &[u8]) -> Result<usize> {
         let (first, rest) = bytes.split_first().ok_or(Damaged)?;
         *bytes = rest;
         Ok(usize::from(*first))
     }
-    // What is compressed grows to at most so many times its length, whatever it says.
+    // Bound the allocation by the maximum expansion ratio, whatever length the payload declares.
     let mut out = Vec::with_capacity(len.min(bytes.len().saturating_mul(COPIED_MAX)));
     while !bytes.is_empty() {
         let first = next(&mut bytes)?;
@@ -78,7 +79,7 @@ pub fn expand(mut bytes: &[u8], len: usize) -> Result<Vec<u8>> {
             };
             let distance = ((first & 31) << 8 | next(&mut bytes)?) + 1;
             let start = out.len().checked_sub(distance).ok_or(Damaged)?;
-            // It may go on into what it is copying.
+            // The source range may overlap the output.
             (start..start + length + 2).for_each(|at| out.push(out[at]));
         }
         if out.len() > len {

@@ -1,15 +1,16 @@
-//! Streams in RDB files: listpacks with up to a hundred entries each, whose names are told as distances from the first.
+//! The RDB encoding of streams: listpacks of up to 100 entries, whose IDs are deltas from the first
+//! entry's.
 //!
 //! ```text
-//!  a listpack: entries | deleted ones | fields of the first entry | their names | 0 | entry | …
-//!  an entry: 1: deleted, 2: has the fields of the first | distance in ms | and in numbers | fields and values, or values alone | items before this one
+//!  listpack: live count | deleted count | field count of the first entry | its field names | 0 | entry | …
+//!  entry: flags (1: deleted, 2: same fields as the first) | ms delta | sequence delta | fields and values, or only values | count of the preceding items
 //! ```
 
 use super::bytes::{Reader, put_len, put_string};
 use super::listpack::{self, BackLength};
 use super::{Damaged, Result};
 
-/// Of an entry: milliseconds, and a number among those of that time.
+/// A stream entry ID: a time in milliseconds and a sequence number within it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct Id {
     pub ms: u64,
@@ -19,18 +20,18 @@ pub struct Id {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Entry {
     pub id: Id,
-    /// Fields and values, one behind the other.
+    /// Alternating field names and values.
     pub fields: Vec<Vec<u8>>,
 }
 
-/// What a consumer has not acknowledged.
+/// An entry of the pending entries list (PEL): delivered but not acknowledged.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Open {
     pub id: Id,
     pub since_ms: u64,
-    /// So often it was given.
+    /// Number of times the entry was delivered.
     pub count: u64,
-    /// Its place among the group's.
+    /// Index of the owner in the group's consumers.
     pub consumer: usize,
 }
 
@@ -44,31 +45,31 @@ pub struct Consumer {
 pub struct Group {
     pub name: Vec<u8>,
     pub last: Id,
-    /// Entries up to the last one given, if that is known.
+    /// Number of entries up to the last delivered one, if known.
     pub read: Option<u64>,
-    /// By their names.
+    /// Sorted by ID.
     pub open: Vec<Open>,
     pub consumers: Vec<Consumer>,
 }
 
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Stream {
-    /// By their names.
+    /// Sorted by ID.
     pub entries: Vec<Entry>,
     pub last: Id,
-    /// The last of those that were removed.
+    /// The highest deleted ID.
     pub deleted: Id,
-    /// So many there ever were.
+    /// Number of entries ever added.
     pub added: u64,
     pub groups: Vec<Group>,
 }
 
 const DELETED: i64 = 1;
 const SAME_FIELDS: i64 = 2;
-/// As Redis has them by default.
+/// Redis's default limits.
 const NODE_ENTRIES_MAX: usize = 100;
 const NODE_BYTES_MAX: usize = 4096;
-/// A group that does not know how much it has read.
+/// Encodes an unknown `entries_read` counter.
 const UNKNOWN: u64 = u64::MAX;
 
 impl Id {
@@ -113,7 +114,8 @@ impl Stream {
         self.groups.iter().for_each(|group| group.put(out));
     }
 
-    /// `version`: 2 adds the counters of entries, 3 when consumers were active, 4 idempotent producers, 5 entries released by XNACK.
+    /// `version`: 2 adds the entry counters, 3 the consumers' active time, 4 idempotent producers,
+    /// 5 entries released by XNACK.
     pub fn read(reader: &mut Reader<'_>, version: u8) -> Result<Stream> {
         let nodes = reader.many(|reader| {
             let first = reader.string()?.try_into().map_err(|_| Damaged)?;
@@ -142,7 +144,8 @@ impl Stream {
     }
 }
 
-/// How many entries a group has read, for a payload without that counter. As in Redis, it is known only at the stream's ends.
+/// Derives `entries_read` for a payload without that counter. As in Redis, it is known only at the
+/// stream's ends.
 fn entries_read(entries: &[Entry], last: Id, delivered: Id) -> Option<u64> {
     match entries.first() {
         None => Some(0),
@@ -151,7 +154,7 @@ fn entries_read(entries: &[Entry], last: Id, delivered: Id) -> Option<u64> {
     }
 }
 
-/// What `XADD … IDMP` remembers, to recognise a retry.
+/// Skips the state that `XADD … IDMP` uses to recognise a retry.
 fn skip_idempotent_producers(reader: &mut Reader<'_>) -> Result<()> {
     let (_duration_s, _size_max) = (reader.len()?, reader.len()?);
     reader.many(|reader| {
@@ -189,7 +192,7 @@ impl Group {
     fn read(reader: &mut Reader<'_>, version: u8) -> Result<Group> {
         let (name, last) = (reader.string()?, Id::read(reader)?);
         let read = if version >= 2 { reader.len()? } else { UNKNOWN };
-        // Whose they are is said with the consumers.
+        // The owners of pending entries are stored later, with the consumers.
         const NOBODY: usize = usize::MAX;
         let mut open = reader.many(|reader| {
             let id = Id::from_bytes(reader.array()?);
@@ -229,7 +232,7 @@ impl Group {
     }
 }
 
-/// Entries by the hundred, each with the name of its first.
+/// Splits entries into listpack nodes, each with the ID of its first entry.
 fn nodes(mut entries: &[Entry], form: BackLength) -> Vec<(Id, Vec<u8>)> {
     let mut nodes = Vec::new();
     while let Some(first) = entries.first() {

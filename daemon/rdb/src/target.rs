@@ -1,11 +1,12 @@
 //! The server that a payload is written for.
 //!
-//! Most values have one payload that all servers read. Two kinds have not: hashes with expiring fields, for which Redis and Valkey
-//! have different types, and streams with a string whose [`BackLength`] has two forms.
+//! Most values have one payload that all servers read. There are two exceptions: hashes with
+//! expiring fields, for which Redis and Valkey have different types, and streams with a string
+//! whose [`BackLength`] has two forms.
 
 use super::listpack::BackLength;
 
-/// What decides the payload of such a value.
+/// The server properties that decide how such a value is encoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Target {
     pub(super) is_valkey: bool,
@@ -13,10 +14,11 @@ pub struct Target {
 }
 
 impl Target {
-    /// For a reader that is not known. Servers that need the padded form refuse this payload by its version, so none misreads it.
+    /// An unknown server. Servers that need the padded form reject this payload by its version, so
+    /// none misreads it.
     pub const UNKNOWN: Target = Target { is_valkey: false, back_length: BackLength::Minimal };
 
-    /// The server with this reply to `INFO server`.
+    /// Identifies a server from its reply to `INFO server`.
     pub fn from_info(info: &[u8]) -> Target {
         let info = String::from_utf8_lossy(info);
         let version = |field: &str| -> Option<(u32, u32)> {

@@ -63,7 +63,7 @@ fn value() -> impl Strategy<Value = Value> {
 
 #[test]
 fn golden_bytes() {
-    // From the manual of DUMP, and by redis-server 7.0.15.
+    // From the DUMP manual page, and as written by redis-server 7.0.15.
     assert_eq!(Value::String(b"10".to_vec()).dump(), b"\x00\xc0\n\n\x00n\x9fWE\x0e\xaec\xbb");
 }
 
@@ -79,7 +79,7 @@ fn a_payload_with_a_wrong_checksum_is_refused() {
     assert_eq!(Value::restore(b"", MAX), Err(RestoreError::Checksum));
 }
 
-/// With a checksum that is right.
+/// Appends a valid footer.
 fn signed(value: &[u8]) -> Vec<u8> {
     let mut dump = [value, &VERSION.to_le_bytes()].concat();
     dump.extend_from_slice(&crc64::checksum(&dump).to_le_bytes());
@@ -90,10 +90,10 @@ fn signed(value: &[u8]) -> Vec<u8> {
 fn what_promises_too_much_is_refused() {
     for value in [
         &b"\x00\x81\x00\x00\x00\xff\xff\xff\xff\xff"[..], // a string of a terabyte
-        b"\x01\x80\xff\xff\xff\xff",                      // a list of four milliards
-        b"\x00\xc3\x01\x80\xff\xff\xff\xff\x00",          // a compressed string that would be as long
+        b"\x01\x80\xff\xff\xff\xff",                      // a list of four billion elements
+        b"\x00\xc3\x01\x80\xff\xff\xff\xff\x00",          // a compressed string of four billion bytes
         b"\x02\x02\x01a\x01a",                            // a set with the same member twice
-        b"\x02\x00",                                      // an empty one
+        b"\x02\x00",                                      // an empty set
     ] {
         assert_eq!(Value::restore(&signed(value), MAX), Err(RestoreError::Damaged), "{}", value.escape_ascii());
     }

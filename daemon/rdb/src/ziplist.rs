@@ -1,8 +1,9 @@
-//! Ziplists, zipmaps and sets of integers: what Redis before 7.0 kept small collections in. They are only read.
+//! Decodes ziplists, zipmaps and intsets, the encodings of small collections in Redis before 7.0.
+//! They are never written.
 //!
 //! ```text
-//!  all bytes: 4 | place of the last entry: 4 | entries, or 0xffff: 2 | entry | … | 0xff
-//!  entry: length of the one before it: 1, or 0xfe and 4 | what it is, with a length or an integer | string or integer
+//!  total bytes: 4 | offset of the last entry: 4 | entry count, or 0xffff: 2 | entry | … | 0xff
+//!  entry: length of the previous entry: 1, or 0xfe and 4 | encoding, with a length or an integer | string or integer
 //! ```
 
 use super::bytes::Reader;
@@ -14,7 +15,7 @@ const END: u8 = 0xff;
 const MANY: u16 = u16::MAX;
 const LONG_BEFORE: u8 = 0xfe;
 
-/// All entries; integers as text.
+/// Decodes all entries. Integers are returned as text.
 pub fn read(bytes: &[u8]) -> Result<Vec<Vec<u8>>> {
     let (head, mut rest) = bytes.split_at_checked(HEAD).ok_or(Damaged)?;
     let (len, count) = (&head[..4], &head[8..]);
@@ -63,7 +64,7 @@ fn entry(bytes: &[u8]) -> Result<(Vec<u8>, usize)> {
     Ok((text.to_vec(), head + len))
 }
 
-/// `bytes of each: 4 | how many: 4 | integers, ascending`
+/// Decodes an intset: `integer width: 4 | count: 4 | integers, ascending`.
 pub fn read_intset(bytes: &[u8]) -> Result<Vec<Vec<u8>>> {
     let (head, integers) = bytes.split_at_checked(8).ok_or(Damaged)?;
     let (width, count) = head.split_first_chunk().ok_or(Damaged)?;
@@ -75,10 +76,10 @@ pub fn read_intset(bytes: &[u8]) -> Result<Vec<Vec<u8>>> {
     Ok(integers.chunks(width).map(|bytes| integer(bytes).to_string().into_bytes()).collect())
 }
 
-/// The fields and values of a hash of Redis before 2.6.
+/// Decodes a zipmap, the fields and values of a hash in Redis before 2.6.
 ///
 /// ```text
-///  pairs, or 254: 1 | length | field | length | unused bytes: 1 | value | those bytes | … | 0xff
+///  pair count, or 254: 1 | length | field | length | padding length: 1 | value | padding | … | 0xff
 ///  length: 1, or 0xfe and 4
 /// ```
 pub fn read_zipmap(bytes: &[u8]) -> Result<Vec<Vec<u8>>> {
@@ -106,7 +107,7 @@ mod tests {
 
     #[test]
     fn golden_bytes() {
-        // As Redis 6.2 has a hash with the field `a` and the value 1024, and one with 5.
+        // Redis 6.2's encoding of the hash `a` = 1024, `b` = 5.
         let list = b"\x16\0\0\0\x12\0\0\0\x04\0\0\x01a\x03\xc0\0\x04\x04\x01b\x03\xf6\xff";
         let mut list = list.to_vec();
         list[0] = list.len() as u8;

@@ -1,12 +1,13 @@
-//! A look at requests that have arrived and whose turn has not come.
+//! Looks ahead at pipelined requests that have arrived but have not been parsed yet.
 //!
-//! Guards: it takes nothing and judges nothing: where the bytes are not what clients usually send, it sees no further. What it gives is
-//! good for hints alone.
+//! Guards: it consumes and validates nothing, and stops at the first bytes that are not in the
+//! usual form. Its results are only hints.
 
 use super::number::usual_header;
 
-/// The first arguments, mostly keys, of the requests from the beginning of `bytes` on, as many as `found` has room for; says how many.
-/// If the second has the key of the first, the look ends there: such a pipeline is mostly about one collection.
+/// Fills `keys` with the first argument, usually a key, of each request in `bytes`. Returns how
+/// many it found. Stops if the first two requests have the same key, because such a pipeline
+/// usually targets one collection.
 pub fn look_ahead<'a>(mut bytes: &'a [u8], found: &mut [&'a [u8]]) -> usize {
     let mut count = 0;
     while count < found.len() {
@@ -17,7 +18,7 @@ pub fn look_ahead<'a>(mut bytes: &'a [u8], found: &mut [&'a [u8]]) -> usize {
         bytes = rest;
         for at in 0..args {
             let Some((len, rest)) = usual_header(bytes, b'$') else { return count };
-            // One whose end has not arrived may be looked for all the same.
+            // The key is usable even if the rest of its request has not arrived.
             if at == 1 {
                 let Some(key) = rest.get(..len) else { return count };
                 found[count] = key;

@@ -1,23 +1,23 @@
-//! Numbers as C's `strtod` reads them, which is what Redis takes for scores, bounds and times.
+//! Parses floats like C's `strtod`, which Redis uses for scores, range bounds and timeouts.
 //!
-//! Guards: decimal numbers are rounded as Rust's own parser does it, hexadecimal ones to the nearest, and what is behind a number is never
-//! passed over in silence.
+//! Guards: decimal numbers are rounded by Rust's own parser, and hexadecimal ones to nearest.
+//! Trailing bytes are never silently ignored.
 
-/// What `strtod` found at the beginning of a text.
+/// The number that `strtod` parsed at the start of its input.
 #[derive(Clone, Copy, PartialEq, Debug)]
 struct Found<'a> {
     value: f64,
-    /// It is too large for a number, or vanishes.
+    /// The number overflows, or underflows to zero.
     out_of_range: bool,
     rest: &'a [u8],
 }
 
-/// A score or a time: a number that is all of the text, without a blank before it.
+/// Parses a score or a timeout. The number must span the whole text, with no leading whitespace.
 pub fn parse_float(text: &[u8]) -> Option<f64> {
     if text.first().is_none_or(u8::is_ascii_whitespace) {
         return None;
     }
-    // Most are whole numbers. Those of so few digits are exact.
+    // Fast path: most values are integers, and ones this short are exact.
     if text.len() <= f64::DIGITS as usize && text.iter().all(u8::is_ascii_digit) {
         return Some(text.iter().fold(0, |number, digit| number * 10 + i64::from(digit - b'0')) as f64);
     }
@@ -26,16 +26,16 @@ pub fn parse_float(text: &[u8]) -> Option<f64> {
         .map(|found| found.value)
 }
 
-/// An end of a range of scores: Redis reads it as a string of C, and takes one without any digit for 0.
+/// Parses a bound of a score range. Like Redis, treats the text as a C string and an empty one as 0.
 pub fn parse_bound(text: &[u8]) -> Option<f64> {
     let text = text.split(|byte| *byte == 0).next().unwrap_or_default();
     let Some(found) = strtod(text) else { return text.is_empty().then_some(0.0) };
     (found.rest.is_empty() && !found.value.is_nan()).then_some(found.value)
 }
 
-/// `None` where no number begins.
+/// Returns `None` if the text does not start with a number.
 fn strtod(text: &[u8]) -> Option<Found<'_>> {
-    // The blanks of C's `isspace`: Rust's leaves out the vertical tab.
+    // Skip whitespace as C's `isspace` defines it. Rust's definition omits the vertical tab.
     let begin = text.iter().position(|byte| !byte.is_ascii_whitespace() && *byte != 0x0b)?;
     let text = text.get(begin..)?;
     let (negative, unsigned) = match text {
@@ -55,12 +55,13 @@ fn named(text: &[u8]) -> Option<Found<'_>> {
     })
 }
 
-/// How many bytes at the beginning are digits of that base.
+/// Counts the leading digits.
 fn digits(text: &[u8], is_digit: fn(&u8) -> bool) -> usize {
     text.iter().position(|byte| !is_digit(byte)).unwrap_or(text.len())
 }
 
-/// Digits before and after a point, and what follows them. `None` if there is no digit.
+/// Returns the digits before and after the point, and the rest. Returns `None` if there is no
+/// digit.
 fn mantissa(text: &[u8], is_digit: fn(&u8) -> bool) -> Option<(&[u8], &[u8], &[u8])> {
     let (whole, rest) = text.split_at(digits(text, is_digit));
     let (fraction, rest) = match rest {
@@ -70,7 +71,8 @@ fn mantissa(text: &[u8], is_digit: fn(&u8) -> bool) -> Option<(&[u8], &[u8], &[u
     (!whole.is_empty() || !fraction.is_empty()).then_some((whole, fraction, rest))
 }
 
-/// An exponent behind one of these letters; 0, and nothing taken, if there is none.
+/// Parses an exponent introduced by one of `letters`. Returns 0 and consumes nothing if there is
+/// none.
 fn exponent(text: &[u8], letters: [u8; 2]) -> (i64, &[u8]) {
     let Some((_, signed)) = text.split_first().filter(|(letter, _)| letters.contains(letter)) else { return (0, text) };
     let (negative, unsigned) = match signed {
@@ -82,7 +84,7 @@ fn exponent(text: &[u8], letters: [u8; 2]) -> (i64, &[u8]) {
     if number.is_empty() {
         return (0, text);
     }
-    // Far beyond every number, and far from overflow.
+    // Clamp far beyond the range of any float, but well below integer overflow.
     let value = number.iter().fold(0i64, |value, digit| (value * 10 + i64::from(digit - b'0')).min(1 << 40));
     (if negative { -value } else { value }, rest)
 }
@@ -99,7 +101,7 @@ fn hexadecimal(text: &[u8]) -> Option<Found<'_>> {
     let [b'0', b'x' | b'X', text @ ..] = text else { return None };
     let (whole, fraction, rest) = mantissa(text, u8::is_ascii_hexdigit)?;
     let (power, rest) = exponent(rest, *b"pP");
-    // The first 60 bits or more; whether anything follows them is kept in the last.
+    // Keep at least the first 60 bits. The lowest is a sticky bit for the dropped digits.
     let (mut bits, mut dropped) = (0u64, 0i64);
     for byte in whole.iter().chain(fraction) {
         let digit = char::from(*byte).to_digit(16).map_or(0, u64::from);
@@ -115,7 +117,7 @@ fn hexadecimal(text: &[u8]) -> Option<Found<'_>> {
     Some(Found { value, out_of_range: value.is_infinite() || value == 0.0 && bits != 0, rest })
 }
 
-/// `value` times two to this power.
+/// Returns `value * 2^power`.
 fn scale(mut value: f64, mut power: i64) -> f64 {
     const STEP: i64 = 1000;
     while power != 0 && value != 0.0 && value.is_finite() {
@@ -130,7 +132,7 @@ fn scale(mut value: f64, mut power: i64) -> f64 {
 mod tests {
     use super::*;
 
-    /// The values are what C's `strtod` and redis-server 7.0 gave.
+    /// The expected values come from C's `strtod` and redis-server 7.0.
     #[test]
     fn scores_are_read_as_by_c() {
         for (text, value) in [

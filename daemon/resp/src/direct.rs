@@ -1,10 +1,11 @@
-//! Replies that are read where they were written: a mark, a number of eight bytes, and what it counts.
+//! The in-process reply encoding: a type byte, an 8-byte integer or length, and the payload.
 //!
-//! Guards: a script gets its commands' replies without their texts being printed and parsed.
+//! Guards: a script gets its commands' replies without formatting and parsing RESP text.
 
 use super::reader::Value;
 
-/// The first element, and what follows it. `None`: there is no whole one.
+/// Decodes the first element and returns it with the remaining bytes. Returns `None` if it is
+/// incomplete.
 pub fn read(bytes: &[u8]) -> Option<(Value, &[u8])> {
     let (mark, rest) = bytes.split_first()?;
     if *mark == b'_' {
@@ -23,7 +24,7 @@ pub fn read(bytes: &[u8]) -> Option<(Value, &[u8])> {
         b'$' => text().map(|(text, rest)| (Value::Bulk(text), rest))?,
         b',' => text().map(|(text, rest)| (Value::Double(text), rest))?,
         b'#' => text().map(|(text, rest)| (Value::Boolean(text == b"t"), rest))?,
-        // Behind the format and its colon.
+        // Skip the format and its colon.
         b'=' => text().map(|(text, rest)| (Value::Verbatim(text.get(4..).unwrap_or_default().to_vec()), rest))?,
         b'*' => several(len, rest).map(|(items, rest)| (Value::Array(items), rest))?,
         b'~' => several(len, rest).map(|(items, rest)| (Value::Set(items), rest))?,
@@ -39,7 +40,7 @@ pub fn read(bytes: &[u8]) -> Option<(Value, &[u8])> {
 }
 
 fn several(count: usize, mut rest: &[u8]) -> Option<(Vec<Value>, &[u8])> {
-    // Each element has a byte at least.
+    // Each element takes at least one byte.
     let mut items = Vec::with_capacity(count.min(rest.len()));
     for _ in 0..count {
         let (item, behind) = read(rest)?;
@@ -84,7 +85,7 @@ mod tests {
             let direct = write(Form { protocol, is_direct: true });
             assert_eq!(read(&direct), Some((expected, &b""[..])), "{protocol:?}");
             for end in 0..direct.len() {
-                assert_eq!(read(&direct[..end]), None, "cut at {end}");
+                assert_eq!(read(&direct[..end]), None, "truncated at {end}");
             }
         }
     }

@@ -1,17 +1,18 @@
-//! Splits a line that a person typed into arguments: blanks separate, `"…"` takes escapes, `'…'` only `\'`.
+//! Splits an inline command into arguments. Whitespace separates them, `"…"` supports escapes, and
+//! `'…'` only `\'`.
 
-/// The line's quotes do not pair up, or something follows a closing quote.
+/// The line has unbalanced quotes, or a closing quote is not followed by whitespace.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Unbalanced;
 
-/// The arguments of a line; `None` if its quotes do not pair up.
+/// Returns the arguments of a line, or `None` if its quotes are unbalanced.
 pub fn split_inline(line: &[u8]) -> Option<Vec<Vec<u8>>> {
     let (mut text, mut ranges) = (Vec::new(), Vec::new());
     split(line, &mut text, |start, end| ranges.push(start..end)).ok()?;
     Some(ranges.into_iter().map(|range| text[range].to_vec()).collect())
 }
 
-/// Append the arguments' bytes to `text` and report where each begins and ends there.
+/// Appends the arguments' bytes to `text` and calls `arg` with the start and end of each.
 pub(super) fn split(line: &[u8], text: &mut Vec<u8>, mut arg: impl FnMut(usize, usize)) -> Result<(), Unbalanced> {
     let mut rest = line;
     loop {
@@ -44,7 +45,7 @@ fn one<'a>(mut rest: &'a [u8], text: &mut Vec<u8>) -> Result<&'a [u8], Unbalance
     }
 }
 
-/// After a closing quote comes a blank or the end.
+/// Checks that whitespace or the end of the line follows a closing quote.
 fn closed(rest: &[u8]) -> Result<&[u8], Unbalanced> {
     match rest {
         [byte, ..] if !is_blank(*byte) => Err(Unbalanced),
@@ -105,7 +106,7 @@ fn hex(digit: u8) -> u8 {
     }
 }
 
-/// What C calls a space.
+/// C's `isspace`.
 fn is_blank(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\n' | b'\r' | 0x0b | 0x0c)
 }

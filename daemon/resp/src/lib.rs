@@ -1,9 +1,9 @@
-//! The wire: requests in, replies out, and nothing of what they mean.
+//! The RESP wire protocol: parses requests and encodes replies, without interpreting them.
 //!
-//! Guards: whatever bytes a peer sends, and however they are cut into pieces, the memory held for it is bounded by
-//! [`Limits`], no call recurses, and the same bytes give the same requests.
-//! Knows no engine and no command. It is a crate of its own, so that its instructions are counted
-//! without a build of the daemon, Lua and TLS.
+//! Guards: for any input, however it is fragmented, [`Limits`] bounds the memory held for a peer,
+//! no call recurses, and the same bytes give the same requests.
+//! Does not: know about the engine or commands. It is a separate crate so that its instructions can
+//! be counted without building the daemon, Lua and TLS.
 
 #![deny(unsafe_code)]
 

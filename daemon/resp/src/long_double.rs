@@ -1,21 +1,23 @@
-//! The arithmetic of INCRBYFLOAT: x87's 80-bit numbers, as Redis on x86-64 reads, adds and prints them.
+//! Emulates x87 80-bit `long double` for INCRBYFLOAT, as Redis on x86-64 parses, adds and prints
+//! it.
 //!
-//! Guards: results are bit for bit those of the hardware (64 bits of mantissa, round to nearest even), on any machine;
-//! the work is bounded by the 5 KiB that a number's text may have.
+//! Guards: on any platform, results match the hardware bit for bit (64-bit mantissa, round to
+//! nearest even). The 5 KiB limit on a number's text bounds the work.
 
 use num_bigint::{BigInt, BigUint, Sign};
 use num_traits::{One, ToPrimitive, Zero};
 
-/// Bytes of text that Redis accepts, less its terminator.
+/// Maximum length of a number's text in Redis, excluding the terminator.
 const TEXT_LEN_MAX: usize = 5 * 1024 - 1;
 const MANTISSA_BITS: u64 = 64;
-/// The smallest exponent of the mantissa's last bit.
+/// The minimum exponent of the mantissa's lowest bit.
 const EXP_MIN: i64 = -16445;
-/// The exponent of the first bit.
+/// The maximum exponent of the mantissa's highest bit.
 const TOP_EXP_MAX: i64 = 16383;
 /// Digits after the point that Redis prints.
 const FRACTION_DIGITS: u32 = 17;
-/// Beyond this power of ten a number is infinite or zero whatever its digits, of which there are fewer than this.
+/// Beyond this decimal exponent a number is infinite or zero, because it has fewer digits than
+/// this.
 const DECIMAL_EXP_LIMIT: i64 = 20_000;
 
 /// `mantissa * 2^exp`, or infinite.
@@ -54,7 +56,7 @@ impl LongDouble {
         }
     }
 
-    /// As C's `strtold` over all of the text; neither NaN nor what overflows or vanishes is a number.
+    /// Parses the whole text like C's `strtold`. Rejects NaN, overflow and underflow to zero.
     pub fn parse(text: &[u8]) -> Option<LongDouble> {
         if text.is_empty() || text.len() > TEXT_LEN_MAX {
             return None;
@@ -78,7 +80,8 @@ impl LongDouble {
         }
     }
 
-    /// The sum, rounded as the hardware does; infinite if it is too large, or if one of the two is.
+    /// Returns the sum, rounded like the hardware. It is infinite on overflow or if an operand is
+    /// infinite.
     pub fn plus(self, other: LongDouble) -> LongDouble {
         let (Kind::Finite { mantissa: a, exp: a_exp }, Kind::Finite { mantissa: b, exp: b_exp }) =
             (self.kind, other.kind)
@@ -96,7 +99,8 @@ impl LongDouble {
         LongDouble { negative, kind: round(magnitude, exp, false) }
     }
 
-    /// Up to 17 digits after the point, without trailing zeros, never with an exponent. Nothing for an infinite number.
+    /// Formats with up to 17 digits after the point, without trailing zeros or an exponent. Returns
+    /// `None` for infinity.
     pub fn print(self) -> Option<String> {
         let Kind::Finite { mantissa, exp } = self.kind else { return None };
         let scaled = BigUint::from(mantissa) * BigUint::from(10u8).pow(FRACTION_DIGITS);
@@ -112,7 +116,7 @@ impl LongDouble {
     }
 }
 
-/// The number nearest to `magnitude * 2^exp`, plus a little where `sticky`.
+/// Rounds `magnitude * 2^exp` to nearest. `sticky` means that the exact value is slightly larger.
 fn round(magnitude: BigUint, exp: i64, sticky: bool) -> Kind {
     if magnitude.is_zero() {
         return Kind::Finite { mantissa: 0, exp: 0 };
@@ -149,7 +153,7 @@ fn shift_right_to_even(value: BigUint, bits: u64, sticky: bool) -> BigUint {
     if up { quotient + 1u8 } else { quotient }
 }
 
-/// The number, and whether its digits are all zero.
+/// Returns the number and whether its digits are all zero.
 fn parse_decimal(text: &[u8]) -> Option<(Kind, bool)> {
     let (digits, fraction_len, rest) = split_digits(text, u8::is_ascii_digit)?;
     let exp10 = parse_exponent(rest, b'e')? - fraction_len;
@@ -167,7 +171,7 @@ fn parse_decimal(text: &[u8]) -> Option<(Kind, bool)> {
     if exp10 >= 0 {
         return Some((round(number * power, 0, false), false));
     }
-    // Enough bits for the mantissa and one to round by; what the division leaves is told by `sticky`.
+    // Keep enough bits for the mantissa and a rounding bit. `sticky` records a nonzero remainder.
     let scale = (power.bits() + MANTISSA_BITS + 2).saturating_sub(number.bits());
     let scaled = number << scale;
     let quotient = &scaled / &power;
@@ -175,7 +179,7 @@ fn parse_decimal(text: &[u8]) -> Option<(Kind, bool)> {
     Some((round_with_remainder(quotient, -(scale as i64), sticky), false))
 }
 
-/// Where a division left a remainder, one more bit below the last tells it from a tie.
+/// Appends a sticky bit for the division's remainder, which distinguishes the value from a tie.
 fn round_with_remainder(quotient: BigUint, exp: i64, sticky: bool) -> Kind {
     round((quotient << 1u8) + u8::from(sticky), exp - 1, false)
 }
@@ -194,7 +198,8 @@ fn parse_hexadecimal(text: &[u8]) -> Option<(Kind, bool)> {
     Some((round(number, exp2, false), false))
 }
 
-/// Digits around at most one point, at least one of them: all digits, how many were behind the point, and the rest.
+/// Parses at least one digit, with at most one point. Returns the digits, how many follow the
+/// point, and the rest.
 fn split_digits(text: &[u8], is_digit: fn(&u8) -> bool) -> Option<(Vec<u8>, i64, &[u8])> {
     let run = |text: &[u8]| text.iter().position(|byte| !is_digit(byte)).unwrap_or(text.len());
     let (whole, rest) = text.split_at(run(text));
@@ -208,7 +213,8 @@ fn split_digits(text: &[u8], is_digit: fn(&u8) -> bool) -> Option<(Vec<u8>, i64,
     Some(([whole, fraction].concat(), fraction.len() as i64, rest))
 }
 
-/// What follows the digits: nothing, or the mark and a number, cut to a size that no digits make up for.
+/// Parses the optional exponent after the digits. It is clamped to a size that no number of digits
+/// can offset.
 fn parse_exponent(text: &[u8], mark: u8) -> Option<i64> {
     let [first, rest @ ..] = text else { return Some(0) };
     if first.to_ascii_lowercase() != mark {

@@ -1,18 +1,19 @@
-//! Decimal integers exactly as Redis reads them.
+//! Parses decimal integers exactly as Redis does.
 
 pub use corering_base::value::parse_integer as parse_i64;
 
-/// Decimal digits and nothing else.
+/// Accepts only decimal digits.
 pub fn parse_u64(text: &[u8]) -> Option<u64> {
     let digits = std::str::from_utf8(text).ok().filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()))?;
     digits.parse().ok()
 }
 
-/// The number in a header line behind `mark`, and what follows the line. `None` if it is not all there, or not written as clients usually do:
-/// nine digits at most, without a sign or a leading zero.
+/// Parses a header line that starts with `type_byte`, and returns its number and the rest. Returns
+/// `None` if the line is incomplete or not in the usual form: at most nine digits, without a sign
+/// or a leading zero.
 #[inline(always)]
 pub fn usual_header(bytes: &[u8], mark: u8) -> Option<(usize, &[u8])> {
-    // Nearly all have three digits at most, and are looked at as one word.
+    // Nearly all headers have at most three digits, so load them as one 64-bit word.
     let Some(word) = bytes.first_chunk().map(|word| u64::from_le_bytes(*word)) else { return long_header(bytes, mark) };
     let digit = |at: usize| usize::from(((word >> (8 * at)) as u8).wrapping_sub(b'0'));
     let ends_at = |at: usize| (word >> (8 * at)) as u16 == u16::from_le_bytes(*b"\r\n");
@@ -51,7 +52,7 @@ fn long_header(bytes: &[u8], mark: u8) -> Option<(usize, &[u8])> {
     Some((value, bytes.get(end..)?.strip_prefix(b"\r\n")?))
 }
 
-/// A number of bytes with an optional unit, as configuration files write it: `512mb`, `64k`, `1000`.
+/// Parses a size with an optional unit, as in configuration files: `512mb`, `64k`, `1000`.
 pub fn parse_bytes(text: &str) -> Option<u64> {
     let split = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let (digits, unit) = text.split_at(split);

@@ -1,6 +1,7 @@
-//! Replies read back: what the benchmark's socket mode and the tests need of a client.
+//! Parses RESP replies, for clients such as the benchmark's socket mode and the tests.
 //!
-//! Guards: depth and length of a reply are bounded, so that a broken server cannot take the client's memory or stack.
+//! Guards: a reply's depth and length are bounded, so a broken server cannot exhaust the client's
+//! memory or stack.
 
 use std::fmt;
 
@@ -32,7 +33,7 @@ impl Value {
         matches!(self, Value::Error(_))
     }
 
-    /// The bytes of a string of any sort.
+    /// Returns the bytes of any string type.
     pub fn as_bytes(&self) -> Option<&[u8]> {
         match self {
             Value::Simple(bytes) | Value::Error(bytes) | Value::Bulk(bytes) | Value::Verbatim(bytes) => Some(bytes),
@@ -61,20 +62,21 @@ pub struct BadReply(pub &'static str);
 
 impl fmt::Display for BadReply {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the server's reply cannot be read: {}", self.0)
+        write!(f, "cannot parse the server's reply: {}", self.0)
     }
 }
 
 impl std::error::Error for BadReply {}
 
-/// Cuts a stream of bytes into replies.
+/// Splits a byte stream into replies.
 #[derive(Default, Debug)]
 pub struct ReplyReader {
     buf: Vec<u8>,
     at: usize,
-    /// Elements of the reply at hand that were found complete, so that a long one is not walked again from its start.
+    /// Bytes of the current reply that hold complete elements, so that a long reply is not
+    /// rescanned from its start.
     walked: usize,
-    /// Elements still to come at each level that is open.
+    /// Number of elements remaining at each open nesting level.
     open: Vec<u64>,
 }
 
@@ -91,7 +93,7 @@ impl ReplyReader {
         self.buf.extend_from_slice(bytes);
     }
 
-    /// The next reply, if all of it is here.
+    /// Returns the next reply, if it is complete.
     pub fn next_value(&mut self) -> Result<Option<Value>, BadReply> {
         Ok(match self.next_raw()? {
             Some(bytes) => Some(value(&bytes)?),
@@ -99,7 +101,7 @@ impl ReplyReader {
         })
     }
 
-    /// The bytes of the next reply, if all of it is here.
+    /// Returns the bytes of the next reply, if it is complete.
     pub fn next_raw(&mut self) -> Result<Option<Vec<u8>>, BadReply> {
         if !self.walk()? {
             return Ok(None);
@@ -110,7 +112,7 @@ impl ReplyReader {
         Ok(Some(bytes))
     }
 
-    /// Pass the next reply and say whether it was an error; `None` when it is not all here.
+    /// Skips the next reply and returns whether it was an error, or `None` if it is incomplete.
     pub fn next_is_error(&mut self) -> Result<Option<bool>, BadReply> {
         if !self.walk()? {
             return Ok(None);
@@ -129,7 +131,7 @@ impl ReplyReader {
         }
     }
 
-    /// Walk over complete elements; true once the whole reply was passed.
+    /// Scans complete elements. Returns true at the end of the reply.
     fn walk(&mut self) -> Result<bool, BadReply> {
         loop {
             let rest = self.buf.get(self.at + self.walked..).unwrap_or_default();
@@ -140,7 +142,7 @@ impl ReplyReader {
             }
             if element.children > 0 {
                 if self.open.len() == DEPTH_MAX {
-                    return Err(BadReply("it is nested too deeply"));
+                    return Err(BadReply("nesting is too deep"));
                 }
                 self.open.push(element.children);
             }
@@ -154,7 +156,7 @@ impl ReplyReader {
     }
 }
 
-/// The head of one element: its bytes without children, and how many of these follow.
+/// One element without its children, and the number of children that follow.
 struct Element<'a> {
     mark: u8,
     line: &'a [u8],
@@ -175,7 +177,7 @@ fn element(bytes: &[u8]) -> Result<Option<Element<'_>>, BadReply> {
     }
     let head = line_end + 2;
     let [mark, line @ ..] = bytes.get(..line_end).unwrap_or_default() else {
-        return Err(BadReply("an empty line"));
+        return Err(BadReply("empty line"));
     };
     let mut element = Element { mark: *mark, line, data: &[], null: false, len: head, children: 0 };
     match mark {
@@ -202,7 +204,7 @@ fn element(bytes: &[u8]) -> Result<Option<Element<'_>>, BadReply> {
             None => element.null = true,
             Some(len) => element.children = 2 * len,
         },
-        _ => return Err(BadReply("an element of an unknown sort")),
+        _ => return Err(BadReply("unknown type byte")),
     }
     Ok(Some(element))
 }
@@ -211,21 +213,21 @@ fn length(line: &[u8]) -> Result<Option<u64>, BadReply> {
     match super::parse_i64(line) {
         Some(-1) => Ok(None),
         Some(len @ 0..=LEN_MAX) => Ok(Some(len as u64)),
-        _ => Err(BadReply("a length that makes no sense")),
+        _ => Err(BadReply("invalid length")),
     }
 }
 
-/// The value of the complete reply in `bytes`. Depth was bounded when it was walked.
+/// Parses the complete reply in `bytes`. The scan has already bounded its depth.
 fn value(bytes: &[u8]) -> Result<Value, BadReply> {
     let (value, rest) = parse(bytes, 0)?;
-    if rest.is_empty() { Ok(value) } else { Err(BadReply("bytes after its end")) }
+    if rest.is_empty() { Ok(value) } else { Err(BadReply("trailing bytes after the reply")) }
 }
 
 fn parse(bytes: &[u8], depth: usize) -> Result<(Value, &[u8]), BadReply> {
     if depth > DEPTH_MAX {
-        return Err(BadReply("it is nested too deeply"));
+        return Err(BadReply("nesting is too deep"));
     }
-    let element = element(bytes)?.ok_or(BadReply("it is cut short"))?;
+    let element = element(bytes)?.ok_or(BadReply("the reply is truncated"))?;
     let mut rest = bytes.get(element.len..).unwrap_or_default();
     if element.null {
         return Ok((Value::Null, rest));
@@ -239,7 +241,7 @@ fn parse(bytes: &[u8], depth: usize) -> Result<(Value, &[u8]), BadReply> {
     let value = match element.mark {
         b'+' => Value::Simple(element.line.to_vec()),
         b'-' => Value::Error(element.line.to_vec()),
-        b':' => Value::Integer(super::parse_i64(element.line).ok_or(BadReply("a bad integer"))?),
+        b':' => Value::Integer(super::parse_i64(element.line).ok_or(BadReply("invalid integer"))?),
         b'_' => Value::Null,
         b'#' => Value::Boolean(element.line == b"t"),
         b',' | b'(' => Value::Double(element.line.to_vec()),
@@ -291,7 +293,7 @@ mod tests {
                     got.push(value);
                 }
             }
-            assert_eq!(got, expected, "in pieces of {piece}");
+            assert_eq!(got, expected, "in chunks of {piece}");
         }
     }
 
@@ -304,6 +306,6 @@ mod tests {
         }
         let mut reader = ReplyReader::new();
         reader.feed(&b"*1\r\n".repeat(100));
-        assert_eq!(reader.next_value(), Err(BadReply("it is nested too deeply")));
+        assert_eq!(reader.next_value(), Err(BadReply("nesting is too deep")));
     }
 }

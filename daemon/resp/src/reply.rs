@@ -1,4 +1,4 @@
-//! Replies as bytes, in the protocol version the client chose.
+//! Encodes replies in RESP2 or RESP3, whichever the client chose.
 //!
 //! Guards: every writer appends exactly one well-formed element; an error's text cannot break out of its line.
 
@@ -19,7 +19,8 @@ impl Protocol {
     }
 }
 
-/// How a reply is written: for a client, or, with the same elements, for whoever reads it in this process (`direct.rs`).
+/// How a reply is encoded: as RESP for a client, or with the same elements for a reader in this
+/// process (`direct.rs`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Form {
     pub protocol: Protocol,
@@ -38,13 +39,14 @@ impl From<Protocol> for Form {
     }
 }
 
-/// Whole numbers up to here are written with all their digits, as integers are: clients read them as such.
+/// Integral values up to this are written with all their digits, because clients parse them as
+/// integers.
 const WHOLE_MAX: f64 = (1u64 << 62) as f64;
 
-/// The shortest decimal that reads back as the same number; a whole number with all its digits.
+/// Formats the shortest decimal that round-trips. An integral value is written with all its digits.
 pub fn double_text(value: f64) -> String {
     if value.fract() == 0.0 && value.abs() <= WHOLE_MAX {
-        // Also -0, of which Redis keeps the sign here.
+        // Redis keeps the sign of -0 here.
         return if value == 0.0 && value.is_sign_negative() { "-0".to_owned() } else { (value as i64).to_string() };
     }
     if value.is_nan() {
@@ -61,7 +63,8 @@ pub fn double_text(value: f64) -> String {
     }
 }
 
-/// Whether Redis writes this number without an exponent: with at most seven zeros at its end, or six digits after the point, or near one.
+/// Whether Redis writes this number without an exponent: it has at most seven trailing zeros or six
+/// digits after the point, or its magnitude is near 1.
 fn is_written_plainly(scientific: &str) -> bool {
     let (mantissa, exponent) = scientific.split_once('e').unwrap_or((scientific, "0"));
     let exponent: i32 = exponent.parse().unwrap_or(0);
@@ -70,7 +73,7 @@ fn is_written_plainly(scientific: &str) -> bool {
     (-6..=7).contains(&last_digit_exponent) || (last_digit_exponent < 0 && exponent.abs() < 4)
 }
 
-/// Writes elements at the end of a buffer.
+/// Appends reply elements to a buffer.
 pub struct Reply<'a> {
     out: &'a mut Vec<u8>,
     form: Form,
@@ -97,13 +100,14 @@ impl<'a> Reply<'a> {
         self.out.extend_from_slice(b"+OK\r\n");
     }
 
-    /// `text` has no line end: it is ours.
+    /// Writes a simple string. `text` comes from the server and must not contain CR or LF.
     pub fn simple(&mut self, text: &str) {
         debug_assert!(!text.contains(['\r', '\n']));
         self.line(b'+', text.as_bytes());
     }
 
-    /// `text` begins with its code (`ERR …`). Line ends inside become blanks, at its end they are cut.
+    /// Writes an error. `text` starts with its code (`ERR …`). Trailing CR and LF are trimmed, and
+    /// others become spaces.
     pub fn error(&mut self, text: &[u8]) {
         let text = text.trim_ascii_end_of_lines();
         if memchr::memchr2(b'\r', b'\n', text).is_none() {
@@ -132,12 +136,12 @@ impl<'a> Reply<'a> {
         self.none(b"*-1\r\n");
     }
 
-    /// `len` elements follow.
+    /// Starts an array of `len` elements.
     pub fn array(&mut self, len: usize) {
         self.header(b'*', len as i64);
     }
 
-    /// `len` keys, each with its value, follow.
+    /// Starts a map of `len` key-value pairs.
     pub fn map(&mut self, len: usize) {
         match self.form.protocol {
             Protocol::Resp2 => self.header(b'*', 2 * len as i64),
@@ -145,7 +149,7 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// `len` different elements follow.
+    /// Starts a set of `len` distinct elements.
     pub fn set(&mut self, len: usize) {
         match self.form.protocol {
             Protocol::Resp2 => self.header(b'*', len as i64),
@@ -153,7 +157,7 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// `len` elements, which answer no request, follow.
+    /// Starts an out-of-band push message of `len` elements.
     pub fn push(&mut self, len: usize) {
         match self.form.protocol {
             Protocol::Resp2 => self.header(b'*', len as i64),
@@ -172,7 +176,7 @@ impl<'a> Reply<'a> {
         self.number(&double_text(value));
     }
 
-    /// A number with the digits that it is to have.
+    /// Writes a double that is already formatted.
     pub fn number(&mut self, text: &str) {
         match self.form.protocol {
             Protocol::Resp2 => self.bulk(text.as_bytes()),
@@ -180,7 +184,7 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// Text for people; `format` is three letters, such as `txt`.
+    /// Writes human-readable text. `format` is three letters, such as `txt`.
     pub fn verbatim(&mut self, format: &str, text: &[u8]) {
         debug_assert_eq!(format.len(), 3);
         match self.form.protocol {
@@ -195,7 +199,7 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// A reply that was written before, in this form.
+    /// Appends a reply that is already encoded in this format.
     pub fn raw(&mut self, bytes: &[u8]) {
         self.out.extend_from_slice(bytes);
     }
@@ -240,7 +244,7 @@ impl<'a> Reply<'a> {
         self.out.extend_from_slice(b"\r\n");
     }
 
-    /// Of an element whose length is said before it.
+    /// Terminates an element.
     fn end(&mut self) {
         if !self.form.is_direct {
             self.out.extend_from_slice(b"\r\n");

@@ -1,47 +1,49 @@
-//! Requests out of a stream of bytes: arrays of bulk strings, or lines typed by a person.
+//! Parses RESP requests from a byte stream: arrays of bulk strings, or inline commands.
 //!
-//! Guards: no byte is looked at twice by more than a constant, memory follows what was really sent (a declared length
-//! reserves nothing), and a value that could never be stored is thrown away as it arrives, not gathered.
-//! A request's arguments are slices of the input buffer; nothing is copied but quoted inline arguments.
+//! Guards: each byte is examined a bounded number of times. Memory use follows the bytes received,
+//! and a declared length reserves nothing. A value too large to store is discarded as it arrives.
+//! A request's arguments are slices of the input buffer. Only inline arguments are copied.
 
 use super::ahead::look_ahead;
 use super::inline;
 use super::number::{parse_i64, usual_header};
 
-/// Bytes of a line: an inline command, or the header of an array or a bulk.
+/// Maximum length of a line: an inline command, or the header of an array or a bulk string.
 const LINE_LEN_MAX: usize = 64 << 10;
-/// Elements of one request, as in Redis. What bounds them are the bytes that they take.
+/// Maximum number of arguments, as in Redis. In practice the request's size limits them.
 const ARGS_MAX: i64 = i32::MAX as i64;
-/// Requests with more are taken step by step.
+/// Requests with more arguments are parsed incrementally.
 const ARGS_AT_ONCE: usize = 256;
-/// What Redis allows before a password was given, per request.
+/// Redis's limits per request before authentication.
 const UNAUTHENTICATED_ARGS_MAX: i64 = 10;
 const UNAUTHENTICATED_BULK_LEN_MAX: i64 = 16 << 10;
-/// The same, for lines: the longest header is far below, and an inline AUTH fits.
+/// The line limit before authentication. It fits any header and an inline AUTH.
 const UNAUTHENTICATED_LINE_LEN_MAX: usize = 16 << 10;
-/// Free room offered to the next receive, at least and at most.
+/// Minimum and maximum free space offered to the next receive.
 const ROOM_MIN: usize = 1 << 10;
 const ROOM_MAX: usize = 64 << 10;
-/// An idle decoder keeps no more than this.
+/// Maximum buffer capacity that an idle decoder retains.
 const IDLE_CAPACITY_MAX: usize = 64 << 10;
-/// A buffer of this size or more is large: it grows in few steps, and is freed as soon as its request has been handed on.
+/// A buffer of at least this size grows in few steps, and is freed as soon as its request has been
+/// dispatched.
 const LARGE: usize = 1 << 20;
-/// A large buffer grows by at most this factor. Memory that is reserved and not written yet costs only addresses.
+/// A large buffer grows by at most this factor. Reserved memory costs only address space until it
+/// is written.
 const LARGE_GROWTH: usize = 8;
 const SPANS_KEPT_MAX: usize = 1 << 10;
 
-/// What a peer may send. Values over `kept_bulk_len` are read past and refused with an answer; over `bulk_len` the
-/// connection has lost its footing and is closed.
+/// Limits on what a peer may send. A value over `stored_bulk_len` is skipped and rejected with an
+/// error reply. One over `bulk_len` is a protocol error, which closes the connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     pub authenticated: bool,
     pub bulk_len: i64,
     pub kept_bulk_len: usize,
-    /// Bytes of all arguments of one request.
+    /// Maximum total size of one request's arguments.
     pub kept_request_len: usize,
 }
 
-/// The stream cannot be understood any further; the text is Redis's.
+/// An error after which the stream cannot be parsed. The messages are Redis's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ProtocolError {
     InlineTooBig,
@@ -56,7 +58,7 @@ pub enum ProtocolError {
 }
 
 impl ProtocolError {
-    /// The error's line without its end.
+    /// Returns the error line without its CR LF.
     pub fn message(self) -> Vec<u8> {
         let text: &[u8] = match self {
             ProtocolError::InlineTooBig => b"too big inline request",
@@ -82,7 +84,7 @@ impl ProtocolError {
     }
 }
 
-/// A request that was well formed but too large to be kept; all of its bytes have been read past.
+/// A well-formed request that exceeded a size limit. All of its bytes have been skipped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Refusal {
     Bulk { len: u64, max: u64 },
@@ -110,7 +112,7 @@ pub struct Request<'a> {
 }
 
 impl<'a> Request<'a> {
-    /// Arguments, with the command's name as the first; at least one.
+    /// Returns the number of arguments, including the command name. It is at least one.
     pub fn len(&self) -> usize {
         self.spans.len()
     }
@@ -119,7 +121,8 @@ impl<'a> Request<'a> {
         self.spans.is_empty()
     }
 
-    /// Bytes from the begin of the first argument to the end of the last, with what parts them.
+    /// Returns the bytes from the start of the first argument to the end of the last, including the
+    /// framing between them.
     pub fn extent(&self) -> usize {
         match self.spans {
             [first, .., last] => (last.start + last.len - first.start) as usize,
@@ -128,13 +131,13 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Argument `i`, or nothing past the end.
+    /// Returns argument `i`, or `None` past the end.
     #[inline]
     pub fn get(&self, i: usize) -> Option<&'a [u8]> {
         self.spans.get(i)?.of(self.bytes)
     }
 
-    /// The arguments, two at a time. One that is left over is left out.
+    /// Iterates over the arguments in pairs, ignoring an odd last one.
     #[inline]
     pub fn pairs(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> + Clone + use<'a> {
         let bytes = self.bytes;
@@ -145,7 +148,7 @@ impl<'a> Request<'a> {
             .map(move |pair: &[Span; 2]| (pair[0].of(bytes).unwrap_or_default(), pair[1].of(bytes).unwrap_or_default()))
     }
 
-    /// Argument `i`, or an empty one past the end: handlers run after the arity was checked.
+    /// Returns argument `i`, or an empty slice past the end. Handlers run after the arity check.
     pub fn arg(&self, i: usize) -> &'a [u8] {
         self.get(i).unwrap_or_default()
     }
@@ -155,18 +158,18 @@ impl<'a> Request<'a> {
         (0..request.len()).map(move |i| request.arg(i))
     }
 
-    /// Without the first `n` arguments.
+    /// Returns the request without its first `n` arguments.
     pub fn skip(&self, n: usize) -> Request<'a> {
         Request { bytes: self.bytes, spans: self.spans.get(n..).unwrap_or_default() }
     }
 
-    /// Only the first `n` arguments.
+    /// Returns only the first `n` arguments.
     pub fn take(&self, n: usize) -> Request<'a> {
         Request { bytes: self.bytes, spans: self.spans.get(..n).unwrap_or(self.spans) }
     }
 }
 
-/// A request that is kept for later.
+/// A request that owns its bytes, for later execution.
 #[derive(Debug)]
 pub struct KeptRequest {
     bytes: Vec<u8>,
@@ -175,7 +178,7 @@ pub struct KeptRequest {
 
 impl KeptRequest {
     pub fn new(request: Request<'_>) -> KeptRequest {
-        // In one piece, with the few bytes that part the arguments.
+        // Copy one range, including the few framing bytes between the arguments.
         let start = request.spans.first().map_or(0, |first| first.start);
         let bytes = request.bytes.get(start as usize..start as usize + request.extent()).unwrap_or_default();
         KeptRequest {
@@ -184,7 +187,7 @@ impl KeptRequest {
         }
     }
 
-    /// One of words that did not come from a client.
+    /// Builds a request from arguments that did not come from a client.
     pub fn of(words: &[Vec<u8>]) -> KeptRequest {
         let mut kept = KeptRequest { bytes: words.concat(), spans: Vec::with_capacity(words.len()) };
         let mut start = 0;
@@ -199,7 +202,7 @@ impl KeptRequest {
         Request { bytes: &self.bytes, spans: &self.spans }
     }
 
-    /// Bytes it takes.
+    /// Returns the memory used, in bytes.
     pub fn size(&self) -> usize {
         self.bytes.len() + self.spans.len() * size_of::<Span>() + size_of::<KeptRequest>()
     }
@@ -211,7 +214,7 @@ impl std::fmt::Debug for Request<'_> {
     }
 }
 
-/// What the bytes so far amount to.
+/// The result of decoding the bytes received so far.
 #[derive(Debug)]
 pub enum Next<'a> {
     /// More bytes are needed.
@@ -224,16 +227,17 @@ pub enum Next<'a> {
 enum State {
     /// Between requests.
     Start,
-    /// In an array with `left` elements to come, before the header of the next.
+    /// Before the next bulk header of an array with `left` elements remaining.
     BulkHeader {
         left: u32,
     },
-    /// In the data of the first of `left` elements.
+    /// In the data of the first of `left` remaining elements.
     BulkData {
         left: u32,
         len: u32,
     },
-    /// Reading past: `todo` bytes of an element and its line end, then `left` more elements.
+    /// Skipping the first of `left` remaining elements, of which `bytes_left` bytes remain,
+    /// including CR LF.
     SkipData {
         left: u32,
         todo: u64,
@@ -241,26 +245,26 @@ enum State {
     SkipHeader {
         left: u32,
     },
-    /// The stream was given up.
+    /// A protocol error ended the stream.
     Failed(ProtocolError),
 }
 
-/// Cuts a connection's bytes into requests.
+/// Splits a connection's byte stream into requests.
 #[derive(Debug)]
 pub struct Decoder {
     buf: Vec<u8>,
-    /// Where the current request begins in `buf`; its spans count from here.
+    /// Offset of the current request in `buf`. Its spans are relative to this.
     start: usize,
-    /// Everything before was understood.
+    /// Everything before this offset has been parsed.
     at: usize,
-    /// Up to here was searched for a line end.
+    /// Everything before this offset has been searched for a line end.
     searched: usize,
     state: State,
     spans: Vec<Span>,
     /// Unquoted arguments of an inline command.
     inline: Vec<u8>,
     refusal: Option<Refusal>,
-    /// Bytes of the last receive, by which the next one's room is chosen.
+    /// Size of the last receive, which decides the space offered to the next.
     received: usize,
 }
 
@@ -293,13 +297,14 @@ impl Decoder {
         }
     }
 
-    /// Append bytes, copying them.
+    /// Copies `bytes` to the end of the buffer.
     pub fn feed(&mut self, bytes: &[u8]) {
         self.compact();
         self.buf.extend_from_slice(bytes);
     }
 
-    /// The buffer, with room for a receive behind the bytes it holds. Give it back with [`Decoder::restore`].
+    /// Takes the buffer, with free space for a receive after its contents. Return it with
+    /// [`Decoder::return_buffer`].
     pub fn lend(&mut self) -> Vec<u8> {
         self.compact();
         let room = self.received.next_power_of_two().saturating_mul(2).clamp(ROOM_MIN, ROOM_MAX);
@@ -315,23 +320,23 @@ impl Decoder {
         std::mem::take(&mut self.buf)
     }
 
-    /// Take back the buffer after `received` more bytes were appended to it.
+    /// Takes the buffer back after `received` bytes were appended to it.
     pub fn restore(&mut self, buf: Vec<u8>, received: usize) {
         self.buf = buf;
         self.received = received;
     }
 
-    /// Bytes held for requests that are not complete.
+    /// Returns the number of buffered bytes that have not been parsed.
     pub fn buffered(&self) -> usize {
         self.buf.len() - self.at
     }
 
-    /// Memory held.
+    /// Returns the allocated memory, in bytes.
     pub fn capacity(&self) -> usize {
         self.buf.capacity() + self.inline.capacity() + self.spans.capacity() * size_of::<Span>()
     }
 
-    /// What requests that have arrived are likely to be about; see [`look_ahead`].
+    /// Collects the likely keys of buffered requests. See [`look_ahead`].
     pub fn ahead<'a>(&'a self, found: &mut [&'a [u8]]) -> usize {
         match self.state {
             State::Start => look_ahead(self.buf.get(self.at..).unwrap_or_default(), found),
@@ -339,13 +344,14 @@ impl Decoder {
         }
     }
 
-    /// Whether a request has begun to arrive.
+    /// Whether part of a request has arrived.
     pub fn is_midway(&self) -> bool {
         !matches!(self.state, State::Start) || self.at < self.buf.len()
     }
 
-    /// Bytes to add to a full buffer, at least `room`. It follows what was sent: a peer that only announces a long value holds no
-    /// memory for it. Each step copies the buffer, so the steps of a large request are few, and the last copies a small part of it.
+    /// Returns how much to grow a full buffer, at least `space`. Growth follows the bytes received,
+    /// so announcing a long value reserves no memory. Each step copies the buffer, so a large
+    /// request grows in few steps, and the last copies only a small part of it.
     fn growth(&self, room: usize) -> usize {
         let held = self.buf.len();
         let (missing, to_come) = match self.state {
@@ -356,7 +362,7 @@ impl Decoder {
         if held < LARGE {
             return room.max(held.min(missing));
         }
-        // The elements to come are expected to be like those so far, or a little longer.
+        // Expect the remaining elements to be as long as those so far, or slightly longer.
         let expected = (self.at / self.spans.len().max(1)).saturating_mul(to_come);
         let margin = if to_come > 0 { held / 8 } else { 0 };
         let mut size = (held + missing + margin + 2 * ROOM_MAX).saturating_add(expected).saturating_add(expected / 8);
@@ -375,7 +381,7 @@ impl Decoder {
         }
     }
 
-    /// Drop the bytes of requests that were handed out.
+    /// Drops the bytes of requests that were already returned.
     fn compact(&mut self) {
         self.release();
         if self.start == 0 {
@@ -387,7 +393,7 @@ impl Decoder {
         self.start = 0;
     }
 
-    /// Let go of the request handed out last.
+    /// Releases the request that was returned last.
     fn release(&mut self) {
         if !matches!(self.state, State::Start) {
             return;
@@ -403,7 +409,7 @@ impl Decoder {
         }
     }
 
-    /// The next request, if its bytes are all here. After an error every call gives that error.
+    /// Returns the next request, if it is complete. After an error, every call returns that error.
     #[inline(always)]
     pub fn next(&mut self, limits: &Limits) -> Result<Next<'_>, ProtocolError> {
         if let State::Start = self.state
@@ -464,7 +470,8 @@ impl Decoder {
         }
     }
 
-    /// Take a request at once, if all of it is here and as clients usually send it. Else nothing has happened, and it is taken step by step.
+    /// The fast path: parses a complete request in the usual form at once. Otherwise returns false
+    /// and consumes nothing.
     #[inline(always)]
     fn step_whole(&mut self, limits: &Limits) -> bool {
         let here = self.buf.get(self.at..).unwrap_or_default();
@@ -501,7 +508,7 @@ impl Decoder {
         }
         self.pass(line_len + 2);
         if count <= 0 {
-            // Redis takes an empty or null array for no request at all.
+            // Redis ignores an empty or null array.
             self.start = self.at;
             return Ok(Step::Again);
         }
@@ -524,7 +531,7 @@ impl Decoder {
         Ok(Step::Again)
     }
 
-    /// Read `$<len>\r\n` and pass it.
+    /// Parses and consumes `$<len>\r\n`.
     fn bulk_len(&mut self, limits: &Limits) -> Result<Option<u64>, ProtocolError> {
         let Some(line) = self.header(limits, ProtocolError::BulkLineTooBig, ProtocolError::InvalidBulkLen)? else {
             return Ok(None);
@@ -552,7 +559,8 @@ impl Decoder {
         match self.buf.get(end..end + 2) {
             None => return Ok(Step::Incomplete),
             Some(b"\r\n") => {}
-            // Redis passes the two bytes unseen; the peer's length is wrong, and what follows would be misread.
+            // Redis skips these two bytes unchecked. The peer's length is wrong, so the rest would
+            // be misparsed.
             Some(_) => return Err(ProtocolError::InvalidBulkLen),
         }
         let start = (self.at - self.start) as u32;
@@ -604,7 +612,7 @@ impl Decoder {
         }
     }
 
-    /// Forget what was gathered of this request; the rest of it is read past.
+    /// Discards the buffered part of this request. The rest is skipped as it arrives.
     fn refuse(&mut self, refusal: Refusal) {
         self.refusal = Some(refusal);
         self.spans = Vec::new();
@@ -632,7 +640,7 @@ impl Decoder {
         Ok(Step::Inline)
     }
 
-    /// The header line at hand without its end, once it is all here.
+    /// Returns the current header line without its CR LF, once it is complete.
     fn header(
         &mut self,
         limits: &Limits,
@@ -644,19 +652,20 @@ impl Decoder {
         match self.buf.get(self.at + len + 1) {
             None => Ok(None),
             Some(b'\n') => Ok(self.buf.get(self.at..self.at + len)),
-            // Redis skips the byte unseen; a peer that sends another one has lost count, and so would we.
+            // Redis skips this byte unchecked. Any other byte means that the peer's framing is
+            // wrong.
             Some(_) => Err(bad_end),
         }
     }
 
-    /// How far ahead `byte` is, if it is here. Each byte is searched once.
+    /// Returns the distance to the next `byte`, if it has arrived. Each byte is searched once.
     fn find(&mut self, byte: u8, max: usize) -> Result<Option<usize>, TooLong> {
         let from = self.searched.max(self.at);
         let until = self.buf.len().min(self.at + max + 1);
         let window = self.buf.get(from..until).unwrap_or_default();
         match memchr::memchr(byte, window) {
             Some(found) => {
-                // The same line is looked at again when only its second end byte is missing.
+                // The same line is searched again if only its LF is missing.
                 self.searched = from + found;
                 Ok(Some(from + found - self.at))
             }

@@ -12,7 +12,7 @@ enum Got {
     Error(ProtocolError),
 }
 
-/// Feed `bytes` in pieces of the lengths given (the rest at once) and collect everything.
+/// Feeds `bytes` in chunks of the given lengths, then the rest at once, and collects all results.
 fn decode_in_pieces(bytes: &[u8], pieces: &[usize], limits: &Limits) -> Vec<Got> {
     let mut decoder = Decoder::new();
     let mut got = Vec::new();
@@ -24,7 +24,7 @@ fn decode_in_pieces(bytes: &[u8], pieces: &[usize], limits: &Limits) -> Vec<Got>
             Ok(Next::Refused(refusal)) => got.push(Got::Refused(refusal)),
             Err(error) => {
                 got.push(Got::Error(error));
-                assert_eq!(decoder.next(limits).unwrap_err(), error, "an error is for good");
+                assert_eq!(decoder.next(limits).unwrap_err(), error, "an error must be permanent");
                 return got;
             }
             Ok(Next::Incomplete) => {
@@ -45,7 +45,7 @@ fn decode_in_pieces(bytes: &[u8], pieces: &[usize], limits: &Limits) -> Vec<Got>
 fn decode(bytes: &[u8]) -> Vec<Got> {
     let whole = decode_in_pieces(bytes, &[], &LIMITS);
     let single = decode_in_pieces(bytes, &vec![1; bytes.len()], &LIMITS);
-    assert_eq!(whole, single, "byte by byte gives the same");
+    assert_eq!(whole, single, "decoding byte by byte must give the same result");
     whole
 }
 
@@ -138,7 +138,7 @@ fn a_value_too_long_to_store_is_read_past_without_being_kept() {
         peak = peak.max(decoder.capacity());
     }
     decoder.feed(b"\r\n$2\r\nNX\r\n*1\r\n$4\r\nPING\r\n");
-    let Ok(Next::Refused(refusal)) = decoder.next(&limits) else { panic!("not refused") };
+    let Ok(Next::Refused(refusal)) = decoder.next(&limits) else { panic!("the request was not rejected") };
     assert_eq!(refusal, Refusal::Bulk { len: 300_000, max: 1000 });
     let Ok(Next::Request(next)) = decoder.next(&limits) else { panic!("the next request is lost") };
     assert_eq!(next.arg(0), b"PING");
@@ -213,7 +213,7 @@ fn a_million_deep_array_is_an_error_at_its_second_level() {
     );
 }
 
-/// Streams that are mostly well formed, so that splits fall into every state.
+/// Generates mostly well-formed streams, so that chunk boundaries fall in every state.
 fn stream() -> impl Strategy<Value = Vec<u8>> {
     let arg = prop_oneof![
         4 => proptest::collection::vec(any::<u8>(), 0..20),
@@ -261,7 +261,7 @@ proptest! {
     }
 }
 
-/// Feeds a request as a socket would. Returns the bytes that the growth of the buffer had to copy.
+/// Feeds a request as a socket would. Returns the bytes copied by buffer growth.
 fn copied_while_receiving(decoder: &mut Decoder, bytes: &[u8]) -> usize {
     let limits = Limits { bulk_len: 1 << 30, kept_bulk_len: 1 << 30, kept_request_len: 1 << 30, ..LIMITS };
     let (mut copied, mut capacity) = (0, 0);
