@@ -1,5 +1,5 @@
-//! What the list of members says of a node beside its numbers: where it is, by which key it is known, whether it may vote, and what
-//! program it runs.
+//! Node metadata in the member list: addresses, key fingerprint, voting eligibility and program
+//! version.
 
 use corering_engine::raft::Member;
 use serde_json::{Value, json};
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::identity::{hex, unhex};
 use super::secure::Fingerprint;
 
-/// Of this program.
+/// The version of this program.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -17,11 +17,11 @@ pub struct About {
     /// Host and port for other nodes.
     pub nodes: String,
     pub key: Fingerprint,
-    /// It is about to be stopped (`drain.rs`).
+    /// The node is about to be stopped (`drain.rs`).
     pub is_drained: bool,
-    /// It is to have no vote.
+    /// The node has `role = reader`: it is a learner that is never promoted.
     pub is_reader: bool,
-    /// Of the program, as the node told it at its last start.
+    /// The program version that the node reported at its last start.
     pub version: String,
 }
 
@@ -58,7 +58,7 @@ pub fn may_vote(member: &Member) -> bool {
     About::of(member).is_none_or(|about| !about.is_reader)
 }
 
-/// An address that others can connect to: `host` may be one of IPv6.
+/// Formats `host:port`, with brackets around an IPv6 host.
 pub fn address(host: &str, port: u16) -> String {
     if host.contains(':') && !host.starts_with('[') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }

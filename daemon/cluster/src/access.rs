@@ -27,7 +27,8 @@ impl Access {
         Protection::of(&self.settings, &self.users)
     }
 
-    /// Equal on nodes with the same users, passwords and TLS mode. Keyed, so that it is useless for guessing passwords.
+    /// A digest that is equal on nodes with the same users, passwords and TLS mode. It is keyed, so
+    /// it is useless for guessing passwords.
     pub fn digest(&self, secret: &Secret) -> String {
         let mut digest = hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, secret));
         for user in self.users.iter() {
@@ -39,13 +40,14 @@ impl Access {
     }
 }
 
-/// The service that clients connect to while this node leads.
+/// The service that clients connect to while this node is the leader.
 pub trait ClientService: Send + Sync {
     fn access(&self) -> Access;
     fn refuses_writes(&self) -> bool;
 }
 
-/// The current [`Access`]: that of the running service, where clients may change it, or else the last one known.
+/// The current [`Access`]: that of the running service, where clients may change it, or else the
+/// last one known.
 pub struct LiveAccess {
     last: Mutex<Access>,
     service: Mutex<Option<Weak<dyn ClientService>>>,
@@ -69,7 +71,7 @@ impl LiveAccess {
         *self.service.lock() = Some(Arc::downgrade(service) as Weak<dyn ClientService>);
     }
 
-    /// Keeps what clients have changed for the time after the service.
+    /// Saves the changes that clients made, so that they outlive the service.
     pub fn remember(&self, service: &dyn ClientService) {
         *self.last.lock() = service.access();
     }
@@ -97,12 +99,13 @@ impl Protection {
         }
     }
 
-    /// What `required` demands of clients and this does not, as the predicate of a sentence about the node.
+    /// The first requirement of `required` that `self` lacks, worded to follow "the node" in a
+    /// message.
     pub fn shortfall(self, required: Protection) -> Option<&'static str> {
         if required.requires_password && !self.requires_password {
             Some("requires no password")
         } else if required.limits_anonymous && !self.limits_anonymous {
-            Some("gives all rights to clients without a password")
+            Some("grants all permissions to clients without a password")
         } else {
             self.transport_shortfall(required)
         }
@@ -123,12 +126,12 @@ impl Protection {
         !self.requires_password && !self.requires_certificate
     }
 
-    /// Protected mode is in force: clients of other hosts are denied.
+    /// Whether protected mode is in force, so that clients on other hosts are denied.
     pub fn is_local_only(self) -> bool {
         self.is_anonymous() && self.protected_mode
     }
 
-    /// Anybody on any host is let in.
+    /// Whether any client on any host is admitted.
     pub fn is_public(self) -> bool {
         self.is_anonymous() && !self.protected_mode
     }

@@ -1,4 +1,4 @@
-//! Wakes one task of a shard from any thread.
+//! A notification that wakes one task of a shard from any thread.
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,7 +6,7 @@ use std::task::Poll;
 
 use atomic_waker::AtomicWaker;
 
-/// Rung from anywhere, heard by one task. A ring that nobody waits for is kept.
+/// Notified from any thread and awaited by one task. A notification without a waiter stays pending.
 #[derive(Default)]
 pub struct Bell {
     rung: AtomicBool,
@@ -19,12 +19,12 @@ impl Bell {
         self.waker.wake();
     }
 
-    /// Whether it was rung since the last time it was heard.
+    /// Whether a notification is pending.
     pub fn is_rung(&self) -> bool {
         self.rung.load(Ordering::Relaxed)
     }
 
-    /// Until it was rung since the last time it was heard.
+    /// Waits for a notification and consumes it.
     pub async fn heard(&self) {
         poll_fn(|context| {
             self.waker.register(context.waker());

@@ -1,9 +1,11 @@
-//! The other nodes: where they are, who may send Raft messages, and what they last reported.
+//! The peer directory: the addresses of the other nodes, which of them may send Raft messages, and
+//! what they last reported.
 //!
-//! The member list alone is not enough, because it changes only through a leader. A node that missed a change must
-//! accept a leader that it does not know, and nodes that moved must find each other to elect one. So every connection
-//! begins with a greeting: the caller's address, its protection, and proofs of membership (`removals.rs`).
-//! Nodes of older releases send no greeting and ignore ours.
+//! The member list alone is not enough, because it changes only through a leader. A node that
+//! missed a change must accept a leader that it does not know, and nodes that moved must find each
+//! other to elect one. So every connection starts with a greeting: the caller's address, its
+//! protection, and proofs of membership (`removals.rs`). Nodes of older releases send no greeting
+//! and ignore ours.
 
 use std::collections::HashMap;
 use std::io::{self, Write};
@@ -28,26 +30,27 @@ use super::removals::{Removals, is_proved};
 use super::secure::{Fingerprint, Outgoing, Secure};
 use super::words;
 
-/// For each step of opening a stream of frames.
+/// Timeout for each step of opening a Raft frame stream.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(500);
-/// For each step of opening any other connection.
+/// Timeout for each step of opening any other connection.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// For the reply to a request, which may wait for a change of members.
+/// Timeout for the reply to a request, which may wait for a membership change.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// What is known of another node beside its entry in the member list.
+/// What this node knows about a peer besides its entry in the member list.
 #[derive(Clone, Default)]
 pub struct Peer {
-    /// Its own description, and its address in the member list at that time. A later entry in the list wins.
+    /// The peer's own description, and its address in the member list at that time. A later entry
+    /// in the list wins.
     reported: Option<(About, Option<String>)>,
-    /// Where a third node has seen it.
+    /// An address at which a third node has seen the peer.
     pub hint: Option<String>,
-    /// It runs a release without greetings and health checks.
+    /// The peer runs a release without greetings and health checks.
     pub is_legacy: bool,
     pub protection: Option<Protection>,
     /// For a legacy node: the term in which its client port showed `protection`.
     pub probed_in: Option<Term>,
-    /// Its users, passwords or TLS mode are not this node's.
+    /// Its users, passwords or TLS mode differ from this node's.
     pub has_other_users: bool,
     pub refuses_writes: bool,
     /// Why the last health check failed.
@@ -66,7 +69,7 @@ pub struct Book {
     /// This node's description, if it differs from the member list's.
     own: Mutex<Option<About>>,
     peers: Mutex<HashMap<Fingerprint, Peer>>,
-    /// Senders of frames that the member list lacked. They are numbered from `u16::MAX` downward.
+    /// Frame senders that the member list lacked. They get node ids from `u16::MAX` downward.
     aliases: Mutex<Vec<Fingerprint>>,
 }
 
@@ -95,13 +98,13 @@ impl Book {
         self.members().iter().filter_map(described).find(|(_, about)| about.key == *key)
     }
 
-    /// The member with this key.
+    /// The id of the member with this key.
     pub fn with_key(&self, key: &Fingerprint) -> Option<NodeId> {
         self.listed(key).map(|(node, _)| node)
     }
 
-    /// The other nodes, each once, at their current addresses. Until a new node finds itself in the member list, these
-    /// include the members at the time of its join, which have no number here.
+    /// The other nodes, each once, with their current addresses. Until a new node finds itself in
+    /// the member list, they include the members at the time of its join, without a node id.
     pub fn others(&self) -> Vec<(Option<NodeId>, About)> {
         let own = self.secure.fingerprint;
         let mut all: Vec<_> = self.members().iter().filter_map(|it| Some((Some(it.node), About::of(it)?))).collect();
@@ -119,7 +122,7 @@ impl Book {
         others
     }
 
-    /// A listed node with the addresses that it has reported since.
+    /// Updates a listed node with the addresses that it has reported since.
     pub fn locate(&self, listed: About) -> About {
         match self.peer(&listed.key).reported {
             Some((About { clients, nodes, .. }, then)) if then.as_ref().is_none_or(|then| *then == listed.nodes) => {
@@ -141,13 +144,13 @@ impl Book {
         *self.own.lock() = Some(about);
     }
 
-    /// A node has said where it is.
+    /// Records the addresses that a node reported for itself.
     pub fn note_address(&self, about: About) {
         let (key, listed) = (about.key, self.listed(&about.key).map(|(_, listed)| listed.nodes));
         self.update_peer(&key, |peer| peer.reported = Some((about, listed)));
     }
 
-    /// What this node says of itself to the node with this key, in a request or a reply.
+    /// This node's greeting for the node with this key, for a request or a reply.
     pub fn greeting(&self, to: &Fingerprint) -> Value {
         let (access, key) = (self.access.get(), &self.secure.fingerprint);
         let own = self.own.lock().clone();
@@ -159,7 +162,7 @@ impl Book {
         })
     }
 
-    /// Takes in the [greeting](Book::greeting) of a node that is [trusted](Book::trusts).
+    /// Records the [greeting](PeerDirectory::greeting) of a [trusted](PeerDirectory::trusts) node.
     pub fn note_greeting(&self, key: &Fingerprint, greeting: &Value) {
         if let Some(about) = About::from_json(&greeting["about"]).filter(|about| about.key == *key) {
             self.note_address(about);
@@ -172,7 +175,7 @@ impl Book {
         });
     }
 
-    /// Whether a caller belongs to the cluster, as far as this node can tell.
+    /// Whether a caller belongs to the cluster, as far as this node knows.
     pub fn trusts(&self, key: &Fingerprint, greeting: &Value) -> bool {
         let (removals, ends) = (self.removals(), [key, &self.secure.fingerprint]);
         !removals.contains(key)
@@ -180,7 +183,7 @@ impl Book {
                 || is_proved(&greeting["proofs"], removals.latest_secret(&self.first_secret), ends))
     }
 
-    /// A number under which replies reach a trusted node that the member list lacks.
+    /// Returns a node id under which replies reach a trusted node that the member list lacks.
     pub fn alias(&self, key: &Fingerprint) -> NodeId {
         let mut aliases = self.aliases.lock();
         let place = aliases.iter().position(|known| known == key).unwrap_or_else(|| {
@@ -203,7 +206,7 @@ impl Book {
         self.identity.lock().removals.clone()
     }
 
-    /// Changes the file `node`. It is written only if that makes a difference.
+    /// Updates the identity, and rewrites the file `node` if it changed.
     pub fn update_identity(&self, update: impl FnOnce(&mut Identity)) -> Result<(), Failure> {
         // Dialling reads the identity, and must not wait for the disk.
         let _one_writer = self.saving.lock();
@@ -216,14 +219,14 @@ impl Book {
         Ok(())
     }
 
-    /// A connection to the cluster port of the node with this key.
+    /// Connects to the cluster port of the node with this key.
     pub(super) fn open(&self, address: &str, key: &Fingerprint, timeout: Duration) -> io::Result<Outgoing> {
         let stream = connect(address, timeout)?;
         set_patience(&stream, Some(timeout))?;
         self.secure.connect(stream, key)
     }
 
-    /// Sends another node a request, over a connection of its own.
+    /// Sends a request to another node on a new connection and returns the reply.
     pub fn ask(&self, other: &About, wish: &Value) -> io::Result<Value> {
         let mut stream = self.open(&other.nodes, &other.key, CONNECT_TIMEOUT)?;
         set_patience(stream.get_ref(), Some(REPLY_TIMEOUT))?;
@@ -234,7 +237,7 @@ impl Book {
 impl Dial for Book {
     fn dial(&self, to: NodeId) -> io::Result<Box<dyn Outlet>> {
         let about =
-            self.find(to).ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "no member has this number"))?;
+            self.find(to).ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "no member has this node id"))?;
         let mut stream = self.open(&about.nodes, &about.key, DIAL_TIMEOUT)?;
         let mut request = self.greeting(&about.key);
         request["want"] = "frames".into();
@@ -244,7 +247,7 @@ impl Dial for Book {
     }
 }
 
-/// The stream of frames to one node.
+/// The Raft frame stream to one node.
 struct Frames(Outgoing);
 
 impl Write for Frames {

@@ -1,6 +1,7 @@
-//! A connection between nodes for the tables of a new copy.
+//! The chunk stream that carries a snapshot transfer between nodes.
 //!
-//! Guards: what [`Chunks`] promises. Calls wait for the other end, so each such connection has a thread of its own.
+//! Guards: the contract of [`ChunkStream`]. Calls block on the peer, so each such connection has
+//! its own thread.
 
 use std::future::ready;
 use std::io::{self, Read, Write};
@@ -8,7 +9,7 @@ use std::io::{self, Read, Write};
 use corering_engine::runtime::LocalFuture;
 use corering_engine::runtime::chunks::{CHUNK_LEN_MAX, Chunks};
 
-/// Each chunk goes behind its length: four bytes, little-endian.
+/// Prefixes each chunk with its length: four bytes, little-endian.
 pub struct Over<S>(pub S);
 
 impl<S: Read + Write> Over<S> {
@@ -23,7 +24,7 @@ impl<S: Read + Write> Over<S> {
         self.0.read_exact(&mut len)?;
         let len = u32::from_le_bytes(len) as usize;
         if !(1..=CHUNK_LEN_MAX).contains(&len) {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, format!("a chunk of {len} bytes")));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, format!("invalid snapshot chunk length: {len} bytes")));
         }
         let mut chunk = vec![0; len];
         self.0.read_exact(&mut chunk)?;

@@ -1,4 +1,4 @@
-//! What the main thread is told: signals, SHUTDOWN, an engine that cannot go on.
+//! Control events for the main thread: signals, `SHUTDOWN`, leadership changes and engine failures.
 
 use std::sync::mpsc;
 
@@ -11,20 +11,20 @@ pub enum Event {
         why: &'static str,
     },
     EngineFailed(Error),
-    /// Become the first node of a cluster. The answer is an invitation for others, or why not.
-    /// The text is the local address of the client's connection.
+    /// Bootstrap a cluster with this server as its first node. The reply is an invitation or an
+    /// error message. The string is the local address of the client's connection.
     Found(oneshot::Sender<Result<String, String>>, String),
-    /// Of a node: its copy leads, and this is to serve clients.
+    /// The replica became the leader. This engine serves the clients.
     Leads(Engine),
-    /// The copy leads no more.
+    /// The replica is no longer the leader.
     LeadsNoMore,
-    /// The copy cannot go on.
+    /// The replica failed and cannot continue.
     NodeFailed(Error),
-    /// The copy lacks what no other node can send any more: it has to be filled anew.
+    /// The replica cannot catch up from another node's log. It must be rebuilt from a snapshot.
     LeftBehind,
 }
 
-/// The sending end, for everyone.
+/// The sending end of the control channel. Any thread may use it.
 #[derive(Clone)]
 pub struct Control(mpsc::Sender<Event>);
 
@@ -35,7 +35,8 @@ impl Control {
     }
 
     pub fn send(&self, event: Event) {
-        // Nobody listens once the main thread is closing the engine; then there is nothing left to tell it.
+        // The receiver is gone once the main thread is closing the engine. Events no longer matter
+        // then.
         let _ = self.0.send(event);
     }
 }

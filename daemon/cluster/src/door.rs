@@ -1,6 +1,7 @@
-//! The port at which other nodes are answered: frames from members, nodes that join, and operators' orders.
+//! The cluster port listener: Raft frames from members, join requests and operator commands.
 //!
-//! Guards: strangers get a few seconds and threads (`handshakes.rs`), and no answer but to an invitation or the shared secret.
+//! Guards: unauthenticated peers get only a few seconds and threads (`handshakes.rs`). They are
+//! refused unless they present an invitation or the shared secret.
 
 use std::io;
 use std::net::{TcpListener, TcpStream};
@@ -25,22 +26,23 @@ use super::transfer::Transfer;
 use super::{chaos, health, members, orders, shared_secret, shutdown, words};
 use crate::status::Cluster as _;
 
-/// For whoever is not known yet.
+/// Socket timeout while the peer is not authenticated.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// A node that receives a snapshot may wait for its disk, but not for ever: the leader keeps tables for it.
+/// A node that receives a snapshot may stall on its disk, but not indefinitely: the leader pins
+/// tables for it.
 const STALL_MAX: Duration = Duration::from_secs(3600);
-pub(super) const NO_MEMBER: &str = "this node is no member of the cluster";
+pub(super) const NO_MEMBER: &str = "this node is not a member of the cluster";
 
 /// Runs an administrative command that a follower forwards for a client, and returns the reply.
 pub type Admin = fn(&Node, &Value) -> Value;
 
-/// How long reads and writes may wait.
+/// Sets the read and write timeouts.
 pub fn set_patience(stream: &TcpStream, patience: Option<Duration>) -> io::Result<()> {
     stream.set_read_timeout(patience)?;
     stream.set_write_timeout(patience)
 }
 
-/// Answer from now on, as long as the process lives.
+/// Accepts connections on background threads until the process exits.
 pub fn open(listeners: Vec<TcpListener>, node: &Arc<Node>, admin: Admin) -> Result<(), Failure> {
     let handshakes = Arc::<Handshakes>::default();
     for listener in listeners {
@@ -48,7 +50,7 @@ pub fn open(listeners: Vec<TcpListener>, node: &Arc<Node>, admin: Admin) -> Resu
         let accept = move || {
             for stream in listener.incoming() {
                 let Ok(stream) = stream else {
-                    // Out of descriptors, for one.
+                    // For example, the process is out of file descriptors.
                     thread::sleep(Duration::from_millis(100));
                     continue;
                 };
@@ -56,7 +58,7 @@ pub fn open(listeners: Vec<TcpListener>, node: &Arc<Node>, admin: Admin) -> Resu
             }
         };
         let started = thread::Builder::new().name("corering-door".to_owned()).spawn(accept);
-        started.map_err(|error| Failure::new(exit::UNSUPPORTED, format!("no thread for other nodes: {error}")))?;
+        started.map_err(|error| Failure::new(exit::UNSUPPORTED, format!("cannot start the cluster port thread: {error}")))?;
     }
     Ok(())
 }
@@ -70,7 +72,7 @@ fn greet(stream: TcpStream, node: &Arc<Node>, handshakes: &Arc<Handshakes>, admi
         of_thread.end(id);
         let answered = heard.and_then(|(stream, key, wish)| answer(stream, &key, &wish, &node, admin));
         if let Err(error) = answered {
-            tracing::debug!(client.address = %peer, "a connection of another node ended: {error}");
+            tracing::debug!(client.address = %peer, "cluster port connection closed: {error}");
         }
     };
     if thread::Builder::new().name("corering-from".to_owned()).spawn(answer).is_err() {
@@ -111,7 +113,7 @@ fn answer(mut stream: Incoming, key: &Fingerprint, wish: &Value, node: &Arc<Node
             let status = node.group.status();
             let moved = match about {
                 Some(about) if status.leader == Some(status.id) => members::move_to(&*node.group, &about),
-                _ => Err("this node does not lead".to_owned()),
+                _ => Err("this node is not the leader".to_owned()),
             };
             words::say(&mut stream, &moved.map_or_else(|why| json!({ "wait": why }), |()| json!({})))
         }
@@ -142,13 +144,14 @@ fn answer(mut stream: Incoming, key: &Fingerprint, wish: &Value, node: &Arc<Node
     }
 }
 
-/// The engine that sends a snapshot, and the progress of that.
+/// The engine that sends a snapshot, and the transfer's progress.
 type Sender = (Client, Arc<Transfer>);
 
-/// What a node hears that wants to join, and by whom its copy is filled; if by none, the answer names the node to ask.
+/// Validates a join request. Returns the snapshot's sender and the reply. A follower returns no
+/// sender, and its reply redirects to the leader.
 fn judge(key: &Fingerprint, wish: &Value, node: &Node) -> Result<(Option<Sender>, Value), Value> {
     const OLD: &str =
-        "the invitation is of another cluster, or older than an hour: `corering cluster invite` prints another";
+        "the invitation is for another cluster or is older than one hour: run `corering cluster invite` for a new one";
     if node.book.removals().contains(key) {
         return Err(json!({ "refused": super::join::REMOVED }));
     }
@@ -156,8 +159,8 @@ fn judge(key: &Fingerprint, wish: &Value, node: &Node) -> Result<(Option<Sender>
         return Err(json!({ "refused": OLD }));
     }
     let about = wish.get("about").and_then(About::from_json).filter(|about| about.key == *key);
-    let about = about.ok_or_else(|| json!({ "refused": "a node says who it is when it joins" }))?;
-    let (status, wait) = (node.group.status(), || json!({ "wait": "no node leads now" }));
+    let about = about.ok_or_else(|| json!({ "refused": "the join request has no valid node description" }))?;
+    let (status, wait) = (node.group.status(), || json!({ "wait": "the cluster has no leader" }));
     let leader = members::leader(&status).ok_or_else(wait)?;
     if leader.id != status.id {
         let leader = About::of(leader).ok_or_else(wait)?;
@@ -168,13 +171,13 @@ fn judge(key: &Fingerprint, wish: &Value, node: &Node) -> Result<(Option<Sender>
     let required = node.book.access.get().protection();
     let shortfall = Protection::from_json(&wish["protection"]).and_then(|offered| offered.shortfall(required));
     if let Some(what) = shortfall.filter(|_| number.is_none()) {
-        tracing::warn!("the node at {} may not join: it {what}", about.clients);
+        tracing::warn!("rejected the join request of the node at {}: it {what}", about.clients);
         let advice = "start it with the same `requirepass`, users and TLS settings as the other nodes";
         return Err(json!({ "refused": format!("this node {what}, unlike the cluster: {advice}") }));
     }
     let number = number.unwrap_or_else(|| node.next_number());
     let peers: Vec<Value> = status.members.iter().filter_map(About::of).map(|about| about.to_json()).collect();
-    tracing::info!("the node at {} joins: it is filled", about.clients);
+    tracing::info!("the node at {} is joining: starting the snapshot transfer", about.clients);
     let transfer = node.begin_transfer(number, about.clients);
     let answer = json!({
         "secret": hex(&node.book.first_secret),

@@ -1,9 +1,14 @@
-//! Prepares a node for being stopped: it gives up the lead, and its vote goes to a spare node.
+//! Drains a node before it is stopped: it transfers leadership, and a spare learner replaces it as
+//! a voter.
 //!
-//! Guards: the voters that stay are a majority, and each has answered since the order came. A drained node counts as stopped.
-//! A vote is replaced, never dropped. Without a spare the other two are needed either way, and a node that kept its vote can restore the
-//! majority if one of them is lost meanwhile.
-//! The mark is in the list of members, so every leader knows it. The node removes it at its next start (`join::tell_place`).
+//! Guards: the remaining voters are a quorum, and each has responded since the command arrived. A
+//! drained node counts as stopped.
+//!
+//! A voter is replaced, never just dropped. Without a spare the other two are needed either way,
+//! and a node that kept its vote can restore the quorum if one of them is lost meanwhile.
+//!
+//! The drained flag is in the member list, so every leader knows it. The node clears it at its next
+//! start (`join::announce_node_info`).
 
 use std::sync::Arc;
 
@@ -19,11 +24,12 @@ fn marked(member: &Member, is_drained: bool) -> Member {
     Member { about: about.unwrap_or_else(|| member.about.clone()), ..member.clone() }
 }
 
-/// The members once `target` is drained, or why that is unsafe. `whole`: the copies that answer and have everything.
+/// Returns the membership after draining `target`, or why that is unsafe. `caught_up` lists the
+/// replicas that respond and are up to date.
 fn plan(members: &Members, whole: &[CopyId], target: &Member) -> Result<Members, String> {
     let number = target.node;
     if !whole.contains(&target.id) {
-        return Err(format!("node {number} does not answer, or is behind: no majority relies on it"));
+        return Err(format!("node {number} is unresponsive or lagging: the quorum does not depend on it"));
     }
     let stays = |member: &Member| member.id != target.id && whole.contains(&member.id) && !is_drained(member);
     let is_spare = |member: &&Member| target.votes && !member.votes && may_vote(member) && stays(member);
@@ -35,12 +41,12 @@ fn plan(members: &Members, whole: &[CopyId], target: &Member) -> Result<Members,
     let next: Members = members.iter().map(after).collect();
     let voters: Vec<&Member> = next.iter().filter(|member| member.votes).collect();
     if target.votes && voters.len() < 3 {
-        return Err(format!("writes would stop without node {number}: fewer than three nodes vote"));
+        return Err(format!("writes would stop without node {number}: there are fewer than three voters"));
     }
     let missing: Vec<&&Member> = voters.iter().filter(|voter| !stays(voter)).collect();
     if target.votes && 2 * missing.len() >= voters.len() {
         let cause = |other: &&Member| {
-            let what = if is_drained(other) { "is drained" } else { "does not answer, or is behind" };
+            let what = if is_drained(other) { "is drained" } else { "is unresponsive or lagging" };
             format!("node {} {what}", other.node)
         };
         let causes: Vec<String> = missing.into_iter().filter(|voter| voter.id != target.id).map(cause).collect();
@@ -49,7 +55,8 @@ fn plan(members: &Members, whole: &[CopyId], target: &Member) -> Result<Members,
     Ok(next)
 }
 
-/// Drains the node of this name. A leader that is named hands over, and has the order given again to its heir.
+/// Drains the named node. If that is the leader, it transfers leadership, and the operator's tool
+/// repeats the command at the new leader.
 pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
     let (status, whole) = members::whole(node)?;
     let target = members::find(&status, name).map_err(Refusal::Refused)?;
@@ -57,51 +64,52 @@ pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
     let number = target.node;
     if target.id == status.id {
         let heir = hand_over::best_heir(&status, node.failover).filter(|heir| !is_drained(heir));
-        let heir = heir.ok_or_else(|| Refusal::Refused(format!("no other node can take the lead from {number}")))?;
+        let heir = heir.ok_or_else(|| Refusal::Refused(format!("no other node can take over leadership from node {number}")))?;
         hand_over::run(node, heir.id);
-        return Err(Refusal::Wait(format!("node {number} hands the lead over")));
+        return Err(Refusal::Wait(format!("node {number} is transferring leadership")));
     }
     replace(node, &status.members, &next)?;
-    // The node must have its mark to remove it at its next start, and the change of voters must have ended.
+    // The node must have the flag to clear it at its next start, and the membership change must be
+    // complete.
     if !members::whole(node)?.1.contains(&target.id) {
         return Err(Refusal::Wait(format!("node {number} has not acknowledged that it is drained")));
     }
     let gained = next.iter().zip(&status.members).find(|(after, before)| after.votes && !before.votes);
     let vote = match gained {
-        Some((spare, _)) => format!(" Node {} votes in its place.", spare.node),
-        None if target.votes => " No node can take its vote: until it is back, stop no other.".to_owned(),
+        Some((spare, _)) => format!(" Node {} replaces it as a voter.", spare.node),
+        None if target.votes => " No node can replace it as a voter: do not stop another node until it is back.".to_owned(),
         None => String::new(),
     };
     tracing::info!("node {number} is drained");
     Ok(format!("Node {number} is drained and may be stopped.{vote}"))
 }
 
-/// Ends the drain of a node without a restart.
+/// Cancels the drain of a node without a restart.
 pub fn resume(node: &Node, name: &str) -> Result<String, Refusal> {
     let status = node.group.status();
     let target = members::find(&status, name).map_err(Refusal::Refused)?;
     let after = |member: &Member| if member.id == target.id { marked(member, false) } else { member.clone() };
     replace(node, &status.members, &status.members.iter().map(after).collect())?;
-    tracing::info!("node {} is not drained any more", target.node);
-    Ok(format!("Node {} is not drained any more.", target.node))
+    tracing::info!("node {} is no longer drained", target.node);
+    Ok(format!("Node {} is no longer drained.", target.node))
 }
 
-/// Has the members changed, unless they are no longer those that were judged.
+/// Changes the membership to `next`, unless it no longer equals `expected`.
 fn replace(node: &Node, judged: &Members, next: &Members) -> Result<(), Refusal> {
     let changed = members::change(&*node.group, |status| {
-        if status.members == *judged { Ok(next.clone()) } else { Err("the members have just changed".to_owned()) }
+        if status.members == *judged { Ok(next.clone()) } else { Err("the membership has just changed".to_owned()) }
     });
     changed.map(drop).map_err(Refusal::Wait)
 }
 
-/// A drained node that has won an election passes the lead on, if another node can take it.
+/// Transfers leadership if this node won an election while drained and another node can take over.
 pub fn pass_lead_on(node: &Arc<Node>) {
     let status = node.group.status();
     if members::leader(&status).is_some_and(|leader| leader.id == status.id && is_drained(leader))
         && let Some(heir) = hand_over::best_heir(&status, node.failover).filter(|heir| !is_drained(heir))
         && let Err(why) = hand_over::begin(node, heir.id)
     {
-        tracing::warn!("this node is drained, and keeps the lead: {why}");
+        tracing::warn!("this node is drained but remains the leader: {why}");
     }
 }
 
@@ -111,7 +119,8 @@ mod tests {
 
     use super::*;
 
-    /// A letter for each node: `v` votes, `f` follows, `r` is a reader, in capitals if it is drained. Node 0 is to be drained.
+    /// One letter per node: `v` voter, `f` learner, `r` reader. Upper case means drained. Node 0 is
+    /// the one to drain.
     fn planned(nodes: &str, silent: &[u64]) -> Result<String, String> {
         let member = |(letter, id): (char, u16)| {
             let is_drained = letter.is_uppercase();
@@ -140,7 +149,7 @@ mod tests {
             ("vvvr", &[], "Vvvf"),
             ("fv", &[], "Fv"),
         ] {
-            assert_eq!(planned(nodes, silent).as_deref(), Ok(after), "{nodes}, silent: {silent:?}");
+            assert_eq!(planned(nodes, silent).as_deref(), Ok(after), "{nodes}, unresponsive: {silent:?}");
         }
     }
 
@@ -151,12 +160,12 @@ mod tests {
             ("vf", &[], "fewer than three"),
             ("vv", &[], "fewer than three"),
             ("vVv", &[], ": node 1 is drained"),
-            ("vvv", &[2], ": node 2 does not answer"),
-            ("vvvf", &[2, 3], ": node 2 does not answer"),
-            ("vvv", &[0], "node 0 does not answer"),
+            ("vvv", &[2], ": node 2 is unresponsive"),
+            ("vvvf", &[2, 3], ": node 2 is unresponsive"),
+            ("vvv", &[0], "node 0 is unresponsive"),
         ] {
             let refused = planned(nodes, silent).unwrap_err();
-            assert!(refused.contains(cause), "{nodes}, silent: {silent:?}: {refused}");
+            assert!(refused.contains(cause), "{nodes}, unresponsive: {silent:?}: {refused}");
         }
     }
 }

@@ -1,7 +1,8 @@
-//! Gives the lead to another node without an error for clients.
+//! Leadership transfer without errors for clients.
 //!
-//! Guards: clients get their answers and are disconnected before the hand-over begins. A leader that hands over has no lease and takes no
-//! entries, so it would refuse their reads and leave their writes undecided.
+//! Guards: clients get their replies and are disconnected before the transfer starts. During a
+//! transfer the leader has no lease and accepts no proposals, so it would reject their reads and
+//! leave the outcome of their writes unknown.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -15,39 +16,42 @@ use super::node::Node;
 
 const RETRY: Duration = Duration::from_millis(5);
 
-/// Answers the requests that this node has taken, and disconnects their clients. They are not served again in this term.
+/// Replies to the requests that this node has accepted and disconnects the clients. The node serves
+/// no more clients in this term.
 pub type Release = Box<dyn FnOnce() + Send>;
 
-/// The other voters that were heard within half of `failover`. The group hands the lead to no other node.
+/// The other voters that responded within half of `failover`. Raft transfers leadership to no other
+/// node.
 fn heirs(status: &Status, failover: Duration) -> impl Iterator<Item = &Member> {
     let is_heard = move |id| members::silent(status, id).is_some_and(|time| time < failover / 2);
     status.members.iter().filter(move |member| member.votes && member.id != status.id && is_heard(member.id))
 }
 
-/// The node that is best prepared to lead; a drained one only if there is no other.
+/// The best candidate for leadership. A drained node is chosen only if there is no other.
 pub fn best_heir(status: &Status, failover: Duration) -> Option<&Member> {
     heirs(status, failover).max_by_key(|member| {
         (!is_drained(member), members::matched(status, member.id), Reverse(members::silent(status, member.id)))
     })
 }
 
-/// Begins to give the lead to the node of this name.
+/// Starts a leadership transfer to the named node.
 pub fn to_named(node: &Arc<Node>, name: &str) -> Result<(), String> {
     let status = node.group.status();
     let heir = members::find(&status, name)?;
     if heir.id == status.id {
-        return Err("that node leads already".to_owned());
+        return Err("that node is already the leader".to_owned());
     }
     if is_drained(heir) {
-        return Err(format!("node {} is drained: `corering cluster resume` ends that", heir.node));
+        return Err(format!("node {} is drained: run `corering cluster resume` first", heir.node));
     }
     if heirs(&status, node.failover).all(|other| other.id != heir.id) {
-        return Err(format!("node {} cannot lead: it has no vote, or does not answer", heir.node));
+        return Err(format!("node {} cannot become the leader: it is not a voter or does not respond", heir.node));
     }
     begin(node, heir.id)
 }
 
-/// Hands over on a thread of its own, since the caller may be one of the clients that are waited for.
+/// Starts the transfer on a new thread, because the caller may be one of the clients that it waits
+/// for.
 pub fn begin(node: &Arc<Node>, heir: CopyId) -> Result<(), String> {
     let node = Arc::clone(node);
     let hand_over = move || {
@@ -55,12 +59,14 @@ pub fn begin(node: &Arc<Node>, heir: CopyId) -> Result<(), String> {
         run(&node, heir);
     };
     let started = std::thread::Builder::new().name("corering-heir".to_owned()).spawn(hand_over);
-    started.map(drop).map_err(|error| format!("no thread for the hand-over: {error}"))
+    started.map(drop).map_err(|error| format!("cannot start the leadership transfer thread: {error}"))
 }
 
-/// Releases the clients, then gives the lead to `heir`, or to another voter if that one is lost meanwhile.
+/// Releases the clients, then transfers leadership to `successor`, or to another voter if that one
+/// is lost meanwhile.
 ///
-/// The caller holds [`Node::orders`], so the other voters stay. Either one of them answers, or the lead ends for lack of a majority.
+/// The caller holds [`Node::operator_lock`], so the other voters remain. Either one of them
+/// responds, or the leader steps down for lack of a quorum.
 pub fn run(node: &Node, heir: CopyId) {
     let status = node.group.status();
     let is_voter = |member: &Member| member.id == heir && member.votes;

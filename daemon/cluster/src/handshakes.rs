@@ -1,6 +1,7 @@
 //! Connections at the cluster port that have not yet sent their request.
 //!
-//! Guards: slow peers cannot keep members out. When there are too many, the oldest is closed for the newest.
+//! Guards: slow peers cannot lock members out. At the limit, the oldest connection is closed to
+//! admit the newest.
 
 use std::collections::VecDeque;
 use std::io;
@@ -10,7 +11,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 const PENDING_MAX: usize = 64;
-/// For the whole handshake. A socket's timeout holds for each call, so a byte a second would never reach it.
+/// Time limit for the whole handshake. A socket timeout applies to each call, so a peer that sends
+/// one byte per second would never reach it.
 const DEADLINE: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
@@ -23,7 +25,8 @@ struct State {
 }
 
 impl Handshakes {
-    /// Registers a connection and closes those that are overdue. Health checks of the other nodes come every second.
+    /// Registers a connection and closes overdue ones. The other nodes' health checks call this
+    /// every second.
     pub fn begin(&self, stream: &TcpStream) -> io::Result<u64> {
         let (stream, mut state) = (stream.try_clone()?, self.0.lock());
         while let Some((_, began, oldest)) = state.pending.front()
@@ -31,7 +34,8 @@ impl Handshakes {
         {
             let peer = oldest.peer_addr().map_or_else(|_| String::new(), |peer| peer.to_string());
             tracing::warn!(client.address = %peer, "closed a connection to the cluster port: its handshake is too slow");
-            // Its thread notices. It fails only if the peer has gone already.
+            // This wakes the connection's thread. It fails only if the peer has already
+            // disconnected.
             let _ = oldest.shutdown(Shutdown::Both);
             state.pending.pop_front();
         }

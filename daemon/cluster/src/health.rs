@@ -1,7 +1,7 @@
 //! Health checks between all pairs of nodes. They need no leader.
 //!
-//! A check exchanges greetings (`book.rs`), the list of removals and the addresses of the other nodes. It tells a node
-//! that it was removed, and it finds out why a node cannot be reached.
+//! A check exchanges greetings (`peers.rs`), the list of removals and the addresses of the other
+//! nodes. It notifies a node of its removal, and it finds out why a node is unreachable.
 
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
 
@@ -43,7 +43,7 @@ fn note_message(node: &Node, from: &Fingerprint, message: &Value) {
     }
 }
 
-/// The reply to a check by the node with this key.
+/// Returns the reply to a health check from the node with this key.
 pub(super) fn answer(node: &Node, key: &Fingerprint, request: &Value) -> Value {
     if was_removed(node, key, request) {
         return json!({ "removed": true });
@@ -52,11 +52,12 @@ pub(super) fn answer(node: &Node, key: &Fingerprint, request: &Value) -> Value {
         return Refusal::Wait(NO_MEMBER.to_owned()).to_json();
     }
     note_message(node, key, request);
-    // The request may have brought the news.
+    // The request itself may have reported the removal.
     if node.book.removals().contains(key) { json!({ "removed": true }) } else { message(node, key) }
 }
 
-/// A leader of an older release records no removal. So a confirmed leader also judges by its member list.
+/// A leader of an older release records no removals. So a confirmed leader also checks its member
+/// list.
 fn was_removed(node: &Node, key: &Fingerprint, request: &Value) -> bool {
     let book = &node.book;
     book.removals().contains(key)
@@ -83,11 +84,11 @@ pub(super) fn check(node: &Node, other: &About) {
     }
 }
 
-/// Checks all other nodes at once, and waits for the results.
+/// Checks all other nodes in parallel and waits for the results.
 pub(super) fn check_all(node: &Node) {
     std::thread::scope(|scope| {
         for (_, other) in node.book.others() {
-            // The periodic check makes up for a thread that cannot be started.
+            // If the thread cannot be started, the periodic check covers this node.
             let _ = std::thread::Builder::new().spawn_scoped(scope, move || check(node, &other));
         }
     });
@@ -96,7 +97,7 @@ pub(super) fn check_all(node: &Node) {
 fn exchange(node: &Node, address: &str, key: &Fingerprint) -> io::Result<()> {
     let mut stream = node.book.open(address, key, CONNECT_TIMEOUT)?;
     let request = message(node, key);
-    // It may have been removed during the handshake, and must not get the new secret.
+    // The node may have been removed during the handshake, and must not get the new secret.
     if node.book.removals().contains(key) {
         return Ok(());
     }
@@ -111,17 +112,18 @@ fn exchange(node: &Node, address: &str, key: &Fingerprint) -> io::Result<()> {
 
 fn cause(error: &io::Error) -> String {
     match error.kind() {
-        // A socket's timeout, as opposed to the other node's reply.
+        // A socket timeout, as opposed to a `wait` reply from the peer.
         ErrorKind::WouldBlock if error.raw_os_error().is_some() => {
             format!("it accepts connections, but does not reply within {CONNECT_TIMEOUT:?}")
         }
-        ErrorKind::WouldBlock => format!("it replies: {error}"),
+        ErrorKind::WouldBlock => format!("it replied: {error}"),
         ErrorKind::InvalidData => format!("another program or node is at its address ({error})"),
         _ => error.to_string(),
     }
 }
 
-/// Finds out which member is at `address`. With it, nodes that have all moved find each other again.
+/// Finds out which member is at `address`. This lets nodes find each other after all of them have
+/// moved.
 pub(super) fn check_seed(node: &Node, address: &str) {
     let meet = || {
         let stream = connect(address, CONNECT_TIMEOUT)?;
@@ -135,7 +137,8 @@ pub(super) fn check_seed(node: &Node, address: &str) {
     }
 }
 
-/// Whether this key is that of a legacy leader whose protection matters here and is not known for this term.
+/// Whether this key belongs to a legacy leader whose protection matters here and is unknown for
+/// this term.
 pub(super) fn needs_probe(node: &Node, key: &Fingerprint) -> bool {
     let (peer, status) = (node.book.peer(key), node.group.status());
     peer.is_legacy
@@ -144,7 +147,8 @@ pub(super) fn needs_probe(node: &Node, key: &Fingerprint) -> bool {
         && Protection::default().shortfall(node.book.access.get().protection()).is_some()
 }
 
-/// What a legacy leader requires, judged by its reply to a plain `PING`. What that cannot show is assumed to be there.
+/// Infers a legacy leader's protection from its reply to a plain `PING`. Protection that the reply
+/// cannot show is assumed to be present.
 fn probe_client_port(address: &str) -> Option<Protection> {
     let mut stream = connect(address, CONNECT_TIMEOUT).ok()?;
     set_patience(&stream, Some(CONNECT_TIMEOUT)).ok()?;

@@ -1,6 +1,8 @@
-//! What a node keeps of itself, in the file `node` of its directory: the key by which others know it, and the secret of its cluster.
+//! The node's identity, stored in the file `node` of its directory: its private key and the cluster
+//! secret.
 //!
-//! Guards: the file is readable for its owner alone, and is there whole or not at all. A node has the same key for ever.
+//! Guards: only the owner can read the file, and it is replaced atomically. A node's key never
+//! changes.
 
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -23,14 +25,14 @@ pub type Secret = [u8; 32];
 pub struct Identity {
     /// The private key, as PKCS #8.
     pub key: Vec<u8>,
-    /// All nodes of the cluster have it. It makes invitations until the first removal.
+    /// Shared by all nodes of the cluster. It signs invitations until the first removal.
     pub secret: Secret,
-    /// Nodes that can fill this one's copy. There are some once it was invited.
+    /// Nodes from which this one can request a snapshot. Empty until the node is admitted.
     pub peers: Vec<About>,
-    /// The copy that is there is of no use any more.
+    /// The local replica is unusable and must be rebuilt.
     pub is_left_behind: bool,
     pub removals: Removals,
-    /// This node was told that it is no member any more.
+    /// This node was notified of its removal from the cluster.
     pub is_removed: bool,
 }
 
@@ -46,24 +48,24 @@ pub fn unhex(text: &str) -> Option<Vec<u8>> {
 
 pub fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
-    rand::fill(&mut bytes).expect("the kernel's random source cannot fail once the machine has started");
+    rand::fill(&mut bytes).expect("the kernel's random source cannot fail after boot");
     bytes
 }
 
-/// A private key, as PKCS #8.
+/// Generates a private key, as PKCS #8.
 pub fn new_key() -> io::Result<Vec<u8>> {
     let key = Ed25519KeyPair::generate_pkcs8(&SystemRandom::new());
-    key.map(|key| key.as_ref().to_vec()).map_err(|_| io::Error::other("no key can be made"))
+    key.map(|key| key.as_ref().to_vec()).map_err(|_| io::Error::other("cannot generate a node key"))
 }
 
 impl Identity {
-    /// The identity of a directory; a new one, which is saved, if it has none.
+    /// Loads the directory's identity. Creates and saves one if there is none.
     pub fn of(dir: &Path) -> Result<Identity, Failure> {
         let path = dir.join(NODE_FILE);
         let failed = |error: io::Error| Failure::new(exit::DISK, format!("{}: {error}", path.display()));
         match std::fs::read(&path) {
             Ok(bytes) => Identity::parse(&bytes)
-                .ok_or_else(|| Failure::new(exit::DAMAGED, format!("{} holds no key of a node", path.display()))),
+                .ok_or_else(|| Failure::new(exit::DAMAGED, format!("{} does not contain a valid node key", path.display()))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let key = new_key().map_err(failed)?;
                 let identity = Identity {
@@ -81,9 +83,9 @@ impl Identity {
         }
     }
 
-    /// What the node shows others, and knows them by.
+    /// The TLS configuration for connections between nodes.
     pub fn secure(&self) -> Result<Secure, Failure> {
-        Secure::new(&self.key).map_err(|error| Failure::new(exit::DAMAGED, format!("the node's key: {error}")))
+        Secure::new(&self.key).map_err(|error| Failure::new(exit::DAMAGED, format!("invalid node key: {error}")))
     }
 
     fn parse(bytes: &[u8]) -> Option<Identity> {

@@ -1,12 +1,13 @@
-//! Invitations: the text behind `--join`, `ADDRESS:PORT/SECRET`.
+//! Invitations (join tokens): the value of `--join`, `ADDRESS:PORT/SECRET`.
 //!
 //! ```text
-//!  0             16       24    40
-//!  | fingerprint | until | seal |       the secret, written in hexadecimal digits
+//!     0             16       24    40
+//!     | fingerprint | expiry | MAC |       the secret, in hexadecimal
 //! ```
 //!
-//! The fingerprint says which node is meant, so that nobody else can answer. The seal is made with the latest secret of the cluster (`removals.rs`), so any node of it
-//! can judge an invitation, and nobody has to remember one. `until` is in seconds since 1970.
+//! The fingerprint identifies the inviting node, so that no other can impersonate it. The MAC uses
+//! the cluster's latest secret (`removals.rs`), so any node can validate an invitation and none has
+//! to store it. `expiry` is in seconds since 1970.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -15,18 +16,18 @@ use aws_lc_rs::{constant_time, hmac};
 use super::identity::{Secret, hex, unhex};
 use super::secure::Fingerprint;
 
-/// How long an invitation is good for.
+/// How long an invitation is valid.
 pub(super) const GOOD_FOR: Duration = Duration::from_secs(3600);
 const KEY_LEN: usize = 16;
 const LEN: usize = 40;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Invitation {
-    /// Host and port of the node that invites.
+    /// Host and port of the inviting node.
     pub address: String,
-    /// What its fingerprint begins with.
+    /// A prefix of its fingerprint.
     pub key: [u8; KEY_LEN],
-    /// What it is shown.
+    /// The expiry and MAC, which the joining node presents to it.
     pub ticket: String,
 }
 
@@ -42,25 +43,25 @@ fn seal(secret: &Secret, until: [u8; 8]) -> [u8; 16] {
     seal
 }
 
-/// What is shown to a node of the cluster. Nodes make it themselves, once they have the secret.
+/// Creates a ticket to present to a cluster node. Nodes that have the secret create their own.
 pub fn ticket(secret: &Secret) -> String {
     let until = (now_s() + GOOD_FOR.as_secs()).to_le_bytes();
     hex(&until) + &hex(&seal(secret, until))
 }
 
-/// The text of a new invitation by the node at `address`.
+/// Creates the text of an invitation from the node at `address`.
 pub fn invite(address: &str, key: &Fingerprint, secret: &Secret) -> String {
     format!("{address}/{}{}", hex(&key[..KEY_LEN]), ticket(secret))
 }
 
-/// Whether the ticket is one of this cluster, and good yet.
+/// Whether the ticket belongs to this cluster and has not expired.
 pub fn is_good(ticket: &str, secret: &Secret) -> bool {
     let Some(bytes) = unhex(ticket).filter(|bytes| bytes.len() == LEN - KEY_LEN) else { return false };
     let Some((until, shown)) = bytes.split_first_chunk::<8>() else { return false };
     constant_time::verify_slices_are_equal(shown, &seal(secret, *until)).is_ok() && now_s() < u64::from_le_bytes(*until)
 }
 
-/// Whether it is a host and a port.
+/// Whether `text` has the form `host:port`.
 pub fn is_address(text: &str) -> bool {
     text.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok())
 }

@@ -1,6 +1,8 @@
-//! How a directory becomes a node's: as the first of a new cluster, or filled by the node that leads one.
+//! Cluster bootstrap and joining: a directory becomes the first node of a new cluster, or receives
+//! a snapshot from the leader of an existing one.
 //!
-//! Crash leaves: an ordinary database; or a directory that knows its cluster, and is filled at the next start; or a node.
+//! Crash leaves: a standalone database; or a directory that knows its cluster and requests a
+//! snapshot at the next start; or a complete node.
 
 use std::io;
 use std::net::{IpAddr, UdpSocket};
@@ -38,7 +40,8 @@ use super::shared_secret::SharedSecret;
 use super::transfer::Transfer;
 use super::{members, words};
 
-/// How long a node tries to join: the one that invited it may be starting, or the cluster may be without a leader.
+/// How long a node tries to join. The inviting node may be starting, or the cluster may have no
+/// leader.
 const TRIES: Duration = Duration::from_secs(20);
 const PATIENCE: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(200);
@@ -46,10 +49,11 @@ const PAUSE: Duration = Duration::from_millis(200);
 pub const REMOVED: &str = "this node was removed from its cluster. To add it again, start it with an empty directory \
     and a new invitation (`corering cluster invite`). To serve its old data separately, run `corering cluster alone`";
 
-/// Where others find this node, and as what.
+/// The addresses and role that this node advertises to the others.
 #[derive(Clone, Debug)]
 pub struct Addresses {
-    /// `None`: the settings do not say; the address by which this machine reaches others is taken.
+    /// `None` if the settings name no host. The local address of a connection to another node is
+    /// used then.
     pub host: Option<String>,
     pub port: u16,
     pub cluster_port: u16,
@@ -58,7 +62,7 @@ pub struct Addresses {
 
 impl Addresses {
     fn host(&self) -> Result<&str, Failure> {
-        let missing = "other nodes need an address of this one: run `corering cluster start --host ADDRESS` with an \
+        let missing = "other nodes need this node's address: run `corering cluster start --host ADDRESS` with an \
             address of this machine that they can reach, or set `announce`";
         self.host.as_deref().ok_or_else(|| Failure::usage(missing))
     }
@@ -75,27 +79,27 @@ impl Addresses {
     }
 }
 
-/// Whether the directory is a node's, be its copy whole or not.
+/// Whether the directory belongs to a cluster node, even if its replica is incomplete.
 pub fn is_node(dir: &Path) -> Result<bool, Failure> {
     Ok(dir.join(MEMBER_FILE).exists() || dir.join(NODE_FILE).exists() && !Identity::of(dir)?.peers.is_empty())
 }
 
-/// Refuses a directory that must not be started as a node. Changes nothing in it.
+/// Rejects a directory that must not be started as a node. Does not modify it.
 pub fn check_directory(dir: &Path) -> Result<(), Failure> {
     if is_node(dir)? {
         return if Identity::of(dir)?.is_removed { Err(Failure::usage(REMOVED)) } else { Ok(()) };
     }
     if dir.join(SUPERBLOCK_FILE).exists() {
         return Err(Failure::usage(format!(
-            "{} holds a database that belongs to no cluster, as after `corering cluster alone`. To serve it, remove the \
-             setting `join`. To join a cluster, give this node another, empty directory; this one may be the last copy",
+            "{} holds a standalone database, for example after `corering cluster alone`. To serve it, remove the setting \
+             `join`. To join a cluster, give this node another, empty directory; this one may be the last copy of the data",
             dir.display()
         )));
     }
     Ok(())
 }
 
-/// Whether there is no copy that can follow: it has to be filled by another node.
+/// Whether the directory has no usable replica and needs a snapshot from another node.
 pub fn must_join(dir: &Path) -> Result<bool, Failure> {
     if !dir.join(NODE_FILE).exists() {
         return Ok(true);
@@ -104,7 +108,7 @@ pub fn must_join(dir: &Path) -> Result<bool, Failure> {
     Ok(Identity::of(dir)?.is_left_behind || !has_copy(&host)?)
 }
 
-/// All nodes of a cluster have the same number for it.
+/// Derives the cluster id, which is the same on all nodes.
 fn cluster_id(secret: &Secret) -> u64 {
     let id = digest(&SHA256, &[b"cluster".as_slice(), secret].concat());
     id.as_ref().first_chunk().map_or(1, |bytes| u64::from_le_bytes(*bytes))
@@ -114,14 +118,14 @@ fn new_id() -> CopyId {
     CopyId(u64::from_le_bytes(random()).max(1))
 }
 
-/// The text by which others join the cluster that this directory is to found.
+/// The invitation for the cluster that this directory is about to bootstrap.
 pub fn first_invitation(dir: &Path, addresses: &Addresses) -> Result<String, Failure> {
     let identity = Identity::of(dir)?;
     let about = addresses.about(addresses.host()?, &identity.secure()?);
     Ok(invite(&about.nodes, &about.key, &identity.secret))
 }
 
-/// Make the database of a directory, which is closed, the first copy of a new cluster.
+/// Makes the closed database in `dir` the first replica of a new cluster.
 pub fn found(dir: &Path, addresses: &Addresses) -> Result<(), Failure> {
     let identity = Identity::of(dir)?;
     let about = addresses.about(addresses.host()?, &identity.secure()?);
@@ -142,13 +146,14 @@ fn check_empty(dir: &Path) -> Result<(), Failure> {
             .is_some_and(|name| MAY_BE_THERE.contains(&name) || corering_engine::layout::is_file_system_name(name))
         {
             let (dir, name) = (dir.display(), name.display());
-            return Err(Failure::usage(format!("{dir} has {name}: a node that joins begins with an empty directory")));
+            return Err(Failure::usage(format!("{dir} contains {name}: a joining node needs an empty directory")));
         }
     }
     Ok(())
 }
 
-/// Say that the directory is being filled. The engine does so itself in an empty one; this has the node's key.
+/// Marks the directory as receiving a snapshot. The engine does that itself in an empty directory,
+/// but this one contains the node's key.
 fn mark(dir: &Path) -> Result<(), Error> {
     let path = dir.join(RESTORING_FILE);
     let is_new = !dir.join(SUPERBLOCK_FILE).exists();
@@ -158,26 +163,27 @@ fn mark(dir: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-/// A node that may be asked to fill this one.
+/// A node from which this one can request a snapshot.
 struct Way {
     address: String,
-    /// What its fingerprint begins with.
+    /// A prefix of its fingerprint.
     key: Vec<u8>,
     ticket: String,
 }
 
 fn parse_invitation(join: &str) -> Result<Invitation, Failure> {
     let wrong =
-        "join: this is no invitation: `corering cluster invite` prints one; an address alone needs cluster-secret-file";
+        "join: invalid invitation: `corering cluster invite` prints one; an address alone needs cluster-secret-file";
     Invitation::parse(join).ok_or_else(|| Failure::usage(wrong))
 }
 
-/// Checks the syntax of the setting `join`. Contacts nobody.
+/// Checks the syntax of the setting `join`, without network access.
 pub fn check_setting(join: &str, shared: Option<&SharedSecret>) -> Result<(), Failure> {
     if shared.is_some() && is_address(join) { Ok(()) } else { parse_invitation(join).map(drop) }
 }
 
-/// The invitation that the setting `join` is, or that the node which it names gives for the shared secret. `None`: the process is to end.
+/// Parses the setting `join` as an invitation, or requests one with the shared secret from the node
+/// that it names. Returns `None` if the process must stop.
 fn invitation_by(
     join: &str,
     shared: Option<&SharedSecret>,
@@ -203,8 +209,8 @@ fn invitation_by(
     Ok(None)
 }
 
-/// Have the copy of this directory filled by the node that leads. `join` and `shared` are for one that does not know the cluster yet.
-/// False: `stops` said meanwhile that the process is to end.
+/// Joins the cluster and receives a snapshot from the leader. `join` and `shared_secret` are for a
+/// directory that does not know its cluster yet. Returns false if `should_stop` interrupted it.
 pub fn join(
     dir: &Path,
     addresses: &Addresses,
@@ -232,15 +238,15 @@ pub fn join(
             Ok((stream, answer)) => match answer.get("ask").and_then(About::from_json) {
                 Some(leader) => {
                     let ticket = way.ticket.clone();
-                    // Of nodes that are gone there may be several.
+                    // Redirects to nodes that are gone may accumulate.
                     ways.truncate(10);
                     ways.insert(0, Way { address: leader.nodes, key: leader.key.to_vec(), ticket });
                     at = 0;
-                    if Instant::now() < until { continue } else { "its nodes do not agree on who leads".to_owned() }
+                    if Instant::now() < until { continue } else { "its nodes disagree about the leader".to_owned() }
                 }
                 None => {
                     let member = learn(&mut identity, &answer, addresses, &secure, &stream).ok_or_else(|| {
-                        Failure::new(exit::DISK, "the node that leads answers in a way that is not known here")
+                        Failure::new(exit::DISK, "cannot parse the leader's reply to the join request")
                     })?;
                     identity.save(dir)?;
                     let began = Instant::now();
@@ -248,7 +254,7 @@ pub fn join(
                         be_filled(dir, member, stream, cluster_id(&identity.secret), Arc::clone(transfer))
                     });
                     if began.elapsed() > TRIES {
-                        // It was under way, and is worth another attempt.
+                        // The transfer made progress, so it is worth another attempt.
                         until = Instant::now() + TRIES;
                     }
                     match filled {
@@ -292,7 +298,8 @@ fn ask(
     set_patience(&stream, Some(PATIENCE))?;
     let mut stream = secure.connect(stream, &way.key)?;
     let about = own(addresses, secure, &stream)?;
-    // A node that was admitted before knows whole keys, and proves that it has the cluster's secrets.
+    // A node that was admitted before has complete fingerprints, and proves that it has the
+    // cluster's secrets.
     let key = way.key.as_slice().try_into().ok();
     let proofs = key.map(|key| identity.removals.proofs(&identity.secret, [&secure.fingerprint, key]));
     let wish = json!({
@@ -304,7 +311,7 @@ fn ask(
     Ok((stream, answer))
 }
 
-/// What others are told of this node.
+/// The description of this node that is sent to the others.
 fn own(addresses: &Addresses, secure: &Secure, stream: &Outgoing) -> io::Result<About> {
     let host = match &addresses.host {
         Some(host) => host.clone(),
@@ -313,7 +320,7 @@ fn own(addresses: &Addresses, secure: &Secure, stream: &Outgoing) -> io::Result<
     Ok(addresses.about(&host, secure))
 }
 
-/// Take in what the leader says; gives the new copy.
+/// Stores the leader's reply in `identity` and returns the new member.
 fn learn(
     identity: &mut Identity,
     answer: &Value,
@@ -330,7 +337,8 @@ fn learn(
     Some(Member { id, node, votes: false, about: own(addresses, secure, stream).ok()?.to_bytes().into() })
 }
 
-/// Tell the others at a start that this node has moved, has another role or version, or that its drain is over. Goes on beside the caller until the leader has heard.
+/// At startup, notifies the other nodes if this one has a new address, role or version, or is no
+/// longer drained. Retries on a background thread until the leader has applied the update.
 pub fn tell_place(node: &Arc<Node>, addresses: &Addresses) {
     let status = node.group.status();
     let Some(known) = members::own(&status).and_then(About::of) else { return };
@@ -350,14 +358,14 @@ pub fn tell_place(node: &Arc<Node>, addresses: &Addresses) {
         while !has_heard(&node, &about) {
             std::thread::sleep(PAUSE);
         }
-        tracing::info!("the other nodes know that this one is back, at {}", about.clients);
+        tracing::info!("the cluster has updated this node's entry; its address is {}", about.clients);
     };
     if let Err(error) = std::thread::Builder::new().name("corering-moved".to_owned()).spawn(tell) {
-        tracing::warn!(%error, "the other nodes may not find this one");
+        tracing::warn!(%error, "cannot announce this node's address; the other nodes may not find it");
     }
 }
 
-/// The address by which this machine reaches another node, as soon as it reaches one.
+/// Waits until another node is reachable and returns the local address of that connection.
 fn await_own_host(node: &Node) -> String {
     loop {
         let local = |(_, other): &(_, About)| {
@@ -379,10 +387,10 @@ fn has_heard(node: &Node, about: &About) -> bool {
     node.book.others().iter().any(|(_, other)| node.book.ask(other, &request).is_ok())
 }
 
-/// Make an ordinary database of a node's directory. The node is stopped, and never comes back.
+/// Converts the directory of a stopped node into a standalone database. The node never rejoins.
 pub fn leave(dir: &Path) -> Result<(), Failure> {
     if !dir.join(NODE_FILE).exists() {
-        return Err(Failure::usage(format!("{} is no node's directory", dir.display())));
+        return Err(Failure::usage(format!("{} is not the directory of a cluster node", dir.display())));
     }
     let _lock = lock(dir)?;
     let options = Options { create_if_missing: false, ..Options::default() };
@@ -393,7 +401,7 @@ pub fn leave(dir: &Path) -> Result<(), Failure> {
     std::fs::remove_file(&node).map_err(|error| Failure::new(exit::DISK, format!("{}: {error}", node.display())))
 }
 
-/// Do something with the directory's engine on a thread that is no shard's.
+/// Runs `work` for the directory on a new thread that belongs to no shard.
 fn on_thread(
     dir: &Path,
     name: &str,

@@ -1,8 +1,10 @@
-//! A node's part in its cluster: its key, the connections to other nodes, joining, and the copy that follows or leads.
+//! Cluster membership for the daemon: node identity, the transport between nodes, joining, and the
+//! local replica as follower or leader.
 //!
-//! Guards: only members talk to each other, known by their keys or by a proof of membership; others may only join or give orders, with an
-//! invitation or the shared secret. All of it is encrypted (TLS 1.3).
-//! Leaves to `server/`: to serve clients, from the copy that leads or by passing them on.
+//! Guards: only members talk to each other, authenticated by key or by a proof of membership.
+//! Others may only join or send operator commands, with an invitation or the shared secret. All
+//! traffic is encrypted (TLS 1.3).
+//! Leaves to `server/`: serving clients at the leader, and relaying them at a follower.
 
 #![deny(unsafe_code)]
 

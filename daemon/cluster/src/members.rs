@@ -1,6 +1,7 @@
-//! The nodes of a cluster as people see them, and what people order. The node that leads does it.
+//! Cluster membership for operators: status reports, member lookup, and membership changes at the
+//! leader.
 //!
-//! Leaves to the engine's `copy/`: who votes.
+//! Leaves to the engine's `replication/`: choosing the voters.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -14,25 +15,25 @@ use super::secure::Fingerprint;
 use super::words::Refusal;
 use crate::status::{ClusterReport, Does, NodeReport, TransferReport};
 
-/// A node that was not heard for so long is silent.
+/// A node counts as unresponsive after this time without contact.
 const SILENT: Duration = Duration::from_secs(2);
-/// A change of members takes a round trip and two writes.
+/// A membership change takes a round trip and two writes.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// However short `failover` is, nodes get so long to show that they are whole.
+/// The minimum time that nodes get to show that they are caught up, however short `failover` is.
 const ANSWER_MIN: Duration = Duration::from_secs(1);
 const LOOK: Duration = Duration::from_millis(5);
 
-/// The last entry that a copy has acknowledged to the leader.
+/// The last entry that a replica has acknowledged to the leader.
 pub fn matched(status: &Status, id: CopyId) -> Option<Index> {
     status.behind.iter().find(|(copy, _)| *copy == id).map(|(_, matched)| *matched)
 }
 
-/// How long the leader has not heard a copy.
+/// The time since the leader last heard from a replica.
 pub fn silent(status: &Status, id: CopyId) -> Option<Duration> {
     status.silent.iter().find(|(copy, _)| *copy == id).map(|(_, time)| *time)
 }
 
-/// The node that leads, as far as this one knows.
+/// The leader, as far as this node knows.
 pub fn leader(status: &Status) -> Option<&Member> {
     status.members.iter().find(|member| Some(member.id) == status.leader)
 }
@@ -46,7 +47,8 @@ pub fn has_key(status: &Status, key: &Fingerprint) -> bool {
     status.members.iter().filter_map(About::of).any(|about| about.key == *key)
 }
 
-/// The status once a quorum has confirmed this leader and its member list is committed.
+/// Waits until a quorum has confirmed this leader and its member list is committed. Returns the
+/// status.
 pub fn await_committed(group: &dyn Group) -> Result<Status, String> {
     let (until, first) = (Instant::now() + PATIENCE, group.status());
     // A change of voters takes two entries. The second is appended when the first is committed.
@@ -62,21 +64,23 @@ pub fn await_committed(group: &dyn Group) -> Result<Status, String> {
     }
     let status = group.status();
     let is_same = status.term == first.term && status.members == first.members;
-    if is_same { Ok(status) } else { Err("the leader or the members have just changed".to_owned()) }
+    if is_same { Ok(status) } else { Err("the leader or the membership has just changed".to_owned()) }
 }
 
-/// The copies that answer this leader after the call and have everything from before it, this one included.
+/// Returns the replicas, including this one, that respond to this leader after the call and have
+/// all entries from before it.
 ///
-/// Waits for all of them, for a fail-over at most. An earlier answer would not do: that node may just have been stopped.
+/// Waits for all of them, for at most one failover timeout. An earlier response is not enough,
+/// because that node may have just been stopped.
 pub fn whole(node: &Node) -> Result<(Status, Vec<CopyId>), Refusal> {
     let (began, first) = (Instant::now(), node.group.status());
-    // The question leaves now, not with the next beat. Its answers show in the status.
+    // The read index request sends a heartbeat immediately. The responses show up in the status.
     drop(node.group.ask(first.term));
     loop {
         let (waited, status) = (began.elapsed(), node.group.status());
         let (is_late, is_agreed) = (waited > ANSWER_MIN.max(node.failover), status.agreed >= first.log.1);
         if status.term != first.term || status.leader != Some(status.id) || is_late && !is_agreed {
-            return Err(Refusal::Wait("this node does not lead any more".to_owned()));
+            return Err(Refusal::Wait("this node is no longer the leader".to_owned()));
         }
         let has_all =
             |id| silent(&status, id).is_some_and(|time| time < waited) && matched(&status, id) >= Some(first.log.1);
@@ -89,7 +93,7 @@ pub fn whole(node: &Node) -> Result<(Status, Vec<CopyId>), Refusal> {
     }
 }
 
-/// Have the members changed, and wait until that is agreed.
+/// Proposes a membership change and waits until it is committed.
 pub fn change(group: &dyn Group, change: impl Fn(&Status) -> Result<Members, String>) -> Result<Status, String> {
     let until = Instant::now() + PATIENCE;
     let wait = |why: &str| {
@@ -108,12 +112,12 @@ pub fn change(group: &dyn Group, change: impl Fn(&Status) -> Result<Members, Str
     loop {
         let status = group.status();
         if status.term != place.term {
-            return Err("another node leads by now; nobody knows yet whether the members have changed".to_owned());
+            return Err("the leader has changed; the outcome of the membership change is unknown".to_owned());
         }
         if status.agreed >= place.index {
             return Ok(status);
         }
-        wait("no majority of the nodes has agreed on it yet; it may still do so")?;
+        wait("the membership change is not committed yet; a quorum may still commit it")?;
     }
 }
 
@@ -127,12 +131,12 @@ pub fn find<'a>(status: &'a Status, name: &str) -> Result<&'a Member, String> {
     let mut found = status.members.iter().filter(is_meant);
     match (found.next(), found.next()) {
         (Some(member), None) => Ok(member),
-        (None, _) => Err(format!("there is no node {name}: give its number or its address")),
-        (Some(_), Some(_)) => Err(format!("several nodes are at {name}: give the number")),
+        (None, _) => Err(format!("unknown node {name}: specify its number or address")),
+        (Some(_), Some(_)) => Err(format!("several nodes are at {name}: specify the node number")),
     }
 }
 
-/// A node is as it says from now on: elsewhere, or not drained any more.
+/// Replaces a node's metadata in the member list, for example after it moved or its drain ended.
 pub fn move_to(group: &dyn Group, about: &About) -> Result<(), String> {
     let moved = |member: &Member| {
         let is_it = About::of(member).is_some_and(|before| before.key == about.key);
@@ -188,7 +192,7 @@ pub fn is_silent(status: &Status, member: &Member) -> bool {
     silent(status, member.id).is_some_and(|time| time > SILENT)
 }
 
-/// Counts a node that refuses connections as silent at once.
+/// Marks a node that refuses connections as unresponsive immediately.
 pub fn mark_silent(status: &mut Status, node: NodeId) {
     for member in status.members.iter().filter(|member| member.node == node) {
         status.silent.retain(|(id, _)| *id != member.id);
@@ -196,7 +200,7 @@ pub fn mark_silent(status: &mut Status, node: NodeId) {
     }
 }
 
-/// What an election needs.
+/// Describes the quorum that an election needs.
 pub fn quorum(status: &Status) -> String {
     let voters = status.members.iter().filter(|member| member.votes).count();
     format!("{} of the {voters} voters must reach each other", voters / 2 + 1)
@@ -204,28 +208,28 @@ pub fn quorum(status: &Status) -> String {
 
 fn advice(status: &Status, transfers: usize) -> String {
     match leader(status) {
-        None => return format!("no node leads: {}; this node's log ends at entry {}", quorum(status), status.log.1),
+        None => return format!("no leader: {}; this node's log ends at entry {}", quorum(status), status.log.1),
         Some(leader) if leader.id != status.id => {
-            return format!("this is a follower's view: only node {} knows how far behind each node is", leader.node);
+            return format!("this is a follower's view: only the leader, node {}, knows the replication lag of each node", leader.node);
         }
         Some(_) => {}
     }
     let voters = status.members.iter().filter(|member| member.votes).count();
     let silent = status.members.iter().filter(|member| member.votes && is_silent(status, member)).count();
     match (voters, status.members.len()) {
-        (1, _) if transfers > 0 => "one node votes; others vote once two of them have their snapshot".to_owned(),
-        (1, 1) => "there is one node: invite two more, so that any of them may fail".to_owned(),
-        (1, _) => "one node votes: if it is lost, writes stop; with a third node any of them may fail".to_owned(),
-        (2, _) => "two nodes vote: the loss of either stops writes; with a third node any of them may fail".to_owned(),
+        (1, _) if transfers > 0 => "one voter; learners are promoted once two of them have received their snapshot".to_owned(),
+        (1, 1) => "one node: invite two more to tolerate the failure of any node".to_owned(),
+        (1, _) => "one voter: writes stop if it fails; with three nodes, any one can fail".to_owned(),
+        (2, _) => "two voters: writes stop if either fails; with three nodes, any one can fail".to_owned(),
         (voters, _) if silent > 0 => match ((voters - 1) / 2).saturating_sub(silent) {
-            0 => "a node that votes is silent: the loss of another stops writes".to_owned(),
-            more => format!("{silent} of the {voters} nodes that vote are silent; {more} more may fail"),
+            0 => "a voter is unresponsive: writes stop if another one fails".to_owned(),
+            more => format!("{silent} of {voters} voters unresponsive; {more} more can fail without loss of quorum"),
         },
-        (voters, _) => format!("{} of the {voters} nodes that vote may fail", (voters - 1) / 2),
+        (voters, _) => format!("{} of {voters} voters can fail without loss of quorum", (voters - 1) / 2),
     }
 }
 
-/// Whether a node that is trusted has this address.
+/// Whether a trusted node has this address.
 pub fn has_address(status: &Status, ip: IpAddr, is_trusted: impl Fn(&About) -> bool) -> bool {
     let is_at = |member: &Member| {
         let about = About::of(member).filter(&is_trusted)?;
@@ -270,9 +274,9 @@ mod tests {
     #[test]
     fn the_advice_counts_who_is_silent() {
         let mut status = status(&[(1, true, 0), (2, true, 9), (3, true, 9)]);
-        assert_eq!(report(&status, Vec::new()).advice, "1 of the 3 nodes that vote may fail");
+        assert_eq!(report(&status, Vec::new()).advice, "1 of 3 voters can fail without loss of quorum");
         status.silent = vec![(CopyId(3), 2 * SILENT)];
-        assert_eq!(report(&status, Vec::new()).advice, "a node that votes is silent: the loss of another stops writes");
+        assert_eq!(report(&status, Vec::new()).advice, "a voter is unresponsive: writes stop if another one fails");
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Runs the health checks, and logs each problem of the cluster when it begins and when it ends.
+//! The cluster monitor: runs the health checks, and logs each problem when it starts and when it
+//! ends.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -24,12 +25,12 @@ const WARNING_GAP: Duration = Duration::from_secs(11);
 pub enum Kind {
     Unreachable,
     Silent,
-    /// It requires less of clients than this node, or more.
+    /// The node requires less of clients than this node, or more.
     Protection,
     OtherUsers,
 }
 
-/// What is wrong with other nodes, as this one sees it.
+/// The problems with other nodes, as this node sees them.
 pub fn problems(node: &Node, status: &Status) -> BTreeMap<(NodeId, Kind), String> {
     let (mut problems, own) = (BTreeMap::new(), node.book.access.get().protection());
     let own_name = members::own(status).map_or_else(|| "this node".to_owned(), |own| format!("node {}", own.node));
@@ -47,10 +48,10 @@ pub fn problems(node: &Node, status: &Status) -> BTreeMap<(NodeId, Kind), String
         let other_name = format!("node {number}");
         let unequal = weaker.map(|what| (&other_name, what, &own_name));
         if let Some((weak, what, strong)) = unequal.or(stronger.map(|what| (&own_name, what, &other_name))) {
-            let text = format!("{weak} {what}, unlike {strong}: while {weak} leads, {strong} refuses its clients");
+            let text = format!("{weak} {what}, unlike {strong}: {strong} rejects its clients while {weak} is the leader");
             problems.insert((number, Kind::Protection), text);
         } else if peer.has_other_users {
-            let text = format!("{other_name} has other users, passwords or TLS settings than {own_name}");
+            let text = format!("{other_name} and {own_name} have different users, passwords or TLS settings");
             problems.insert((number, Kind::OtherUsers), text);
         }
     }
@@ -61,17 +62,17 @@ struct Monitor {
     node: Arc<Node>,
     /// The address in the setting `join`.
     seed: Option<String>,
-    /// The latest check of each node, and under `None` that of the seed.
+    /// The latest check of each node. The key `None` is for the seed.
     checks: HashMap<Option<Fingerprint>, (Instant, JoinHandle<()>)>,
     problems: BTreeMap<(NodeId, Kind), Instant>,
     last_warning: Option<Instant>,
     leader: Option<(NodeId, Term)>,
-    /// Since when there is no leader, and whether that was logged.
+    /// When the leader was lost, and whether that was logged.
     leaderless: Option<(Instant, bool)>,
     members: BTreeMap<NodeId, String>,
 }
 
-/// Monitors the cluster as long as the process lives.
+/// Monitors the cluster until the process exits.
 pub fn start(node: &Arc<Node>, seed: Option<String>) -> Result<(), Failure> {
     let mut monitor = Monitor {
         node: Arc::clone(node),
@@ -94,14 +95,14 @@ pub fn start(node: &Arc<Node>, seed: Option<String>) -> Result<(), Failure> {
         }
     };
     let started = thread::Builder::new().name("corering-watch".to_owned()).spawn(run);
-    started.map(drop).map_err(|error| Failure::new(exit::UNSUPPORTED, format!("no thread for health checks: {error}")))
+    started.map(drop).map_err(|error| Failure::new(exit::UNSUPPORTED, format!("cannot start the cluster monitor thread: {error}")))
 }
 
 fn roles(status: &Status) -> BTreeMap<NodeId, String> {
     let mut members: Vec<_> = status.members.iter().collect();
-    // A node that is refilled is listed twice for a moment. Its voter counts.
+    // A node that is being rebuilt is briefly listed twice. Its voter entry wins.
     members.sort_by_key(|member| member.votes);
-    let role = |votes| if votes { "a voter" } else { "a member without a vote" };
+    let role = |votes| if votes { "a voter" } else { "a learner" };
     let described = members.into_iter().filter_map(|it| Some((it.node, About::of(it)?.clients, role(it.votes))));
     described.map(|(node, address, role)| (node, format!("{role} at {address}"))).collect()
 }
@@ -119,7 +120,7 @@ impl Monitor {
         }
     }
 
-    /// Each check has a thread, so that a silent node delays no other.
+    /// Runs each check on its own thread, so that an unresponsive node delays no other check.
     fn start_check(&mut self, of: Option<Fingerprint>, interval: Duration, check: impl FnOnce(&Node) + Send + 'static) {
         if self.checks.get(&of).is_some_and(|(began, thread)| began.elapsed() < interval || !thread.is_finished()) {
             return;
@@ -127,7 +128,7 @@ impl Monitor {
         let node = Arc::clone(&self.node);
         match thread::Builder::new().name("corering-check".to_owned()).spawn(move || check(&node)) {
             Ok(thread) => drop(self.checks.insert(of, (Instant::now(), thread))),
-            Err(error) => tracing::warn!(%error, "no thread for a health check"),
+            Err(error) => tracing::warn!(%error, "cannot start a health check thread"),
         }
     }
 
@@ -156,7 +157,7 @@ impl Monitor {
                 let end = match kind {
                     Kind::Unreachable => "is reachable again",
                     Kind::Silent => "acknowledges heartbeats again",
-                    Kind::Protection | Kind::OtherUsers => "has this node's users and TLS settings again",
+                    Kind::Protection | Kind::OtherUsers => "has the same users and TLS settings as this node again",
                 };
                 tracing::info!("node {node} {end}, after {seconds} s");
             }
@@ -179,7 +180,7 @@ impl Monitor {
     fn log_leader(&mut self, status: &Status) {
         if status.leader.is_none() {
             let (since, is_logged) = self.leaderless.get_or_insert((Instant::now(), false));
-            // An ordinary election is over by then.
+            // A normal election finishes within this time.
             if since.elapsed() > (2 * self.node.failover).max(2 * CHECK_INTERVAL) && !std::mem::replace(is_logged, true)
             {
                 let causes: String = problems(&self.node, status).values().map(|text| format!("; {text}")).collect();

@@ -1,8 +1,10 @@
-//! A node while its process lives: its part in the group, on a thread of its own, and the copy, which follows and leads by turns.
+//! A running cluster node: its Raft member, on a dedicated thread, and its replica, which
+//! alternates between follower and leader.
 //!
-//! Guards: the directory is one process's. Beats wait for nothing that clients do. A copy that leads no more is closed and opened again before
-//! it follows.
-//! Leaves to `server/`: the engine of a copy that leads, from [`Event::Leads`] until it says that it has [closed](Node::has_closed) it.
+//! Guards: only one process uses the directory. Heartbeats never wait for client work. A replica
+//! that loses leadership is closed and reopened before it follows.
+//! Leaves to `server/`: the leader's engine, from [`ControlEvent::BecameLeader`] until it reports
+//! the engine [closed](Node::notify_engine_closed).
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -46,7 +48,7 @@ use crate::bell::Bell;
 use crate::control::{Control, Event};
 use crate::status::{Cluster, ClusterReport, Does, TransferReport};
 
-/// How long a copy that follows may take to end.
+/// How long a follower replica may take to shut down.
 const LEAVE: Duration = Duration::from_secs(5);
 const CLOCK_LOOK: Duration = Duration::from_secs(1);
 
@@ -54,13 +56,14 @@ const CLOCK_LOOK: Duration = Duration::from_secs(1);
 pub struct Upstream {
     pub number: u16,
     pub about: About,
-    /// It runs a release that takes no administrative commands at its cluster port.
+    /// The leader runs a release that accepts no administrative commands on its cluster port.
     pub is_legacy: bool,
-    /// What this node requires of clients and the leader does not. No client may be relayed then.
+    /// What this node requires of clients and the leader does not. If set, no client may be
+    /// relayed.
     pub shortfall: Option<&'static str>,
 }
 
-/// What a node begins with.
+/// The arguments of [`Node::start`].
 pub struct Given {
     pub dir: PathBuf,
     pub options: Options,
@@ -80,7 +83,8 @@ pub struct Node {
     pub shared_secret: Option<SharedSecret>,
     pub failover: Duration,
     pub chaos: Arc<Chaos>,
-    /// Held while an operator's order is judged and carried out, so that no two rely on the same spare node.
+    /// Held while an operator command is validated and executed, so that no two rely on the same
+    /// spare node.
     pub orders: Mutex<()>,
     /// The local addresses of the relay's connections to the leader.
     pub relayed: Mutex<HashSet<String>>,
@@ -91,28 +95,28 @@ pub struct Node {
     this: Weak<Node>,
     machine: Arc<Machine>,
     bells: Arc<Bells>,
-    /// Of the engine, while this process serves clients.
+    /// A client of the engine, while this process serves clients.
     client: Mutex<Option<Client>>,
-    /// Of the term in which it does.
+    /// The term in which this process serves clients, and the callback that releases them.
     release: Mutex<Option<(Term, Release)>>,
-    /// The last number that was given to a node.
+    /// The last node id that was assigned.
     number: Mutex<NodeId>,
     ended: Mutex<mpsc::Receiver<()>>,
-    /// Keeps a second process out also while the engine is closed.
+    /// Keeps a second process out even while the engine is closed.
     _lock: File,
 }
 
 #[derive(Default)]
 struct Bells {
-    /// The engine of a lead that is over was closed.
+    /// The engine was closed after the loss of leadership.
     closed: Bell,
-    /// The process ends.
+    /// The process is stopping.
     leaves: Bell,
-    /// The Raft log is to be closed.
+    /// The Raft log must be closed.
     exits: Bell,
 }
 
-/// What the thread of the group works with.
+/// The state of the Raft thread.
 struct Life {
     host: Arc<dyn Host>,
     machine: Arc<Machine>,
@@ -123,21 +127,22 @@ struct Life {
     bells: Arc<Bells>,
 }
 
-/// Keep other processes out of a node's directory.
+/// Locks a node's directory against other processes.
 pub fn lock(dir: &Path) -> Result<File, Failure> {
     let failed = |error: io::Error| Failure::new(exit::DISK, format!("{}: {error}", dir.display()));
     let opened = File::open(dir.join(NODE_FILE)).map_err(failed)?;
     match opened.try_lock() {
         Ok(()) => Ok(opened),
         Err(std::fs::TryLockError::WouldBlock) => {
-            Err(Failure::new(exit::IN_USE, format!("{} is the directory of a node that runs", dir.display())))
+            Err(Failure::new(exit::IN_USE, format!("{} is in use by a running node", dir.display())))
         }
         Err(std::fs::TryLockError::Error(error)) => Err(failed(error)),
     }
 }
 
 impl Node {
-    /// Take part in the cluster of the directory. From now on the events of `control` tell what becomes of it.
+    /// Starts the node in the configured directory. It reports its state changes as events to
+    /// `control`.
     pub fn start(given: Given) -> Result<Arc<Node>, Failure> {
         let Given { dir, options, failover, leases, copies, shared_secret, allows_chaos, access, control } = given;
         let own_control = control.clone();
@@ -182,7 +187,7 @@ impl Node {
             })
         })?;
         thread.started()?;
-        let opened = told.recv().map_err(|_| Failure::new(exit::DISK, "the thread of the group ended"))?;
+        let opened = told.recv().map_err(|_| Failure::new(exit::DISK, "the Raft thread exited during startup"))?;
         let group = opened?;
         let _ = book.group.set(Arc::clone(&group));
         Ok(Arc::new_cyclic(|this| Node {
@@ -208,20 +213,20 @@ impl Node {
         }))
     }
 
-    /// Clients are served by this engine from now on.
+    /// Records that this engine serves the clients.
     pub fn begin_service(&self, client: Client, release: Release) {
         let mut kept = self.release.lock();
         *self.client.lock() = Some(client);
         *kept = Some((self.group.status().term, release));
     }
 
-    /// Clients are served here no more. Waits for a release that is under way.
+    /// Records that this node no longer serves clients. Waits for a release in progress.
     pub fn end_service(&self) {
         *self.release.lock() = None;
         *self.client.lock() = None;
     }
 
-    /// Runs the [`Release`] of this term's service, once.
+    /// Runs this term's [`ReleaseClients`] callback, at most once.
     pub fn release_clients(&self, term: Term) {
         let mut kept = self.release.lock();
         if let Some((_, release)) = kept.take_if(|(of, _)| *of == term) {
@@ -234,7 +239,7 @@ impl Node {
         self.client.lock().clone()
     }
 
-    /// A number that no other node has.
+    /// Allocates a node id that no other node has.
     pub fn next_number(&self) -> NodeId {
         let mut last = self.number.lock();
         let known = self.group.status().members.iter().map(|member| member.node).max();
@@ -247,7 +252,7 @@ impl Node {
         self.book.removals().accepts_ticket(request["ticket"].as_str().unwrap_or_default(), &self.book.first_secret)
     }
 
-    /// Lists a snapshot transfer to that node in the status, as long as the result lives.
+    /// Lists a snapshot transfer to that node in the status until the returned value is dropped.
     pub fn begin_transfer(&self, to: NodeId, address: String) -> Arc<Transfer> {
         let transfer = Arc::<Transfer>::default();
         let mut transfers = self.transfers.lock();
@@ -256,7 +261,7 @@ impl Node {
         transfer
     }
 
-    /// Fill the copy of a node that joins, at the other end of the stream.
+    /// Sends a snapshot to the joining node at the other end of the stream.
     pub fn give(&self, client: Client, stream: Incoming, transfer: Arc<Transfer>) -> Result<(), Error> {
         let group = Arc::clone(&self.group) as Arc<dyn Group>;
         let (tell, told) = mpsc::sync_channel(1);
@@ -270,18 +275,18 @@ impl Node {
         let given = told.recv().unwrap_or(Err(Error::Closed));
         match &given {
             Ok(copy) => tracing::info!(%copy, "a node has joined"),
-            Err(error) => tracing::warn!(%error, "a node was not filled; it tries again"),
+            Err(error) => tracing::warn!(%error, "snapshot transfer failed; the joining node will retry"),
         }
         given.map(drop)
     }
 
-    /// Note where this node's copy can be filled anew.
+    /// Records that the replica must be rebuilt, and which nodes to ask for the snapshot.
     pub fn note_left_behind(&self) -> Result<(), Failure> {
         let peers = self.book.others().into_iter().map(|(_, about)| about).collect();
         self.book.update_identity(|identity| (identity.peers, identity.is_left_behind) = (peers, true))
     }
 
-    /// Another node has said that this one was removed.
+    /// Stops this node because another one reported its removal.
     pub(super) fn stop_as_removed(&self) {
         if self.is_removed.swap(true, Ordering::Relaxed) {
             return;
@@ -296,25 +301,28 @@ impl Node {
         self.is_removed.load(Ordering::Relaxed)
     }
 
-    /// The engine of a lead that is over was closed.
+    /// Reports that the engine was closed after the loss of leadership.
     pub fn has_closed(&self) {
         self.bells.closed.ring();
     }
 
-    /// Closes the Raft log, so that the next start can tell damage to its last entries from a torn write.
+    /// Closes the Raft log, so that the next start can distinguish corruption of its last entries
+    /// from a torn write.
     pub fn close_log(&self) {
         self.bells.exits.ring();
         let _ = self.ended.lock().recv_timeout(LEAVE);
     }
 
-    /// The process ends. Returns when the copy, which does not lead, has ended.
+    /// Stops the follower replica before the process exits, and waits for it.
     pub fn leave(&self) {
         self.bells.leaves.ring();
-        // Its sender goes with the thread; what the copy lacks then is in the log.
+        // The sender is dropped when the thread exits. Whatever the replica has not applied by then
+        // is in the log.
         let _ = self.ended.lock().recv_timeout(LEAVE);
     }
 
-    /// Where clients are served now. `None` also while it is unknown whether the leader protects them as this node must.
+    /// The leader that serves clients now. Also `None` while it is unknown whether the leader meets
+    /// this node's [`Protection`].
     pub fn leader(&self) -> Option<Upstream> {
         let status = self.group.status();
         let leader = members::leader(&status)?;
@@ -342,7 +350,7 @@ impl Cluster for Node {
         let transfers = self.transfers.lock().iter().filter_map(running).collect();
         let problems = monitor::problems(self, &status);
         let quarantine = self.group.quarantine_cause().map(|cause| {
-            format!("this node does not vote, and gets a new snapshot once the others have a leader: {cause}")
+            format!("this node does not vote and will be rebuilt from a snapshot once the others have a leader: {cause}")
         });
         let unreachable = problems.keys().filter(|(_, kind)| *kind == monitor::Kind::Unreachable);
         unreachable.clone().for_each(|(node, _)| members::mark_silent(&mut status, *node));
@@ -365,7 +373,7 @@ impl Cluster for Node {
     }
 
     fn lead(&self, node: &str) -> Result<(), String> {
-        hand_over::to_named(&self.this.upgrade().ok_or("the server stops")?, node)
+        hand_over::to_named(&self.this.upgrade().ok_or("the server is shutting down")?, node)
     }
 
     fn remove(&self, node: &str) -> Result<(), String> {
@@ -378,27 +386,27 @@ impl Cluster for Node {
     }
 
     fn has_address(&self, ip: IpAddr) -> bool {
-        // A node that relays anybody would take protected mode away from this one.
+        // Trusting a node that relays any client would bypass this node's protected mode.
         let is_trusted = |about: &About| !self.book.peer(&about.key).protection.is_some_and(Protection::is_public);
         members::has_address(&self.group.status(), ip, is_trusted)
     }
 }
 
-/// Tells when this machine's clock is found wrong, and right again.
+/// Logs when this machine's clock is skewed, and when it recovers.
 async fn watch_clock(group: Arc<GroupNode>, executor: Rc<dyn Executor>) {
     let (mut was_off, mut is_told) = (false, false);
     loop {
         executor.sleep(CLOCK_LOOK).await;
         let off_ms = group.clock_off_ms();
         let is_off = off_ms.abs() > OFF_MS_MAX;
-        // Twice in a row: a beat that came late looks the same.
+        // Require two samples in a row, because a delayed heartbeat looks like skew.
         if std::mem::replace(&mut was_off, is_off) != is_off || std::mem::replace(&mut is_told, is_off) == is_off {
             continue;
         }
         if is_off {
-            tracing::warn!(off_ms, "this machine's clock is not that of the other nodes: keys expire by theirs");
+            tracing::warn!(off_ms, "this machine's clock differs from the other nodes' clocks; keys expire by theirs");
         } else {
-            tracing::info!("this machine's clock is that of the other nodes again");
+            tracing::info!("this machine's clock agrees with the other nodes again");
         }
     }
 }
@@ -413,17 +421,17 @@ impl Life {
                 if !of_reports.arrived(&arrived)
                     && let Err(why) = of_frames.arrived(&arrived)
                 {
-                    tracing::debug!("a frame is not for this node: {why}");
+                    tracing::debug!("ignored a frame that is not for this node: {why}");
                 }
             }
         };
         executor.spawn(TaskClass::Foreground, Box::pin(receive));
         executor.spawn(TaskClass::Foreground, Box::pin(watch_clock(Arc::clone(&group), Rc::clone(&executor))));
         if group.quarantine_cause().is_some() {
-            // Its tables are not opened: they will be replaced, and may be as unusable as its log.
+            // Do not open the tables: they will be replaced, and may be as unusable as the log.
             let hears_leader = async {
                 group.await_refill().await;
-                // These tables may be the last sound ones. Every replica reports within a second.
+                // These tables may be the last intact ones. Every replica reports within a second.
                 let reports = || executor.sleep(Duration::from_millis(1200));
                 reports().await;
                 while monitor.are_others_damaged() {
@@ -434,7 +442,8 @@ impl Life {
             return future::or(hears_leader, self.bells.leaves.heard()).await;
         }
         let (log, bells) = (Arc::clone(&group), Arc::clone(&self.bells));
-        // The replica waits for shard locks and for its disk, and copies large values. Heartbeats must not, so it has its own thread.
+        // The replica waits for shard locks and for its disk, and copies large values. Heartbeats
+        // must not wait for that, so the replica has its own thread.
         let (machine, control, (end, ended)) = (Arc::clone(&self.machine), self.control.clone(), pending(None));
         let thread = machine.start_thread("corering-replica", move |executor| {
             Box::pin(async move { end.complete(self.replicate(&executor, group, &monitor).await) })
@@ -500,7 +509,8 @@ impl Life {
         }
     }
 
-    /// Open the copy. A directory that joined or founded a cluster a moment ago may hold an ordinary database yet, or none.
+    /// Opens the replica. A directory that has just joined or bootstrapped a cluster may still hold
+    /// a standalone database, or none.
     async fn open(&self, group: &Arc<dyn Group>) -> Result<Copy, Error> {
         let open = || Copy::open(Arc::clone(&self.host), self.options.clone(), Arc::clone(group));
         let opened = match open().await {

@@ -1,7 +1,9 @@
-//! Operators' orders that reach the leader at its cluster port.
+//! Operator commands (drain, resume, chaos), sent to the leader's cluster port.
 //!
-//! These orders move the lead, which ends every connection at the client port before the outcome is known.
-//! Guards: an order shows an invitation, which only administrators get, and which would let its holder join.
+//! These commands can transfer leadership, which closes every connection on the client port before
+//! the outcome is known.
+//! Guards: a command must carry an invitation. Only administrators get one, and it would also let
+//! its holder join.
 
 use std::io;
 use std::sync::Arc;
@@ -19,13 +21,14 @@ pub use super::words::Refusal;
 use super::{chaos, drain, words};
 
 const CONNECT: Duration = Duration::from_secs(2);
-/// An order waits for a change of members, and for every node to answer.
+/// A command waits for a membership change and for every node to respond.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Gives an order to the node that made the invitation. Returns a sentence on what it did.
+/// Sends a command to the node that issued the invitation. Returns a sentence that describes the
+/// result.
 pub fn give(invitation: &str, order: &Value) -> Result<String, Refusal> {
     let Invitation { address, key, ticket } =
-        Invitation::parse(invitation).ok_or_else(|| Refusal::Refused("the server gave no invitation".to_owned()))?;
+        Invitation::parse(invitation).ok_or_else(|| Refusal::Refused("the server returned no valid invitation".to_owned()))?;
     let reach = || {
         let stream = connect(&address, CONNECT)?;
         set_patience(&stream, Some(PATIENCE))?;
@@ -37,13 +40,13 @@ pub fn give(invitation: &str, order: &Value) -> Result<String, Refusal> {
     Ok(answer["done"].as_str().unwrap_or_default().to_owned())
 }
 
-/// Carries out the order of a wish, and answers it.
+/// Executes the command in `request` and sends the reply.
 pub(super) fn obey(node: &Arc<Node>, wish: &Value, stream: &mut Incoming) -> io::Result<()> {
     let mut answer = |done: Result<String, Refusal>| {
         words::say(stream, &done.map_or_else(|refusal| refusal.to_json(), |done| json!({ "done": done })))
     };
     if !node.accepts_ticket(wish) {
-        return answer(Err(Refusal::Refused("an order needs an invitation of this cluster".to_owned())));
+        return answer(Err(Refusal::Refused("an operator command needs an invitation from this cluster".to_owned())));
     }
     let order = &wish["order"];
     let _alone = node.orders.lock();
@@ -56,6 +59,6 @@ pub(super) fn obey(node: &Arc<Node>, wish: &Value, stream: &mut Incoming) -> io:
             fault.iter().for_each(|fault| chaos::suffer(node, fault));
             answered
         }
-        _ => answer(Err(Refusal::Refused("this node does not know such an order".to_owned()))),
+        _ => answer(Err(Refusal::Refused("this node does not support that operator command".to_owned()))),
     }
 }

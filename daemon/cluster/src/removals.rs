@@ -1,17 +1,20 @@
-//! The nodes that were removed from the cluster, and the secrets that replace those that they knew.
+//! Key revocation: the nodes that were removed from the cluster, and the secrets that replace the
+//! ones they knew.
 //!
-//! Each removal draws a new secret. Members merge their lists in every health check (`health.rs`) and keep them in
-//! the file `node`. A removed node is never sent the list, so it never learns a later secret.
+//! Each removal generates a new secret. Members merge their lists in every health check
+//! (`health.rs`) and store them in the file `node`. A removed node is never sent the list, so it
+//! never learns a later secret.
 //!
-//! | who asks | is accepted |
+//! | caller | is accepted |
 //! |---|---|
 //! | a removed key | never |
 //! | a member's key | always |
 //! | another key with a proof | if the proof is made with the latest secret that this node has |
 //! | another key with an invitation | if its secret is the latest, or was replaced less than an hour ago |
 //!
-//! The hour keeps invitations valid that were printed before the removal. A caller sends a proof for each secret that
-//! it has, so a node that missed removals still recognises a leader that joined after them.
+//! The extra hour keeps invitations from before the removal valid. A caller sends a proof for each
+//! secret that it has, so a node that missed removals still recognises a leader that joined after
+//! them.
 
 use aws_lc_rs::hmac;
 use serde_json::{Value, json};
@@ -20,7 +23,7 @@ use super::identity::{Secret, hex, random, unhex};
 use super::invitation::{self, GOOD_FOR, now_s};
 use super::secure::Fingerprint;
 
-/// Older removals are forgotten, so that the list fits into one message. Their secrets stay replaced.
+/// Older removals are dropped, so that the list fits into one message. Their secrets stay replaced.
 const KEPT_MAX: usize = 64;
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -31,11 +34,11 @@ struct Removal {
     secret: Secret,
 }
 
-/// Sorted, the oldest first.
+/// Sorted, oldest first.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Removals(Vec<Removal>);
 
-/// The fingerprints of the caller and of the node that is called.
+/// The fingerprints of the caller and the callee.
 type Ends<'a> = [&'a Fingerprint; 2];
 
 fn proof_input([from, to]: Ends<'_>) -> Vec<u8> {
@@ -51,7 +54,7 @@ pub fn is_proved(proofs: &Value, secret: &Secret, ends: Ends<'_>) -> bool {
 
 impl Removals {
     pub fn add(&mut self, key: Fingerprint) {
-        // It must be the latest also if this machine's clock is behind.
+        // The new removal must sort last even if this machine's clock is behind.
         let time_s = self.0.last().map_or(0, |last| last.time_s.saturating_add(1)).max(now_s());
         self.merge(Removals(vec![Removal { time_s, key, secret: random() }]));
     }
@@ -67,7 +70,8 @@ impl Removals {
         self.0.iter().any(|removal| removal.key == *key)
     }
 
-    /// The secret that makes invitations now. `first` is the one with which the cluster was created.
+    /// The secret that signs invitations now. `first` is the one with which the cluster was
+    /// created.
     pub fn latest_secret<'a>(&'a self, first: &'a Secret) -> &'a Secret {
         self.0.last().map_or(first, |last| &last.secret)
     }
@@ -93,7 +97,7 @@ impl Removals {
         self.0.iter().map(one).collect()
     }
 
-    /// Empty for a node of an older release, which has no such list.
+    /// Returns an empty list for a node of an older release, which has none.
     pub fn from_json(value: &Value) -> Removals {
         let one = |it: &Value| {
             let bytes = |name: &str| unhex(it[name].as_str()?)?.try_into().ok();

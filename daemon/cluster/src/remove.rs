@@ -1,7 +1,8 @@
 //! Removes a node from the cluster.
 //!
-//! Guards: the voters that stay have a quorum that has answered since the command came. The removal is recorded
-//! (`removals.rs`) only once it is committed: until then an election may still need the node's vote.
+//! Guards: a quorum of the remaining voters has responded since the command arrived. The removal is
+//! recorded (`removals.rs`) only once it is committed: until then an election may still need the
+//! node's vote.
 
 use corering_engine::raft::{CopyId, Group as _, Member, Members};
 
@@ -10,12 +11,13 @@ use super::node::Node;
 use super::words::Refusal;
 use super::{health, members};
 
-/// Refuses a removal after which writes would stop. `whole`: the replicas that answer and are up to date.
+/// Rejects a removal after which writes would stop. `caught_up` lists the replicas that respond and
+/// are up to date.
 fn check_quorum(members: &Members, whole: &[CopyId], target: &Member) -> Result<(), String> {
     let voters: Vec<&Member> = members.iter().filter(|member| member.votes && member.id != target.id).collect();
     let cause = |voter: &&Member| match whole.contains(&voter.id) {
-        false => Some(format!("node {} does not answer, or is behind", voter.node)),
-        // A drained node is about to stop. That is no reason to keep a node which is gone already.
+        false => Some(format!("node {} is unresponsive or lagging", voter.node)),
+        // A drained node is about to stop. That is no reason to keep a node that is already gone.
         true if is_drained(voter) && whole.contains(&target.id) => Some(format!("node {} is drained", voter.node)),
         true => None,
     };
@@ -26,12 +28,12 @@ fn check_quorum(members: &Members, whole: &[CopyId], target: &Member) -> Result<
     Ok(())
 }
 
-/// The caller holds [`Node::orders`].
+/// Removes the named node. The caller holds [`Node::operator_lock`].
 pub(super) fn remove(node: &Node, name: &str) -> Result<(), String> {
     let status = node.group.status();
     let id = members::find(&status, name)?.id;
     if id == status.id {
-        return Err("that node is the leader: give the lead to another one first".to_owned());
+        return Err("that node is the leader: transfer leadership first (`corering cluster lead`)".to_owned());
     }
     let (_, whole) = members::whole(node).map_err(|(Refusal::Wait(why) | Refusal::Refused(why))| why)?;
     members::change(&*node.group, |status| {
@@ -43,9 +45,9 @@ pub(super) fn remove(node: &Node, name: &str) -> Result<(), String> {
     let Some(about) = About::of(members::find(&status, name)?) else { return Ok(()) };
     let unrecorded = |why: String| format!("the node was removed, but its key could not be revoked: {why}");
     let committed = || members::await_committed(&*node.group);
-    // The leader may give the free vote to a spare node meanwhile.
+    // The leader may promote a spare learner meanwhile.
     let status = committed().or_else(|_| committed()).map_err(unrecorded)?;
-    // A node that is being refilled is listed twice.
+    // A node that is being rebuilt is listed twice.
     if !members::has_key(&status, &about.key) {
         let recorded = node.book.update_identity(|identity| identity.removals.add(about.key));
         recorded.map_err(|failure| unrecorded(failure.message))?;
@@ -62,7 +64,7 @@ mod tests {
 
     #[test]
     fn a_removal_must_leave_a_quorum_that_answers() {
-        // `v` votes, `f` does not, `d` votes and is drained. Node 0 is to be removed.
+        // `v` is a voter, `f` a learner, `d` a drained voter. Node 0 is the one to remove.
         for (nodes, silent, refusal) in [
             ("vvv", &[][..], None),
             ("vvv", &[0], None),
@@ -70,9 +72,9 @@ mod tests {
             ("fvvv", &[1], None),
             ("vvvvv", &[1], None),
             ("vvd", &[0], None),
-            ("vvv", &[2], Some("node 2 does not answer")),
-            ("vvvf", &[2], Some("node 2 does not answer")),
-            ("vvvvv", &[1, 2], Some("node 1 does not answer")),
+            ("vvv", &[2], Some("node 2 is unresponsive")),
+            ("vvvf", &[2], Some("node 2 is unresponsive")),
+            ("vvvvv", &[1, 2], Some("node 1 is unresponsive")),
             ("vvd", &[], Some("node 2 is drained")),
         ] {
             let member = |(letter, id): (char, u16)| {
@@ -84,7 +86,7 @@ mod tests {
             match (check_quorum(&members, &whole, &members[0]), refusal) {
                 (Ok(()), None) => {}
                 (Err(why), Some(cause)) if why.contains(cause) => {}
-                (checked, _) => panic!("{nodes}, silent: {silent:?}: {checked:?}"),
+                (checked, _) => panic!("{nodes}, unresponsive: {silent:?}: {checked:?}"),
             }
         }
     }

@@ -1,7 +1,8 @@
-//! TLS 1.3 between nodes. Both ends show a bare public key (RFC 7250), and each is known by the fingerprint of its key.
+//! Mutual TLS 1.3 between nodes. Both ends present a raw public key (RFC 7250) and are identified
+//! by its fingerprint.
 //!
-//! Guards: whoever connects talks to the node with the fingerprint that it expects, or to nobody. Whoever accepts is told the fingerprint of
-//! the other end, which has proved that it has the key.
+//! Guards: a connection reaches the node with the expected fingerprint, or fails. The accepting end
+//! gets the peer's fingerprint, and the peer has proved that it holds the key.
 
 use std::io::{self, Read};
 use std::net::TcpStream;
@@ -28,7 +29,7 @@ pub type Fingerprint = [u8; 32];
 pub type Outgoing = StreamOwned<ClientConnection, TcpStream>;
 pub type Incoming = StreamOwned<ServerConnection, TcpStream>;
 
-/// Of an [`Incoming`] stream whose socket somebody else reads, and on which nothing is answered any more.
+/// Decrypts an [`IncomingStream`] whose socket is read elsewhere and on which nothing more is sent.
 pub struct Opener(pub ServerConnection);
 
 impl Inlet for Opener {
@@ -54,16 +55,16 @@ fn fingerprint(key: &[u8]) -> Fingerprint {
     bytes
 }
 
-/// The fingerprint of the key that the other end has proved to have.
+/// The fingerprint of the key that the peer has proved to hold.
 fn shown(tls: &CommonState) -> io::Result<Fingerprint> {
     let key = tls.peer_certificates().and_then(<[_]>::first).map(|key| fingerprint(key));
     key.ok_or_else(|| io::Error::from(io::ErrorKind::PermissionDenied))
 }
 
-/// Judges the key at the other end.
+/// Verifies the peer's public key.
 #[derive(Debug)]
 struct Judge {
-    /// What the fingerprint begins with; any key if this is empty.
+    /// The required fingerprint prefix. If empty, any key is accepted.
     expected: Vec<u8>,
     provider: Arc<CryptoProvider>,
 }
@@ -172,21 +173,21 @@ impl ClientCertVerifier for Judge {
     }
 }
 
-/// This node's end of all its connections.
+/// This node's TLS configuration for all connections between nodes.
 pub struct Secure {
     provider: Arc<CryptoProvider>,
     key: Arc<CertifiedKey>,
     accepts: Arc<ServerConfig>,
-    /// This node's own.
+    /// The fingerprint of this node's key.
     pub fingerprint: Fingerprint,
 }
 
 impl Secure {
-    /// With a private key in PKCS #8.
+    /// `key` is a private key in PKCS #8 format.
     pub fn new(key: &[u8]) -> Result<Secure, Error> {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let key = provider.key_provider.load_private_key(PrivatePkcs8KeyDer::from(key.to_vec()).into())?;
-        let public = key.public_key().ok_or(Error::General("a key without a public half".to_owned()))?.to_vec();
+        let public = key.public_key().ok_or(Error::General("the private key has no public key".to_owned()))?.to_vec();
         let fingerprint = fingerprint(&public);
         let key = Arc::new(CertifiedKey::new(vec![CertificateDer::from(public)], key));
         let judge = Judge { expected: Vec::new(), provider: Arc::clone(&provider) };
@@ -194,18 +195,20 @@ impl Secure {
             .with_protocol_versions(&[&TLS13])?
             .with_client_cert_verifier(Arc::new(judge))
             .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(Arc::clone(&key))));
-        // Streams may carry bytes in one direction only, where nobody would read the tickets.
+        // Streams may be one-way, so the peer would never read session tickets.
         accepts.send_tls13_tickets = 0;
         Ok(Secure { provider, key, accepts: Arc::new(accepts), fingerprint })
     }
 
-    /// Talk to the node whose fingerprint begins with `expected`, which has 16 bytes at least.
+    /// Connects to the node whose fingerprint starts with `expected`, which must have at least 16
+    /// bytes.
     pub fn connect(&self, stream: TcpStream, expected: &[u8]) -> io::Result<Outgoing> {
-        assert!(expected.len() >= 16, "any node would do");
+        assert!(expected.len() >= 16, "the fingerprint prefix is too short to identify a node");
         self.handshake(stream, expected)
     }
 
-    /// Talk to whoever is there, and hear its fingerprint. Nothing says yet that it is a node of the cluster.
+    /// Connects to any peer and returns its fingerprint. The peer is not yet known to be a cluster
+    /// node.
     pub fn meet(&self, stream: TcpStream) -> io::Result<(Outgoing, Fingerprint)> {
         let stream = self.handshake(stream, &[])?;
         let key = shown(&stream.conn)?;
@@ -230,7 +233,7 @@ impl Secure {
         Ok(StreamOwned::new(tls, stream))
     }
 
-    /// Hear who it is at the other end.
+    /// Accepts a connection and returns the peer's fingerprint.
     pub fn accept(&self, mut stream: TcpStream) -> io::Result<(Incoming, Fingerprint)> {
         let mut tls = ServerConnection::new(Arc::clone(&self.accepts)).map_err(io::Error::other)?;
         while tls.is_handshaking() {
@@ -270,7 +273,7 @@ mod tests {
             known
         });
         let connect = |expected: &[u8]| a.connect(TcpStream::connect(address).unwrap(), expected);
-        assert!(connect(&a.fingerprint).is_err(), "another node than expected");
+        assert!(connect(&a.fingerprint).is_err(), "a node with an unexpected key must be rejected");
         let mut stream = connect(&b.fingerprint[..16]).unwrap();
         stream.write_all(b"hello").unwrap();
         stream.conn.send_close_notify();

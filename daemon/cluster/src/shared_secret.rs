@@ -1,7 +1,9 @@
-//! Invitations for machines that are set up alike: who proves that it has the secret of `cluster-secret-file` gets one from any node that has it, too.
+//! Joining with a pre-shared secret: a node that proves that it has the secret in
+//! `cluster-secret-file` gets an invitation from any node with the same secret.
 //!
-//! Guards: the secret never travels. Each end proves that it has it by a seal over the keys of both ends of the connection. So a proof is of no
-//! use on another connection, and nobody in between is taken for the cluster.
+//! Guards: the secret is never sent. Each end proves that it has it with a MAC over the keys of
+//! both ends of the connection. So a proof cannot be replayed on another connection, and a man in
+//! the middle cannot pose as the cluster.
 
 use std::io;
 use std::path::Path;
@@ -19,7 +21,7 @@ use super::invitation::Invitation;
 use super::secure::{Fingerprint, Secure};
 use super::words::{self, Refusal};
 
-/// Whoever is asked sees a seal, and can try secrets against it at leisure.
+/// The contacted peer sees a MAC and can guess secrets against it offline.
 const LEN_MIN: usize = 32;
 const PATIENCE: Duration = Duration::from_secs(2);
 const ASKS: &[u8] = b"asks";
@@ -27,17 +29,17 @@ const INVITES: &[u8] = b"invites";
 
 pub struct SharedSecret(hmac::Key);
 
-/// The fingerprints of the node that asks and of the one that is asked.
+/// The fingerprints of the caller and the callee.
 type Ends<'a> = [&'a Fingerprint; 2];
 
 impl SharedSecret {
-    /// Blanks and line ends around it, and a mark of UTF-8 before it, are no part of it.
+    /// Reads the secret, without surrounding whitespace and a leading UTF-8 byte order mark.
     pub fn read(path: &Path) -> Result<SharedSecret, Failure> {
         let refused = |why: String| Failure::usage(format!("cluster-secret-file: {}: {why}", redacted_path(path)));
         let bytes = std::fs::read(path).map_err(|error| refused(error.to_string()))?;
         let secret = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes).trim_ascii();
         if secret.len() < LEN_MIN {
-            return Err(refused(format!("a secret has {LEN_MIN} bytes at least; `openssl rand -hex 32` makes one")));
+            return Err(refused(format!("the secret must have at least {LEN_MIN} bytes; generate one with `openssl rand -hex 32`")));
         }
         Ok(SharedSecret(hmac::Key::new(hmac::HMAC_SHA256, secret)))
     }
@@ -51,7 +53,7 @@ impl SharedSecret {
         seal.is_some_and(|seal| hmac::verify(&self.0, &[what, asks, asked].concat(), &seal).is_ok())
     }
 
-    /// Has the node at this address give an invitation.
+    /// Requests an invitation from the node at this address.
     pub fn ask(&self, address: &str, secure: &Secure) -> io::Result<Invitation> {
         let stream = connect(address, PATIENCE)?;
         set_patience(&stream, Some(PATIENCE))?;
@@ -61,16 +63,16 @@ impl SharedSecret {
         let invitation = answer["invitation"].as_str().and_then(Invitation::parse);
         let invitation = invitation.filter(|_| self.is_sealed(&answer, INVITES, ends));
         invitation
-            .ok_or_else(|| io::Error::new(io::ErrorKind::PermissionDenied, "who answers does not have the secret"))
+            .ok_or_else(|| io::Error::new(io::ErrorKind::PermissionDenied, "the peer does not have the cluster secret"))
     }
 }
 
-/// What a node hears that has [asked](SharedSecret::ask).
+/// Returns the reply to an [invitation request](SharedSecret::request_invitation).
 pub fn answer(secret: Option<&SharedSecret>, wish: &Value, ends: Ends<'_>, invite: impl FnOnce() -> String) -> Value {
     match secret.filter(|secret| secret.is_sealed(wish, ASKS, ends)) {
         Some(secret) => json!({ "invitation": invite(), "seal": secret.seal(INVITES, ends) }),
         None => {
-            Refusal::Refused("the node that was asked has another cluster-secret-file, or none".to_owned()).to_json()
+            Refusal::Refused("the contacted node has a different cluster-secret-file, or none".to_owned()).to_json()
         }
     }
 }
@@ -100,7 +102,7 @@ mod tests {
         assert!(is_invited(Some(&as_saved), [&one, &other]));
         assert!(!is_invited(Some(&another), [&one, &other]) && !is_invited(None, [&one, &other]));
         assert!(!is_invited(Some(&secret), [&between, &other]) && !is_invited(Some(&secret), [&one, &between]));
-        assert!(read(&SECRET[1..]).is_err_and(|failure| failure.message.contains("32 bytes at least")));
+        assert!(read(&SECRET[1..]).is_err_and(|failure| failure.message.contains("at least 32 bytes")));
     }
 
     #[test]
@@ -116,7 +118,7 @@ mod tests {
                 words::say(&mut stream, &json!({ "invitation": invitation, "seal": seal })).unwrap();
             });
             let refused = read(SECRET).unwrap().ask(&address, &own).unwrap_err();
-            assert_eq!(refused.to_string(), "who answers does not have the secret");
+            assert_eq!(refused.to_string(), "the peer does not have the cluster secret");
         });
     }
 }

@@ -1,16 +1,17 @@
-//! What commands ask of the cluster, where the server is a node of one.
+//! Cluster status reports, and the interface through which commands control the cluster.
 
 use std::net::{IpAddr, SocketAddr};
 
-/// The client name of `corering cluster`. A follower answers such a connection itself, and does not relay it.
+/// The client name of `corering cluster`. A follower serves such a connection itself instead of
+/// relaying it.
 pub const ADMIN_CLIENT: &str = "corering-cluster";
 
-/// What a node does in its cluster.
+/// A node's role in the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Does {
     Leads,
     Votes,
-    /// It has everything, or will have it soon, and does not count for majorities.
+    /// Replicates all data, but does not count towards a quorum.
     Follows,
 }
 
@@ -26,21 +27,22 @@ impl Does {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeReport {
-    /// 40 hexadecimal digits, as Redis has them.
+    /// 40 hexadecimal digits, as in Redis.
     pub id: String,
-    /// Its number in this cluster.
+    /// The node's number in this cluster.
     pub number: u16,
-    /// Host and port for clients, and for other nodes.
+    /// Host and port for clients.
     pub address: String,
+    /// Host and port for other nodes.
     pub nodes_address: String,
-    /// Of its program.
+    /// The program version.
     pub version: String,
     pub does: Does,
-    /// Entries of the log that it has not acknowledged; `None`: it is silent.
+    /// Log entries that the node has not acknowledged. `None` if it is unresponsive.
     pub behind: Option<u64>,
 }
 
-/// A node that is receiving a snapshot from the leader. It may be no member yet.
+/// A node that is receiving a snapshot from the leader. It may not be a member yet.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TransferReport {
     pub number: u16,
@@ -51,14 +53,14 @@ pub struct TransferReport {
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ClusterReport {
-    /// The node that says this.
+    /// The id of the reporting node.
     pub own_id: String,
     pub term: u64,
-    /// The last entry of the log.
+    /// The index of the last log entry.
     pub last: u64,
     pub agreed: u64,
     pub nodes: Vec<NodeReport>,
-    /// What the loss of a node would mean now.
+    /// A sentence on how many node failures the cluster tolerates now.
     pub advice: String,
     pub transfers: Vec<TransferReport>,
     /// The numbers of the nodes that this one cannot reach.
@@ -67,17 +69,17 @@ pub struct ClusterReport {
     pub warnings: Vec<String>,
 }
 
-/// Refusals are sentences for people.
+/// Cluster operations for commands. Errors are messages for the operator.
 pub trait Cluster: Send + Sync {
     fn report(&self) -> ClusterReport;
-    /// Another text for `--join`.
+    /// Creates an invitation for `--join`.
     fn invite(&self) -> String;
-    /// Give the lead to that node.
+    /// Transfers leadership to the named node.
     fn lead(&self, node: &str) -> Result<(), String>;
-    /// Forget that node.
+    /// Removes the named node from the cluster.
     fn remove(&self, node: &str) -> Result<(), String>;
-    /// If another node relays the client at this address, has that node stop and returns true. Blocks.
+    /// If another node relays the client at this address, stops that node and returns true. Blocks.
     fn stop_relaying_node(&self, client: SocketAddr, save: bool) -> Result<bool, String>;
-    /// Whether a node of the cluster has this address, and denies clients of other hosts as this one does.
+    /// Whether a cluster node has this address and, like this node, denies clients on other hosts.
     fn has_address(&self, ip: IpAddr) -> bool;
 }

@@ -1,25 +1,26 @@
-//! What nodes say to each other at the begin of a connection: an object of JSON each way, behind its length (four bytes, little-endian).
+//! The request and reply that start a connection between nodes: one JSON object each way, prefixed
+//! with its length (four bytes, little-endian).
 //!
-//! Guards: a few kilobytes are read from whoever is not known yet, and no more.
+//! Guards: at most 64 KiB are read from an unauthenticated peer.
 
 use std::io::{self, Read, Write};
 
 use serde_json::{Value, json};
 
 const LEN_MAX: u32 = 64 << 10;
-/// The refusal by which a node of an older release is recognised. The text must not change.
+/// The refusal that identifies a node of an older release. The text must not change.
 pub const UNKNOWN_REQUEST: &str = "this node does not know such a wish";
 
 pub fn is_unknown_request(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::PermissionDenied && error.to_string() == UNKNOWN_REQUEST
 }
 
-/// Why a wish is not granted, as a sentence for people.
+/// Why a request was rejected, as a message for the operator.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Refusal {
-    /// Asking again does not help.
+    /// Retrying does not help.
     Refused(String),
-    /// It may be granted in a moment.
+    /// A retry may succeed soon.
     Wait(String),
 }
 
@@ -33,7 +34,7 @@ impl Refusal {
 }
 
 impl From<io::Error> for Refusal {
-    /// Of an error of [`ask`]. A node that cannot be reached may be back soon.
+    /// Converts an error of [`call`]. An unreachable node may be back soon, so that is a `Wait`.
     fn from(error: io::Error) -> Refusal {
         let is_refused = error.kind() == io::ErrorKind::PermissionDenied;
         if is_refused { Refusal::Refused(error.to_string()) } else { Refusal::Wait(error.to_string()) }
@@ -53,14 +54,15 @@ pub fn hear(stream: &mut dyn Read) -> io::Result<Value> {
     stream.read_exact(&mut len)?;
     let len = u32::from_le_bytes(len);
     if len > LEN_MAX {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "more words than a node has"));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "cluster message is too long"));
     }
     let mut text = vec![0; len as usize];
     stream.read_exact(&mut text)?;
     serde_json::from_slice(&text).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
-/// Ask, and hear the answer. A refusal is an error: `PermissionDenied`, or `WouldBlock` where it may be asked again.
+/// Sends a request and reads the reply. A refusal is an error: `PermissionDenied`, or `WouldBlock`
+/// if it may be retried.
 pub fn ask(stream: &mut (impl Read + Write), words: &Value) -> io::Result<Value> {
     say(stream, words)?;
     let answer = hear(stream)?;

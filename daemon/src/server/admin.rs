@@ -1,12 +1,13 @@
-//! Administrative commands at a process that does not serve data: a follower, or a server that waits for
+//! Administrative commands in a process that serves no data: a follower, or a server that waits for
 //! `corering cluster start`.
 //!
-//! Such a process answers its Unix socket, and the TCP connections of `corering cluster`, by itself (`admin_session.rs`).
-//! `CLUSTER` commands go to the leader's cluster port with the client's credentials. Without a leader, `CLUSTER STATUS`
-//! returns this node's view.
+//! Such a process serves its Unix socket and the TCP connections of `corering cluster` itself
+//! (`admin_session.rs`). `CLUSTER` commands are forwarded to the leader's cluster port with the
+//! client's credentials. Without a leader, `CLUSTER STATUS` returns this node's view.
 //!
-//! Guards: the leader checks credentials and rights by its own users, as if the client had connected to it. This node
-//! checks them by its users if it answers itself, or if the leader requires less than it does.
+//! Guards: the leader checks credentials and permissions against its own users, as if the client
+//! had connected to it. This node checks them against its users if it replies itself, or if the
+//! leader requires less than it does.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -30,22 +31,22 @@ use crate::command::dispatch::{Resolved, resolve};
 use crate::command::rights;
 use crate::command::table::{Entry, LastCommand};
 
-/// How long `CLUSTER STATUS` waits for an election at most.
+/// The maximum time that `CLUSTER STATUS` waits for an election.
 const STATUS_WAIT_MAX: Duration = Duration::from_secs(3);
 const RETRY: Duration = Duration::from_millis(20);
 
-pub const NO_LEADER: &str = "CLUSTERDOWN no node leads: a majority of the nodes that vote is needed";
-pub const ALREADY_A_NODE: &str = "this server is a node of a cluster already";
+pub const NO_LEADER: &str = "CLUSTERDOWN the cluster has no leader: a quorum of the voters is required";
+pub const ALREADY_A_NODE: &str = "this server is already a cluster node";
 const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
 const WAITS_FOR_START: &str = "CLUSTERDOWN this server has cluster-secret-file and an empty directory: run \
     `corering cluster start` to create a cluster, or restart it with `join` to enter the existing one";
 
-/// A client, as far as the leader has to know it.
+/// The client state that the leader needs to run a forwarded command.
 #[derive(Clone, Default)]
 pub struct Caller {
     /// The user name and the password of `AUTH`.
     pub login: Option<[Vec<u8>; 2]>,
-    /// The name in its TLS certificate.
+    /// The name in the client's TLS certificate.
     pub certified: Option<Vec<u8>>,
     pub protocol: Protocol,
     pub is_unix: bool,
@@ -101,7 +102,7 @@ pub fn unprotected_leader(leader: u16, shortfall: &str) -> String {
 }
 
 pub struct Admin {
-    /// `None`: the server waits for `corering cluster start`.
+    /// `None` while the server waits for `corering cluster start`.
     pub node: Option<Arc<Node>>,
     pub access: Arc<LiveAccess>,
     pub control: Control,
@@ -113,7 +114,8 @@ impl Admin {
         self.node.as_ref().map_or(Duration::ZERO, |node| (3 * node.failover).max(Duration::from_secs(2)))
     }
 
-    /// Runs a command. Blocks. For `AUTH` the credentials are those of `caller`. An empty reply ends the connection.
+    /// Runs a command and blocks until it is done. `AUTH` uses the credentials in `caller`. An
+    /// empty reply closes the connection.
     pub fn run(&self, caller: &Caller, words: &[Vec<u8>]) -> Answer {
         let (kept, access) = (KeptRequest::of(words), self.access.get());
         let (request, entry) = (kept.request(), entry_of(kept.request())?);
@@ -136,27 +138,28 @@ impl Admin {
                 Some(text) => reply.bulk(text),
                 None => reply.simple("PONG"),
             }),
-            // Over TCP it goes through the leader, whose users may have changed since this node read its own.
+            // Over TCP, `SHUTDOWN` goes through the leader, whose users may have changed since this
+            // node read its own.
             ("shutdown", _) if caller.is_unix || node.is_none() => {
-                self.control.send(Event::Stop { save: shutdown_saves(request)?, why: "the command SHUTDOWN" });
+                self.control.send(Event::Stop { save: shutdown_saves(request)?, why: "SHUTDOWN command" });
                 Ok(Vec::new())
             }
             ("cluster|start", Some(_)) => Err(refused(ALREADY_A_NODE)),
             ("cluster|start", None) => {
                 let (sender, receiver) = futures_channel::oneshot::channel();
                 self.control.send(Event::Found(sender, caller.local_address.clone()));
-                let invitation = block_on(receiver).map_err(|_| refused("the server stops"))?.map_err(refused)?;
+                let invitation = block_on(receiver).map_err(|_| refused("the server is shutting down"))?.map_err(refused)?;
                 written(caller.protocol, |reply| reply.bulk(invitation.as_bytes()))
             }
             (_, None) => Err(CommandError::fixed(WAITS_FOR_START)),
             (_, Some(_)) => Err(CommandError::fixed(
-                "CLUSTERDOWN this connection is to a follower, and takes only `corering cluster`, and SHUTDOWN on the Unix socket: \
+                "CLUSTERDOWN this connection is to a follower and accepts only `corering cluster`, and SHUTDOWN on the Unix socket: \
                  connect to the TCP port",
             )),
         }
     }
 
-    /// `authorized` is the verdict of this node's users.
+    /// `authorized` is the result of the check against this node's users.
     fn run_at_leader(
         &self,
         node: &Node,
@@ -174,7 +177,8 @@ impl Admin {
                 Some(leader) if leader.about.key == node.book.secure.fingerprint => {
                     return authorized.and_then(|()| execute(node, caller.protocol, name, kept.request()));
                 }
-                // Such a leader cannot be asked, and may demand a password that this node does not.
+                // A legacy leader accepts no forwarded commands, and may require a password that
+                // this node does not.
                 Some(leader)
                     if leader.is_legacy
                         && name == "cluster|invite"
@@ -193,7 +197,7 @@ impl Admin {
                     match self.forward(node, &leader, caller, words) {
                         Ok(answer) => return answer,
                         Err(error) => CommandError::text(format!(
-                            "CLUSTERDOWN the leader, node {} at {}, does not answer: {error}",
+                            "CLUSTERDOWN the leader, node {} at {}, does not respond: {error}",
                             leader.number, leader.about.nodes
                         )),
                     }
@@ -228,7 +232,7 @@ impl Admin {
 pub fn run_forwarded(node: &Node, request: &Value) -> Value {
     let status = node.group.status();
     if status.leader != Some(status.id) || node.client().is_none() {
-        return json!({ "wait": "it does not lead any more" });
+        return json!({ "wait": "it is no longer the leader" });
     }
     let decoded =
         |words: &Value| words.as_array()?.iter().map(|word| unhex(word.as_str()?)).collect::<Option<Vec<_>>>();
@@ -267,7 +271,7 @@ fn execute(node: &Node, protocol: Protocol, name: &str, request: Request<'_>) ->
         "cluster|lead" => node.lead(&target()).map_err(refused)?,
         "cluster|remove" => node.remove(&target()).map_err(refused)?,
         "auth" => {}
-        _ => return Err(refused(format!("the leader does not take '{name}' from another node"))),
+        _ => return Err(refused(format!("the leader does not accept '{name}' from another node"))),
     }
     written(protocol, |reply| reply.ok())
 }

@@ -1,4 +1,4 @@
-//! One connection that a process answers by itself while it serves no data. `admin.rs` runs its commands.
+//! An administrative connection to a process that serves no data. `admin.rs` runs its commands.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,20 +12,21 @@ use futures_channel::oneshot;
 use super::admin::{Admin, Caller};
 use crate::connection::wire::Wire;
 
-/// Commands that run at once, each on a thread, since they wait for other nodes.
+/// The maximum number of concurrent commands. Each runs on its own thread, because it may wait for
+/// other nodes.
 const RUNNING_MAX: usize = 64;
-/// A command and its credentials fit into one message to the leader.
+/// A command and its credentials must fit into one message to the leader.
 const COMMAND_LEN_MAX: usize = 8 << 10;
-/// The type of a TLS record that belongs to a handshake.
+/// The TLS record type for handshake messages.
 const TLS_HANDSHAKE: u8 = 22;
 
-/// Whether the first bytes of a connection are those of `corering cluster`. It gives its name in `HELLO`, and over
-/// TLS also as the application protocol (ALPN), which is not encrypted.
+/// Whether the first bytes of a connection come from `corering cluster`. It sends its name in
+/// `HELLO`, and over TLS also as the application protocol (ALPN), which is not encrypted.
 pub fn is_admin_client(first: &[u8]) -> bool {
     let contains = |part: &[u8]| memchr::memmem::find(first, part).is_some();
     let (name, len) = (ADMIN_CLIENT, ADMIN_CLIENT.len());
     match first {
-        // The length of the list of protocols, and of its only entry.
+        // The length of the protocol list, then that of its only entry.
         [TLS_HANDSHAKE, ..] => contains(&[&[0, len as u8 + 1, len as u8], name.as_bytes()].concat()),
         [b'*', _, rest @ ..] => {
             rest.starts_with(b"\r\n$5\r\nHELLO\r\n") && contains(format!("SETNAME\r\n${len}\r\n{name}\r\n").as_bytes())
@@ -44,9 +45,9 @@ impl Sessions {
         Sessions { admin: Arc::new(admin), running: AtomicUsize::new(0) }
     }
 
-    /// Answers a client until it or its command ends the connection.
+    /// Serves a client until it disconnects or a command closes the connection.
     pub async fn serve(&self, wire: &Wire, mut caller: Caller, peer: &str) {
-        // The tight limits for clients without a password are enough for these commands.
+        // The tight limits for unauthenticated clients are enough for these commands.
         let (mut decoder, limits) = (Decoder::new(), self.admin.access.get().settings.request_limits(false));
         loop {
             let words: Vec<Vec<u8>> = match decoder.next(&limits) {
@@ -61,10 +62,10 @@ impl Sessions {
                     continue;
                 }
                 Ok(Next::Refused(_)) | Err(_) => {
-                    // The connection ends whether this arrives or not.
+                    // The connection is closed whether or not this is delivered.
                     let _ = wire
                         .send_all(
-                            b"-ERR this node serves no data now; the request is too long or malformed\r\n".to_vec(),
+                            b"-ERR this node is not serving data; the request is too long or malformed\r\n".to_vec(),
                         )
                         .await;
                     break;
@@ -78,7 +79,8 @@ impl Sessions {
                 Reply::new(&mut bytes, caller.protocol).error(error.as_bytes());
                 bytes
             });
-            // A client that connects again is served as soon as this node leads.
+            // Close after `CLUSTERDOWN`: a client that reconnects is served as soon as this node is
+            // the leader.
             let is_last = reply.is_empty() || reply.starts_with(b"-CLUSTERDOWN");
             if !reply.is_empty() && wire.send_all(reply).await.is_err() || is_last {
                 break;
@@ -90,7 +92,7 @@ impl Sessions {
 
     async fn answer(&self, caller: &mut Caller, words: Vec<Vec<u8>>) -> Result<Vec<u8>, CommandError> {
         if words.iter().map(Vec::len).sum::<usize>() > COMMAND_LEN_MAX {
-            return Err(CommandError::fixed("ERR this node serves no data now; the request is too long"));
+            return Err(CommandError::fixed("ERR this node is not serving data; the request is too long"));
         }
         let is = |word: &[u8], name: &str| word.eq_ignore_ascii_case(name.as_bytes());
         match words.as_slice() {
@@ -137,7 +139,8 @@ impl Sessions {
         let (admin, (sender, receiver)) = (Arc::clone(&self.admin), oneshot::channel());
         let run = move || drop(sender.send(admin.run(&caller, &words)));
         if self.running.fetch_add(1, Ordering::Relaxed) < RUNNING_MAX {
-            // Without a thread the sender is dropped, and the client gets the error below.
+            // If the thread cannot start, the sender is dropped and the client gets the error
+            // below.
             let _ = std::thread::Builder::new().name("corering-admin".to_owned()).spawn(run);
         } else {
             drop(run);

@@ -1,7 +1,8 @@
-//! Answers `corering backup` on this machine, at a socket in the database's directory: who may write there may ask for an image.
+//! Serves `corering backup` on a Unix socket in the database directory. Any user with write access
+//! there may request a backup.
 //!
-//! A request is the path of the image's directory, up to the end of what the client sends; [`REPLACE`] may precede it. The answer is one JSON object: `report`, or `error` with the
-//! `status` with which the client is to end.
+//! A request is the backup directory's path, up to the end of the stream; [`REPLACE`] may precede
+//! it. The reply is one JSON object: `report`, or `error` with the client's exit `status`.
 
 use std::ffi::OsStr;
 use std::fs::{File, Permissions};
@@ -20,24 +21,26 @@ use corering_exec::exit::Failure;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-/// A path is never longer.
+/// The maximum length of a path.
 const PATH_LEN_MAX: u64 = 4096;
 /// Allows the backup to replace that of another database. No path contains a zero byte.
 const REPLACE: &[u8] = b"replace\0";
 
-/// A name for the socket that is short enough, however deep the directory lies. It holds while the directory is open.
+/// A socket path that is short enough however deep the directory is. It is valid while the
+/// directory is open.
 fn socket_in(dir: &File) -> PathBuf {
     PathBuf::from(format!("/proc/self/fd/{}/{CONTROL_FILE}", dir.as_raw_fd()))
 }
 
-/// Answers requests until it is ended.
+/// Serves backup requests until it is stopped.
 pub struct Backups {
     dir: File,
-    /// Gone once no further requests are answered.
+    /// `None` after the stop.
     engine: Arc<Mutex<Option<Engine>>>,
 }
 
-/// Answer requests from now on. The directory is this process's alone, so that a socket that is there is of one that was killed.
+/// Starts serving backup requests. This process owns the directory, so an existing socket was left
+/// by a killed process.
 pub fn serve(dir: &Path, engine: &Engine) -> io::Result<Backups> {
     let dir = File::open(dir)?;
     let path = socket_in(&dir);
@@ -53,7 +56,7 @@ pub fn serve(dir: &Path, engine: &Engine) -> io::Result<Backups> {
         for client in listener.incoming() {
             let Some(engine) = of_thread.lock().clone() else { return };
             if let Err(error) = client.and_then(|client| answer(client, &engine)) {
-                tracing::warn!(error.message = %error, "a request for a backup broke off");
+                tracing::warn!(error.message = %error, "backup request aborted");
             }
         }
     };
@@ -62,11 +65,11 @@ pub fn serve(dir: &Path, engine: &Engine) -> io::Result<Backups> {
 }
 
 impl Backups {
-    /// No further requests come.
+    /// Stops accepting requests.
     pub fn end(self) {
         let path = socket_in(&self.dir);
         self.engine.lock().take();
-        // The thread wakes up, and ends.
+        // Wake the thread so that it exits.
         let _ = UnixStream::connect(&path);
         let _ = std::fs::remove_file(path);
     }
@@ -85,10 +88,10 @@ fn answer(mut client: UnixStream, engine: &Engine) -> io::Result<()> {
     client.write_all(answer.to_string().as_bytes())
 }
 
-/// Make an image, and tell of it.
+/// Creates a backup and logs it.
 pub fn make(engine: &Engine, dest: &Path, options: BackupOptions) -> Result<Backup, Failure> {
     if !dest.is_absolute() {
-        return Err(Failure::usage(format!("{}: the path of an image's directory is absolute", dest.display())));
+        return Err(Failure::usage(format!("{}: the backup directory must be an absolute path", dest.display())));
     }
     let backup = engine.backup_with(dest, options).wait()?;
     let report = backup.report;
@@ -96,13 +99,14 @@ pub fn make(engine: &Engine, dest: &Path, options: BackupOptions) -> Result<Back
         commit = report.at.0,
         bytes = report.bytes,
         bytes_copied = report.bytes_copied,
-        "made an image in {}",
+        "created a backup in {}",
         dest.display()
     );
     Ok(backup)
 }
 
-/// Ask the server that has this directory open. `None`: there is none.
+/// Requests a backup from the server that has this directory open. Returns `None` if there is no
+/// such server.
 pub fn ask(dir: &Path, dest: &Path, options: BackupOptions) -> io::Result<Option<Value>> {
     let dir = File::open(dir)?;
     let mut server = match UnixStream::connect(socket_in(&dir)) {
@@ -119,7 +123,7 @@ pub fn ask(dir: &Path, dest: &Path, options: BackupOptions) -> io::Result<Option
     server.shutdown(std::net::Shutdown::Write)?;
     let mut answer = String::new();
     server.read_to_string(&mut answer)?;
-    serde_json::from_str(&answer).map(Some).map_err(|_| io::Error::other("the server ended before the image was made"))
+    serde_json::from_str(&answer).map(Some).map_err(|_| io::Error::other("the server exited before the backup was complete"))
 }
 
 pub fn as_json(Backup { report, lost, .. }: &Backup) -> Value {

@@ -1,68 +1,73 @@
-//! How many threads serve connections: as few as keep up.
+//! Load balancing of connections over threads: use the fewest threads that keep up.
 //!
-//! A thread that sleeps before each request spends half as much again on it as one that finds the next already there (benches/results/CHOICES.md). So threads
-//! that are busy for less than one together leave their connections to one of them; one that is always busy gives some to another,
-//! if the machine has a processor to spare for it.
-//! Guards: there is always one that serves; what did not help is tried again only after a longer and longer time.
-//! Does not: move anything (`threads.rs`).
+//! A thread that sleeps before each request spends 50% more time on it than one that finds the next
+//! request waiting (benches/results/CHOICES.md). So threads whose combined load is below one
+//! thread's capacity move their connections to one of them. A saturated thread moves some
+//! connections to another, if the machine has an idle processor.
+//!
+//! Guards: at least one thread always serves. A move that did not help is retried with exponential
+//! backoff.
+//! Does not: move the connections (`threads.rs`).
 
-/// What a thread did since the last look.
+/// A thread's load since the last balancing round.
 #[derive(Clone, Copy, Debug)]
 pub struct Load {
-    /// The part of the time for which it was busy.
+    /// The fraction of time that the thread was busy.
     pub busy: f64,
-    /// How often it had nothing to do.
+    /// How often per second it went to sleep for lack of work.
     pub sleeps_per_s: f64,
-    /// Connections of which it had a request.
+    /// The number of connections that sent a request.
     pub active: usize,
 }
 
 impl Load {
-    /// What it would be busy for if it never slept in between.
+    /// The busy fraction without the cost of sleeping.
     fn work(&self) -> f64 {
         (self.busy - self.sleeps_per_s * SLEEP_S).max(0.0)
     }
 }
 
-/// What a thread does with its connections.
+/// What a thread must do with its connections.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Order {
     Keep,
-    /// So many of those that have requests go to another.
+    /// Move `count` active connections to another thread.
     Give {
         to: usize,
         count: usize,
     },
-    /// All go to another, also those that come later.
+    /// Move all connections to another thread, including future ones.
     GiveAll {
         to: usize,
     },
 }
 
-/// Above this a thread is always busy: for the rest it waits for a disk, or its host takes it away.
+/// Above this busy fraction a thread counts as saturated. It spends the rest waiting for a disk or
+/// preempted by the host.
 const FULL: f64 = 0.8;
-/// What threads are busy for that need be only one.
+/// Two threads are consolidated if their combined work is below this.
 const ONE: f64 = 0.95;
-/// What a sleep costs, with all that is cold after it: 4 connections took 16 us for a request over two threads that slept 25,000 times a second, and 10 us in one that never did.
+/// The cost of one sleep, including cold caches afterwards. With 4 connections a request took 16 us
+/// on two threads that slept 25,000 times a second, and 10 us on one that never slept.
 const SLEEP_S: f64 = 10e-6;
-/// Processors that are idle when there is one to spare.
+/// The idle processor capacity that is needed to spread connections.
 const SPARE: f64 = 0.25;
-/// Two threads that differ by less stay as they are.
+/// Two threads whose busy fractions differ by less are left alone.
 const UNEVEN: f64 = 0.25;
-/// Looks without a change after each: what it did shows only then.
+/// Rounds to skip after each change, because its effect shows only then.
 const REST: u32 = 1;
-/// Looks before one more thread is tried again after it did not help.
+/// The maximum number of rounds before spreading is retried after it did not help.
 const PATIENCE_MAX: u32 = 512;
 
 pub struct Balance {
-    /// Threads that give away all their connections.
+    /// Threads that move all their connections away.
     retired: Vec<bool>,
     rest: u32,
-    /// How often in a row one was always busy, and another could have helped.
+    /// Consecutive rounds in which a thread was saturated and another could have helped.
     overfull: u32,
-    /// After so many looks in a row another helps.
+    /// Connections are spread after this many such rounds.
     patience: u32,
-    /// Looks since connections were spread.
+    /// Rounds since connections were last spread.
     since_spread: u32,
 }
 
@@ -71,7 +76,8 @@ impl Balance {
         Balance { retired: vec![false; threads], rest: 0, overfull: 0, patience: 2, since_spread: u32::MAX }
     }
 
-    /// New orders for some threads. `spare`: processors that were idle.
+    /// Runs one round and returns new directives for some threads. `idle_cpus` is the number of
+    /// processors that were idle.
     pub fn look(&mut self, loads: &[Load], spare: f64) -> Vec<(usize, Order)> {
         self.since_spread = self.since_spread.saturating_add(1);
         if self.rest > 0 {
@@ -89,7 +95,7 @@ impl Balance {
         orders
     }
 
-    /// Have others help those that are always busy.
+    /// Moves connections from saturated threads to less busy ones.
     fn spread(&mut self, loads: &mut [Load], mut spare: f64) -> Vec<(usize, Order)> {
         let mut orders = Vec::new();
         let full: Vec<usize> = (0..loads.len())
@@ -124,7 +130,7 @@ impl Balance {
         orders
     }
 
-    /// Leave to one thread what one can do.
+    /// Moves connections onto fewer threads where one can do the work of two.
     fn gather(&mut self, loads: &mut [Load]) -> Vec<(usize, Order)> {
         let mut orders = Vec::new();
         while let Some(from) = least_busy(loads, |at| !self.retired[at]) {
@@ -145,7 +151,7 @@ impl Balance {
     }
 }
 
-/// The first of the least busy threads among `those`.
+/// The first of the least busy candidate threads.
 fn least_busy(loads: &[Load], those: impl Fn(usize) -> bool) -> Option<usize> {
     (0..loads.len()).filter(|&at| those(at)).min_by(|&a, &b| loads[a].busy.total_cmp(&loads[b].busy))
 }
@@ -166,7 +172,7 @@ mod tests {
         Load { busy, sleeps_per_s: 0.0, active }
     }
 
-    /// The orders of so many looks at the same.
+    /// The directives from `count` rounds with constant loads.
     fn looks(balance: &mut Balance, count: u32, loads: &[Load], spare: f64) -> Vec<(usize, Order)> {
         (0..count).flat_map(|_| balance.look(loads, spare)).collect()
     }
@@ -176,7 +182,7 @@ mod tests {
         let mut balance = Balance::new(4);
         let orders = balance.look(&[IDLE; 4], 4.0);
         assert_eq!((orders.len(), balance.serving()), (3, 1));
-        // Nobody gives to one that has given away its own.
+        // No thread moves connections to a retired thread.
         let mut retired: Vec<usize> = Vec::new();
         for (from, order) in orders {
             let Order::GiveAll { to } = order else { panic!("{order:?}") };
@@ -191,11 +197,11 @@ mod tests {
         let mut balance = Balance::new(2);
         balance.look(&[IDLE; 2], 2.0);
         let loads = [IDLE, load(1.0, 50)];
-        assert_eq!(looks(&mut balance, 20, &loads, 0.1), [], "no processor to spare");
+        assert_eq!(looks(&mut balance, 20, &loads, 0.1), [], "no idle processor");
         let orders = looks(&mut balance, 2, &loads, 0.9);
         assert_eq!(orders, [(0, Order::Keep), (1, Order::Give { to: 0, count: 25 })]);
         assert_eq!(balance.serving(), 2);
-        assert_eq!(looks(&mut balance, 20, &[load(0.7, 25), load(0.6, 25)], 0.5), [], "more than one could do");
+        assert_eq!(looks(&mut balance, 20, &[load(0.7, 25), load(0.6, 25)], 0.5), [], "too much work for one thread");
     }
 
     #[test]
@@ -224,7 +230,7 @@ mod tests {
         let mut balance = Balance::new(2);
         let (mut at, mut spreads) = (0, Vec::new());
         for look in 0..5000 {
-            // Alone it is always busy, and two together are busy for less than one.
+            // One thread alone is saturated, but two together have less than one thread's load.
             let alone = balance.serving() == 1;
             let loads = [0, 1].map(|at| match alone {
                 true if balance.retired[at] => IDLE,

@@ -1,8 +1,9 @@
-//! The life of one connection: receive, run what is complete, answer, again.
+//! The request loop of one connection: receive, execute the complete requests, reply.
 //!
-//! Guards: requests are run as they come and answered in order; while their answers wait for the disk, no more than a
-//! bounded amount of input is taken, which is what holds back a client that sends faster than it is served. At a node of a cluster
-//! no request runs before it is known that the node still led after it came.
+//! Guards: requests run in arrival order and replies are sent in that order. While replies wait for
+//! the disk, only a bounded amount of input is read, which applies backpressure to a client that
+//! sends faster than it is served. On a cluster node, a request runs only once the node is known to
+//! have been the leader after the request arrived.
 
 use std::io::ErrorKind;
 use std::pin::pin;
@@ -26,10 +27,11 @@ use crate::command::tx::multi;
 use crate::connection::handle::{Connection, Phase};
 use crate::connection::session::{Carried, Session};
 
-/// Requests run between two turns of other connections.
+/// The number of requests to run before yielding to other connections.
 const REQUESTS_PER_TURN: usize = 128;
 
-/// Serve a connection, which `state` is from another thread, to its end, or until another is to go on with it.
+/// Serves a connection until it closes, or returns it for migration to another thread. `state` is
+/// set if it migrated here.
 pub async fn serve(
     server: Rc<ShardServer>,
     connection: Rc<Connection>,
@@ -77,7 +79,7 @@ pub async fn serve(
     None
 }
 
-/// Wait for more bytes. False at the end of the stream.
+/// Waits for more input. Returns false at the end of the stream.
 async fn receive(server: &ShardServer, connection: &Connection, session: &mut Session, decoder: &mut Decoder) -> bool {
     let buffer = decoder.lend();
     let held = buffer.len();
@@ -97,7 +99,8 @@ async fn receive(server: &ShardServer, connection: &Connection, session: &mut Se
         if let Some(received) = future::or(received, told).await {
             break received;
         }
-        // A client that writes much before it reads takes its messages only once that is received.
+        // Keep receiving: a client that writes a lot before it reads takes its messages only after
+        // that input is consumed.
         let mut delivering = Box::pin(session.deliver());
         let delivered = async {
             delivering.as_mut().await;
@@ -117,17 +120,18 @@ async fn receive(server: &ShardServer, connection: &Connection, session: &mut Se
     match received {
         Ok(0) => false,
         Err(error) => {
-            // Of what comes from the network itself there is nothing to tell: the client has gone.
+            // Network errors are not logged, because they only mean that the client is gone.
             if error.kind() == ErrorKind::InvalidData {
                 server.thread.shared.stats.count_ended("tls");
-                tracing::warn!(client.address = %connection.info.addr, "a client is refused by TLS: {error}");
+                tracing::warn!(client.address = %connection.info.addr, "closed a client connection after a TLS error: {error}");
             }
             false
         }
         Ok(bytes) => {
             decoder.restore(buffer, bytes);
             if connection.info.mailbox.is_rung() {
-                // What was there before the requests came is heard before their answers.
+                // Messages that were queued before the requests arrived are delivered before their
+                // replies.
                 session.hear();
             }
             connection.info.set_active(server.thread.now_ms());
@@ -141,7 +145,7 @@ async fn receive(server: &ShardServer, connection: &Connection, session: &mut Se
     }
 }
 
-/// Run every request that is complete.
+/// Runs every complete request.
 async fn run_all(
     server: &ShardServer,
     connection: &Connection,
@@ -154,8 +158,8 @@ async fn run_all(
         return;
     }
     while !session.is_closing() && !connection.info.is_killed() {
-        // Behind the first: a request that came alone is not looked at twice.
-        // What is only written is looked for when that is done, with all that is written together.
+        // Prefetch only after the first request, so that a single request is not parsed twice. Keys
+        // that are only written are looked up later, with their write batch.
         if run % TOGETHER == 1 && decoder.is_midway() && !last.sets() {
             expect(session, decoder);
         }
@@ -171,7 +175,7 @@ async fn run_all(
             }
             Ok(Next::Request(request)) => {
                 if let Some((entry, left)) = run_at_once(server, session, last, request) {
-                    // On the heap, so that an idle connection does not keep room for it.
+                    // Boxed, so that the future of an idle connection stays small.
                     Box::pin(run_later(server, session, entry, request, left)).await;
                 }
             }
@@ -199,7 +203,8 @@ async fn run_all(
     }
 }
 
-/// Whether all that was received so far may run. Else another node leads, which the client finds by connecting again.
+/// Whether the requests received so far may run. If not, another node is the leader, which the
+/// client finds by reconnecting.
 #[inline]
 async fn is_let_in(session: &mut Session) -> bool {
     if session.client().lets_in() || session.client().let_in().await.is_ok() {
@@ -209,7 +214,7 @@ async fn is_let_in(session: &mut Session) -> bool {
     false
 }
 
-/// Has memory bring what the next requests will look at.
+/// Prefetches the keys of the next requests.
 #[inline(never)]
 fn expect(session: &Session, decoder: &Decoder) {
     let mut found = [&[][..]; TOGETHER];
@@ -231,7 +236,8 @@ fn refused(refusal: Refusal) -> CommandError {
     })
 }
 
-/// Run a request as far as nothing has to be waited for. Gives its command, if something has to: with what is left of it, if it has begun.
+/// Runs a request as far as it can without waiting. If it must wait, returns its command, and the
+/// remaining work if it has started.
 #[inline(always)]
 fn run_at_once<'a>(
     server: &ShardServer,
@@ -258,7 +264,7 @@ fn run_at_once<'a>(
     }
 }
 
-/// The command of a request that may run. Any other is answered here.
+/// Returns the command of a request that may run. Otherwise replies with the error.
 #[inline(always)]
 fn let_in(session: &mut Session, last: &LastCommand, request: Request<'_>) -> Option<&'static Entry> {
     if !session.follow_users() {
@@ -270,14 +276,14 @@ fn let_in(session: &mut Session, last: &LastCommand, request: Request<'_>) -> Op
     }
     let error = match resolve(last, request) {
         Ok(Resolved::Run(entry)) => {
-            // Before it is judged: the log of refusals tells it.
+            // Set before the permission check, because the ACL log reports it.
             session.info().set_command(entry.index);
             session.desk.output.command = entry.index;
             let Err(error) = admit(session, entry, request, Way::Request) else { return Some(entry) };
             error
         }
         Ok(Resolved::CloseAtOnce) => {
-            tracing::warn!(client.address = %session.info().addr, "a browser was made to send commands; its connection is closed");
+            tracing::warn!(client.address = %session.info().addr, "closed a connection that sent HTTP, possibly a cross-protocol attack through a browser");
             session.abandon();
             return None;
         }
@@ -296,7 +302,8 @@ fn is_kept_for_exec(session: &mut Session, entry: &'static Entry, request: Reque
     waits
 }
 
-/// Run a request that has to wait: for a script, a pause or room, or with what is `left` of it.
+/// Runs a request that must wait for a script, a client pause or write budget, or finishes its
+/// `remaining` work.
 async fn run_later(
     server: &ShardServer,
     session: &mut Session,
@@ -319,7 +326,7 @@ async fn run_later(
         }
         waited = room.is_full() && entry.command.flags.has(Flags::WRITE);
         if waited {
-            // Whoever holds room while waiting for more of it could wait for ever.
+            // Holding budget while waiting for more could deadlock.
             session.settle().await;
             room.available().await;
         }
@@ -341,7 +348,8 @@ async fn run_later(
     }
 }
 
-/// Whether a request may run after it was held back: its user may have changed meanwhile. Any other is answered here.
+/// Whether a delayed request may still run, since its user may have changed. Otherwise replies with
+/// the error.
 fn is_still_admitted(session: &mut Session, entry: &Entry, request: Request<'_>) -> bool {
     session.follow_users()
         && !session.is_closing()

@@ -1,4 +1,5 @@
-//! Answers `corering backup` at a follower: it says which node leads. The protocol is that of `backups.rs`.
+//! Serves `corering backup` at a follower: the reply is an error that names the leader. The
+//! protocol is that of `backups.rs`.
 
 use std::fs::{File, Permissions};
 use std::io::{self, Read as _, Write as _};
@@ -21,7 +22,7 @@ use serde_json::json;
 const REQUEST_LEN_MAX: u64 = 64 << 10;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Answers until it is dropped.
+/// Serves requests until it is dropped.
 pub struct FollowerBackups {
     /// The socket's path goes through this descriptor, so that it is short enough.
     _dir: File,
@@ -33,7 +34,7 @@ impl FollowerBackups {
     pub fn start(dir: &Path, node: &Arc<Node>) -> io::Result<FollowerBackups> {
         let dir = File::open(dir)?;
         let socket = PathBuf::from(format!("/proc/self/fd/{}/{CONTROL_FILE}", dir.as_raw_fd()));
-        // One that a killed process left. If it cannot be removed, binding reports that.
+        // Remove a socket left by a killed process. If that fails, binding reports it.
         let _ = std::fs::remove_file(&socket);
         let listener = UnixListener::bind(&socket)?;
         std::fs::set_permissions(&socket, Permissions::from_mode(0o600))?;
@@ -42,7 +43,7 @@ impl FollowerBackups {
         std::thread::Builder::new().name("corering-backup".to_owned()).spawn(move || {
             for client in listener.incoming().take_while(|_| !of_thread.load(Ordering::SeqCst)) {
                 if client.and_then(|client| answer(client, &node)).is_err() {
-                    // Out of descriptors, for one.
+                    // For example, the process is out of file descriptors.
                     std::thread::sleep(Duration::from_millis(100));
                 }
             }
@@ -54,7 +55,7 @@ impl FollowerBackups {
 impl Drop for FollowerBackups {
     fn drop(&mut self) {
         self.has_ended.store(true, Ordering::SeqCst);
-        // The thread wakes up, and ends.
+        // Wake the thread so that it exits.
         let _ = UnixStream::connect(&self.socket);
         let _ = std::fs::remove_file(&self.socket);
     }
@@ -65,9 +66,9 @@ fn answer(mut client: UnixStream, node: &Node) -> io::Result<()> {
     io::copy(&mut (&mut client).take(REQUEST_LEN_MAX), &mut io::sink())?;
     let status = node.group.status();
     let leader = match members::leader(&status).and_then(|leader| Some((leader.node, About::of(leader)?))) {
-        Some((number, about)) => format!("that is node {number} at {}", about.clients),
-        None => "there is none now".to_owned(),
+        Some((number, about)) => format!("the leader is node {number} at {}", about.clients),
+        None => "there is currently no leader".to_owned(),
     };
-    let error = format!("this node is a follower, and only the leader makes backups: {leader}");
+    let error = format!("this node is a follower, and only the leader creates backups: {leader}");
     client.write_all(json!({ "status": exit::IN_USE, "error": error }).to_string().as_bytes())
 }

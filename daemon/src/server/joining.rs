@@ -1,4 +1,5 @@
-//! What a process does before it is a node: it receives a snapshot, or it waits for `corering cluster start`.
+//! Startup before the process is a cluster node: it receives a snapshot, or waits for
+//! `corering cluster start`.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Weak};
@@ -22,10 +23,11 @@ use super::start::announce;
 use super::{nodes, notify};
 
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
-/// A transfer that moves no byte for so long hangs, and the service manager may end it.
+/// A transfer without progress for this long counts as hung, and the service manager may kill the
+/// process.
 const STALL_MAX: Duration = Duration::from_secs(15 * 60);
 
-/// Joins the cluster, or is refilled by it. False: the process is to end.
+/// Joins the cluster, or rebuilds the replica from it. Returns false if the process must stop.
 pub fn receive_snapshot(
     program: &mut Program,
     addresses: &Addresses,
@@ -40,14 +42,14 @@ pub fn receive_snapshot(
         let ((_running, ended), watched) = (mpsc::channel::<()>(), &*transfer);
         let reporter = std::thread::Builder::new().name("corering-progress".to_owned());
         if let Err(error) = reporter.spawn_scoped(scope, move || report_progress(watched, &ended)) {
-            tracing::warn!(%error, "the progress of the snapshot transfer is not reported");
+            tracing::warn!(%error, "cannot start the thread that reports snapshot transfer progress");
         }
         let join = settings.join.as_deref().unwrap_or_default();
         join::join(&settings.dir, addresses, join, shared_secret, protection, &transfer, stops)
     })
 }
 
-/// Keeps the log and the service manager informed until the sender of `ended` is dropped.
+/// Reports progress to the log and the service manager until the sender of `ended` is dropped.
 fn report_progress(transfer: &Transfer, ended: &mpsc::Receiver<()>) {
     let interval = notify::watchdog_interval().map_or(SAMPLE, |interval| interval.min(SAMPLE));
     let (mut logged, mut moved, mut before) = (Instant::now(), Instant::now(), transfer.progress());
@@ -70,13 +72,15 @@ fn report_progress(transfer: &Transfer, ended: &mpsc::Receiver<()>) {
     }
 }
 
-/// A machine that is set up for a cluster and has no data may be the first node, or one that has lost its disk. In the
-/// second case an empty database at its address would take writes that the cluster never sees.
+/// A server that is configured for a cluster and has no data may be the first node, or one that
+/// lost its disk. In the second case an empty database at its address would accept writes that the
+/// cluster never sees.
 pub fn must_wait_for_start(settings: &Settings) -> bool {
     settings.cluster_secret_file.is_some() && !settings.dir.join(SUPERBLOCK_FILE).exists()
 }
 
-/// Serves no data until `corering cluster start`. True: the directory is the first node of a cluster now.
+/// Serves no data until `corering cluster start`. Returns true if the directory is now the first
+/// node of a cluster.
 pub fn wait_for_start(program: &mut Program) -> Result<bool, Failure> {
     let sockets = Sockets::bind(&program.listen_settings(), 1, Whose::Alone)?;
     program.settings.port = sockets.port;
@@ -87,7 +91,7 @@ pub fn wait_for_start(program: &mut Program) -> Result<bool, Failure> {
     let relay = Relay::start(admin)?;
     relay.listen(sockets.shards.into_iter().flatten().collect())?;
     tracing::warn!(
-        "no data is served: {} is empty, and cluster-secret-file is set. For a new cluster run `corering cluster \
+        "not serving data: {} is empty and cluster-secret-file is set. For a new cluster run `corering cluster \
          start`. If this node has lost its data, restart it with `join` set to another node's cluster address",
         dir.display()
     );

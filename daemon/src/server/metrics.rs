@@ -1,7 +1,8 @@
-//! What Prometheus is told: the counters and levels of INFO, by its text format.
+//! The Prometheus endpoint: the counters and gauges of `INFO`, in the text exposition format.
 //!
-//! Guards: a scrape holds nobody up, and no peer holds up a scrape: each has a thread, a second for its request, and when there are too many the
-//! oldest is given up for the newest.
+//! Guards: a scrape blocks no client, and no peer blocks a scrape. Each connection has its own
+//! thread and one second to send its request. At the limit, the oldest connection is closed to
+//! admit the newest.
 
 mod backups;
 mod http;
@@ -27,10 +28,10 @@ use parking_lot::Mutex;
 use crate::connection::shared::Shared;
 use crate::process::Process;
 
-/// Peers at once. Those who scrape take some milliseconds each.
+/// The maximum number of concurrent connections. A scrape takes a few milliseconds.
 const PEERS_MAX: usize = 64;
 
-/// Upper bounds of the times of writes, in nanoseconds: from a hit in memory to a disk that hangs.
+/// Histogram bucket bounds for write latency, in nanoseconds: from a memory hit to a hung disk.
 const BOUNDS_NS: [u64; 16] = [
     1_000,
     10_000,
@@ -52,10 +53,10 @@ const BOUNDS_NS: [u64; 16] = [
 
 pub fn bind(address: SocketAddr) -> Result<TcpListener, Failure> {
     TcpListener::bind(address)
-        .map_err(|error| Failure::new(exit::IN_USE, format!("cannot listen at {address} (metrics): {error}")))
+        .map_err(|error| Failure::new(exit::IN_USE, format!("cannot listen on {address} (metrics): {error}")))
 }
 
-/// Peers that are under way, the oldest first.
+/// Open connections, oldest first.
 #[derive(Default)]
 struct Peers(Mutex<VecDeque<(u64, TcpStream)>>);
 
@@ -65,7 +66,7 @@ impl Peers {
         if peers.len() >= PEERS_MAX
             && let Some((_, oldest)) = peers.pop_front()
         {
-            // Its thread notices; if the peer has gone already, so much the better.
+            // This wakes the connection's thread. An error means that the peer is already gone.
             let _ = oldest.shutdown(Shutdown::Both);
         }
         peers.push_back((id, stream));
@@ -76,18 +77,18 @@ impl Peers {
     }
 }
 
-/// What metrics are read from.
+/// The objects that metrics are read from.
 #[derive(Clone, Default)]
 struct Sources {
-    /// Gone while a node of a cluster does not lead.
+    /// Cannot be upgraded while a cluster node is not the leader.
     server: Weak<Shared>,
-    /// With its directory.
+    /// The cluster node and its directory.
     node: Option<(Weak<Node>, PathBuf)>,
     /// The snapshot that this node is receiving.
     transfer: Weak<Transfer>,
 }
 
-/// Whose metrics are told.
+/// A handle for switching the sources of the metrics.
 #[derive(Clone, Default)]
 pub struct Current(Arc<Mutex<Sources>>);
 
@@ -105,7 +106,7 @@ impl Current {
     }
 }
 
-/// Answer scrapes in threads of their own, as long as the process lives.
+/// Serves scrapes on background threads until the process exits.
 pub fn serve(listener: TcpListener, current: Current) {
     if let Ok(address) = listener.local_addr() {
         tracing::info!("metrics at http://{address}/metrics");
@@ -115,14 +116,14 @@ pub fn serve(listener: TcpListener, current: Current) {
         for (id, stream) in (0..).zip(listener.incoming()) {
             let known = stream.and_then(|stream| Ok((stream.try_clone()?, stream)));
             let Ok((known, stream)) = known else {
-                // Out of descriptors, for one: not to be tried again at once.
+                // For example, the process is out of file descriptors. Do not retry immediately.
                 std::thread::sleep(Duration::from_millis(100));
                 continue;
             };
             peers.enter(id, known);
             let (sources, of_thread) = (current.0.lock().clone(), Arc::clone(&peers));
             let started = std::thread::Builder::new().name("metrics-peer".to_owned()).spawn(move || {
-                // Who scrapes will do so again.
+                // Errors are ignored, because the scraper retries.
                 let _ = http::serve_request(stream, || text_of(&sources));
                 of_thread.leave(id);
             });
@@ -132,11 +133,11 @@ pub fn serve(listener: TcpListener, current: Current) {
         }
     };
     if let Err(error) = std::thread::Builder::new().name("metrics".to_owned()).spawn(accept) {
-        tracing::warn!(error.message = %error, "no thread for the metrics: they are not answered");
+        tracing::warn!(error.message = %error, "cannot start the metrics thread; metrics are unavailable");
     }
 }
 
-/// Metrics as text.
+/// A page in the Prometheus text exposition format.
 #[derive(Default)]
 struct Text(String);
 
@@ -162,7 +163,7 @@ impl Text {
         self.sample(name, &[], value);
     }
 
-    /// One value for each shard.
+    /// Writes a metric with one sample per shard.
     fn shards(&mut self, all: &[ShardStats], name: &str, kind: &str, help: &str, of: fn(&ShardStats) -> u64) {
         self.family(name, kind, help);
         for shard in all {
@@ -194,7 +195,7 @@ fn text_of(sources: &Sources) -> Option<String> {
         }
         let Some(node) = node else { return Some(text.0) };
         of_cluster(&node.report(), &mut text);
-        let ahead = "How far this machine's clock is ahead of the time by which the cluster's keys expire.";
+        let ahead = "Offset of this machine's clock from the cluster time that is used for key expiry; positive if ahead.";
         text.one("corering_cluster_clock_ahead_seconds", GAUGE, ahead, node.group.clock_off_ms() as f64 / 1e3);
         if node.chaos.is_allowed {
             of_chaos(&node.chaos, &mut text);
@@ -204,30 +205,30 @@ fn text_of(sources: &Sources) -> Option<String> {
 }
 
 fn of_chaos(chaos: &Chaos, text: &mut Text) {
-    text.family("corering_chaos_faults_total", COUNTER, "Faults that `corering chaos` injected, at any node.");
+    text.family("corering_chaos_faults_total", COUNTER, "Faults injected by `corering chaos`, on any node.");
     for kind in Kind::ALL {
         text.sample("corering_chaos_faults_total", &[("fault", kind.name())], chaos.count(kind));
     }
-    text.one("corering_chaos_fault_under_way", GAUGE, "1 during such a fault.", u8::from(chaos.is_under_way()));
+    text.one("corering_chaos_fault_under_way", GAUGE, "1 while a fault is active.", u8::from(chaos.is_under_way()));
 }
 
 fn of_cluster(report: &ClusterReport, text: &mut Text) {
     let leader = report.nodes.iter().find(|node| node.does == Does::Leads);
     let leads = leader.is_some_and(|node| node.id == report.own_id);
     let voters = || report.nodes.iter().filter(|node| node.does != Does::Follows);
-    text.one("corering_cluster_leads", GAUGE, "1 while this node leads.", u8::from(leads));
-    text.one("corering_cluster_has_leader", GAUGE, "1 while this node knows who leads.", u8::from(leader.is_some()));
-    text.one("corering_cluster_term", GAUGE, "Rises with each election.", report.term);
-    text.one("corering_cluster_nodes", GAUGE, "Nodes of the cluster.", report.nodes.len());
-    text.one("corering_cluster_voters", GAUGE, "Those that count for a majority.", voters().count());
-    text.one("corering_cluster_agreed_entry", GAUGE, "The last entry that a majority is known to have.", report.agreed);
-    // Only the leader hears from all.
+    text.one("corering_cluster_leads", GAUGE, "1 if this node is the leader.", u8::from(leads));
+    text.one("corering_cluster_has_leader", GAUGE, "1 if this node knows of a leader.", u8::from(leader.is_some()));
+    text.one("corering_cluster_term", GAUGE, "Current Raft term.", report.term);
+    text.one("corering_cluster_nodes", GAUGE, "Number of cluster members.", report.nodes.len());
+    text.one("corering_cluster_voters", GAUGE, "Number of voters, including the leader.", voters().count());
+    text.one("corering_cluster_agreed_entry", GAUGE, "Raft commit index known to this node.", report.agreed);
+    // Only the leader has contact with all nodes.
     if !leads {
         return;
     }
     let spare = voters().filter(|node| node.behind.is_some()).count().saturating_sub(voters().count() / 2 + 1);
-    text.one("corering_cluster_spare_voters", GAUGE, "So many more nodes may fail, and writes go on.", spare);
-    text.family("corering_cluster_node_heard", GAUGE, "1 while that node answers the leader.");
+    text.one("corering_cluster_spare_voters", GAUGE, "Number of further voters that can fail without loss of quorum.", spare);
+    text.family("corering_cluster_node_heard", GAUGE, "1 if the node is responding to the leader.");
     for node in &report.nodes {
         text.sample(
             "corering_cluster_node_heard",
@@ -238,7 +239,7 @@ fn of_cluster(report: &ClusterReport, text: &mut Text) {
     text.family(
         "corering_cluster_node_behind_entries",
         GAUGE,
-        "Entries that a node which answers has not acknowledged.",
+        "Log entries that a responsive node has not acknowledged.",
     );
     for (number, behind) in report.nodes.iter().filter_map(|node| Some((node.number, node.behind?))) {
         text.sample("corering_cluster_node_behind_entries", &[("node", &number.to_string())], behind);
@@ -247,50 +248,50 @@ fn of_cluster(report: &ClusterReport, text: &mut Text) {
 
 fn of_server(shared: &Shared, text: &mut Text) {
     let settings = shared.hub.settings();
-    text.family("corering_build_info", GAUGE, "The version that runs; always 1.");
+    text.family("corering_build_info", GAUGE, "Server version, as a label; always 1.");
     text.sample("corering_build_info", &[("version", &settings.server_version)], 1);
     let clients = shared.registry.all().len();
-    text.one("corering_connected_clients", GAUGE, "Connections that are open.", clients);
+    text.one("corering_connected_clients", GAUGE, "Open client connections.", clients);
     let blocked = shared.blocked.load(Ordering::Relaxed);
-    text.one("corering_blocked_clients", GAUGE, "Connections that wait for a lock or an element.", blocked);
+    text.one("corering_blocked_clients", GAUGE, "Clients blocked on a lock or an element.", blocked);
     let sum = shared.stats.total();
     for (name, help, value) in [
-        ("corering_connections_total", "Connections that were accepted.", sum.connections),
-        ("corering_rejected_connections_total", "Connections beyond maxclients.", sum.rejected),
-        ("corering_commands_total", "Commands that were run.", sum.commands),
-        ("corering_error_replies_total", "Replies that were errors.", sum.errors),
-        ("corering_network_received_bytes_total", "Bytes that clients sent.", sum.input_bytes),
-        ("corering_network_sent_bytes_total", "Bytes that clients were sent.", sum.output_bytes),
-        ("corering_key_hits_total", "Reads that found their key.", sum.hits),
-        ("corering_key_misses_total", "Reads that did not.", sum.misses),
-        ("corering_exec_total", "EXECs that took effect.", sum.exec_committed),
-        ("corering_exec_refused_total", "EXECs that were refused because a watched key had changed.", sum.exec_watched),
+        ("corering_connections_total", "Connections accepted.", sum.connections),
+        ("corering_rejected_connections_total", "Connections rejected because of maxclients.", sum.rejected),
+        ("corering_commands_total", "Commands executed.", sum.commands),
+        ("corering_error_replies_total", "Error replies sent.", sum.errors),
+        ("corering_network_received_bytes_total", "Bytes received from clients.", sum.input_bytes),
+        ("corering_network_sent_bytes_total", "Bytes sent to clients.", sum.output_bytes),
+        ("corering_key_hits_total", "Key lookups that found the key.", sum.hits),
+        ("corering_key_misses_total", "Key lookups that did not find the key.", sum.misses),
+        ("corering_exec_total", "EXEC commands that committed.", sum.exec_committed),
+        ("corering_exec_refused_total", "EXEC commands aborted because a watched key had changed.", sum.exec_watched),
     ] {
         text.one(name, COUNTER, help, value);
     }
 }
 
-/// What commands cost, and what did not go as its client wanted.
+/// Writes command statistics, errors and forced disconnects.
 fn of_commands(shared: &Shared, text: &mut Text) {
     let stats = &shared.stats;
     let commands = stats.total_commands();
-    text.family("corering_command_calls_total", COUNTER, "Commands that were run, by name.");
+    text.family("corering_command_calls_total", COUNTER, "Commands executed, by name.");
     for (name, sum) in &commands {
         text.sample("corering_command_calls_total", &[("command", name)], sum.calls);
     }
-    text.family("corering_command_seconds_total", COUNTER, "Time in which they kept their threads busy.");
+    text.family("corering_command_seconds_total", COUNTER, "Thread time spent executing commands, by name.");
     for (name, sum) in &commands {
         text.sample("corering_command_seconds_total", &[("command", name)], sum.ns as f64 / 1e9);
     }
-    text.family("corering_errors_total", COUNTER, "Error replies by their first word.");
+    text.family("corering_errors_total", COUNTER, "Error replies, by error code.");
     for (code, count) in stats.total_errors() {
         text.sample("corering_errors_total", &[("code", &code)], count);
     }
     let slow = stats.slow_commands.load(Ordering::Relaxed);
-    text.one("corering_slow_commands_total", COUNTER, "Commands that took longer than slowlog-log-slower-than.", slow);
+    text.one("corering_slow_commands_total", COUNTER, "Commands slower than slowlog-log-slower-than.", slow);
     let held_up = stats.held_up.load(Ordering::Relaxed);
-    text.one("corering_held_up_total", COUNTER, "Commands that held up other clients for over 0.1 s.", held_up);
-    text.family("corering_ended_connections_total", COUNTER, "Connections that were cut off or not let in, by reason.");
+    text.one("corering_held_up_total", COUNTER, "Commands that stalled other clients for over 0.1 s.", held_up);
+    text.family("corering_ended_connections_total", COUNTER, "Connections closed or rejected by the server, by reason.");
     let ended = stats.ended();
     for reason in ["maxclients", "protected_mode", "timeout", "tls", "unread_messages", "unread_replies"] {
         let count = ended.get(reason).copied().unwrap_or(0);
@@ -299,34 +300,34 @@ fn of_commands(shared: &Shared, text: &mut Text) {
     text.one(
         "corering_refused_writes_total",
         COUNTER,
-        "Writes that were refused because the disk is full.",
+        "Writes rejected because the disk is full.",
         stats.no_space(),
     );
     let refuses = u8::from(stats.refuses_writes());
-    text.one("corering_refuses_writes", GAUGE, "1 while writes are refused because the disk is full.", refuses);
+    text.one("corering_refuses_writes", GAUGE, "1 while writes are rejected because the disk is full.", refuses);
 }
 
 fn of_process(dir: &Path, text: &mut Text) {
     let (memory, times) = (Process::memory(), Process::cpu_times());
-    text.one("process_resident_memory_bytes", GAUGE, "Memory that the process has.", memory.rss);
-    text.one("process_virtual_memory_bytes", GAUGE, "Addresses that the process uses.", memory.addresses);
+    text.one("process_resident_memory_bytes", GAUGE, "Resident memory size in bytes.", memory.rss);
+    text.one("process_virtual_memory_bytes", GAUGE, "Virtual memory size in bytes.", memory.addresses);
     text.one(
         "corering_own_memory_bytes",
         GAUGE,
-        "Memory without views of files, which the kernel takes back.",
+        "Anonymous resident memory; excludes file mappings, which the kernel can reclaim.",
         memory.own,
     );
     let cpu = times.user + times.system;
-    text.one("process_cpu_seconds_total", COUNTER, "Processor time that the process took.", cpu);
+    text.one("process_cpu_seconds_total", COUNTER, "Total user and system CPU time in seconds.", cpu);
     if let Some(started) = Process::started() {
-        text.one("process_start_time_seconds", GAUGE, "When the process started, in seconds since 1970.", started);
+        text.one("process_start_time_seconds", GAUGE, "Start time of the process, in seconds since 1970.", started);
     }
     let descriptors = Process::descriptors();
-    text.one("process_open_fds", GAUGE, "Open files.", descriptors.open);
-    text.one("process_max_fds", GAUGE, "Files that may be open.", descriptors.max);
+    text.one("process_open_fds", GAUGE, "Number of open file descriptors.", descriptors.open);
+    text.one("process_max_fds", GAUGE, "Maximum number of open file descriptors.", descriptors.max);
     if let Some(disk) = Process::disk(dir) {
-        text.one("corering_disk_free_bytes", GAUGE, "Room that is left on the disk of the data.", disk.free);
-        text.one("corering_disk_size_bytes", GAUGE, "Size of that disk.", disk.size);
+        text.one("corering_disk_free_bytes", GAUGE, "Free space on the data disk.", disk.free);
+        text.one("corering_disk_size_bytes", GAUGE, "Size of the data disk.", disk.size);
     }
 }
 
@@ -335,36 +336,36 @@ fn of_engine(shared: &Shared, text: &mut Text) {
     let shards = &stats.shards;
     type Row = (&'static str, &'static str, &'static str, fn(&ShardStats) -> u64);
     let rows: [Row; 15] = [
-        ("corering_writes_total", COUNTER, "Records that were written.", |s| s.counters.writes),
-        ("corering_write_bytes_total", COUNTER, "Bytes of these.", |s| s.counters.write_bytes),
-        ("corering_flushes_total", COUNTER, "Writes of the log to the disk.", |s| s.counters.flushes),
-        ("corering_flushed_bytes_total", COUNTER, "Bytes of these.", |s| s.counters.flushed_bytes),
-        ("corering_checkpoints_total", COUNTER, "Times that memory was written as tables.", |s| s.counters.checkpoints),
-        ("corering_merges_total", COUNTER, "Merges of tables.", |s| s.counters.merges),
-        ("corering_stalls_total", COUNTER, "Writes that had to wait for room.", |s| s.counters.stalls),
-        ("corering_memtable_bytes", GAUGE, "Memory of what is not in tables yet.", |s| s.memory_bytes),
-        ("corering_log_bytes", GAUGE, "Files of the log.", |s| s.log_file_bytes),
-        ("corering_tables", GAUGE, "Tables on disk.", |s| s.tables),
-        ("corering_table_bytes", GAUGE, "Bytes of these.", |s| s.table_bytes),
-        ("corering_unpacked_bytes", GAUGE, "Memory of compressed blocks that were read.", |s| s.unpacked_bytes),
-        ("corering_table_runs", GAUGE, "Places in which a read of tables may have to look.", |s| s.runs),
-        ("corering_damaged_blocks", GAUGE, "Blocks of tables found damaged; their keys answer errors.", |s| {
+        ("corering_writes_total", COUNTER, "Records written.", |s| s.counters.writes),
+        ("corering_write_bytes_total", COUNTER, "Bytes of records written.", |s| s.counters.write_bytes),
+        ("corering_flushes_total", COUNTER, "Write-ahead log flushes to disk.", |s| s.counters.flushes),
+        ("corering_flushed_bytes_total", COUNTER, "Bytes flushed to the log.", |s| s.counters.flushed_bytes),
+        ("corering_checkpoints_total", COUNTER, "Memtable flushes to SSTables.", |s| s.counters.checkpoints),
+        ("corering_merges_total", COUNTER, "SSTable compactions.", |s| s.counters.merges),
+        ("corering_stalls_total", COUNTER, "Writes stalled waiting for capacity.", |s| s.counters.stalls),
+        ("corering_memtable_bytes", GAUGE, "Memory used by memtables.", |s| s.memory_bytes),
+        ("corering_log_bytes", GAUGE, "Size of the write-ahead log files.", |s| s.log_file_bytes),
+        ("corering_tables", GAUGE, "Number of SSTables on disk.", |s| s.tables),
+        ("corering_table_bytes", GAUGE, "Size of the SSTables on disk.", |s| s.table_bytes),
+        ("corering_unpacked_bytes", GAUGE, "Memory used by decompressed blocks.", |s| s.unpacked_bytes),
+        ("corering_table_runs", GAUGE, "Sorted runs that a read may have to search.", |s| s.runs),
+        ("corering_damaged_blocks", GAUGE, "Corrupt SSTable blocks found; their keys return errors.", |s| {
             s.damaged_blocks
         }),
-        ("corering_waiting_writes", GAUGE, "Writes that wait for the disk.", |s| s.waiting),
+        ("corering_waiting_writes", GAUGE, "Writes waiting for the disk.", |s| s.waiting),
     ];
     for (name, kind, help, of) in rows {
         text.shards(shards, name, kind, help, of);
     }
     backups::write(&stats.backups, text);
     let counts = stats.lock_counts();
-    text.one("corering_lock_sessions", GAUGE, "Sessions that are alive.", shared.engine.client().session_count());
-    text.one("corering_locks_held", GAUGE, "Holds of locks.", stats.sum(|shard| shard.lock_holds));
-    text.one("corering_lock_waiters", GAUGE, "Who waits for a lock.", stats.sum(|shard| shard.lock_waiters));
+    text.one("corering_lock_sessions", GAUGE, "Live lock sessions.", shared.engine.client().session_count());
+    text.one("corering_locks_held", GAUGE, "Lock grants currently held.", stats.sum(|shard| shard.lock_holds));
+    text.one("corering_lock_waiters", GAUGE, "Requests waiting for a lock.", stats.sum(|shard| shard.lock_waiters));
     text.family(
         "corering_lock_outcomes_total",
         COUNTER,
-        "What became of requests for locks, holds and guarded writes.",
+        "Lock requests, held locks and guarded writes, by outcome.",
     );
     for (outcome, count) in [
         ("granted", counts.grants),
@@ -379,14 +380,14 @@ fn of_engine(shared: &Shared, text: &mut Text) {
         text.sample("corering_lock_outcomes_total", &[("outcome", outcome)], count);
     }
     let tx = &stats.transactions;
-    text.one("corering_transactions_open", GAUGE, "Transactions that are open.", tx.open);
+    text.one("corering_transactions_open", GAUGE, "Open transactions.", tx.open);
     text.one(
         "corering_transactions_oldest_seconds",
         GAUGE,
-        "For how long the oldest of them has been.",
+        "Age of the oldest open transaction.",
         tx.oldest_ms as f64 / 1e3,
     );
-    text.family("corering_transactions_total", COUNTER, "Transactions that ended, by how.");
+    text.family("corering_transactions_total", COUNTER, "Finished transactions, by outcome.");
     for (outcome, count) in [
         ("committed", tx.committed),
         ("rolled_back", tx.rolled_back),
@@ -403,7 +404,7 @@ fn of_engine(shared: &Shared, text: &mut Text) {
     text.family(
         name,
         "histogram",
-        "Times of writes by stage (docs/internals/profiling.md); one write in 32 is timed, and every flush.",
+        "Write latency by stage (docs/internals/profiling.md); one write in 32 and every log flush are sampled.",
     );
     for stage in Stage::ALL {
         let (counts, count, sum_ns) = stages.up_to(stage, &BOUNDS_NS);

@@ -1,6 +1,7 @@
-//! The running server: how it starts, what it does while it runs, and how it stops.
+//! The server's lifecycle: startup, serving and shutdown.
 //!
-//! The shards' threads serve the connections (`shard`, `connection`); the main thread waits for a reason to stop.
+//! The shard threads serve the connections (`shard`, `connection`). The main thread waits for
+//! control events.
 
 mod admin;
 mod admin_session;

@@ -1,4 +1,4 @@
-//! Gauges of a node that has no serving engine to report them.
+//! Gauges of a cluster node that has no serving engine to report them.
 
 use corering_cluster::about::About;
 use corering_cluster::members;
@@ -6,11 +6,12 @@ use corering_cluster::node::Node;
 use corering_cluster::transfer::{Progress, Transfer};
 use corering_engine::raft::Group as _;
 
-/// Name, help and value. `follower` is the node unless it serves; `transfer` is the snapshot that it receives.
+/// Returns the name, help text and value of each gauge. `follower` is set unless the node is
+/// serving. `transfer` is the snapshot that it is receiving.
 pub fn gauges(follower: Option<&Node>, transfer: Option<&Transfer>) -> Vec<(&'static str, &'static str, u64)> {
     let receiving = u64::from(transfer.is_some());
     let mut gauges =
-        vec![("corering_cluster_receiving_snapshot", "1 while this node joins or is refilled.", receiving)];
+        vec![("corering_cluster_receiving_snapshot", "1 while this node is joining or being rebuilt.", receiving)];
     if let Some(Progress { bytes_done: done, bytes_total: total }) = transfer.map(Transfer::progress) {
         gauges.push(("corering_cluster_snapshot_received_bytes", "Bytes of the snapshot received so far.", done));
         gauges.push(("corering_cluster_snapshot_bytes", "Expected size of the snapshot.", total));
@@ -18,7 +19,7 @@ pub fn gauges(follower: Option<&Node>, transfer: Option<&Transfer>) -> Vec<(&'st
     if let Some(node) = follower {
         let leader = members::leader(&node.group.status()).and_then(About::of);
         let refuses = leader.is_none_or(|leader| node.book.peer(&leader.key).refuses_writes);
-        let help = "1 while the leader refuses writes because a disk is full, or no leader is known.";
+        let help = "1 while the leader rejects writes because a disk is full, or no leader is known.";
         gauges.push(("corering_refuses_writes", help, refuses.into()));
     }
     gauges

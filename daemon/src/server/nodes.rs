@@ -1,6 +1,8 @@
-//! A process that is a node of a cluster: it serves clients while its copy leads, and passes them on while another one does.
+//! The main loop of a cluster node: it serves clients while it is the leader, and relays them while
+//! it is a follower.
 //!
-//! Guards: at any time somebody listens at the port for clients. Clients are answered by the engine of a copy that leads, and by no other.
+//! Guards: the client port always has a listener. Only the leader's engine executes client
+//! requests.
 
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
@@ -31,18 +33,18 @@ use super::start::announce;
 use super::{joining, notify};
 use crate::connection::shared::Shared;
 
-/// An engine that another leader ended fails a moment before that is told.
+/// A deposed leader's engine fails shortly before the loss of leadership is reported.
 const TOLD: Duration = Duration::from_secs(2);
 
-/// Where other nodes find this one, as the settings say.
+/// The addresses that this node advertises, from the settings.
 fn addresses(settings: &Settings) -> Result<Addresses, Failure> {
     const OFFSET: u16 = 10_000;
     let cluster_port = settings.cluster_port.or_else(|| settings.port.checked_add(OFFSET));
     let cluster_port = cluster_port
-        .ok_or_else(|| Failure::usage(format!("{} and ten thousand is no port: give cluster-port", settings.port)))?;
+        .ok_or_else(|| Failure::usage(format!("port {} plus 10000 is not a valid port: set cluster-port", settings.port)))?;
     let names = settings.bind.iter().map(|name| name.trim_start_matches('-').trim_matches(['[', ']']));
     let mut names: Vec<&str> = names.filter(|name| !matches!(*name, "*" | "::*" | "0.0.0.0" | "::")).collect();
-    // An address that others reach, before one of this host alone.
+    // Prefer an address that other hosts can reach to a loopback address.
     names.sort_by_key(|name| super::sockets::is_of_this_host(name));
     let host = settings.announce.clone().or_else(|| names.first().map(|name| (*name).to_owned()));
     Ok(Addresses { host, port: settings.port, cluster_port, is_reader: settings.is_reader })
@@ -52,7 +54,8 @@ pub fn shared_secret(settings: &Settings) -> Result<Option<SharedSecret>, Failur
     settings.cluster_secret_file.as_deref().map(SharedSecret::read).transpose()
 }
 
-/// Answers `CLUSTER START`, which came in at the local address `called_at`. `Some`: this directory is to be the first node.
+/// Replies to a `CLUSTER START` that arrived at `local_address`. Returns `Some` if this directory
+/// must become the first node.
 pub fn answer_start(
     program: &Program,
     reply: oneshot::Sender<Result<String, String>>,
@@ -62,31 +65,31 @@ pub fn answer_start(
         Ok((invitation, addresses)) => (Ok(invitation), Some(addresses)),
         Err(failure) => (Err(failure.message), None),
     };
-    // Who asked may have gone; it has been decided all the same.
+    // The client may have disconnected. The decision stands anyway.
     let _ = reply.send(invitation);
     addresses
 }
 
-/// The text by which others join a cluster of which this directory is to be the first node.
+/// The invitation for the cluster that this directory is about to bootstrap.
 fn first_invitation(program: &Program, called_at: &str) -> Result<(String, Addresses), Failure> {
     let settings = &program.settings;
     if settings.keep_log.is_some() {
-        return Err(Failure::usage("a node of a cluster keeps no log beside it (keep-log): the other nodes have one"));
+        return Err(Failure::usage("a cluster node does not support the log archive: remove the setting keep-log"));
     }
     if settings.is_reader {
-        return Err(Failure::usage("the first node of a cluster votes: it cannot have the role `reader`"));
+        return Err(Failure::usage("the first node of a cluster must be a voter: it cannot have the role `reader`"));
     }
     let mut addresses = addresses(settings)?;
-    // A server that listens on all addresses takes the one at which the operator reached it.
+    // A server that listens on all addresses advertises the one at which the operator reached it.
     let called_at = called_at.parse::<SocketAddr>().ok().map(|address| address.ip().to_canonical());
     addresses.host = addresses.host.or(called_at.filter(|ip| !ip.is_loopback()).map(|ip| ip.to_string()));
     drop(listeners(&program.listen_settings(), addresses.cluster_port)?);
     Ok((join::first_invitation(&settings.dir, &addresses)?, addresses))
 }
 
-/// Live as a node until something says stop.
+/// Runs as a cluster node until the process must stop.
 pub fn live(program: &mut Program) -> Result<(), Failure> {
-    // Whoever took our address must be found out before anything else.
+    // Detect an address conflict before anything else.
     program.settings.port = check_free(&program.listen_settings())?;
     let addresses = addresses(&program.settings)?;
     let door = listeners(&program.listen_settings(), addresses.cluster_port)?;
@@ -118,7 +121,7 @@ pub fn live(program: &mut Program) -> Result<(), Failure> {
     let shown = pass_on(&relay, &program.listen_settings(), Whose::Alone)?;
     let mut living = Living { program, node, relay, backups: None };
     living.answer_backups();
-    announce(living.program, &shown, "a node of a cluster")?;
+    announce(living.program, &shown, "cluster node")?;
     let ended = living.follow();
     notify::stopping();
     living.relay.finish(living.node.failover);
@@ -126,37 +129,37 @@ pub fn live(program: &mut Program) -> Result<(), Failure> {
     if living.node.is_removed() { Err(Failure::usage(join::REMOVED)) } else { ended }
 }
 
-/// Run this program once more in place of this process. Returns if it cannot.
+/// Replaces this process with a new instance of the program. Returns only on failure.
 fn begin_anew() -> Failure {
     let error = chaos::process::this_program().args(std::env::args_os().skip(1)).exec();
-    Failure::new(exit::UNSUPPORTED, format!("this node has to be started again: {error}"))
+    Failure::new(exit::UNSUPPORTED, format!("this node must be restarted, and cannot restart itself: {error}"))
 }
 
 struct Living<'a> {
     program: &'a mut Program,
     node: Arc<Node>,
     relay: Arc<Relay>,
-    /// While this node follows.
+    /// Set while this node is a follower.
     backups: Option<FollowerBackups>,
 }
 
-/// Have clients passed on from now on. Says where.
+/// Starts relaying clients. Returns the listening addresses.
 fn pass_on(relay: &Relay, settings: &Settings, whose: Whose) -> Result<String, Failure> {
     let sockets = Sockets::bind(settings, 1, whose)?;
     relay.listen(sockets.shards.into_iter().flatten().collect())?;
     Ok(sockets.addresses.join(", "))
 }
 
-/// Answer the requests that were taken, and disconnect the clients. The cluster serves nobody meanwhile, so this takes no longer than a
-/// fail-over.
+/// Replies to the accepted requests and disconnects the clients. The cluster serves no client
+/// meanwhile, so this waits for at most one failover timeout.
 fn release(shared: &Shared, failover: Duration) {
     shared.stop();
     if !shared.wait_until_drained(failover) {
-        tracing::warn!("some clients still wait for answers; the lead is handed over without them");
+        tracing::warn!("some clients are still waiting for replies; transferring leadership anyway");
     }
-    // Writes at weaker levels were answered by this node alone.
+    // Writes at weaker durability levels were acknowledged by this node alone.
     if let Err(error) = shared.engine.client().sync().wait() {
-        tracing::warn!(%error, "the other nodes may lack the last writes");
+        tracing::warn!(%error, "sync before the leadership transfer failed; the other nodes may lack the last writes");
     }
 }
 
@@ -165,22 +168,24 @@ impl Living<'_> {
         self.backups = None;
         let started = FollowerBackups::start(&self.program.settings.dir, &self.node);
         self.backups =
-            started.inspect_err(|error| tracing::warn!(%error, "`corering backup` cannot ask this node")).ok();
+            started.inspect_err(|error| tracing::warn!(%error, "`corering backup` cannot connect to this node")).ok();
     }
 
-    /// The release before a hand-over after which this node goes on: new clients wait here for the next leader.
+    /// The callback for a leadership transfer after which this node keeps running. New clients wait
+    /// in the relay for the next leader.
     fn release_of(&self, service: &Service) -> Release {
         let (relay, shared) = (Arc::clone(&self.relay), Arc::clone(&service.shared));
         let (settings, failover) = (self.program.listen_settings(), self.node.failover);
         Box::new(move || {
             if let Err(failure) = pass_on(&relay, &settings, Whose::Node) {
-                tracing::warn!("new clients are refused during the hand-over: {failure}");
+                tracing::warn!("new clients are rejected during the leadership transfer: {failure}");
             }
             release(&shared, failover);
         })
     }
 
-    /// Give the lead away before the process ends. False: this node still leads.
+    /// Transfers leadership before the process exits. Returns false if this node is still the
+    /// leader.
     fn hands_over(&self, service: &Service) -> bool {
         let (group, failover) = (&self.node.group, self.node.failover);
         let status = group.status();
@@ -211,14 +216,14 @@ impl Living<'_> {
                 Ok(Event::NodeFailed(error)) => return Err(error.into()),
                 Ok(Event::LeftBehind) => {
                     tracing::warn!(
-                        "this replica was away for too long, was put back, or is damaged: it is filled anew"
+                        "this replica is too far behind, was restored from an old copy, or is corrupt: rebuilding it from a snapshot"
                     );
                     self.node.note_left_behind()?;
                     self.backups = None;
                     return Err(begin_anew());
                 }
                 Ok(Event::Found(reply, _)) => drop(reply.send(Err(ALREADY_A_NODE.to_owned()))),
-                // Of a lead that is over.
+                // Stale events from an earlier term as leader.
                 Ok(Event::EngineFailed(_) | Event::LeadsNoMore) => {}
                 Err(_) => self.program.levels.tell_ended(),
             }
@@ -228,7 +233,7 @@ impl Living<'_> {
         }
     }
 
-    /// Serve clients while this copy leads. False: the process is to end.
+    /// Serves clients while this replica is the leader. Returns false if the process must stop.
     fn lead(&mut self, engine: Engine) -> Result<bool, Failure> {
         let cluster = Arc::clone(&self.node) as Arc<dyn Cluster>;
         self.backups = None;
@@ -239,9 +244,9 @@ impl Living<'_> {
         drop(engine);
         let service = match begun {
             Ok(service) => service,
-            // The lead may be over already.
+            // Leadership may already be lost.
             Err(_) if self.is_over() => {
-                // The service had taken the Unix socket's name.
+                // The service had taken over the Unix socket's path.
                 pass_on(&self.relay, &self.program.listen_settings(), Whose::Node)?;
                 return self.closed();
             }
@@ -249,7 +254,7 @@ impl Living<'_> {
         };
         self.relay.pause();
         self.node.begin_service(client, self.release_of(&service));
-        tracing::info!("this node leads: clients are served here");
+        tracing::info!("this node is now the leader: serving clients");
         drain::pass_lead_on(&self.node);
         let end = loop {
             match service.run(&self.program.events) {
@@ -265,7 +270,7 @@ impl Living<'_> {
             End::Asked { .. } => {
                 notify::stopping();
                 if self.hands_over(&service) {
-                    tracing::info!("another node leads by now");
+                    tracing::info!("another node has taken over leadership");
                     service.cut();
                     return Ok(false);
                 }
@@ -276,8 +281,9 @@ impl Living<'_> {
         if !is_over {
             return service.end(Ok(end)).map(|()| false);
         }
-        tracing::warn!("this node is no longer the leader: clients are passed on to the next one");
-        // After a planned hand-over the relay listens already. New sockets would reset the clients in its backlog.
+        tracing::warn!("this node is no longer the leader: relaying clients to the next leader");
+        // After a planned leadership transfer the relay is already listening. New sockets would
+        // reset the clients in its backlog.
         if !self.relay.is_listening() {
             pass_on(&self.relay, &self.program.listen_settings(), Whose::Node)?;
         }
@@ -285,9 +291,9 @@ impl Living<'_> {
         self.closed()
     }
 
-    /// The engine of a lead that is over was closed: the copy may follow.
+    /// Lets the replica follow again, after the former leader's engine was closed.
     fn closed(&self) -> Result<bool, Failure> {
-        // What is still told of that engine is of no interest; a wish to stop is.
+        // Discard the remaining events of that engine, but keep stop requests.
         let stops = |event: &Event| matches!(event, Event::Stop { .. });
         let kept: Vec<Event> = self.program.events.try_iter().filter(stops).collect();
         kept.into_iter().for_each(|event| self.program.control.send(event));
@@ -295,7 +301,7 @@ impl Living<'_> {
         Ok(true)
     }
 
-    /// Whether the engine failed because another node leads.
+    /// Whether the engine failed because this node lost leadership.
     fn is_over(&self) -> bool {
         self.hears_end(TOLD)
     }
@@ -311,7 +317,7 @@ impl Living<'_> {
                 Ok(_) | Err(_) => {}
             }
         };
-        // It is heard by whoever looks next.
+        // Requeue the stop request for the next reader of events.
         stop.into_iter().for_each(|stop| self.program.control.send(stop));
         ended
     }

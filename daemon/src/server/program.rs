@@ -1,4 +1,5 @@
-//! What a process keeps while engines come and go: most have one engine, and a node of a cluster has one for each time that it leads.
+//! Process state that outlives engines. A standalone server has one engine. A cluster node has one
+//! for each term as leader.
 
 use std::sync::{Arc, mpsc};
 
@@ -14,18 +15,18 @@ use crate::connection::shared::{Identity, Shared};
 use crate::logging::LevelHandle;
 
 pub struct Program {
-    /// As they were changed while clients were served.
+    /// The settings, including changes made at runtime.
     pub settings: Settings,
-    /// Users that were changed while clients were served; `None`: those of the settings.
+    /// The users, including changes made at runtime. If `None`, they come from the settings.
     accounts: Option<Accounts>,
     pub access: Arc<LiveAccess>,
-    /// The setting `bind`, as it was resolved at the start.
+    /// The setting `bind`, as resolved at startup.
     bind: Vec<String>,
     pub control: Control,
     pub events: mpsc::Receiver<Event>,
     pub levels: LevelHandle,
     pub identity: Identity,
-    /// Bound and answered once the first engine is open.
+    /// The metrics endpoint, started on first use.
     metrics: Option<metrics::Current>,
 }
 
@@ -53,10 +54,11 @@ impl Program {
         Settings { bind: self.bind.clone(), ..self.settings.clone() }
     }
 
-    /// The users for a service that begins. A file that has become invalid must not stop a node that wins an election.
+    /// The users for a new service. A file that has become invalid must not stop a node that wins
+    /// an election.
     pub fn accounts(&mut self) -> Accounts {
         self.accounts.take().map_or_else(|| users::at_start(&self.settings), Ok).unwrap_or_else(|why| {
-            tracing::warn!("the users stay as they were read at the start: {why}");
+            tracing::warn!("cannot reload the users; keeping those read at startup: {why}");
             Accounts::new(self.access.get().users.as_ref().clone())
         })
     }
@@ -64,19 +66,19 @@ impl Program {
     /// As [`Program::accounts`], for the certificate, which may have been renewed.
     pub fn tls(&self) -> Option<Tls> {
         Tls::load(&self.settings).unwrap_or_else(|why| {
-            tracing::warn!("the TLS certificate stays as it was read before: {why}");
+            tracing::warn!("cannot reload the TLS certificate; keeping the previous one: {why}");
             self.access.get().tls.as_deref().cloned()
         })
     }
 
-    /// Keep what clients have changed.
+    /// Saves the settings and users that clients have changed.
     pub fn learn(&mut self, shared: &Shared) {
         self.settings = shared.hub.settings().as_ref().clone();
         self.access.remember(shared);
         self.accounts = Some(Accounts::new(shared.accounts.users().as_ref().clone()));
     }
 
-    /// Whose metrics are answered from now on, if the settings want that.
+    /// Returns the metrics handle. The first call starts the endpoint, if one is configured.
     pub fn metrics(&mut self) -> Result<metrics::Current, Failure> {
         if let Some(current) = &self.metrics {
             return Ok(current.clone());

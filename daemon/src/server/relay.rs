@@ -1,9 +1,12 @@
-//! Passes clients on while another node leads: the bytes of each connection go to the leader's port for clients, and back.
+//! The relay: a follower's TCP proxy, which forwards each client connection to the leader's client
+//! port.
 //!
-//! Guards: a connection is with one leader. When another node leads, it ends, and the client finds the new leader by connecting again.
-//! While no node leads, a client waits for three fail-overs before it is told. Answers that have reached this node are delivered.
-//! No client is relayed to a leader that requires less of it than this node does (`cluster/access.rs`).
-//! Does not relay: the Unix socket and `corering cluster`, which `admin_session.rs` answers.
+//! Guards: a connection belongs to one leader. It is closed when the leader changes, and the client
+//! finds the new leader by reconnecting. Without a leader, a client waits for three failover
+//! timeouts before it gets an error. Replies that have reached this node are delivered. No client
+//! is relayed to a leader that requires less of it than this node does
+//! (`corering_cluster::access`).
+//! Does not relay: the Unix socket and `corering cluster`, which `admin_session.rs` serves.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -28,25 +31,26 @@ use super::admin_session::{Sessions, is_admin_client};
 use super::sockets::PROTECTED;
 use crate::connection::wire::Wire;
 
-/// A client that sends nothing for so long is not `corering cluster`.
+/// A client that sends nothing for this long is not `corering cluster`.
 const FIRST_BYTES: Duration = Duration::from_secs(2);
 const CONNECT: Duration = Duration::from_millis(300);
-/// How often it is looked for a leader, and whether it is the same.
+/// How often the relay checks for a leader or a leader change.
 const LOOK: Duration = Duration::from_millis(10);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 const FULL: &str = "-ERR max number of clients reached\r\n";
 
 enum Order {
-    /// Pass on who comes here, and say when that has begun.
+    /// Relay the clients of these sockets, and acknowledge once accepting has started.
     Listen(Vec<Bound>, mpsc::Sender<()>),
-    /// Take nobody in any more. Connections that are there go on.
+    /// Stop accepting clients. Existing connections continue.
     Pause,
-    /// Take no more clients or requests, and say when the requests that were passed on are answered.
+    /// Stop accepting clients and requests, and acknowledge once the relayed requests have their
+    /// replies.
     Finish(mpsc::Sender<()>),
 }
 
-/// The thread that passes clients on, as long as the process lives.
+/// The handle of the relay thread.
 pub struct Relay {
     orders: UnboundedSender<Order>,
     is_listening: AtomicBool,
@@ -59,16 +63,16 @@ struct Passer {
     net: Net,
     next: Cell<u64>,
     connections: RefCell<HashMap<u64, Rc<Passed>>>,
-    /// Those that are answered here.
+    /// Connections that this node serves itself.
     answered: RefCell<HashMap<u64, Rc<Wire>>>,
-    /// All that were let in, also those that wait.
+    /// The number of admitted clients, including those that wait for a leader.
     clients: Cell<usize>,
-    /// Ready when the latest attempt to connect has ended.
+    /// Resolves when the latest connection attempt has finished.
     last_attempt: Cell<Option<oneshot::Receiver<()>>>,
     is_finishing: Cell<bool>,
 }
 
-/// A connection, and the node that answers it.
+/// A client connection and its upstream connection to the leader.
 struct Passed {
     client: Stream,
     server: Stream,
@@ -100,10 +104,10 @@ impl Relay {
         Ok(Relay { orders, is_listening: AtomicBool::new(false), thread })
     }
 
-    /// Returns once clients are taken in.
+    /// Returns once the relay accepts clients.
     pub fn listen(&self, bound: Vec<Bound>) -> Result<(), Failure> {
         let (tell, told) = mpsc::channel();
-        let ended = |_| Failure::new(exit::UNSUPPORTED, "the thread that passes clients on has ended");
+        let ended = |_| Failure::new(exit::UNSUPPORTED, "the relay thread has exited");
         self.orders.unbounded_send(Order::Listen(bound, tell)).map_err(|_| ended(mpsc::RecvError))?;
         self.is_listening.store(true, Ordering::SeqCst);
         told.recv().map_err(ended)
@@ -115,11 +119,12 @@ impl Relay {
 
     pub fn pause(&self) {
         self.is_listening.store(false, Ordering::SeqCst);
-        // A thread that has ended listens no more.
+        // If the thread has exited, it is not listening anyway.
         let _ = self.orders.unbounded_send(Order::Pause);
     }
 
-    /// Before the process ends: waits until the requests that were passed on are answered, for `patience` at most.
+    /// Waits for the replies to the relayed requests, for at most `timeout`. Called before the
+    /// process exits.
     pub fn finish(&self, patience: Duration) {
         let (tell, told) = mpsc::channel();
         if self.orders.unbounded_send(Order::Finish(tell)).is_ok() {
@@ -127,7 +132,7 @@ impl Relay {
         }
     }
 
-    /// Ends the thread, and with it all sockets.
+    /// Stops the thread and closes all its sockets.
     pub fn end(self) {
         drop(self.orders);
         self.thread.join();
@@ -177,7 +182,8 @@ impl Passer {
         }
     }
 
-    /// End the connections to nodes that lead no more: these may stand still. Also those to a leader that has dropped its protection.
+    /// Closes the connections to former leaders, which may be hung, and to a leader that has
+    /// lowered its protection.
     fn cut_those_of_others(&self) {
         if self.connections.borrow().is_empty() {
             return;
@@ -185,7 +191,7 @@ impl Passer {
         let Some(Upstream { number, shortfall, .. }) = self.leader() else { return };
         for passed in self.connections.borrow().values().filter(|passed| passed.leader != number || shortfall.is_some())
         {
-            // The client's end follows, behind the answers that have arrived.
+            // The client's end is closed later, after the replies that have already arrived.
             passed.server.shutdown();
         }
     }
@@ -194,10 +200,10 @@ impl Passer {
         loop {
             match listener.accept().await {
                 Ok(client) => self.spawn(Rc::clone(&self).admit(client)),
-                // It was closed.
+                // The listener was closed.
                 Err(error) if error.kind() == std::io::ErrorKind::InvalidInput => return,
                 Err(error) => {
-                    tracing::warn!(error.message = %error, "a connection could not be accepted");
+                    tracing::warn!(error.message = %error, "cannot accept a connection");
                     self.executor.sleep(ACCEPT_PAUSE).await;
                 }
             }
@@ -225,7 +231,7 @@ impl Passer {
                     Vec::new()
                 });
                 let first = first.await;
-                // A leader of an older release takes these commands only at its client port.
+                // A leader of an older release accepts these commands only on its client port.
                 let is_legacy = || node.leader().is_some_and(|leader| leader.is_legacy && leader.shortfall.is_none());
                 if is_admin_client(&first) && !is_legacy() {
                     self.answer(client, first).await;
@@ -237,7 +243,7 @@ impl Passer {
         self.clients.update(|clients| clients - 1);
     }
 
-    /// `first` has been received already.
+    /// `first` holds the bytes that were already received.
     async fn answer(&self, client: Stream, first: Vec<u8>) {
         let (is_unix, peer) = (matches!(client.peer(), Address::Unix(_)), client.peer().to_string());
         let caller = Caller { is_unix, local_address: client.local().to_string(), ..Caller::default() };
@@ -265,7 +271,7 @@ impl Passer {
         self.connections.borrow_mut().insert(id, Rc::clone(&passed));
         let there = async {
             copy(&passed.client, &passed.server).await;
-            // The answers to what it has sent still come.
+            // Half-close, so that the replies to the requests already sent still arrive.
             let _ = passed.server.finish();
         };
         let back = async {
@@ -278,7 +284,7 @@ impl Passer {
         self.connections.borrow_mut().remove(&id);
     }
 
-    /// A connection to the node that leads, as soon as there is one.
+    /// Connects to the leader, and waits for one if necessary.
     async fn reach(&self, node: &Arc<Node>) -> Result<(u16, Stream), String> {
         let until = Instant::now() + self.sessions.admin.leader_wait();
         loop {
@@ -295,8 +301,9 @@ impl Passer {
         }
     }
 
-    /// One attempt to connect to the leader. Attempts run one at a time, and one at a machine that is gone takes [`CONNECT`]. So the leader is
-    /// looked up when an attempt's turn has come, and the attempt ends with that one's lead.
+    /// Makes one attempt to connect to the leader. Attempts run one at a time, and one to a dead
+    /// node takes [`CONNECT_TIMEOUT`]. So an attempt looks up the leader only when its turn comes,
+    /// and is cancelled when that node loses leadership.
     async fn attempt(&self, node: &Arc<Node>) -> Option<(u16, Stream)> {
         let (_turn, ended) = oneshot::channel();
         if let Some(before) = self.last_attempt.replace(Some(ended)) {
@@ -310,12 +317,12 @@ impl Passer {
 }
 
 async fn turn_away(client: Stream, reply: String) {
-    // Whether it reads this or not, it is turned away.
+    // The client is rejected whether or not it reads this.
     let _ = client.send_all(reply.into_bytes()).await;
     client.shutdown();
 }
 
-/// Bytes from one end to the other, until one of them has ended.
+/// Copies bytes from one stream to the other until either is closed.
 async fn copy(from: &Stream, to: &Stream) {
     let mut buffer = Vec::new();
     loop {

@@ -1,4 +1,4 @@
-//! One engine serves clients, from its opening until it is closed.
+//! The client service of one engine, from opening the engine to closing it.
 
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
@@ -24,20 +24,21 @@ use crate::process::Process;
 
 /// How often the main thread samples rates.
 pub const SAMPLE: Duration = Duration::from_secs(1);
-/// A shard whose thread runs no task for so long hangs.
+/// A shard counts as hung if its thread runs no task for this long.
 const HANG: Duration = Duration::from_secs(10);
-/// How long a stop waits, beyond the time clients have, for the shards to notice.
+/// The extra time that a shutdown waits for the shards to notice, beyond the clients' timeout.
 const DRAIN_GRACE: Duration = Duration::from_secs(2);
 
-/// Why an engine serves no longer.
+/// Why a service stopped.
 pub enum End {
     Asked {
         save: bool,
     },
     Failed(Error),
-    /// The database is to be the first copy of a cluster. The answer is an invitation. See [`Event::Found`].
+    /// The database must become the first replica of a cluster. The reply is an invitation. See
+    /// [`ControlEvent::CreateCluster`].
     Founds(oneshot::Sender<Result<String, String>>, String),
-    /// Of a node: another one leads.
+    /// This cluster node is no longer the leader.
     LeadsNoMore,
 }
 
@@ -48,14 +49,16 @@ pub struct Service {
     backups: Option<Backups>,
 }
 
-/// End for a reason that is known already: what closing might add to it is of no interest.
+/// Closes the engine and returns `failure`. An error from closing would add nothing, so it is
+/// ignored.
 pub fn close_after(engine: &Engine, failure: Failure) -> Failure {
     let _ = engine.close();
     failure
 }
 
 impl Service {
-    /// Serve at these sockets from now on. `cluster`: of which this process is a node. On a failure the engine is closed.
+    /// Starts serving on these sockets. `cluster` is set on a cluster node. Closes the engine on
+    /// failure.
     pub fn begin(
         program: &mut Program,
         engine: &Engine,
@@ -66,7 +69,7 @@ impl Service {
         let service = begun.map_err(|failure| close_after(engine, failure))?;
         match start_shards(&service.shared, &service.threads, sockets) {
             Ok(()) => Ok(service),
-            Err(failure) => Err(service.end(Err(failure)).err().unwrap_or_else(|| Failure::usage("no shard listens"))),
+            Err(failure) => Err(service.end(Err(failure)).err().unwrap_or_else(|| Failure::usage("no shard is listening"))),
         }
     }
 
@@ -79,7 +82,7 @@ impl Service {
         let metrics = program.metrics()?;
         let settings = program.settings.clone();
         let backups = backups::serve(&settings.dir, engine)
-            .inspect_err(|error| tracing::warn!(error.message = %error, "`corering backup` cannot ask this server"));
+            .inspect_err(|error| tracing::warn!(error.message = %error, "`corering backup` cannot connect to this server"));
         let client = engine.client();
         flush::finish(&client)?;
         program.identity.port = port;
@@ -103,7 +106,7 @@ impl Service {
         Ok(Service { shared, threads, engine: engine.clone(), backups: backups.ok() })
     }
 
-    /// Serve until there is a reason to end.
+    /// Serves until there is a reason to stop.
     pub fn run(&self, events: &mpsc::Receiver<Event>) -> End {
         let shared = &*self.shared;
         let watchdog = notify::watchdog_interval();
@@ -118,7 +121,7 @@ impl Service {
                 Ok(Event::NodeFailed(error)) => return End::Failed(error),
                 Ok(Event::Found(reply, called_at)) => return End::Founds(reply, called_at),
                 Ok(Event::LeadsNoMore | Event::Leads(_) | Event::LeftBehind) => return End::LeadsNoMore,
-                // The sender lives in `shared`, so that only time can have passed.
+                // `shared` holds a sender, so this error is a timeout.
                 Err(_) => {
                     let now = Instant::now();
                     shared.stats.sample(now);
@@ -136,7 +139,8 @@ impl Service {
         }
     }
 
-    /// Answer what was taken, write a checkpoint, close.
+    /// Shuts down gracefully: replies to the accepted requests, writes a checkpoint and closes the
+    /// engine.
     pub fn end(self, ended: Result<End, Failure>) -> Result<(), Failure> {
         let Service { shared, threads, engine, backups } = self;
         let began = Instant::now();
@@ -145,7 +149,7 @@ impl Service {
         shared.levels.tell_all();
         let time = shared.hub.settings().shutdown_timeout + DRAIN_GRACE;
         if !shared.wait_until_drained(time) {
-            tracing::warn!("some clients did not take their replies in time; their connections are cut");
+            tracing::warn!("some clients did not read their replies in time; closing their connections");
         }
         let save = match ended? {
             End::Failed(error) => return Err(close_after(&engine, Failure::new(exit::DISK, error.to_string()))),
@@ -163,7 +167,8 @@ impl Service {
         Ok(())
     }
 
-    /// Another node leads: cut all clients, who find it by connecting again, and close the engine. What it had in memory alone is forgotten.
+    /// Stops after the loss of leadership: disconnects all clients and closes the engine. Clients
+    /// find the new leader by reconnecting. State that was only in memory is discarded.
     pub fn cut(self) {
         let Service { shared, threads, engine, backups } = self;
         let mut settings = shared.hub.settings().as_ref().clone();
@@ -172,9 +177,9 @@ impl Service {
         shared.stop();
         threads.ring_all();
         if !shared.wait_until_drained(DRAIN_GRACE) {
-            tracing::warn!("some clients hold on to a node that leads no more");
+            tracing::warn!("some client connections are still open after the loss of leadership");
         }
-        // It says why it ended: another node leads.
+        // The error would only report the loss of leadership.
         let _ = engine.close();
         if let Some(backups) = backups {
             backups.end();
@@ -191,7 +196,8 @@ fn start_shards(shared: &Arc<Shared>, threads: &Arc<Threads>, sockets: Sockets) 
                 let server = ShardServer::new(shared, threads, local);
                 let listening = server.listen(bound);
                 let serves = listening.is_ok();
-                // The main thread listens until each shard has answered and let go of its end.
+                // The main thread waits until every shard has sent its result and dropped its
+                // sender.
                 let _ = started.send(listening);
                 drop(started);
                 if serves {
@@ -207,10 +213,10 @@ fn start_shards(shared: &Arc<Shared>, threads: &Arc<Threads>, sockets: Sockets) 
     Ok(())
 }
 
-/// Tell when writes begin to be refused for want of room on the disk, and when that is over.
+/// Logs when writes start to be rejected for lack of disk space, and when that ends.
 fn look_at_writes(shared: &Shared, now: Instant) {
     let refused = shared.stats.no_space();
-    // Most servers never come to this.
+    // Most servers never get past this check.
     if refused == 0 {
         return;
     }
@@ -223,10 +229,10 @@ fn look_at_writes(shared: &Shared, now: Instant) {
             let free = Process::disk(&settings.dir).map_or_else(String::new, |disk| {
                 format!(" ({} MB of {} MB are free)", disk.free >> 20, disk.size >> 20)
             });
-            tracing::error!("writes are refused: the disk of {dir} is full{free}; reads and deletes go on");
+            tracing::error!("writes are refused: the disk of {dir} is full{free}; reads and deletes still work");
         }
         Some(RefusedNews::Ended { after, refused }) => {
-            tracing::info!(refused, "writes go through again, after {} s; {refused} were refused", after.as_secs());
+            tracing::info!(refused, "writes succeed again after {} s; {refused} were refused", after.as_secs());
         }
     }
 }

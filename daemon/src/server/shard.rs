@@ -1,7 +1,8 @@
-//! The daemon's part of one shard's thread: its listeners, its connections, and the keeper that looks after them.
+//! The server's part of one shard thread: its listeners, its connections and the housekeeping task.
 //!
-//! Guards: a connection that was killed, is silent or does not take its replies ends soon, whatever its own task waits
-//! for; after a stop each connection has the answers to all that was taken from it, if it takes them in time.
+//! Guards: a connection that was killed, is idle too long or does not read its replies is closed
+//! soon, whatever its own task waits for. After a shutdown each connection has the replies to all
+//! its accepted requests, if it reads them in time.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -26,15 +27,15 @@ use crate::connection::shared::Shared;
 use crate::connection::thread::Thread;
 use crate::connection::wire::Wire;
 
-/// How often the keeper looks, unless it is called.
+/// The housekeeping interval, unless the task is notified earlier.
 const TICK: Duration = Duration::from_millis(100);
-/// How often it looks at every connection.
+/// How often housekeeping checks every connection.
 const SWEEP_MS: u64 = 1000;
-/// How often the first one looks who is to serve connections.
+/// How often shard 0 rebalances connections.
 const LOOK_MS: u64 = 200;
-/// How often it keeps bound sessions alive.
+/// How often housekeeping renews the lock sessions that are bound to connections.
 const KEEP_MS: u64 = 300;
-/// After an accept failed for want of descriptors or memory.
+/// The pause after an accept fails for lack of file descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 pub struct ShardServer {
@@ -54,7 +55,7 @@ impl ShardServer {
         })
     }
 
-    /// Accept connections from here on.
+    /// Starts accepting connections.
     pub fn listen(self: &Rc<Self>, bound: Vec<Bound>) -> io::Result<()> {
         let net = self.thread.executor.net().ok_or_else(|| io::Error::other("this shard's thread has no network"))?;
         for bound in bound {
@@ -75,7 +76,7 @@ impl ShardServer {
                 Err(_) if self.thread.shared.hub.is_stopping() => return,
                 Err(error) => {
                     let address = listener.local_address();
-                    tracing::warn!(error.message = %error, server.address = %address, "a connection could not be accepted");
+                    tracing::warn!(error.message = %error, server.address = %address, "cannot accept a connection");
                     self.thread.executor.sleep(ACCEPT_PAUSE).await;
                 }
             }
@@ -90,7 +91,7 @@ impl ShardServer {
         let settings = self.thread.shared.hub.settings();
         if is_denied(stream.peer(), &settings, &self.thread.shared.accounts) && !self.is_node(stream.peer()) {
             self.thread.shared.stats.count_ended("protected_mode");
-            tracing::warn!(client.address = %shown(stream.peer()), "a client of another host is turned away: there is no password (protected-mode)");
+            tracing::warn!(client.address = %shown(stream.peer()), "rejected a client from another host: no password is set (protected-mode)");
             self.thread
                 .executor
                 .spawn(TaskClass::Foreground, Box::pin(async move { turn_away(stream, PROTECTED).await }));
@@ -99,7 +100,7 @@ impl ShardServer {
         let max = settings.maxclients as usize;
         let (peer, local) = (shown(stream.peer()), shown(stream.local()));
         let is_unix = matches!(stream.local(), Address::Unix(_));
-        // A client's end of a Unix socket has no name; Redis shows the socket's.
+        // The client's end of a Unix socket has no name. Redis shows the socket's path instead.
         let peer = if is_unix { local.clone() } else { peer };
         let Some(info) = self.thread.shared.registry.enter(
             self.thread.shard,
@@ -112,7 +113,7 @@ impl ShardServer {
                 stats.rejected.add(1);
             }
             self.thread.shared.stats.count_ended("maxclients");
-            tracing::warn!("a client is turned away: there are as many as maxclients allows");
+            tracing::warn!("rejected a client: the maxclients limit is reached");
             self.thread.executor.spawn(TaskClass::Foreground, Box::pin(async move { turn_away(stream, FULL).await }));
             return;
         };
@@ -124,13 +125,14 @@ impl ShardServer {
         self.serve(info, Wire::new(stream, tls), None);
     }
 
-    /// Whether another node of the cluster passes a client on. It has judged where that comes from.
+    /// Whether the peer is a cluster node that relays a client. That node has already checked the
+    /// client's origin.
     fn is_node(&self, peer: &Address) -> bool {
         let Address::Tcp(peer) = peer else { return false };
         self.thread.shared.cluster.as_ref().is_some_and(|cluster| cluster.has_address(peer.ip()))
     }
 
-    /// A new connection, or one that another thread had.
+    /// Serves a new connection, or one that migrated from another thread.
     fn serve(self: &Rc<Self>, info: Arc<ClientInfo>, stream: Wire, state: Option<Carried>) {
         let connection = Rc::new(Connection::new(info, stream));
         self.connections.borrow_mut().insert(connection.info.id, Rc::clone(&connection));
@@ -163,7 +165,7 @@ impl ShardServer {
         );
     }
 
-    /// Take in what other threads send, until the server stops.
+    /// Serves the connections that migrate from other threads, until the server stops.
     async fn take_in(self: Rc<Self>) {
         let Some(net) = self.thread.executor.net() else { return };
         loop {
@@ -177,12 +179,12 @@ impl ShardServer {
         }
     }
 
-    /// Whether connections of this thread are to go to another.
+    /// Whether this thread must move connections to another.
     pub fn gives(&self) -> bool {
         self.threads.gives(self.thread.shard) && !self.thread.shared.hub.is_stopping()
     }
 
-    /// Where one that can leave goes.
+    /// Returns the target thread for one connection that can migrate.
     pub fn leave(&self) -> Option<ShardId> {
         self.threads.leave(self.thread.shard)
     }
@@ -191,7 +193,7 @@ impl ShardServer {
         connection.active.set(self.threads.count_active(self.thread.shard, connection.active.get()));
     }
 
-    /// Look after the connections until the server has stopped and none is left.
+    /// Runs periodic housekeeping until the server has stopped and all connections are closed.
     pub async fn keep(self: Rc<Self>) {
         let Some(bell) = self.thread.shared.registry.bell(self.thread.shard) else { return };
         self.thread.executor.spawn(TaskClass::Foreground, Box::pin(Rc::clone(&self).take_in()));
@@ -239,7 +241,7 @@ impl ShardServer {
         self.thread.shared.drained(self.thread.shard);
     }
 
-    /// True if the bell was rung, false once a tick has passed.
+    /// Returns true when notified, or false after one tick.
     async fn tick(&self, bell: &Bell) -> bool {
         let rung = async {
             bell.heard().await;
@@ -252,7 +254,8 @@ impl ShardServer {
         future::or(rung, passed).await
     }
 
-    /// End transactions whose time is over, and connections that were killed, are silent for too long, or do not take their replies.
+    /// Expires transactions, and closes connections that were killed, are idle too long or do not
+    /// read their replies.
     fn sweep(&self, now_ms: u64) {
         let settings = self.thread.shared.hub.settings();
         let silent_ms = u64::from(settings.timeout) * 1000;
@@ -264,34 +267,34 @@ impl ShardServer {
             let idle_ms = now_ms.saturating_sub(connection.since_ms.get());
             let client = &connection.info;
             let (reason, why) = match connection.phase.get() {
-                // Who killed it has told.
+                // The killer has already reported it.
                 _ if client.is_killed() => {
                     connection.stream.shutdown();
                     continue;
                 }
                 _ if connection.is_overfull(listener_limit, now_ms) => {
-                    ("unread_messages", "it does not take its messages")
+                    ("unread_messages", "it does not read its messages")
                 }
                 Phase::Receiving if client.listens() => continue,
-                Phase::Receiving if silent_ms > 0 && idle_ms > silent_ms => ("timeout", "it was silent for too long"),
+                Phase::Receiving if silent_ms > 0 && idle_ms > silent_ms => ("timeout", "it was idle for too long"),
                 Phase::Sending { bytes } if limit.soft_bytes > 0 && bytes >= limit.soft_bytes && idle_ms > stuck_ms => {
-                    ("unread_replies", "it does not take its replies")
+                    ("unread_replies", "it does not read its replies")
                 }
                 _ => continue,
             };
             self.thread.shared.stats.count_ended(reason);
             let (address, id) = (&client.addr, client.id);
             if reason == "timeout" {
-                tracing::debug!(client.address = %address, client_id = id, "a client is cut off: {why}");
+                tracing::debug!(client.address = %address, client_id = id, "disconnected a client: {why}");
             } else {
-                tracing::warn!(client.address = %address, client_id = id, "a client is cut off: {why}");
+                tracing::warn!(client.address = %address, client_id = id, "disconnected a client: {why}");
             }
             connection.stream.shutdown();
         }
     }
 
-    /// Whether all connections have ended. Those that wait for a request are ended; the others end by themselves, or
-    /// are when the time is up.
+    /// Advances the shutdown and returns whether all connections are closed. Connections that wait
+    /// for a request are closed now. The others finish by themselves or are closed at the deadline.
     fn stop(&self, now_ms: u64, by_ms: u64) -> bool {
         for listener in self.listeners.borrow_mut().drain(..) {
             listener.close();
@@ -300,7 +303,7 @@ impl ShardServer {
             if now_ms >= by_ms {
                 connection.stream.shutdown();
             } else if matches!(connection.phase.get(), Phase::Receiving | Phase::Blocked) {
-                // What was sent last may still be on its way.
+                // The last reply may still be in flight.
                 connection.stream.stop_receiving();
             }
             connection.info.mailbox.ring();
@@ -309,7 +312,7 @@ impl ShardServer {
     }
 }
 
-/// An address as Redis's clients expect it.
+/// Formats an address as Redis clients expect it.
 fn shown(address: &Address) -> String {
     match address {
         Address::Tcp(address) => address.to_string(),
@@ -321,7 +324,7 @@ fn shown(address: &Address) -> String {
 const FULL: &str = "-ERR max number of clients reached\r\n";
 
 async fn turn_away(stream: Stream, why: &str) {
-    // Whether it reads this or not, it is turned away.
+    // The client is rejected whether or not it reads this.
     let _ = stream.send_all(why.as_bytes().to_vec()).await;
     stream.shutdown();
 }

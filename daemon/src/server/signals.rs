@@ -1,23 +1,24 @@
-//! SIGTERM and SIGINT: the first asks the server to stop, the second ends the process where it stands. SIGHUP, which a closed terminal and
-//! scripts that rotate logs send, changes nothing: the log is not a file of ours.
+//! Signal handling. The first SIGTERM or SIGINT starts a graceful shutdown, and the second exits
+//! immediately. SIGHUP, which closed terminals and log rotation scripts send, is ignored: the
+//! server has no log file of its own.
 
 use corering_cluster::control::{Control, Event};
 use corering_exec::exit;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
-/// From here on signals go to `control`.
+/// Starts forwarding signals to `control`.
 pub fn listen(control: Control) -> std::io::Result<()> {
     let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP])?;
     std::thread::Builder::new().name("corering-signal".to_owned()).spawn(move || {
         let mut stopping = false;
         for signal in signals.forever() {
             if signal == SIGHUP {
-                tracing::info!("SIGHUP: the server goes on; settings change by CONFIG SET or a restart");
+                tracing::info!("SIGHUP ignored; change settings with CONFIG SET or a restart");
                 continue;
             }
             if stopping {
-                tracing::warn!("a second signal: ending at once, without a checkpoint");
+                tracing::warn!("second signal received: exiting immediately, without a checkpoint");
                 exit::now(exit::SECOND_SIGNAL);
             }
             stopping = true;

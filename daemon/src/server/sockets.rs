@@ -1,4 +1,4 @@
-//! The addresses that the settings name, bound once for each shard.
+//! Listening sockets: the configured addresses, bound once for each shard.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};
@@ -12,31 +12,32 @@ use corering_exec::config::Settings;
 use corering_exec::exit;
 use corering_exec::exit::Failure;
 
-/// What somebody hears who is not let in for want of a password. Clients know the first sentence.
+/// The reply to a client that protected mode denies. Client libraries recognise the first sentence.
 pub const PROTECTED: &str = "-DENIED Redis is running in protected mode because protected mode is enabled and no password is set for the \
-    default user. Only clients of this host are served. To serve others, do one of these: set a password (requirepass in the configuration \
-    file, CORERING_REQUIREPASS, or CONFIG SET requirepass from this host), which is the right way; or, where nobody else can reach the \
+    default user. Only clients on this host are served. To serve others, set a password (recommended: requirepass in the configuration \
+    file, CORERING_REQUIREPASS, or CONFIG SET requirepass from this host). Or, if only trusted clients can reach the \
     server, start it with --protected-mode no.\r\n";
 
-/// The kernel lets go of a killed server's sockets a little after its process has gone: its rings held them.
+/// The kernel releases a killed server's sockets shortly after the process is gone, because its
+/// io_uring instances hold them.
 const LET_GO: Duration = Duration::from_millis(500);
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
 
-/// Who else may listen at the port already.
+/// Whether the port may already have a listener.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Whose {
-    /// Nobody.
+    /// No other listener is allowed.
     Alone,
-    /// This process, which changes between serving clients and relaying them.
+    /// This process may be listening already, as it switches between serving and relaying clients.
     Node,
 }
 
 pub struct Sockets {
-    /// What each shard accepts from.
+    /// The sockets on which each shard accepts.
     pub shards: Vec<Vec<Bound>>,
-    /// The TCP port, chosen by the kernel where the settings say 0.
+    /// The TCP port. The kernel chooses it if the setting is 0.
     pub port: u16,
-    /// All addresses, for people.
+    /// All addresses, for display.
     pub addresses: Vec<String>,
 }
 
@@ -65,8 +66,8 @@ impl Sockets {
         if sockets.addresses.is_empty() {
             let wanted = settings.bind.join(", ");
             return Err(match wanted.as_str() {
-                "" => Failure::usage("there is no address to listen at: give bind or unixsocket"),
-                _ => Failure::new(exit::IN_USE, format!("this machine has none of the addresses of bind: {wanted}")),
+                "" => Failure::usage("no address to listen on: set bind or unixsocket"),
+                _ => Failure::new(exit::IN_USE, format!("this machine has none of the addresses in bind: {wanted}")),
             });
         }
         Ok(sockets)
@@ -94,7 +95,7 @@ impl Sockets {
     }
 }
 
-/// Fails if another process has an address of the settings. Does not listen. Returns the TCP port.
+/// Fails if another process uses a configured address. Does not listen. Returns the TCP port.
 pub fn check_free(settings: &Settings) -> Result<u16, Failure> {
     let mut port = settings.port;
     for Wanted { ip, may_be_missing } in wanted(settings)? {
@@ -108,10 +109,11 @@ pub fn check_free(settings: &Settings) -> Result<u16, Failure> {
 }
 
 fn socket_failure(path: &Path, error: &io::Error) -> Failure {
-    Failure::new(exit::IN_USE, format!("cannot listen at the socket {}: {error}", path.display()))
+    Failure::new(exit::IN_USE, format!("cannot listen on the socket {}: {error}", path.display()))
 }
 
-/// Binds an address, and waits a moment if it is in use. `None`: the machine lacks it, which is allowed.
+/// Binds an address, and retries briefly if it is in use. Returns `None` if the machine lacks an
+/// optional address.
 fn when_free<T>(
     address: SocketAddr,
     may_be_missing: bool,
@@ -125,10 +127,10 @@ fn when_free<T>(
                 std::thread::sleep(LOOK_AGAIN)
             }
             Err(error) if may_be_missing && is_missing(&error) => {
-                tracing::debug!(error.message = %error, "this machine has no {}", address.ip());
+                tracing::debug!(error.message = %error, "skipping the optional address {}: this machine does not have it", address.ip());
                 return Ok(None);
             }
-            Err(error) => return Err(Failure::new(exit::IN_USE, format!("cannot listen at {address}: {error}"))),
+            Err(error) => return Err(Failure::new(exit::IN_USE, format!("cannot listen on {address}: {error}"))),
         }
     }
 }
@@ -139,7 +141,7 @@ pub fn resolved_bind(settings: &Settings) -> Result<Vec<String>, Failure> {
     Ok(wanted(settings)?.into_iter().map(literal).collect())
 }
 
-/// Sockets for other nodes, at the addresses of `bind`.
+/// Binds the cluster port on the addresses in `bind`.
 pub fn listeners(settings: &Settings, port: u16) -> Result<Vec<TcpListener>, Failure> {
     let mut found = Vec::new();
     for Wanted { ip, may_be_missing } in wanted(settings)? {
@@ -148,7 +150,7 @@ pub fn listeners(settings: &Settings, port: u16) -> Result<Vec<TcpListener>, Fai
             Ok(listener) => found.push(listener),
             Err(error) if may_be_missing && is_missing(&error) => {}
             Err(error) => {
-                let what = format!("cannot listen at {address} for other nodes (cluster-port): {error}");
+                let what = format!("cannot listen on {address} for other nodes (cluster-port): {error}");
                 return Err(Failure::new(exit::IN_USE, what));
             }
         }
@@ -156,20 +158,20 @@ pub fn listeners(settings: &Settings, port: u16) -> Result<Vec<TcpListener>, Fai
     Ok(found)
 }
 
-/// Whether the machine does not have the address, or nothing of its family.
+/// Whether the machine lacks the address or its address family.
 fn is_missing(error: &io::Error) -> bool {
     // EPROTONOSUPPORT, ESOCKTNOSUPPORT, EPFNOSUPPORT, EAFNOSUPPORT
     error.kind() == ErrorKind::AddrNotAvailable || matches!(error.raw_os_error(), Some(93 | 94 | 96 | 97))
 }
 
-/// An address to listen at.
+/// An address to listen on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Wanted {
     ip: IpAddr,
     may_be_missing: bool,
 }
 
-/// The addresses that `bind` names, each once.
+/// The addresses in `bind`, without duplicates.
 fn wanted(settings: &Settings) -> Result<Vec<Wanted>, Failure> {
     let mut all: Vec<Wanted> = Vec::new();
     for name in &settings.bind {
@@ -182,12 +184,12 @@ fn wanted(settings: &Settings) -> Result<Vec<Wanted>, Failure> {
     Ok(all)
 }
 
-/// The addresses that a name in `bind` stands for. As in Redis, one with a dash before it may be missing.
+/// Resolves a name in `bind`. As in Redis, a leading dash makes it optional.
 fn resolve(name: &str) -> Result<Vec<Wanted>, Failure> {
     let (name, may_be_missing) = name.strip_prefix('-').map_or((name, false), |name| (name, true));
     let wanted = |ip| Wanted { ip, may_be_missing };
     if name == "*" {
-        // Where IPv6 is off, all addresses are those of IPv4.
+        // If IPv6 is disabled, `*` means IPv4 only.
         let v6 = Wanted { ip: IpAddr::V6(Ipv6Addr::UNSPECIFIED), may_be_missing: true };
         return Ok(vec![wanted(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), v6]);
     }
@@ -201,7 +203,8 @@ fn resolve(name: &str) -> Result<Vec<Wanted>, Failure> {
         Ok(found) => Ok(found.map(|address| wanted(address.ip())).collect()),
         Err(_) if may_be_missing => Ok(Vec::new()),
         Err(error) => {
-            // EAI_AGAIN, in the words of glibc and musl. The service manager restarts after any status but `USAGE`.
+            // `EAI_AGAIN`, as glibc and musl word it. The service manager restarts after any status
+            // but `USAGE`.
             let is_temporary = ["Temporary failure", "Try again"].iter().any(|text| error.to_string().contains(text));
             let is_host_name = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
             let status = if is_temporary && is_host_name { exit::IN_USE } else { exit::USAGE };
@@ -210,14 +213,15 @@ fn resolve(name: &str) -> Result<Vec<Wanted>, Failure> {
     }
 }
 
-/// Whether an address in `bind` is one that no other host reaches.
+/// Whether an address in `bind` is unreachable from other hosts.
 pub fn is_of_this_host(name: &str) -> bool {
     let name = name.trim_start_matches('-');
     let ip = name.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
     ip.map_or(name == "localhost", |ip| ip.is_loopback())
 }
 
-/// Whether a client of another host is to be turned away: neither a password nor a certificate is required.
+/// Whether protected mode denies this client: it is on another host, and neither a password nor a
+/// certificate is required.
 pub fn is_denied(peer: &Address, settings: &Settings, accounts: &Accounts) -> bool {
     let Address::Tcp(peer) = peer else { return false };
     !peer.ip().to_canonical().is_loopback() && Protection::of(settings, &accounts.users()).is_local_only()
@@ -260,7 +264,7 @@ mod tests {
 
     #[test]
     fn an_address_may_be_missing_if_that_is_said() {
-        // An address for documents, which no machine has.
+        // 192.0.2.1 is reserved for documentation, so no machine has it.
         let bind = |names: &[&str]| {
             let bind = names.iter().map(|name| (*name).to_owned()).collect();
             Sockets::bind(&Settings { port: 0, bind, ..Settings::default() }, 1, Whose::Alone)

@@ -18,15 +18,15 @@ use super::{joining, nodes, notify, signals, users};
 use crate::directories;
 use crate::logging::LevelHandle;
 
-/// Descriptors beside those of clients: logs, tables, rings, listeners.
+/// File descriptors besides those of clients: logs, tables, io_uring instances and listeners.
 const OWN_DESCRIPTORS: u64 = 512;
 
-/// Whether a server could start with these settings, as far as that can be told without opening anything.
+/// Validates the settings as far as possible without opening the database or any socket.
 pub fn check(settings: &Settings) -> Result<(), Failure> {
     Tls::load(settings).map(drop).map_err(Failure::usage)?;
     let shared_secret = nodes::shared_secret(settings)?;
     directories::refuse_backup(&settings.dir)?;
-    // A directory that is a node already needs no invitation.
+    // A directory that is already a node needs no invitation.
     if let Some(setting) = &settings.join
         && matches!(join::is_node(&settings.dir), Ok(false))
     {
@@ -36,7 +36,7 @@ pub fn check(settings: &Settings) -> Result<(), Failure> {
     users::at_start(settings).map(drop).map_err(Failure::usage)
 }
 
-/// Serve until something says stop.
+/// Serves until the process must stop.
 pub fn serve(mut settings: Settings, levels: LevelHandle, config_file: Option<&Path>) -> Result<(), Failure> {
     chaos::process::restore_name();
     let (control, events) = Control::new();
@@ -52,9 +52,9 @@ pub fn serve(mut settings: Settings, levels: LevelHandle, config_file: Option<&P
     if is_node || first(&mut program)? { nodes::live(&mut program) } else { Ok(()) }
 }
 
-/// Serve a database that is no cluster's. True: it has become one's first copy.
+/// Serves a standalone database. Returns true if it has become the first replica of a cluster.
 fn alone(program: &mut Program) -> Result<bool, Failure> {
-    // Whoever took our address must be found out before a recovery that may be long, not after.
+    // Detect an address conflict before recovery, which may take long.
     check_free(&program.listen_settings())?;
     let began = Instant::now();
     let engine = Engine::open(&program.settings.dir, program.settings.engine_options())?;
@@ -84,12 +84,12 @@ fn alone(program: &mut Program) -> Result<bool, Failure> {
     }
     notify::stopping();
     if let Ok(End::Failed(error)) = &ended {
-        tracing::error!(error.message = %error, "stopping: the engine cannot go on");
+        tracing::error!(error.message = %error, "stopping: the engine has failed");
     }
     service.end(ended).map(|()| false)
 }
 
-/// Tell whoever waits that clients may come.
+/// Announces readiness in the port file, in the log and to the service manager.
 pub fn announce(program: &Program, addresses: &str, what: &str) -> Result<(), Failure> {
     let (settings, port) = (&program.settings, program.settings.port);
     if let Some(path) = &settings.port_file {
@@ -103,14 +103,15 @@ pub fn announce(program: &Program, addresses: &str, what: &str) -> Result<(), Fa
     );
     if program.access.get().protection().is_local_only() && settings.bind.iter().any(|name| !is_of_this_host(name)) {
         tracing::warn!(
-            "only clients of this host are served: there is no password (see requirepass and protected-mode)"
+            "only clients on this host are served: no password is set (see requirepass and protected-mode)"
         );
     }
     notify::ready(&format!("ready on {addresses}"));
     Ok(())
 }
 
-/// Raise the limit of open files to what the clients need, and if that cannot be, lower their number.
+/// Raises the open file limit for `wanted` clients. Returns a lower client limit if that is not
+/// possible.
 fn allow_clients(wanted: u32) -> u32 {
     let needed = u64::from(wanted) + OWN_DESCRIPTORS;
     match rlimit::increase_nofile_limit(needed) {
@@ -124,13 +125,13 @@ fn allow_clients(wanted: u32) -> u32 {
         }
         Ok(_) => wanted,
         Err(error) => {
-            tracing::warn!(error.message = %error, "the limit of open files cannot be read; maxclients stays {wanted}");
+            tracing::warn!(error.message = %error, "cannot read the open file limit; maxclients stays {wanted}");
             wanted
         }
     }
 }
 
-/// Whole or not at all: a script may look at any moment.
+/// Writes the file atomically, because a script may read it at any time.
 fn write_port_file(path: &Path, port: u16) -> Result<(), Failure> {
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(".new");

@@ -1,7 +1,8 @@
-//! The threads that serve connections: what they tell of their work, and connections on their way from one to another.
+//! The threads that serve connections: their load reports, and connection migration between them.
 //!
-//! Guards: a connection is with one thread, or between two; it moves only where nothing of it is under way (`connection.rs`).
-//! Does not: decide who serves (`balance.rs`).
+//! Guards: a connection belongs to one thread or is in transit between two. It migrates only when
+//! it has nothing in flight (`connection.rs`).
+//! Does not: decide which threads serve (`balance.rs`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -19,7 +20,7 @@ use crate::connection::session::Carried;
 use crate::connection::wire::PartedWire;
 use crate::process::Process;
 
-/// A connection that another thread is to go on with.
+/// A connection in transit to another thread.
 pub struct Arrival {
     pub stream: PartedWire,
     pub info: Arc<ClientInfo>,
@@ -28,13 +29,16 @@ pub struct Arrival {
 
 #[derive(Default)]
 struct Thread {
-    /// When it told of itself last, on the server's clock, and what it had used until then.
+    /// When the thread last reported, on the server's clock. The next two fields are its usage
+    /// until then.
     told_ns: AtomicU64,
     busy_ns: AtomicU64,
     sleeps: AtomicU64,
-    /// Connections that had a request, counted once for each look.
+    /// Connections that sent a request, counted once per round.
     active: Counter,
-    /// Where its connections go: zero, or the shard plus one above how many, of which `ALL` is not counted down.
+    /// Where its connections must move. Zero means nowhere. Otherwise the high 32 bits are the
+    /// target shard plus one, and the low 32 bits are the count. A count of `ALL` is never
+    /// decremented.
     order: AtomicU64,
     arrivals: Mutex<Vec<Arrival>>,
     bell: Bell,
@@ -42,7 +46,7 @@ struct Thread {
 
 const ALL: u32 = u32::MAX;
 
-/// What was seen at the last look.
+/// A thread's counters at the last round.
 #[derive(Clone, Copy, Default)]
 struct Seen {
     told_ns: u64,
@@ -51,7 +55,7 @@ struct Seen {
 }
 
 struct Planner {
-    /// `None` while connections stay where they came in.
+    /// `None` while connections stay on the thread that accepted them.
     balance: Option<Balance>,
     seen: Vec<Seen>,
     at_ns: u64,
@@ -60,7 +64,7 @@ struct Planner {
 
 pub struct Threads {
     threads: Vec<CachePadded<Thread>>,
-    /// The number of the look that comes next.
+    /// The number of the next balancing round.
     look: AtomicU32,
     planner: Mutex<Planner>,
 }
@@ -79,7 +83,7 @@ impl Threads {
         }
     }
 
-    /// Said by the thread itself, now and then.
+    /// Each thread calls this periodically for itself.
     pub fn tell(&self, thread: ShardId, now_ns: u64, usage: CoreUsage) {
         if let Some(thread) = self.threads.get(thread.index()) {
             thread.busy_ns.store(usage.busy_ns, Ordering::Relaxed);
@@ -88,7 +92,8 @@ impl Threads {
         }
     }
 
-    /// A connection of `thread` that was last seen at the look `seen` has a request.
+    /// Counts a connection of `thread` as active, unless it was already counted in this round.
+    /// Returns the round.
     pub fn count_active(&self, thread: ShardId, seen: u32) -> u32 {
         let look = self.look.load(Ordering::Relaxed);
         if look != seen
@@ -99,18 +104,18 @@ impl Threads {
         look
     }
 
-    /// Those that do not give away all their connections.
+    /// The threads that do not move all their connections away.
     pub fn serving(&self) -> impl Iterator<Item = ShardId> {
         let serves = |thread: &Thread| thread.order.load(Ordering::Relaxed) as u32 != ALL;
         self.threads.iter().zip(0..).filter(move |(thread, _)| serves(thread)).map(|(_, at)| ShardId(at))
     }
 
-    /// Whether connections of `thread` are to go to another.
+    /// Whether `thread` must move connections to another.
     pub fn gives(&self, thread: ShardId) -> bool {
         self.threads.get(thread.index()).is_some_and(|thread| thread.order.load(Ordering::Relaxed) != 0)
     }
 
-    /// Where one that can leave goes.
+    /// Returns the target thread for one connection that can migrate, and counts it as moved.
     pub fn leave(&self, thread: ShardId) -> Option<ShardId> {
         let order = &self.threads.get(thread.index())?.order;
         let left = |order: u64| match order as u32 {
@@ -131,7 +136,8 @@ impl Threads {
         }
     }
 
-    /// Those that came, as soon as some have, or as somebody [rings](Threads::ring_all).
+    /// Waits for incoming connections or for [`ServingThreads::notify_all`], and returns the
+    /// connections.
     pub async fn arrivals(&self, thread: ShardId) -> Vec<Arrival> {
         let Some(thread) = self.threads.get(thread.index()) else { return Vec::new() };
         thread.bell.heard().await;
@@ -142,8 +148,9 @@ impl Threads {
         self.threads.iter().for_each(|thread| thread.bell.ring());
     }
 
-    /// Look at what the threads do, and say who is to serve. Called by one thread, a few times a second. `moves`: whether connections may move.
-    /// Gives the one that serves alone, if one does.
+    /// Samples the threads' load and decides which of them serve. One thread calls this a few times
+    /// a second. `may_migrate` allows connections to move. Returns the serving thread if there is
+    /// exactly one.
     pub fn look(&self, now_ns: u64, moves: bool) -> Option<ShardId> {
         let mut planner = self.planner.lock();
         if moves != planner.balance.is_some() {
@@ -155,12 +162,12 @@ impl Threads {
         self.look.fetch_add(1, Ordering::Relaxed);
         let idle_s = Process::idle_seconds();
         let time = now_ns.saturating_sub(planner.at_ns).max(1) as f64 / 1e9;
-        // Where nobody knows, there may be one.
+        // If the idle time is unknown, assume that a processor is idle.
         let spare = idle_s.zip(planner.idle_s).map_or(f64::INFINITY, |(now, before)| (now - before) / time);
         (planner.at_ns, planner.idle_s) = (now_ns, idle_s);
         let balance = planner.balance.as_mut()?;
         for (thread, order) in balance.look(&loads, spare) {
-            tracing::debug!(thread, ?order, ?loads, spare, "connections move");
+            tracing::debug!(thread, ?order, ?loads, spare, "rebalancing connections");
             let (to, count) = match order {
                 Order::Keep => (None, 0),
                 Order::Give { to, count } => (Some(to), (count as u32).min(ALL - 1)),
@@ -188,7 +195,7 @@ impl Thread {
         let time = now.told_ns.saturating_sub(before.told_ns);
         let active = (now.active - before.active) as usize;
         if time == 0 {
-            // One that did not find the time to tell.
+            // The thread was too busy to report.
             return Load { busy: 1.0, sleeps_per_s: 0.0, active };
         }
         let used = |now: u64, before: u64| now.saturating_sub(before) as f64 / time as f64;

@@ -1,14 +1,14 @@
-//! The users at the start.
+//! Loads the ACL users at startup.
 
 use corering_acl::{Accounts, Users};
 use corering_exec::config::Settings;
 
 use crate::command::rights::catalog;
 
-/// The users that the settings name, by lines or by a file. An error says which setting to change.
+/// Loads the users from the setting `user` or from `aclfile`. An error names the setting to change.
 pub fn at_start(settings: &Settings) -> Result<Accounts, String> {
     const TWICE: &str =
-        "there are users in the setting `user` and a file of users in `aclfile`: have them in one of these";
+        "users are defined both in the setting `user` and in `aclfile`: use only one of them";
     let mut users = Users::new(catalog());
     users.set_default_password(settings.default_password());
     users.set_default_channels(settings.default_channels);
@@ -24,7 +24,7 @@ pub fn at_start(settings: &Settings) -> Result<Accounts, String> {
     Ok(Accounts::new(users))
 }
 
-/// Warns if the rules give the user `default` other passwords than `requirepass`.
+/// Warns if the ACL rules give the user `default` passwords other than `requirepass`.
 pub fn warn_of_ignored_password(settings: &Settings) {
     let (Some(password), Ok(accounts)) = (settings.default_password(), at_start(settings)) else { return };
     let users = accounts.users();
@@ -32,7 +32,7 @@ pub fn warn_of_ignored_password(settings: &Settings) {
         let place =
             settings.aclfile.as_ref().map_or("the setting `user`".to_owned(), |path| path.display().to_string());
         tracing::warn!(
-            "`requirepass` is ignored: {place} gives the user `default` other passwords; remove one of the two"
+            "`requirepass` is ignored: {place} sets different passwords for the user `default`; remove one of the two"
         );
     }
 }

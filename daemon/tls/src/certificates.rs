@@ -1,8 +1,9 @@
-//! Certificates that OpenSSL takes and rustls does not: of the first version of X.509, as `openssl x509 -req` makes them, and those that are
-//! their own authority.
+//! Support for certificates that OpenSSL accepts and rustls rejects: X.509 v1, as
+//! `openssl x509 -req` creates them, and CA certificates used as end-entity certificates.
 //!
-//! Guards: the usual judge is asked first, and its refusals stand, but for those two. For these the same is checked here: the authority's
-//! signature, the dates, and that the client has the key. There are no certificates between the client's and the authority's.
+//! Guards: the standard verifier runs first, and its rejections stand except in those two cases.
+//! For those, this module makes the same checks: the CA's signature, the validity period, and that
+//! the client holds the key. Intermediate certificates are not supported for them.
 
 use std::sync::Arc;
 
@@ -27,13 +28,13 @@ fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Result<Certificate<'a>, Err
     Certificate::read(certificate).ok_or(UNREADABLE)
 }
 
-/// Whether it was refused for its form alone.
+/// Whether the certificate was rejected only for being X.509 v1 or a CA certificate.
 fn is_for_its_form(error: &Error) -> bool {
     let Error::InvalidCertificate(CertificateError::Other(other)) = error else { return false };
     matches!(other.0.downcast_ref(), Some(Judgement::UnsupportedCertVersion | Judgement::CaUsedAsEndEntity))
 }
 
-/// Our own certificate with its key, which must belong together.
+/// Pairs this process's certificate chain with its private key, and checks that they match.
 pub fn with_key(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
@@ -53,7 +54,7 @@ pub fn with_key(
     }
 }
 
-/// Judges the certificates of clients.
+/// Verifies client certificates.
 #[derive(Debug)]
 pub struct ClientJudge {
     usual: Arc<dyn ClientCertVerifier>,
@@ -87,13 +88,14 @@ impl ClientJudge {
         if self.authorities.iter().any(|authority| authority == shown) {
             return Ok(());
         }
-        // One that may sign others, and is no authority of ours, is not let in by its signature alone.
+        // A CA certificate that is not one of the trusted CAs is not accepted on its signature
+        // alone.
         if !certificate.is_of_version_1 {
             return Err(UNKNOWN_AUTHORITY);
         }
         let mut refused = UNKNOWN_AUTHORITY;
         for authority in &self.authorities {
-            // One that may sign for some names alone says nothing of a certificate without such names.
+            // A CA with name constraints cannot vouch for a certificate that has no such names.
             let is_limited =
                 anchor_from_trusted_cert(authority).map_or(true, |anchor| anchor.name_constraints.is_some());
             let authority = parse(authority)?;

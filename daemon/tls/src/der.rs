@@ -1,7 +1,8 @@
-//! The parts of an X.509 certificate (RFC 5280, section 4.1) of any version, as they stand in it.
+//! A minimal DER parser for X.509 certificates (RFC 5280, section 4.1) of any version.
 //!
-//! Guards: reads nothing beyond the bytes it is given, whatever they are, and believes none of them: that is `certificates.rs`'s work.
-//! The x509-cert crate cannot replace this: it refuses dates before 1970, which OpenSSL accepts.
+//! Guards: never reads out of bounds, whatever the input. It verifies nothing: `certificates.rs`
+//! does that.
+//! The x509-cert crate cannot replace this: it rejects dates before 1970, which OpenSSL accepts.
 
 use jiff::civil::{Date, date};
 
@@ -10,22 +11,22 @@ const BIT_STRING: u8 = 0x03;
 const OBJECT_ID: u8 = 0x06;
 const SEQUENCE: u8 = 0x30;
 const SET: u8 = 0x31;
-/// UTF-8, and the kinds of text that are a part of it as long as there are no accents.
+/// UTF8String, PrintableString and IA5String. The last two are subsets of UTF-8.
 const TEXTS: [u8; 3] = [0x0c, 0x13, 0x16];
 const COMMON_NAME: &[u8] = &[0x55, 0x04, 0x03];
 const UTC_TIME: u8 = 0x17;
 const GENERALIZED_TIME: u8 = 0x18;
-/// The version, which one of the first leaves out.
+/// The version field, which v1 certificates omit.
 const VERSION: u8 = 0xa0;
 
-/// An element of DER: what it is, what is in it, and all of its bytes.
+/// A DER element: its tag, its contents and its complete encoding.
 struct Element<'a> {
     tag: u8,
     inside: &'a [u8],
     whole: &'a [u8],
 }
 
-/// Take the first element off `bytes`.
+/// Removes the first element from `bytes` and returns it.
 fn next<'a>(bytes: &mut &'a [u8]) -> Option<Element<'a>> {
     let all = *bytes;
     let (&tag, rest) = all.split_first()?;
@@ -33,7 +34,8 @@ fn next<'a>(bytes: &mut &'a [u8]) -> Option<Element<'a>> {
     let len = if first < 0x80 {
         usize::from(first)
     } else {
-        // More than four bytes of length are no certificate's; none is a length that is not known.
+        // No certificate needs more than four length bytes. Zero length bytes mean an indefinite
+        // length.
         let digits = usize::from(first & 0x7f);
         let (digits, behind) = rest.split_at_checked(digits).filter(|(digits, _)| (1..=4).contains(&digits.len()))?;
         rest = behind;
@@ -51,9 +53,9 @@ fn expect<'a>(bytes: &mut &'a [u8], tag: u8) -> Option<Element<'a>> {
 #[derive(Debug)]
 pub struct Certificate<'a> {
     pub is_of_version_1: bool,
-    /// What the signature is for.
+    /// The signed bytes (`tbsCertificate`).
     pub signed: &'a [u8],
-    /// By what it was signed, without the frame around it.
+    /// The signature algorithm, without its `SEQUENCE` header.
     pub algorithm: &'a [u8],
     pub signature: &'a [u8],
     pub issuer: &'a [u8],
@@ -66,12 +68,12 @@ pub struct Certificate<'a> {
 }
 
 impl Certificate<'_> {
-    /// `None`: these bytes are no certificate.
+    /// Returns `None` if the bytes are not a certificate.
     pub fn read(mut bytes: &[u8]) -> Option<Certificate<'_>> {
         let mut certificate = expect(&mut bytes, SEQUENCE)?.inside;
         let signed = expect(&mut certificate, SEQUENCE)?;
         let algorithm = expect(&mut certificate, SEQUENCE)?.inside;
-        // The first byte counts the bits that do not belong to it: none.
+        // The first byte is the number of unused bits, which must be zero.
         let signature = expect(&mut certificate, BIT_STRING)?.inside.strip_prefix(&[0])?;
         let mut facts = signed.inside;
         let is_of_version_1 = *facts.first()? != VERSION;
@@ -86,7 +88,7 @@ impl Certificate<'_> {
         let subject = expect(&mut facts, SEQUENCE)?.inside;
         let key = expect(&mut facts, SEQUENCE)?.whole;
         let is_whole = bytes.is_empty() && certificate.is_empty() && dates.is_empty() && same_algorithm == algorithm;
-        // Only later versions have anything behind the key.
+        // Only later versions have fields after the key.
         let is_whole = is_whole && (facts.is_empty() || !is_of_version_1);
         let signed = signed.whole;
         is_whole.then_some(Certificate {
@@ -103,7 +105,8 @@ impl Certificate<'_> {
     }
 }
 
-/// The common name (2.5.4.3) of a subject, which is a row of sets of pairs. Who has several has none: nobody knows which one counts.
+/// The common name (2.5.4.3) of a subject, which is a sequence of sets of attributes. Returns
+/// `None` if there are several, because that is ambiguous.
 pub fn common_name(mut subject: &[u8]) -> Option<&[u8]> {
     let mut names = Vec::new();
     while let Some(set) = expect(&mut subject, SET) {
@@ -118,7 +121,7 @@ pub fn common_name(mut subject: &[u8]) -> Option<&[u8]> {
     if let [name] = names[..] { Some(name) } else { None }
 }
 
-/// `YYMMDDHHMMSSZ`, in which years from 50 on are of the last century, or `YYYYMMDDHHMMSSZ`.
+/// Parses `YYMMDDHHMMSSZ`, in which years from 50 on are 19YY, or `YYYYMMDDHHMMSSZ`.
 fn time(bytes: &mut &[u8]) -> Option<i64> {
     let element = next(bytes)?;
     let digits = element.inside.strip_suffix(b"Z").filter(|digits| digits.iter().all(u8::is_ascii_digit))?;
@@ -136,7 +139,7 @@ fn time(bytes: &mut &[u8]) -> Option<i64> {
     if !(1..=31).contains(&day) || hour > 23 || minute > 59 || second > 59 {
         return None;
     }
-    // A day beyond the end of its month runs into the next month.
+    // A day past the end of its month rolls over into the next month.
     let first_of_month = Date::new(year.try_into().ok()?, month.try_into().ok()?, 1).ok()?;
     let days = first_of_month.duration_since(date(1970, 1, 1)).as_hours() / 24 + day - 1;
     Some(((days * 24 + hour) * 60 + minute) * 60 + second)
@@ -185,7 +188,7 @@ mod tests {
             assert!(Certificate::read(&whole[..len]).is_none(), "{len}");
         }
         assert!(Certificate::read(&[&whole[..], b"x"].concat()).is_none());
-        // Whatever is changed, it ends with an answer.
+        // Parsing must return normally for any corrupted byte.
         for at in 0..whole.len() {
             for change in [1, 0x7f, 0x80, 0xff] {
                 let mut bytes = whole.to_vec();

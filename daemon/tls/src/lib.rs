@@ -1,4 +1,4 @@
-//! Encryption of connections, as the settings want it.
+//! TLS for client connections, configured from the settings.
 
 #![deny(unsafe_code)]
 
@@ -25,13 +25,14 @@ pub struct Tls {
 }
 
 impl Tls {
-    /// Read the files that the settings name. `None`: nobody speaks TLS here. An error says which setting to change.
+    /// Loads the files that the settings name. Returns `None` if TLS is off. An error names the
+    /// setting to change.
     pub fn load(settings: &Settings) -> Result<Option<Tls>, String> {
         if settings.tls == TlsMode::No {
             return Ok(None);
         }
         let file = |name: &str, path: &Option<std::path::PathBuf>| {
-            path.clone().ok_or_else(|| format!("tls needs {name}: give a file in PEM format"))
+            path.clone().ok_or_else(|| format!("tls needs {name}: specify a file in PEM format"))
         };
         let (cert_file, key_file) =
             (file("tls-cert-file", &settings.tls_cert_file)?, file("tls-key-file", &settings.tls_key_file)?);
@@ -66,11 +67,11 @@ impl Tls {
     }
 }
 
-/// The certificates in a PEM file. `name` is the setting or flag that names it.
+/// Reads the certificates in a PEM file. `name` is the setting or flag that names the file.
 pub fn certificates(name: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let failed = |error: String| format!("{name} {}: {error}", redacted_path(path));
     let found = CertificateDer::pem_file_iter(path)
         .and_then(Iterator::collect::<Result<Vec<_>, _>>)
         .map_err(|error| failed(error.to_string()))?;
-    if found.is_empty() { Err(failed("there is no certificate in PEM format".to_owned())) } else { Ok(found) }
+    if found.is_empty() { Err(failed("the file contains no certificate in PEM format".to_owned())) } else { Ok(found) }
 }

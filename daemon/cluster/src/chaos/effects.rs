@@ -1,6 +1,8 @@
-//! The faults `cut` and `slow-disk`, as layers between a node's part in its group and the machine.
+//! The faults `cut` (network partition) and `slow-disk`, as wrappers around the Raft node's
+//! transport and executor.
 //!
-//! Guards: they do only what networks and disks may do anyway. Frames are lost whole, and a write that returns is durable.
+//! Guards: they do only what real networks and disks may do. Only complete frames are dropped, and
+//! a write that returns is durable.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -11,10 +13,10 @@ use corering_engine::runtime::{Blocking, DurableWay, Executor, File, IoDone, IoO
 
 use super::{Chaos, Kind};
 
-/// A little longer than the writes that the group counts as late (`consensus/pulse.rs`).
+/// Slightly longer than the threshold at which Raft counts a write as slow (`disk_health.rs`).
 const DELAY: Duration = Duration::from_millis(300);
 
-/// Connections that lose all frames during a `cut`.
+/// A transport that drops all frames during a `cut`.
 pub struct Cuttable {
     pub peers: Arc<dyn Peers>,
     pub chaos: Arc<Chaos>,
@@ -38,7 +40,7 @@ impl Peers for Cuttable {
     }
 }
 
-/// An executor whose transfers are late during a `slow-disk`.
+/// An executor that delays I/O during a `slow-disk`.
 pub struct Slowable {
     pub executor: Rc<dyn Executor>,
     pub chaos: Arc<Chaos>,

@@ -1,6 +1,7 @@
-//! A fault, and what one node knows of the faults of its cluster.
+//! Fault kinds, and each node's record of the faults in its cluster.
 //!
-//! Guards: a node without the setting `chaos` notes no fault. No fault is noted before the time of the one before is over.
+//! Guards: a node without the setting `chaos` accepts no fault. No fault is accepted before the
+//! previous one has ended.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -11,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::words::Refusal;
 
-/// The longest fault.
+/// The maximum duration of a fault.
 pub const TIME_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -44,13 +45,13 @@ impl Kind {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Fault {
     pub(super) kind: Kind,
-    /// The node that suffers it.
+    /// The target node.
     pub(super) node: NodeId,
     pub(super) time: Duration,
 }
 
 impl Fault {
-    /// `None` if it would last longer than [`TIME_MAX`].
+    /// Returns `None` if the fault would last longer than [`DURATION_MAX`].
     pub(super) fn new(kind: Kind, node: NodeId, time_ms: u64) -> Option<Fault> {
         let time = Duration::from_millis(time_ms);
         (time <= TIME_MAX).then_some(Fault { kind, node, time })
@@ -72,7 +73,7 @@ impl fmt::Display for Fault {
     }
 }
 
-/// See the module.
+/// This node's fault injection state.
 pub struct Chaos {
     pub is_allowed: bool,
     state: Mutex<State>,
@@ -102,32 +103,32 @@ impl Chaos {
         Chaos { is_allowed, state: Mutex::default() }
     }
 
-    /// Notes that a fault begins now. Without one, only says whether it could.
+    /// Records that a fault starts now. With `None`, only checks whether one could.
     pub(super) fn note(&self, fault: Option<&Fault>) -> Result<(), Refusal> {
         if !self.is_allowed {
             return Err(Refusal::Refused("it was not started with `chaos = yes`".to_owned()));
         }
         let mut state = self.state.lock();
         if state.under_way().is_some() {
-            return Err(Refusal::Wait("it knows of a fault that is under way".to_owned()));
+            return Err(Refusal::Wait("another fault is still active".to_owned()));
         }
         let Some(fault) = fault else { return Ok(()) };
         state.latest = Some(Noted { kind: fault.kind, until: Instant::now() + fault.time, is_suffered_here: false });
         state.counts[fault.kind as usize] += 1;
         drop(state);
-        // The log would hold a warning back as a repeat of the one before.
+        // Not a warning, because the log would suppress it as a repeat of the previous one.
         tracing::info!("chaos: {fault}");
         Ok(())
     }
 
-    /// The fault that was noted last is this node's.
+    /// Marks the last recorded fault as targeting this node.
     pub(super) fn suffer(&self) {
         if let Some(noted) = &mut self.state.lock().latest {
             noted.is_suffered_here = true;
         }
     }
 
-    /// Whether this node suffers such a fault now.
+    /// Whether a fault of this kind is active on this node.
     pub fn suffers(&self, kind: Kind) -> bool {
         self.is_allowed && self.state.lock().under_way().is_some_and(|now| now.is_suffered_here && now.kind == kind)
     }
@@ -136,7 +137,7 @@ impl Chaos {
         self.state.lock().under_way().is_some()
     }
 
-    /// Faults of this kind that were noted, at whichever node.
+    /// The number of recorded faults of this kind, on any node.
     pub fn count(&self, kind: Kind) -> u64 {
         self.state.lock().counts[kind as usize]
     }
@@ -159,7 +160,7 @@ mod tests {
         chaos.suffer();
         assert!(!chaos.suffers(Kind::Cut) && !chaos.is_under_way());
         chaos.note(Some(&long)).unwrap();
-        assert!(chaos.is_under_way() && !chaos.suffers(Kind::Cut), "it is another node's");
+        assert!(chaos.is_under_way() && !chaos.suffers(Kind::Cut), "the fault targets another node");
         chaos.suffer();
         assert!(chaos.suffers(Kind::Cut) && !chaos.suffers(Kind::SlowDisk));
         assert!([None, Some(&over)].into_iter().all(|next| matches!(chaos.note(next), Err(Refusal::Wait(_)))));

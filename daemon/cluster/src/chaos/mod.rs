@@ -1,7 +1,8 @@
-//! Faults on purpose in a running cluster. docs/chaos.md has the table of states.
+//! Fault injection (chaos testing) in a running cluster. docs/chaos.md has the table of states.
 //!
-//! Guards: a fault begins only if every node allows it, has a whole copy and knows of no other fault. It ends by itself.
-//! Leaves to the command line: when the next one is due.
+//! Guards: a fault starts only if every node allows it, is caught up and knows of no other active
+//! fault. Every fault ends by itself.
+//! Leaves to the command line: scheduling the next fault.
 
 mod effects;
 mod fault;
@@ -19,18 +20,18 @@ use super::node::Node;
 use super::words::Refusal;
 use super::{hand_over, members};
 
-/// At the leader: draws a fault from those of an operator's order, and tells every node. This one is left to [`suffer`] it once the
-/// operator has the answer.
+/// At the leader: picks one of the faults in an operator command and notifies every node. The
+/// caller must [`inject`] it on this node after it has replied to the operator.
 pub(super) fn order(node: &Node, order: &Value) -> Result<Fault, Refusal> {
     let (status, whole) = members::whole(node)?;
     let answering = || status.members.iter().filter(|member| whole.contains(&member.id));
     if status.members.iter().filter(|member| member.votes).count() < 3 {
-        return Err(Refusal::Refused("fewer than three nodes vote: a fault would stop writes".to_owned()));
+        return Err(Refusal::Refused("the cluster has fewer than three voters: a fault would stop writes".to_owned()));
     }
     let fault = draw(&status, order).map_err(Refusal::Refused)?;
     answering().try_for_each(|member| tell(node, member, None))?;
     if let Some(member) = status.members.iter().find(|member| !whole.contains(&member.id) || is_drained(member)) {
-        return Err(Refusal::Wait(format!("node {} is silent, behind or drained", member.node)));
+        return Err(Refusal::Wait(format!("node {} is unresponsive, lagging or drained", member.node)));
     }
     let mut in_turn: Vec<&Member> = answering().collect();
     in_turn.sort_by_key(|member| member.node == fault.node);
@@ -42,16 +43,16 @@ fn draw(status: &Status, order: &Value) -> Result<Fault, String> {
     let named = order["node"].as_str().map(|name| members::find(status, name)).transpose()?;
     let names = order["faults"].as_array().map_or(&[][..], Vec::as_slice);
     let kind = fastrand::choice(names).and_then(|name| Kind::named(name.as_str()?));
-    let kind = kind.ok_or("this node does not know such a fault")?;
+    let kind = kind.ok_or("this node does not support that fault")?;
     let member = match kind {
         Kind::Lead => members::leader(status),
         Kind::Stop | Kind::Kill | Kind::Cut | Kind::SlowDisk => named.or_else(|| fastrand::choice(&status.members)),
     };
     let fault = member.and_then(|member| Fault::new(kind, member.node, order["for_ms"].as_u64()?));
-    fault.ok_or_else(|| format!("a fault lasts {TIME_MAX:?} at most"))
+    fault.ok_or_else(|| format!("a fault can last at most {TIME_MAX:?}"))
 }
 
-/// Has a node note a fault. Without one it only says whether it would.
+/// Asks a node to record a fault. With `None`, only checks whether it would.
 fn tell(node: &Node, member: &Member, fault: Option<&Fault>) -> Result<(), Refusal> {
     let told = match About::of(member) {
         _ if member.id == node.group.status().id => node.chaos.note(fault),
@@ -59,7 +60,7 @@ fn tell(node: &Node, member: &Member, fault: Option<&Fault>) -> Result<(), Refus
             let wish = json!({ "want": "fault", "fault": fault.copied().map(Fault::to_json) });
             node.book.ask(&about, &wish).map(drop).map_err(Refusal::from)
         }
-        None => Err(Refusal::Refused("its address is not known".to_owned())),
+        None => Err(Refusal::Refused("its address is unknown".to_owned())),
     };
     told.map_err(|refusal| match refusal {
         Refusal::Refused(why) => Refusal::Refused(format!("node {}: {why}", member.node)),
@@ -67,9 +68,9 @@ fn tell(node: &Node, member: &Member, fault: Option<&Fault>) -> Result<(), Refus
     })
 }
 
-/// The other end of [`tell`].
+/// Handles the request of [`notify_member`].
 pub(super) fn hear(node: &Node, wish: &Value) -> Result<Option<Fault>, Refusal> {
-    let unknown = || Refusal::Refused("it does not know such a fault".to_owned());
+    let unknown = || Refusal::Refused("it does not support that fault".to_owned());
     let fault = match &wish["fault"] {
         Value::Null => None,
         fault => Some(Fault::from_json(fault).ok_or_else(unknown)?),
@@ -77,7 +78,7 @@ pub(super) fn hear(node: &Node, wish: &Value) -> Result<Option<Fault>, Refusal> 
     node.chaos.note(fault.as_ref()).map(|()| fault)
 }
 
-/// Carries out a fault that was noted, if it is meant for this node.
+/// Injects a recorded fault if it targets this node.
 pub(super) fn suffer(node: &Arc<Node>, fault: &Fault) {
     let status = node.group.status();
     if !status.members.iter().any(|member| member.id == status.id && member.node == fault.node) {
@@ -91,10 +92,10 @@ pub(super) fn suffer(node: &Arc<Node>, fault: &Fault) {
             Ok(())
         }
         Kind::Lead => hand_over::best_heir(&status, node.failover)
-            .ok_or_else(|| "no other node can take the lead".to_owned())
+            .ok_or_else(|| "no other node can take over leadership".to_owned())
             .and_then(|heir| hand_over::begin(node, heir.id)),
     };
     if let Err(why) = suffered {
-        tracing::error!("chaos: {fault} has not happened: {why}");
+        tracing::error!("chaos: cannot inject {fault}: {why}");
     }
 }

@@ -21,7 +21,7 @@ use hyper::{Method, Request, Response, StatusCode};
 const REQUEST_TIME: Duration = Duration::from_secs(1);
 /// Time limit for each write of the response.
 const WRITE_TIME: Duration = Duration::from_secs(5);
-/// A request of a browser or a scraper has far fewer.
+/// Requests from browsers and scrapers are far smaller.
 const REQUEST_BYTES_MAX: usize = 16 << 10;
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
@@ -55,7 +55,7 @@ fn respond<B>(request: &Request<B>, metrics: impl Fn() -> Option<String>) -> Res
             None => (StatusCode::SERVICE_UNAVAILABLE, "The server is starting or stopping.\n".to_owned()),
         },
         (&Method::GET | &Method::HEAD, _) => (StatusCode::NOT_FOUND, "The metrics are at /metrics.\n".to_owned()),
-        _ => (StatusCode::METHOD_NOT_ALLOWED, "Only GET is answered here.\n".to_owned()),
+        _ => (StatusCode::METHOD_NOT_ALLOWED, "Only GET and HEAD are supported.\n".to_owned()),
     };
     Response::builder()
         .status(status)
