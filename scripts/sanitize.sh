@@ -15,7 +15,7 @@ root=$PWD
 host=$(rustc -vV | sed -n 's/^host: //p')
 target=${CARGO_TARGET_DIR:-$root/target}
 readers=readers_never_miss_what_was_written_before_they_began
-birth=whoever_finds_a_new_version_finds_all_of_it
+birth=a_published_version_is_fully_initialised
 
 # File | the line's part | what it becomes | the test that must notice.
 planted() {

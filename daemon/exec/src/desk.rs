@@ -209,7 +209,7 @@ impl Desk {
             }
             Kind::Guards if !work.guards.is_empty() => {
                 return Err(CommandError::fixed(
-                    "ERR GUARD goes before a command that writes keys and waits for none, or between MULTI and EXEC",
+                    "ERR GUARD must precede a non-blocking command that writes keys, or be used between MULTI and EXEC",
                 ));
             }
             _ => {}

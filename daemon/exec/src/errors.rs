@@ -153,6 +153,6 @@ mod tests {
         let busy = CommandError::from(Error::Busy { queue: "inbox", limit: 2 });
         assert_eq!(busy.code(), b"TRYAGAIN");
         let full = CommandError::from(Error::NoSpace { path: "/data".into() });
-        assert_eq!(full.as_bytes(), b"MISCONF no space left for /data; make room and try again");
+        assert_eq!(full.as_bytes(), b"MISCONF no space left for /data; free disk space and try again");
     }
 }

@@ -199,7 +199,7 @@ fn what_is_wrong_is_said_with_what_to_do() {
     let (status, said) = refused(&corering(&["restore", text(&image), text(&full)]));
     assert!(status == 1 && said.contains("not empty"), "{said}");
     let (status, said) = refused(&corering(&["restore", text(&dir), text(&home.path().join("new"))]));
-    assert!(status == 1 && said.contains("holds no image"), "{said}");
+    assert!(status == 1 && said.contains("holds no complete backup"), "{said}");
     let opened = Server::try_start_in(&image, &[]).err().unwrap();
     assert!(opened.0.code() == Some(1) && opened.1.contains("corering restore"), "{}", opened.1);
     // Corrupt a table after the backup has been written.

@@ -209,7 +209,7 @@ fn a_leader_with_a_longer_failover_serves_no_stale_read_when_it_is_cut_off() {
 
     // The others elect a leader while node 0 is paused, and are killed before it can learn of that.
     cluster.nodes[0].as_ref().unwrap().signal("STOP");
-    let serves = |at| log_of(&cluster, at).matches("this node leads").count();
+    let serves = |at| log_of(&cluster, at).matches("this node is now the leader").count();
     let before = serves(1) + serves(2);
     until("another node leads", || serves(1) + serves(2) > before);
     set(&cluster, 1, "key", "new");

@@ -22,7 +22,7 @@ fn a_reader_joins_by_the_shared_secret_and_votes_only_once_it_is_a_copy() {
     let asked = format!("127.0.0.1:{}", cluster.ports[1].1);
     cluster.nodes.push(None);
     for (flags, cause) in [
-        (&["--cluster-secret-file", &wrong][..], "has another cluster-secret-file"),
+        (&["--cluster-secret-file", &wrong][..], "has a different cluster-secret-file"),
         (&[], "an address alone needs cluster-secret-file"),
     ] {
         let (_, log) = cluster.try_start(NODES, &[&["--join", &asked], flags].concat()).unwrap_err();

@@ -57,7 +57,7 @@ fn a_removal_that_would_stop_writes_is_refused() {
     cluster.nodes[dead] = None;
     until("the leader notices the dead node", || cluster.status().is_some() && cluster.behind(dead).is_none());
     let refusal = cluster.run(&["cluster", "remove", &sound.to_string()]).unwrap_err();
-    assert!(refusal.contains(&format!("without node {sound}: node {dead} does not answer")), "{refusal}");
+    assert!(refusal.contains(&format!("without node {sound}: node {dead} is unresponsive")), "{refusal}");
     await_write(&cluster, leader);
 }
 

@@ -128,7 +128,7 @@ fn a_rolling_restart_gives_clients_no_error_and_answers_every_write() {
     }
     assert_eq!(counters.end(), Seen::default(), "{}", cluster.logs());
     let log_of = |at: usize| cluster.nodes[at].as_ref().unwrap().log_text();
-    let hand_overs: usize = (0..NODES).map(|at| log_of(at).matches("another node leads by now").count()).sum();
+    let hand_overs: usize = (0..NODES).map(|at| log_of(at).matches("another node has taken over leadership").count()).sum();
     assert_eq!(hand_overs, 2, "{}", cluster.logs());
 }
 
@@ -205,7 +205,7 @@ fn each_fault_of_chaos_deposes_a_leader_loses_nothing_and_ends_by_itself() {
         format!("{:?}", give(cluster, &order).expect_err("a fault began")).contains(cause)
     };
     cluster.nodes[2].take().unwrap().kill();
-    until("no fault while a node is lost", || is_refused(&cluster, "Wait(\"node 2 is silent"));
+    until("no fault while a node is lost", || is_refused(&cluster, "Wait(\"node 2 is unresponsive"));
     cluster.flags = &["--failover", "400"];
     cluster.start(2, &[]);
     until("no fault unless all allow it", || is_refused(&cluster, "Refused(\"node 2: it was not started with"));

@@ -635,9 +635,9 @@ fn the_program_tells_who_holds_and_who_waits() {
         let text = String::from_utf8(output.stdout).unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         assert!(text.contains(&format!("held exclusive by session {id} (printer)")), "{text}");
-        assert!(text.contains(&format!("token {token}, 1 times, lease ends in")), "{text}");
+        assert!(text.contains(&format!("token {token}, hold count 1, lease ends in")), "{text}");
         assert!(
-            text.contains("1. waits") && text.contains("for shared: session") && text.contains("(second)"),
+            text.contains("1. waiting") && text.contains("for shared: session") && text.contains("(second)"),
             "{text}"
         );
         assert!(text.ends_with("2 locks, 1 waiting\n"), "{text}");

@@ -57,7 +57,7 @@ fn a_service_of_our_name_in_kubernetes_does_not_keep_the_server_from_starting() 
         let text = [output.stdout, output.stderr].concat();
         (output.status.code().unwrap(), String::from_utf8(text).unwrap())
     };
-    let right = (0, "the settings are right\n".to_owned());
+    let right = (0, "the settings are valid\n".to_owned());
     let service = [
         ("CORERING_SERVICE_HOST", "10.0.0.11"),
         ("CORERING_PORT", "tcp://10.0.0.11:6380"),
@@ -68,7 +68,7 @@ fn a_service_of_our_name_in_kubernetes_does_not_keep_the_server_from_starting() 
     let (status, text) = check(&[("CORERING_PORT", "odd")], &[]);
     assert!(status == 1 && text.contains("CORERING_PORT"), "{text}");
     let (status, text) = check(&[("CORERING_TIMOUT", "1")], &[]);
-    assert!(status == 0 && text.contains("CORERING_TIMOUT is no setting; did you mean `timeout`?"), "{text}");
+    assert!(status == 0 && text.contains("CORERING_TIMOUT is not a setting; did you mean `timeout`?"), "{text}");
     assert_eq!(check(&[], &["--tls", "yes"]).0, 1);
 }
 

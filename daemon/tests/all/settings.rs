@@ -46,7 +46,7 @@ fn a_redis_conf_is_recognised() {
             &b"# Redis\nbind 127.0.0.1 -::1\n"[..],
             "redis.conf, but the file must be TOML; write `bind = \"127.0.0.1 -::1\"`",
         ),
-        (b"appendfsync everysec\n", "that is `durability` here"),
+        (b"appendfsync everysec\n", "use `durability`"),
         (b"# caf\xe9\nport 6379\n", "line 2, column 6: this looks like a redis.conf"),
         (b"port = 1\n# caf\xe9\n", "line 2 is not UTF-8"),
     ] {
@@ -168,7 +168,7 @@ fn a_number_that_changes_as_text_is_kept_with_a_warning() {
         assert!(!warning.contains("2A7F") && !warning.contains("879"), "{message}");
     }
     for line in ["requirepass = 1234", "requirepass = 1.50", "requirepass = '0x1F'", "maxclients = 1_000"] {
-        assert_eq!(check_file("--config", line.as_bytes()), (true, "the settings are right\n".to_owned()), "{line}");
+        assert_eq!(check_file("--config", line.as_bytes()), (true, "the settings are valid\n".to_owned()), "{line}");
     }
     let (is_right, message) = check_file("--config", b"requirepass = ['hunter2', 'b']");
     assert!(
@@ -193,7 +193,7 @@ fn rules_as_separate_entries_of_user_get_a_warning() {
         assert!(is_right == is_valid && message.contains("entry 2 of `user` starts with an ACL rule"), "{message}");
         assert!(!message.contains("hunter2") && !message.contains(&hash), "{message}");
     }
-    assert_eq!(check_file("--config", b"user = ['u on >hunter2', 'v']").1, "the settings are right\n");
+    assert_eq!(check_file("--config", b"user = ['u on >hunter2', 'v']").1, "the settings are valid\n");
 }
 
 #[test]
@@ -203,7 +203,7 @@ fn the_check_refuses_a_join_that_the_start_would_refuse() {
     let with_secret = ["--cluster-secret-file", secret.path().to_str().unwrap()];
     for (join, more) in [("127.0.0.1:1/hunter2", &[][..]), ("127.0.0.1:1", &[]), ("hunter2", &with_secret)] {
         let (is_right, message) = check(&[&["--join", join], more].concat());
-        assert!(!is_right && message.contains("no invitation") && !message.contains("hunter2"), "{message}");
+        assert!(!is_right && message.contains("invalid invitation") && !message.contains("hunter2"), "{message}");
     }
     assert!(check(&["--join", &format!("127.0.0.1:1/{}", "a".repeat(80))]).0);
     assert!(check(&[&["--join", "127.0.0.1:1"][..], &with_secret].concat()).0);

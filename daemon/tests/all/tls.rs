@@ -258,7 +258,7 @@ fn clients_may_have_certificates_as_openssl_makes_them() {
         assert!(connect(&[client_cert.clone(), another_key.clone()]).is_err(), "{version:?}: without its key");
     }
     let log = server.log_text();
-    assert!(log.contains("a client is refused by TLS") && log.contains("Expired"), "{log}");
+    assert!(log.contains("after a TLS error") && log.contains("Expired"), "{log}");
 }
 
 #[test]

@@ -118,7 +118,7 @@ fn wrong_requests_are_refused() {
     }
     assert!(client.text("KEY.PUT k v").starts_with("NOSESSION"));
     assert!(client.text("KEY.SEQ k v EPHEMERAL").starts_with("NOSESSION"));
-    assert!(client.text("GUARD lock 1 KEY.SEQ k v").contains("GUARD goes before"));
+    assert!(client.text("GUARD lock 1 KEY.SEQ k v").contains("GUARD must precede"));
     assert_eq!(client.integer("DBSIZE"), 0);
 }
 

@@ -58,15 +58,15 @@ SAME_TYPE = {
 }
 #: Requests that are answered otherwise, each with words by which docs/commands.md says so.
 DIFFERENT = {
-    "acl cat$": "categories of their own",
+    "acl cat$": "are in additional categories",
     r"bitcount \S* \S*$": "`<end>` may be left out",
     "function dump$": "has the format of Redis 7.0",
     r"(scan|[hsz]scan \S*) ( |$)": "An empty cursor is zero",
-    "cluster help$": "It answers without a cluster",
-    "config rewrite$": "change the file of settings itself",
-    "module (load|unload)": "modules are built for the insides of Redis",
+    "cluster help$": "It also works without a cluster",
+    "config rewrite$": "edit the configuration file directly",
+    "module (load|unload)": "modules depend on the internals of Redis",
     "object refcount number$": "No value is shared",
-    "replconf|failover (x|TIMEOUT)": "takes no part in the replication of Redis",
+    "replconf|failover (x|TIMEOUT)": "does not support Redis replication",
     "script debug (YES|SYNC)": "There is no debugger",
 }
 #: Errors of Redis, and ours in their place: docs/redis-differences.md says why.

@@ -117,7 +117,7 @@ fn a_leader_that_forgets_what_was_reserved_is_found() {
 
 #[test]
 fn a_copy_that_was_put_back_and_keeps_its_id_is_found() {
-    find(Canary::KeepIdWhenPutBack, 3, joining::run_put_back, &["the copies do not come together"]);
+    find(Canary::KeepIdWhenPutBack, 3, joining::run_put_back, &["the replicas do not converge"]);
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn a_leader_that_forgets_the_groups_clock_is_found() {
 
 #[test]
 fn a_leader_that_trusts_its_own_clock_is_found() {
-    find(Canary::TrustOwnClock, 4, copies::run_with_one_wrong_clock, &["serves by the time"]);
+    find(Canary::TrustOwnClock, 4, copies::run_with_one_wrong_clock, &["serves with the time"]);
 }
 
 #[test]
@@ -147,12 +147,12 @@ fn a_frame_of_an_earlier_life_is_found() {
 
 #[test]
 fn a_leader_that_counts_itself_early_is_found() {
-    find(Canary::CountSelfEarly, 24, consensus::run, &["which was answered"]);
+    find(Canary::CountSelfEarly, 24, consensus::run, &["which was acknowledged"]);
 }
 
 #[test]
 fn a_copy_that_says_have_it_before_its_disk_is_found() {
-    find(Canary::HaveBeforeDisk, 24, consensus::run, &["which was answered", "too far behind"]);
+    find(Canary::HaveBeforeDisk, 24, consensus::run, &["which was acknowledged", "needs a snapshot"]);
 }
 
 #[test]
@@ -177,12 +177,12 @@ fn a_lease_that_is_kept_while_handing_over_is_found() {
 
 #[test]
 fn a_conflict_that_is_not_cut_is_found() {
-    find(Canary::KeepConflict, 24, consensus::run, &["was agreed"]);
+    find(Canary::KeepConflict, 24, consensus::run, &["was committed"]);
 }
 
 #[test]
 fn a_replica_that_trusts_a_short_log_is_found() {
-    find(Canary::TrustShortLog, damage::SEEDS, damage::run, &[", which was answered"]);
+    find(Canary::TrustShortLog, damage::SEEDS, damage::run, &[", which was acknowledged"]);
 }
 
 #[test]

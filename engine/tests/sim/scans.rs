@@ -77,7 +77,7 @@ fn a_scan_that_is_made_once_sees_its_moment_and_leaves_later_puts_unsorted() {
             }
         }
         let in_a_step = || client.run(b"", WriteOptions::default(), |tx| tx.scan(ScanRange::all(KS), |_, _| true));
-        assert!(in_a_step().await.unwrap_err().to_string().contains("keeps no order"));
+        assert!(in_a_step().await.unwrap_err().to_string().contains("cannot scan an unordered memtable"));
         check(&client, 3).await;
         in_a_step().await.unwrap();
         engine.close_async().await.unwrap();

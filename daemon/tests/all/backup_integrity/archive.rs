@@ -104,7 +104,7 @@ fn a_gap_is_in_the_report_and_the_stats_until_the_next_backup() {
     let engine = open(Some(kept.clone()));
     assert!(engine.report().to_string().contains("gap") && gap(&engine).is_some(), "{}", engine.report());
     let (status, said) = refused(&home.run("restore", &["image", "new"], &["--log", text(&kept)]));
-    assert!(status == 2 && said.contains("were not kept"), "{said}");
+    assert!(status == 2 && said.contains("were not archived"), "{said}");
     engine.backup(home.at("image")).unwrap();
     assert_eq!(gap(&engine), None);
     engine.close().unwrap();

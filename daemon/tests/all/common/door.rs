@@ -35,7 +35,7 @@ impl Door<'_> {
     /// leadership or has no leader. The outcome of the call is then unknown.
     pub fn heard(self, reply: std::io::Result<Value>) -> std::io::Result<Value> {
         let is_lost = |text: &str| {
-            ["CLUSTERDOWN", "another copy leads", "the engine is closed"].iter().any(|cause| text.contains(cause))
+            ["CLUSTERDOWN", "another copy leads", "another replica is the leader", "the engine is closed"].iter().any(|cause| text.contains(cause))
         };
         match (self, reply?) {
             (Door::Nodes(..), Value::Error(text)) if is_lost(&String::from_utf8_lossy(&text)) => {
