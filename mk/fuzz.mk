@@ -1,7 +1,7 @@
-# `make fuzz`: every decoder guided by coverage, SECONDS (60) each; scripts/fuzz.sh says more.
+# `make fuzz`: coverage-guided fuzzing of every decoder, for SECONDS (default 60) each. See scripts/fuzz.sh.
 
 .PHONY: fuzz
 
-# From the command line alone: a shell has a SECONDS of its own.
+# SECONDS is read only from the command line, because shells define a variable of that name.
 fuzz:
 	SECONDS_EACH=$(if $(filter command\ line,$(origin SECONDS)),$(SECONDS),60) bash scripts/fuzz.sh

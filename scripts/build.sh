@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds what `make install` installs, optimised as a release is: the daemon and the libraries. Usage: bash scripts/build.sh
+# Builds the daemon and the libraries for `make install`, with the release profile. Usage: bash scripts/build.sh
 set -euo pipefail
 cd "$(dirname "$0")/.."
 cargo build --release -p corering -p corering-ffi

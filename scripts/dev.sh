@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# The developer's loop: `make check`, `make t` and `make quick`.
+# The development loop: `make check`, `make t` and `make quick`.
 # Usage: bash scripts/dev.sh check | t CRATE [FILTER [PROGRAM]] | quick
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-# The package whose manifest is nearest above a file.
+# Prints the package that contains a file.
 package_of() {
     local dir
     dir=$(dirname "$1")
@@ -12,7 +12,7 @@ package_of() {
     [ "$dir" = . ] || sed -n '0,/^name = /s/^name = "\(.*\)"/\1/p' "$dir/Cargo.toml"
 }
 
-# Format and lints of what differs from BASE: by default, of what is not committed.
+# Checks the formatting and lints of what differs from BASE (default: uncommitted changes).
 check() {
     local changed packages
     changed=$(git diff --name-only "${BASE:-HEAD}" && git ls-files --others --exclude-standard)
@@ -30,7 +30,7 @@ t() {
     local package=corering-${1:-} arguments=()
     [ "${1:-}" != daemon ] || package=corering
     if ! cargo pkgid --quiet "$package" > /dev/null 2>&1; then
-        echo "usage: make t P=wal|lsm|raft|engine|types|daemon|… (a crate of ARCHITECTURE.md) [F=filter] [T=lib|all|sim|real]" >&2
+        echo "usage: make t P=wal|lsm|raft|engine|types|daemon|… (a crate listed in ARCHITECTURE.md) [F=filter] [T=lib|all|sim|real]" >&2
         exit 2
     fi
     case ${3:-} in

@@ -1,19 +1,20 @@
 #!/usr/bin/env bash
-# Fuzzes the decoders guided by coverage (libFuzzer, AddressSanitizer), several targets at once, and prints a summary. First
-# each target's planted mistake must be found. Usage: bash scripts/fuzz.sh [target ...]
-#      bash scripts/fuzz.sh --again TARGET FILE     runs one input
-#      bash scripts/fuzz.sh --minimise              takes found inputs that reach more into fuzz/corpus, as few as do
-# The corpus of a target is fuzz/corpus/TARGET.hex, an input in each line.
+# Runs coverage-guided fuzzing of the decoders (libFuzzer, AddressSanitizer), several targets in parallel, and prints a summary.
+# The fuzzer must first find each target's planted bug.
+# Usage: bash scripts/fuzz.sh [target ...]
+#        bash scripts/fuzz.sh --again TARGET FILE     replays one input
+#        bash scripts/fuzz.sh --minimise              merges new inputs that add coverage into fuzz/corpus, and minimises it
+# A target's corpus is fuzz/corpus/TARGET.hex, with one input per line.
 #
-# SECONDS_EACH: how long each target runs (60). JOBS: how many at once (one for each core).
-# The stable compiler does it: RUSTC_BOOTSTRAP=1 admits -Zsanitizer, whose runtime the toolchain has.
+# SECONDS_EACH: run time per target (default 60). JOBS: targets in parallel (default: one per core).
+# This works on stable Rust: RUSTC_BOOTSTRAP=1 enables -Zsanitizer, and the toolchain ships its runtime.
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
 
 seconds=${SECONDS_EACH:-60}
 jobs=${JOBS:-$(nproc)}
 host=$(rustc -vV | sed -n 's/^host: //p')
-# Its own directory: the flags would have everything else built again.
+# A separate directory, because these flags would force a rebuild of everything else.
 target_dir=${CARGO_TARGET_DIR:-target}/fuzz
 found=$target_dir/found
 corpus=$target_dir/corpus
@@ -29,7 +30,7 @@ build() {
         cargo build --release --target "$host" --target-dir "$target_dir" -p corering-fuzz --features libfuzzer --bin fuzz
 }
 
-# Runs a target until it fails or its time is over. Prints: target, runs, edges reached, inputs, outcome.
+# Runs a target until it fails or its time is up. Prints: target, runs, edges covered, inputs, outcome.
 run() {
     local target=$1 seconds=$2 status=0
     local name=${target#planted_}
@@ -56,7 +57,7 @@ all_targets() {
     for file in fuzz/corpus/*.hex; do basename "$file" .hex; done
 }
 
-# The committed corpus as the files that libFuzzer wants.
+# Unpacks the committed corpus into one file per input, as libFuzzer expects.
 unpack() {
     rm -rf "$corpus"
     "${PYTHON:-python3}" - "$corpus" fuzz/corpus/*.hex << 'END'
@@ -104,7 +105,7 @@ case ${1:-} in
         exit
         ;;
 esac
-# Names without blanks.
+# Target names contain no spaces.
 # shellcheck disable=SC2046
 [ $# != 0 ] || set -- $(all_targets)
 
@@ -115,5 +116,5 @@ printf 'planted_%s\n' "$@" | xargs -P "$jobs" -I{} bash -c "run {} $seconds" > "
 printf '%s\n' "$@" | xargs -P "$jobs" -I{} bash -c "run {} $seconds" >> "$summary"
 sort "$summary"
 failed=$(grep -c -e 'FAILED' -e 'NOT FOUND' "$summary")
-echo "$(grep -c ' passed$' "$summary") targets passed, $(grep -c ' found$' "$summary") planted mistakes found, $failed failed"
+echo "$(grep -c ' passed$' "$summary") targets passed, $(grep -c ' found$' "$summary") planted bugs found, $failed failed"
 [ "$failed" = 0 ]

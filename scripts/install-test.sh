@@ -1,9 +1,9 @@
 #!/bin/sh
-# Proves `make install`: installs into a place of its own, builds a small program in C and one in C++ with pkg-config and
-# with CMake, shared and static, runs them and the daemon, and removes everything again.
-# Usage: CORERING_BUILT=… sh scripts/install-test.sh, with libraries of the release profile
+# Tests `make install`: installs into a temporary prefix, builds a C and a C++ program with pkg-config and with CMake,
+# shared and static, runs them and the daemon, and uninstalls.
+# Usage: CORERING_BUILT=… sh scripts/install-test.sh, with libraries built in the release profile
 set -eu
-# Each installation below names its own places.
+# Each installation below sets its own paths.
 unset PREFIX LIBDIR INCLUDEDIR DESTDIR
 
 root=$(cd "$(dirname "$0")/.." && pwd)
@@ -21,7 +21,7 @@ say() {
     echo "install-test: $*"
 }
 
-# A library directory below lib, as Debian has it; a package builder's stage comes at the end.
+# A multiarch library directory, as on Debian. A staged install (DESTDIR) is tested at the end.
 prefix=$work/prefix
 PREFIX=$prefix LIBDIR=$prefix/lib/multiarch sh "$root/scripts/install.sh" install > /dev/null
 libdir=$prefix/lib/multiarch
@@ -30,21 +30,21 @@ for file in LICENSE-MIT LICENSE-APACHE THIRD-PARTY.txt; do
     [ -s "$prefix/share/doc/corering/$file" ] || { say "$file is not installed"; exit 1; }
 done
 
-# Line tables are beside the library, where addr2line, perf and gdb find them.
+# Line tables are installed next to the library, where addr2line, perf and gdb find them.
 address=$(readelf --dyn-syms --wide "$libdir/libcorering.so" | awk '$8 ~ /^corering_open(@|$)/ { print $2 }')
-addr2line -i -e "$(realpath "$libdir/libcorering.so")" "$address" | grep -q 'ffi/src/db.rs:[1-9]' || { say "no line for corering_open"; exit 1; }
+addr2line -i -e "$(realpath "$libdir/libcorering.so")" "$address" | grep -q 'ffi/src/db.rs:[1-9]' || { say "no line information for corering_open"; exit 1; }
 
-# An installation that fails leaves nothing behind: while files are made, and while they are copied.
+# A failed installation leaves nothing behind, whether it fails while staging files or while copying them.
 mkdir "$work/failed" && touch "$work/failed/share"
 for tool in false ar; do
     if AR=$tool PREFIX=$work/failed sh "$root/scripts/install.sh" install > /dev/null 2>&1; then say "a failure was not reported"; exit 1; fi
     [ "$(ls -A "$work/failed")" = share ] || { say "a failed installation left: $(ls -A "$work/failed")"; exit 1; }
 done
 
-# The unit names the places of this installation, and the daemon starts with the settings that came with it.
+# The systemd unit uses this installation's paths, and the daemon starts with the installed configuration.
 unit=$prefix/lib/systemd/system/corering.service
 command=$(sed -n 's/^ExecStart=//p' "$unit")
-[ "$command" = "$prefix/bin/corering serve --config $prefix/etc/corering/corering.toml" ] || { say "the unit starts: $command"; exit 1; }
+[ "$command" = "$prefix/bin/corering serve --config $prefix/etc/corering/corering.toml" ] || { say "unexpected ExecStart in the unit: $command"; exit 1; }
 $command --dir "$work/data" --unixsocket "$work/socket" --port 0 --port-file "$work/port" --shards 1 2> "$work/log" &
 daemon=$!
 tries=0
@@ -55,10 +55,10 @@ until [ -s "$work/port" ]; do
 done
 [ "$(redis-cli -p "$(cat "$work/port")" ping)" = PONG ]
 kill $daemon
-wait $daemon || { say "the daemon ended with $?"; exit 1; }
-say "the daemon with its unit's command: well"
+wait $daemon || { say "the daemon exited with status $?"; exit 1; }
+say "the daemon with its unit's command: ok"
 
-# Settings that somebody changed are kept.
+# A modified configuration file is preserved.
 echo '# mine' >> "$prefix/etc/corering/corering.toml"
 PREFIX=$prefix LIBDIR=$libdir sh "$root/scripts/install.sh" install > /dev/null
 grep -q '^# mine$' "$prefix/etc/corering/corering.toml"
@@ -67,7 +67,7 @@ cmp "$prefix/etc/corering/corering.toml.new" "$root/packaging/systemd/corering.t
 run() {
     rm -rf "$work/run" && mkdir "$work/run"
     (cd "$work/run" && LD_LIBRARY_PATH=${2:-} "$1") | grep -q "hello from C" || {
-        say "$1 did not say hello"
+        say "$1 did not print its greeting"
         exit 1
     }
 }
@@ -79,7 +79,7 @@ for language in c cpp; do
     # shellcheck disable=SC2046,SC2086
     $compiler -Wall -Wextra -Werror "$source" $(pkg-config --cflags --libs corering) -o "$work/shared-$language"
     run "$work/shared-$language" "$libdir"
-    # The archive by its name, so that nothing but the private libraries is shared.
+    # Link the archive by path, so that only its private dependencies are linked dynamically.
     # shellcheck disable=SC2046,SC2086
     $compiler -Wall -Wextra -Werror "$source" $(pkg-config --cflags corering) "$libdir/libcorering.a" \
         $(pkg-config --static --libs-only-l corering | sed 's/-lcorering//') -o "$work/static-$language"
@@ -88,7 +88,7 @@ for language in c cpp; do
         say "static-$language needs the shared library"
         exit 1
     fi
-    say "$language by pkg-config, shared and static: well"
+    say "$language with pkg-config, shared and static: ok"
 done
 
 series=$(sed -n 's/^version = "\([0-9]*\.[0-9]*\).*/\1/p' "$root/Cargo.toml" | head -n 1)
@@ -100,7 +100,7 @@ find_package(corering 0.99 QUIET)
 if(corering_FOUND)
   message(FATAL_ERROR "a request for a later version was accepted")
 endif()
-# As projects written for the first release ask for it.
+# Projects written for the first release request this version.
 find_package(corering 0.1 REQUIRED)
 find_package(corering $series REQUIRED)
 foreach(language c cpp)
@@ -117,11 +117,11 @@ cmake --build "$work/cmake/build" >> "$work/cmake.log" 2>&1 || { cat "$work/cmak
 for program in corering_c corering_cpp corering_static_c corering_static_cpp; do
     run "$work/cmake/build/$program"
 done
-say "by CMake, shared and static: well"
+say "with CMake, shared and static: ok"
 
 PREFIX=$prefix LIBDIR=$libdir sh "$root/scripts/install.sh" uninstall
 left=$(find "$prefix" -type f -o -type l)
-[ "$left" = "$prefix/etc/corering/corering.toml" ] || { say "left behind, but for the changed settings: $left"; exit 1; }
+[ "$left" = "$prefix/etc/corering/corering.toml" ] || { say "only the modified configuration should remain, but found: $left"; exit 1; }
 
 DESTDIR=$work/stage PREFIX=/usr sh "$root/scripts/install.sh" install > /dev/null
 grep -q '^prefix=/usr$' "$work/stage/usr/lib/pkgconfig/corering.pc"
@@ -131,4 +131,4 @@ grep -q '^ExecStart=/usr/bin/corering serve --config /etc/corering/corering.toml
 DESTDIR=$work/stage PREFIX=/usr sh "$root/scripts/install.sh" uninstall
 left=$(find "$work/stage" -type f -o -type l)
 [ -z "$left" ] || { say "left behind: $left"; exit 1; }
-say "DESTDIR and uninstall: well"
+say "DESTDIR and uninstall: ok"

@@ -1,10 +1,10 @@
 #!/bin/sh
-# Installs what was built, or removes it: the daemon `corering` with its systemd unit and its settings, libcorering (shared, with its links, and
-# static), the headers, a pkg-config file, a CMake package, licences and documents.
+# Installs or uninstalls the build: the daemon `corering` with its systemd unit and configuration, libcorering (shared, with its
+# symlinks, and static), the headers, a pkg-config file, a CMake package, licences and documentation.
 # Usage: [PREFIX=…] [LIBDIR=…] [INCLUDEDIR=…] [SYSCONFDIR=…] [DESTDIR=…] sh scripts/install.sh install|uninstall
 #
-# A failed installation leaves nothing behind. It compiles nothing, so that root needs no Rust.
-# CORERING_BUILT names the directory of the build, if it is not target/release.
+# A failed installation leaves nothing behind. The script compiles nothing, so root needs no Rust toolchain.
+# CORERING_BUILT overrides the build directory (default: target/release).
 set -eu
 
 root=$(cd "$(dirname "$0")/.." && pwd)
@@ -17,13 +17,13 @@ sysconfdir=$(absolute "${SYSCONFDIR:-$sysconfdir}")
 destdir=${DESTDIR:-}
 bindir=$prefix/bin
 docdir=$prefix/share/doc/corering
-# Where systemd looks whatever the architecture's library directory is called.
+# systemd always searches lib/, whatever the architecture's library directory is.
 unitdir=$prefix/lib/systemd/system
 usersdir=$prefix/lib/sysusers.d
 
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' "$root/Cargo.toml" | head -n 1)
 abi_major=$(sed -n 's/^#define CORERING_ABI_MAJOR //p' "$root/include/corering.h")
-# Read off `rustc --print native-static-libs`, without -lgcc_s, which compilers add by themselves where there is one: `cc -static` has none.
+# From `rustc --print native-static-libs`, without -lgcc_s: compilers add it where it exists, and `cc -static` has none.
 static_libs="-lutil -lrt -lpthread -lm -ldl -lc"
 
 fill() {
@@ -32,12 +32,12 @@ fill() {
         -e "s|@INCLUDE_FROM_CMAKE@|$(realpath -m --relative-to="$libdir/cmake/corering" "$includedir")|g" "$1"
 }
 
-# The unit and its settings are written for /usr; here they name the places of this installation.
+# The unit is written for /usr. This substitutes the paths of this installation.
 place() {
     sed -e "s|/usr/bin/corering|$bindir/corering|g" -e "s|/usr/share/doc/corering|$docdir|g" -e "s|/etc/corering|$sysconfdir/corering|g" "$1"
 }
 
-# Debug information is most of a file's size. It moves to .debug/ beside the file, where perf and gdb look for line tables.
+# Debug information is most of a file's size. Moves it to .debug/ next to the file, where perf and gdb look for line tables.
 split_debug() {
     debug=$(dirname "$1")/.debug/$(basename "$1").debug
     mkdir -p "$(dirname "$debug")"
@@ -46,7 +46,7 @@ split_debug() {
     "${OBJCOPY:-objcopy}" --strip-debug --add-gnu-debuglink="$debug" "$1"
 }
 
-# Has the machine look at what is new: the library, and where it is installed for all, the service's user and unit.
+# Refreshes the linker cache. For a system-wide installation, also creates the service user and reloads systemd.
 tell_system() {
     ! command -v ldconfig > /dev/null || ldconfig || true
     case $prefix in /usr | /usr/local) ;; *) return 0 ;; esac
@@ -54,7 +54,7 @@ tell_system() {
     [ ! -d /run/systemd/system ] || systemctl daemon-reload || true
 }
 
-# Makes all files of the installation below $stage.
+# Stages all files of the installation under $stage.
 make_files() {
     mkdir -p "$stage$bindir" "$stage$libdir/pkgconfig" "$stage$libdir/cmake/corering" "$stage$includedir/corering" \
         "$stage$docdir/docs/internals" "$stage$unitdir" "$stage$usersdir" "$stage$sysconfdir/corering"
@@ -77,12 +77,12 @@ make_files() {
     install -m 644 "$root/packaging/systemd/corering.sysusers.conf" "$stage$usersdir/corering.conf"
     place "$root/packaging/systemd/corering.service" > "$stage$unitdir/corering.service"
     settings=$sysconfdir/corering/corering.toml
-    # What somebody has changed is theirs; the new one lies beside it.
+    # Never overwrite a modified configuration: install the new one next to it.
     [ ! -e "$destdir$settings" ] || cmp -s "$destdir$settings" "$root/packaging/systemd/corering.toml" || settings=$settings.new
     install -m 644 "$root/packaging/systemd/corering.toml" "$stage$settings"
 }
 
-# Copies the staged files beside their places, and renames them once all are there. Until then `undo` removes what was made.
+# Copies the staged files to temporary names at their destinations, then renames them all. Until then `undo` can roll back.
 publish() {
     (cd "$stage" && find . -mindepth 1 -type d) | cut -c 2- > "$work/directories"
     (cd "$stage" && find . ! -type d) | cut -c 2- > "$work/files"
@@ -110,7 +110,7 @@ install_all() {
     built=${CORERING_BUILT:-${CARGO_TARGET_DIR:-$root/target}/release}
     for file in corering libcorering.so libcorering.a; do
         if [ ! -f "$built/$file" ]; then
-            echo "install: $built/$file is not there: run \`make\` first, as the user who has Rust" >&2
+            echo "install: $built/$file not found: run \`make\` first, as a user with a Rust toolchain" >&2
             exit 1
         fi
     done
@@ -127,8 +127,8 @@ install_all() {
     fi
     echo "corering $version is installed: $destdir$bindir/corering, libraries in $destdir$libdir, headers in $destdir$includedir"
     case $prefix in
-        /usr | /usr/local) echo "as a service: systemctl enable --now corering; its settings are in $destdir$sysconfdir/corering/corering.toml" ;;
-        *) echo "programs find the shared library by LD_LIBRARY_PATH=$libdir, or if they are linked with -Wl,-rpath,$libdir" ;;
+        /usr | /usr/local) echo "to run it as a service: systemctl enable --now corering; its configuration is $destdir$sysconfdir/corering/corering.toml" ;;
+        *) echo "to use the shared library, set LD_LIBRARY_PATH=$libdir or link with -Wl,-rpath,$libdir" ;;
     esac
 }
 
@@ -143,7 +143,7 @@ uninstall_all() {
     done
     for file in "$root"/LICENSE-* "$root/packaging/THIRD-PARTY.txt" "$root/README.md" "$root"/docs/*.md "$root"/docs/internals/*.md; do
         name=$(basename "$file")
-        # Earlier versions had the pages beside the README.
+        # Earlier versions installed the pages next to the README.
         rm -f "$destdir$docdir/$name" "$destdir$docdir/docs/$name" "$destdir$docdir/docs/internals/$name"
     done
     rm -f "$destdir$libdir/cmake/corering/corering-config.cmake" \
@@ -151,7 +151,7 @@ uninstall_all() {
     settings=$destdir$sysconfdir/corering/corering.toml
     rm -f "$settings.new"
     ! cmp -s "$settings" "$root/packaging/systemd/corering.toml" || rm -f "$settings"
-    # What others put there stays, and so do then the directories.
+    # Directories that contain other files are kept.
     rmdir "$destdir$bindir/.debug" "$destdir$libdir/.debug" "$destdir$libdir/cmake/corering" "$destdir$includedir/corering" \
         "$destdir$docdir/docs/internals" "$destdir$docdir/docs" "$destdir$docdir" "$destdir$sysconfdir/corering" 2> /dev/null || true
 }

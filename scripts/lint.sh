@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Formatting, lints and types of all sources. Usage: bash scripts/lint.sh [format] [clippy] [features] [scripts]; all if none is named.
+# Checks formatting, lints and types. Usage: bash scripts/lint.sh [format] [clippy] [features] [scripts] (default: all)
 set -euo pipefail
 cd "$(dirname "$0")/.."
 python=${PYTHON:-python3}
@@ -9,7 +9,7 @@ lint_format() { cargo fmt --all --check; }
 lint_clippy() { bash scripts/cargo.sh clippy all --all-targets -- -D warnings; }
 lint_rust() { lint_format && lint_clippy; }
 
-# The package corering-features must bring every library of the workspace, with the same features.
+# corering-features must depend on every library that the workspace uses, with the same features.
 lint_features() {
     libraries() { cargo tree "$@" --edges normal,build,dev --prefix none --format '{p} {f}' | sed 's/ (\*)$//' | grep -v -e '^corering' -e '^$' | sort -u; }
     diff <(libraries --workspace) <(libraries -p corering-features) || {
@@ -18,7 +18,7 @@ lint_features() {
     }
 }
 
-# Shell, Python. Types of the Python package are checked where it is installed (scripts/python-test.sh).
+# Shell and Python. The Python package is type-checked after installation, by scripts/python-test.sh.
 lint_scripts() {
     git ls-files '*.sh' .ci/run | xargs shellcheck --severity=warning
     if [ ! -x "$tools/bin/mypy" ]; then
@@ -27,7 +27,7 @@ lint_scripts() {
     fi
     "$tools/bin/ruff" check --quiet .
     "$tools/bin/mypy" --strict scripts/*.py
-    # Their files import each other by their names, as they do when they run.
+    # These files import each other by bare module name, so mypy runs in their directory.
     for folder in scripts/surface benches/server; do
         (cd "$folder" && "$tools/bin/mypy" --strict ./*.py)
     done

@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Writes packaging/THIRD-PARTY.txt: the licences of everything that is inside the daemon and the libraries.
+"""Writes packaging/THIRD-PARTY.txt: the licences of all third-party code in the daemon and the libraries.
 
     notices.py            writes the file
-    notices.py --check    status 1 if the file is not what it would write
+    notices.py --check    exits with status 1 if the file is out of date
 
-It reads what cargo knows of the packages, and the licence texts within their sources, those of C libraries among them.
+It reads cargo's package metadata and the licence files in each package's source, including those of bundled C libraries.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parent.parent
 TARGET = ROOT / "packaging" / "THIRD-PARTY.txt"
-#: What is given to others; the rest of the workspace is for tests and measurements.
+#: The distributed packages; the rest of the workspace is for tests and benchmarks.
 SHIPPED = ("corering", "corering-ffi")
 PLATFORM = "x86_64-unknown-linux-gnu"
-#: Packages of which only the C sources are inside: build scripts compile them.
+#: Packages that contribute only C sources, which build scripts compile.
 C_SOURCES = {"lua-src"}
-#: How the one licence begins whose text lies beside the file, the same for all.
+#: Matches the start of the Apache licence, which is shipped once as a separate file.
 APACHE = re.compile(r"\s*Apache License\s+Version 2\.0, January 2004")
 LICENCE_FILE = re.compile(r"^(LICEN[CS]E|COPYING|COPYRIGHT|NOTICE)([-._].*)?$", re.IGNORECASE)
-#: Files that no program is made of.
+#: Directories whose files are not compiled into the binaries.
 NOT_SHIPPED = {"tests", "test", "benches", "examples", "third_party_tests", "fuzz", "docs", "doc"}
 
 HEADER = """\
@@ -41,16 +41,16 @@ https://crates.io/crates/NAME/VERSION, also for those under the Mozilla Public L
 
 
 def packages() -> list[dict[str, Any]]:
-    """The packages that are linked into what is shipped, and those that only bring C sources for them."""
+    """Returns the packages linked into the shipped binaries, and those that only provide C sources for them."""
     command = ["cargo", "metadata", "--format-version", "1", "--locked", "--filter-platform", PLATFORM]
     found = json.loads(subprocess.run(command, cwd=ROOT, check=True, capture_output=True, text=True).stdout)
-    # Not what `metadata` resolves, which has the features of the tests as well.
+    # Use `cargo tree`, because `cargo metadata` also resolves the features that only tests enable.
     command = ["cargo", "tree", "--locked", "--target", PLATFORM, "--prefix", "none", "--format", "{p}"]
     command += [word for name in SHIPPED for word in ("--package", name)]
 
     def tree(edges: str) -> set[tuple[str, str]]:
-        told = subprocess.run([*command, "--edges", edges], cwd=ROOT, check=True, capture_output=True, text=True)
-        return set(re.findall(r"^(\S+) v(\S+)", told.stdout, re.MULTILINE))
+        listing = subprocess.run([*command, "--edges", edges], cwd=ROOT, check=True, capture_output=True, text=True)
+        return set(re.findall(r"^(\S+) v(\S+)", listing.stdout, re.MULTILINE))
 
     linked, built = tree("normal,no-proc-macro"), tree("normal,build,no-proc-macro")
     wanted = linked | {(name, version) for name, version in built if name in C_SOURCES}
@@ -94,7 +94,7 @@ def main() -> int:
         return 0
     if TARGET.exists() and TARGET.read_text(encoding="utf-8") == text:
         return 0
-    print(f"{TARGET.relative_to(ROOT)} is behind Cargo.lock: run python3 scripts/notices.py", file=sys.stderr)
+    print(f"{TARGET.relative_to(ROOT)} does not match Cargo.lock: run python3 scripts/notices.py", file=sys.stderr)
     return 1
 
 

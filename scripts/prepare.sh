@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Makes a Debian machine ready for `make test`: installs by apt-get, as root or by `sudo -n`, what is missing; where it may
-# not, says what to install and how, and fails. When all is there it changes nothing and takes a second.
+# Prepares a Debian machine for `make test`: installs missing packages with apt-get, as root or through `sudo -n`. Without
+# permission, it prints what to install and fails. If nothing is missing, it changes nothing and takes a second.
 # Usage: bash scripts/prepare.sh
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -28,38 +28,38 @@ has_lmdb() { [ -e /usr/include/lmdb.h ]; }
 has_hiredis() { [ -e /usr/include/hiredis/hiredis.h ]; }
 has_exporter() { has_program prometheus-redis-exporter; }
 
-# Where a plain user's PATH does not look.
+# mkfs is in sbin, which is not on an ordinary user's PATH.
 has_mkfs() { PATH=$PATH:/usr/sbin:/sbin command -v "mkfs.$1" > /dev/null 2>&1; }
 
-# A check, Debian's package, what it is for.
+# Columns: check, Debian package, purpose.
 needs() {
     cat << 'NEEDS'
 has_program cc           |gcc            |C programs of the tests
 has_program c++          |g++            |C++ programs of the tests
 has_sanitizers           |gcc            |the C programs under AddressSanitizer
 has_program readelf      |binutils       |the installation of the static library
-has_program make         |make           |this
+has_program make         |make           |running the tests
 has_program cmake        |cmake          |the test of the installed CMake package
 has_program pkg-config   |pkg-config     |the test of the installed pkg-config file
 has_program xz           |xz-utils       |the databases of earlier releases
-has_program clang++      |clang          |the comparison of the C++ names with those of a release
-has_program shellcheck   |shellcheck     |the lints of scripts
-has_program node         |nodejs         |clients of Redis for Node.js
-has_program npm          |npm            |the same
+has_program clang++      |clang          |comparing the C++ API with released versions
+has_program shellcheck   |shellcheck     |linting shell scripts
+has_program node         |nodejs         |Node.js Redis clients
+has_program npm          |npm            |Node.js Redis clients
 has_program valgrind     |valgrind       |the C programs under valgrind
 has_program redis-cli    |redis-tools    |the README's commands
 has_program openssl      |openssl        |the manual's certificate
-has_program curl         |curl           |the manual's look at the metrics
+has_program curl         |curl           |the manual's metrics example
 has_program redis-server |redis-server   |the comparison of replies with Redis
-has_hiredis              |libhiredis-dev |a client of Redis in C
-has_exporter             |prometheus-redis-exporter |what monitoring reads of a Redis
-has_mkfs ext4            |e2fsprogs      |the tests on full and failing disks, where they may mount one
-has_mkfs xfs             |xfsprogs       |the same, where blocks are copied on write
-has_mkfs btrfs           |btrfs-progs    |the same
+has_hiredis              |libhiredis-dev |a C Redis client
+has_exporter             |prometheus-redis-exporter |the Redis exporter test
+has_mkfs ext4            |e2fsprogs      |the tests on full and failing disks, where mounting is permitted
+has_mkfs xfs             |xfsprogs       |the disk tests on copy-on-write file systems
+has_mkfs btrfs           |btrfs-progs    |the disk tests on copy-on-write file systems
 has_program "$python"    |python3        |the Python binding and its tests
 has_venv                 |python3-venv   |the environment in which the Python wheel is tested
-has_rocksdb              |librocksdb-dev |the comparison with peers
-has_lmdb                 |liblmdb-dev    |the comparison with peers
+has_rocksdb              |librocksdb-dev |benchmarks against other engines
+has_lmdb                 |liblmdb-dev    |benchmarks against other engines
 has_python_header        |python3-dev    |the C side of the Python binding
 NEEDS
 }
@@ -77,13 +77,13 @@ look() {
     done < <(needs)
 }
 
-# Debian starts a service as soon as it is installed, unless this program says that it must not.
+# Debian starts a service on installation, unless this policy script forbids it.
 POLICY=/usr/sbin/policy-rc.d
 
 install_packages() {
     as_root=("$@")
     if [ ! -e "$POLICY" ]; then
-        # Also when it is interrupted.
+        # Remove the policy even if the script is interrupted.
         trap '"${as_root[@]}" rm -f "$POLICY"' EXIT
         printf '#!/bin/sh\nexit 101\n' | "${as_root[@]}" tee "$POLICY" > /dev/null
         "${as_root[@]}" chmod 755 "$POLICY"
@@ -97,7 +97,7 @@ install_packages() {
     local service
     for service in redis-server prometheus-redis-exporter; do
         [[ " ${packages[*]} " == *" $service "* ]] || continue
-        # Nor where another policy allowed it, nor at the next start of the machine: only the program is wanted.
+        # Only the binary is needed. Stop the service if an existing policy let it start, and keep it from starting at boot.
         if [ -d /run/systemd/system ]; then
             "${as_root[@]}" systemctl disable --now "$service.service" > /dev/null 2>&1 || true
         else
@@ -137,12 +137,12 @@ if [ ${#packages[@]} -gt 0 ]; then
         say "missing:"
         printf '    %s\n' "${reasons[@]}"
         say "install it as root: apt-get install ${packages[*]}"
-        has_venv && has_python_header || say "(for another interpreter than Debian's, name it: PYTHON=/usr/bin/python3 make test)"
+        has_venv && has_python_header || say "(to select another Python interpreter: PYTHON=/usr/bin/python3 make test)"
     } >&2
     exit 1
 fi
 
-# Newer servers to compare with than Debian's, from conda-forge. scripts/test-env.sh names them to the tests.
+# Reference servers newer than Debian's, from conda-forge. scripts/test-env.sh passes their paths to the tests.
 for peer in redis-7.4 redis-8.8 valkey-9.1; do
     place=${CARGO_TARGET_DIR:-$PWD/target}/peers-conda/$peer program=${peer%-*}-server
     if [ ! -x "$place/bin/$program" ] && has_program micromamba; then
@@ -152,15 +152,15 @@ for peer in redis-7.4 redis-8.8 valkey-9.1; do
     [ -x "$place/bin/$program" ] || echo "SKIPPED $peer: it needs micromamba and conda-forge" | tee -a "${CORERING_TEST_SKIPS:-/dev/null}"
 done
 
-# What no package mends is said before a hundred tests fail of it.
+# Report problems that no package fixes now, before they fail a hundred tests.
 if [ "$(cat /proc/sys/kernel/io_uring_disabled 2> /dev/null || echo 0)" = 2 ]; then
-    say "io_uring is switched off: sysctl kernel.io_uring_disabled=0 (in a container: on the host)" >&2
+    say "io_uring is disabled: run sysctl kernel.io_uring_disabled=0 (in a container: on the host)" >&2
     exit 1
 fi
 locked=$(ulimit -H -l)
 if [ "$locked" != unlimited ] && [ "$locked" -lt 8192 ] && [ "$(id -u)" != 0 ]; then
-    say "only $locked KiB of memory may be locked, too little for the rings of several shards: raise 'memlock' in" \
+    say "only $locked KiB of memory may be locked, too little for the io_uring rings of several shards: raise 'memlock' in" \
         "/etc/security/limits.conf to 65536, or give the container --ulimit memlock=67108864" >&2
     exit 1
 fi
-say "all that the tests need is here"
+say "all test prerequisites are installed"

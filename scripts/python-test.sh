@@ -1,8 +1,8 @@
 #!/bin/sh
-# Builds the Python wheel, installs it into an empty virtual environment without looking at any index, and runs its tests
-# and mypy --strict there; then those of redis-py against the daemon. Usage: sh scripts/python-test.sh [arguments of pytest]
+# Builds the Python wheel, installs it into an empty virtual environment with --no-index, and runs its tests and mypy --strict
+# there. Then runs the redis-py tests against the daemon. Usage: sh scripts/python-test.sh [pytest arguments]
 #
-# PYTHON names the interpreter. What is downloaded (maturin, cffi, pytest, mypy) comes through pip's own configuration.
+# PYTHON selects the interpreter. Downloads (maturin, cffi, pytest, mypy) use pip's own configuration.
 set -eu
 
 root=$(cd "$(dirname "$0")/.." && pwd)
@@ -20,7 +20,7 @@ include=$("$python" -c 'import sysconfig; print(sysconfig.get_path("include"))')
     exit 1
 }
 
-# Tools first, kept between runs; the environment under test is new each time.
+# The tools environment is reused between runs; the environment under test is recreated.
 if [ ! -x "$work/tools/bin/pip" ]; then
     "$python" -m venv "$work/tools"
 fi
@@ -30,7 +30,7 @@ PYO3_PYTHON=$work/tools/bin/python
 export PYO3_PYTHON
 CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$root/target}
 export CARGO_TARGET_DIR
-# The wheel and the wheels of what it needs.
+# Build the wheel and those of its dependencies.
 "$work/tools/bin/pip" --disable-pip-version-check --quiet wheel --wheel-dir "$work/dist" "$binding"
 "$work/tools/bin/pip" --disable-pip-version-check --quiet wheel --wheel-dir "$work/test-dist" \
     'pytest>=8,<9' 'mypy>=1.11,<2' 'redis>=6.1,<7' 'celery>=5.5,<6' 'rq>=2.6,<4' 'huey>=2.5,<4' 'django>=4.2,<7' 'django-cacheops>=7,<9' 'hiredis>=3.2,<4'
@@ -41,7 +41,7 @@ $install --find-links "$work/dist" corering
 "$work/clean/bin/python" -c 'import corering; print("corering", corering.__version__, "is installed from its wheel alone")'
 $install --find-links "$work/test-dist" --find-links "$work/dist" pytest mypy redis celery rq huey django django-cacheops
 
-# Not in the sources' directory, where `import corering` would find the package without its library.
+# Run outside the source tree, where `import corering` would find the package without its native library.
 rm -rf "$work/run"
 mkdir -p "$work/run/bindings/python"
 cp -r "$binding/tests" "$binding/README.md" "$binding/pyproject.toml" "$work/run/bindings/python/"
@@ -50,7 +50,7 @@ cd "$work/run/bindings/python"
 "$work/clean/bin/python" -m pytest -q "$@"
 "$work/clean/bin/python" -m mypy --strict -p corering -p tests
 
-# Clients of Redis, and queues of tasks that use it, as they are, against the daemon, which the caller may have built.
+# Test unmodified Redis clients and task queues against the daemon. The caller may have built it already.
 if [ -z "${CORERING_TEST_SERVER:-}" ]; then
     cargo build --manifest-path "$root/Cargo.toml" -p corering
     CORERING_TEST_SERVER=$CARGO_TARGET_DIR/debug/corering
@@ -58,6 +58,6 @@ if [ -z "${CORERING_TEST_SERVER:-}" ]; then
 fi
 cd "$root/daemon/tests/redis_py"
 PYTHONDONTWRITEBYTECODE=1 "$work/clean/bin/python" -m pytest -q -p no:cacheprovider -W error --ignore test_own_cache.py
-# Once it is there, redis-py reads all replies by it.
+# Installed last, because redis-py parses all replies with hiredis once it is present.
 $install --find-links "$work/test-dist" hiredis
 PYTHONDONTWRITEBYTECODE=1 "$work/clean/bin/python" -m pytest -q -p no:cacheprovider -W error test_own_cache.py test_collections.py

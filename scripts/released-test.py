@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
 """Runs the C, C++ and Python tests and examples of each release against this build.
 
-The sources come from git, by the names of the folders in daemon/tests/released/. C is compiled with the release's header, which tests the
-ABI. C++ is compiled with today's headers, which tests the source. `exceptions.json` in a release's folder lists what cannot pass, each with
-its reason: a replacement in a source file, or a Python test that is left out.
+The sources come from git; each directory in daemon/tests/released/ is named after a release's commit. C is compiled with the release's
+header, which tests ABI compatibility. C++ is compiled with the current headers, which tests source compatibility. A release's
+`exceptions.json` lists what cannot pass, each with its reason: either a replacement in a source file or a Python test to skip.
 
-Usage: python3 scripts/released-test.py BUILT PYTHON      BUILT has libcorering.so; PYTHON has the package and pytest.
+Usage: python3 scripts/released-test.py BUILT PYTHON      BUILT contains libcorering.so; PYTHON has the package and pytest installed.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 RELEASED = ROOT / "daemon" / "tests" / "released"
-# These are no tests by themselves: a test in Rust starts and kills them.
+# These are not standalone tests: a Rust test starts and kills them.
 DRIVEN = ("crash", "history")
 TIMEOUT_SECONDS = 600
 
@@ -36,7 +36,7 @@ def run(command: list[str | Path], cwd: Path) -> str:
         command, cwd=cwd, check=False, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", timeout=TIMEOUT_SECONDS
     )
     if done.returncode != 0:
-        raise Failed(f"{command[0]} ended with {done.returncode}\n{done.stdout[-6000:]}{done.stderr[-6000:]}")
+        raise Failed(f"{command[0]} exited with status {done.returncode}\n{done.stdout[-6000:]}{done.stderr[-6000:]}")
     return done.stdout
 
 
@@ -72,7 +72,7 @@ def checks_of(release: Path, tree: Path, library: Path, python: str) -> dict[str
             continue
         file = tree / exception["file"]
         if exception["old"] not in file.read_text():
-            raise Failed(f"{exception['file']} does not have: {exception['old']}")
+            raise Failed(f"{exception['file']} does not contain: {exception['old']}")
         file.write_text(file.read_text().replace(exception["old"], exception["new"]))
     checks: dict[str, Callable[[], str]] = {f"{release.name} Python": partial(run_pytest, python, tree, left_out)}
     for source in sorted(tree.glob("bindings/c*/*/*.c*")):

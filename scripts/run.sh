@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# `make run`: serves the release build if there is one, else a build that is optimised without LTO. Either is brought up to date first.
+# `make run`: starts the release build if one exists, otherwise an optimised build without LTO. Rebuilds it first if needed.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 target=${CARGO_TARGET_DIR:-target}

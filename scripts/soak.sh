@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# What takes too long for `make test`. Usage: bash scripts/soak.sh MINUTES [readme] [seeds]; both if none is named.
+# Tests that take too long for `make test`. Usage: bash scripts/soak.sh MINUTES [readme] [seeds] (default: both)
 #
-# readme  runs the README's commands word for word in a fresh clone of HEAD, however long that takes.
-# seeds   repeats rounds of new seeds, fuzzing, kills, real disks and failovers; no round begins after MINUTES.
+# readme  runs the README's commands verbatim in a fresh clone of HEAD, with no time limit.
+# seeds   repeats rounds of new seeds, fuzzing, crash tests, real-disk tests and failovers. No round starts after MINUTES.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 minutes=${1:?usage: soak.sh MINUTES [readme] [seeds]}
@@ -10,7 +10,7 @@ shift
 
 say() { echo "soak: $*"; }
 
-# `make run` serves until it is stopped, so it runs in the background until it has answered.
+# `make run` does not exit, so run it in the background and stop it after its first reply.
 serve_and_stop() {
     CORERING_PORT=0 CORERING_PORT_FILE=$work/port setsid bash -c "$1" &
     server=$!
@@ -30,7 +30,7 @@ soak_readme() (
     bash scripts/prepare.sh
     git clone --quiet . "$work/corering"
     cd "$work/corering"
-    # The places are given by the environment, so that the commands stay as they are printed.
+    # Paths come from the environment, so that the commands run exactly as printed.
     unset CARGO_TARGET_DIR MAKEFLAGS
     "${PYTHON:-python3}" -m venv "$work/venv"
     export PREFIX=$work/prefix PKG_CONFIG_PATH=$work/prefix/lib/pkgconfig LD_LIBRARY_PATH=$work/prefix/lib PATH=$work/venv/bin:$PATH

@@ -1,12 +1,12 @@
 # shellcheck shell=bash
-# Sourced at the root by what runs tests: the environment of the servers under test and of their peers.
+# Sets the environment for the servers under test and the reference servers. Test runners source it from the repository root.
 
-# The daemon takes every CORERING_* variable for a setting.
+# The daemon treats every CORERING_* variable as a setting.
 for name in $(compgen -e CORERING_); do
     case $name in CORERING_TEST_* | CORERING_BENCH_DIR | CORERING_BLESS) ;; *) unset "$name" ;; esac
 done
 
-# The servers that scripts/prepare.sh got from conda-forge, if it could.
+# The reference servers that scripts/prepare.sh installed from conda-forge, if any.
 peers=${CARGO_TARGET_DIR:-$PWD/target}/peers-conda
 [ ! -x "$peers/redis-7.4/bin/redis-server" ] || export CORERING_TEST_REDIS=${CORERING_TEST_REDIS:-$peers/redis-7.4/bin/redis-server}
 [ ! -x "$peers/redis-8.8/bin/redis-server" ] || export CORERING_TEST_REDIS_8=${CORERING_TEST_REDIS_8:-$peers/redis-8.8/bin/redis-server}

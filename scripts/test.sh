@@ -1,23 +1,23 @@
 #!/usr/bin/env bash
-# Runs everything that is tested, step by step, and stops at the first that fails. The last line counts the steps:
-# "N passed, N failed". Usage: bash scripts/test.sh [the name of a step ...]
+# Runs all test steps in order and stops at the first failure. The last line counts the steps: "N passed, N failed".
+# Usage: bash scripts/test.sh [step ...]
 #
-# CORERING_JOBS: how many programs cargo compiles at once. With CI=true a skipped check fails the run, unless
-# scripts/allowed-skips.txt names it.
+# CORERING_JOBS sets the number of parallel cargo jobs. With CI=true a skipped check fails the run, unless
+# scripts/allowed-skips.txt lists it.
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
 root=$PWD
 
-# No step may take longer, so that a test that hangs is named rather than waited for.
+# The timeout per step, so that a hung test is reported instead of blocking the run.
 STEP_SECONDS_MAX=2400
 
 target=${CARGO_TARGET_DIR:-$root/target}
 logs=$target/test-logs
 mkdir -p "$logs"
 [ -z "${CORERING_JOBS:-}" ] || export CARGO_BUILD_JOBS=$CORERING_JOBS
-# For maturin, as scripts/cargo.sh has it.
+# For maturin; the same setting as in scripts/cargo.sh.
 [ "${CI:-}" != true ] || export CARGO_INCREMENTAL=0
-# Several engines at once lock memory for their rings.
+# Engines that run concurrently each lock memory for their io_uring rings.
 ulimit -S -l "$(ulimit -H -l)" 2> /dev/null || true
 # Each check that cannot run here adds a line "SKIPPED name: reason".
 export CORERING_TEST_SKIPS=$logs/skipped
@@ -27,7 +27,7 @@ step_prepare() { bash scripts/prepare.sh; }
 step_format() { cargo fmt --all --check; }
 step_scripts() { bash scripts/lint.sh scripts features && "${PYTHON:-python3}" scripts/notices.py --check; }
 step_advisories() { bash scripts/advisories.sh; }
-# The daemon and the library as the tests have them. Once in a run: even with nothing to do, cargo would wait for the work ahead.
+# Builds the daemon and the library for the tests. Once per run: even a no-op build would wait for the background build's lock.
 built=''
 build_debug() { [ -n "$built" ] || bash scripts/cargo.sh build all --all-targets; }
 step_build() { build_debug; }
@@ -41,21 +41,21 @@ step_node() { build_debug && CORERING_TEST_SERVER=$target/debug/corering bash sc
 step_readme() {
     build_debug && "${PYTHON:-python3}" scripts/readme-test.py && "${PYTHON:-python3}" scripts/manual-test.py
 }
-# The tests of each release, and the names that its programs rely on. Both use the Python package that the step `python` installed.
+# These steps run each release's tests and compare the public API with each release. Both use the package from the step `python`.
 step_released() { build_debug && "${PYTHON:-python3}" scripts/released-test.py "$target/debug" "$target/python-test/clean/bin/python"; }
 step_surface() {
     build_debug && bash scripts/cargo.sh doc corering-engine --no-deps &&
         "${PYTHON:-python3}" scripts/surface compare --built "$target/debug" --rustdoc "$target/doc/corering_engine" \
             --python "$target/python-test/clean/bin/python"
 }
-# The C library as it is shipped, and the program that counts instructions. The daemon's release build is left to `make soak`.
+# Builds the C library as shipped, and the instruction counter. Only `make soak` builds the daemon in the release profile.
 build_release() { cargo build --release -p corering-ffi -p corering-benches --lib --bin count; }
 step_install() {
     local mixed=$target/install-test
     build_debug && build_release && mkdir -p "$mixed" &&
         ln -sf "$target/debug/corering" "$target"/release/libcorering.{so,a} "$mixed" && CORERING_BUILT=$mixed sh scripts/install-test.sh
 }
-# Instructions of the steps of a put and a get, which no busy machine changes.
+# Instruction counts for the stages of a put and a get. They do not depend on machine load.
 step_count() { build_release && "$target/release/count" | awk '{ print } /^SKIPPED/ { print >> ENVIRON["CORERING_TEST_SKIPS"] }'; }
 all_steps=(prepare format scripts advisories build clippy rust python node readme released surface install count)
 
@@ -64,7 +64,7 @@ summary=()
 [ $# != 0 ] || steps=("${all_steps[@]}")
 for step in "${steps[@]}"; do
     if ! declare -F "step_$step" > /dev/null; then
-        echo "test: there is no step '$step'; there are: ${all_steps[*]}" >&2
+        echo "test: unknown step '$step'; the steps are: ${all_steps[*]}" >&2
         exit 2
     fi
 done
@@ -73,14 +73,14 @@ for step in "${all_steps[@]}"; do export -f "step_${step?}"; done
 export -f build_debug build_release
 export root target built
 
-# Each in a process group of its own, so that what it started ends with it.
+# Each step has its own process group, so that its children are killed with it.
 running='' ahead=''
 trap 'kill -TERM $running $ahead 2> /dev/null' EXIT
 trap 'exit 130' INT TERM
 
-# Begins these commands in the background, at this niceness.
+# Starts a command ($2) in the background with the given niceness ($1).
 begin() {
-    # A job in the background would hand down that it ignores the keyboard's signals.
+    # Background jobs ignore SIGINT and SIGQUIT, and their children would inherit that.
     timeout --kill-after=10 "$STEP_SECONDS_MAX" nice -n "$1" env --default-signal=INT,QUIT \
         bash -c "set -uo pipefail; . scripts/test-env.sh; $2" < /dev/null &
 }
@@ -94,8 +94,8 @@ run() {
     return "$status"
 }
 
-# The first steps wait for downloads, and tests for disks, sockets and clocks. The processors' spare time goes to what later steps
-# build, which find it done. They build it themselves otherwise, and tell what is wrong with it.
+# The first steps wait for downloads, and tests wait for disks, sockets and timers. Use the idle CPU to prebuild for later steps.
+# If a prebuild fails or is unfinished, the later step builds the rest itself and reports any errors.
 work_ahead_of() {
     case $1 in
         prepare) begin 19 build_debug ;;
@@ -105,7 +105,7 @@ work_ahead_of() {
     ahead=$!
 }
 
-# How many tests the step's log tells of, by cargo, nextest, pytest and node.
+# Counts the passed tests in a step's log, from the summaries of cargo, nextest, pytest and node.
 tests_in() {
     awk '/^# pass [0-9]+$/ { n += $3 }
          /^test result: |^ *Summary \[/ { for (i = 2; i <= NF; i++) if ($i ~ /^passed/) n += $(i - 1) }
@@ -123,7 +123,7 @@ for step in "${steps[@]}"; do
     run "$step"
     status=$?
     seconds=$((SECONDS - start))
-    # What tee still writes.
+    # Let tee finish writing.
     sleep 0.1
     count=$(tests_in "$logs/$step.log")
     tests=$((tests + count))
@@ -137,8 +137,8 @@ for step in "${steps[@]}"; do
     else
         failed=1
         why="exit status $status"
-        [ "$status" != 124 ] || why="stopped after $STEP_SECONDS_MAX s"
-        summary+=("$line   FAILED, $why; its output: $logs/$step.log")
+        [ "$status" != 124 ] || why="timed out after $STEP_SECONDS_MAX s"
+        summary+=("$line   FAILED, $why; log: $logs/$step.log")
         break
     fi
 done
@@ -149,7 +149,7 @@ sort -u "$CORERING_TEST_SKIPS"
 if [ "$failed" = 0 ] && [ "${CI:-}" = true ]; then
     refused=$(awk 'NR == FNR { allowed[$1 ":"]; next } !($2 in allowed)' scripts/allowed-skips.txt "$CORERING_TEST_SKIPS")
     if [ -n "$refused" ]; then
-        echo "test: CI may skip only what scripts/allowed-skips.txt names; it skipped: $refused"
+        echo "test: CI may skip only what scripts/allowed-skips.txt lists; it skipped: $refused"
         echo "$passed passed, 1 failed"
         exit 1
     fi
@@ -158,7 +158,7 @@ echo "all        $(printf '%5d' $((SECONDS - began))) s   $tests tests"
 if [ "$failed" = 1 ]; then
     left=$((${#steps[@]} - passed - 1))
     [ "$left" = 0 ] || echo "$left steps were not run"
-    echo "test: step '$step' failed ($why); again: bash scripts/test.sh $step"
+    echo "test: step '$step' failed ($why); to rerun it: bash scripts/test.sh $step"
 fi
 echo "$passed passed, $failed failed"
 exit "$failed"

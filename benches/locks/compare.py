@@ -1,17 +1,17 @@
 #!/usr/bin/env python3
-"""Acquire and release of one lock by 1, 2, 16 and 64 contenders: Corering beside redis-py's Lock and etcd's lock, in one run.
+"""Benchmarks acquire and release of one lock with 1, 2, 16 and 64 contenders: Corering, redis-py's Lock and etcd's lock, in one run.
 
     python3 benches/locks/compare.py [--seconds 3] [--contenders 1,2,16,64] [--only corering,redis,etcd]
 
-Builds corering and the bench in process, makes a virtual environment with redis-py in target/lock-venv, starts its own servers on
-free ports with their data beside each other, and stops them by process id. Needs redis-server and etcd (Debian: redis-server,
-etcd-server) for the rows of those; a missing one is said and left out. Writes benches/results/locks.txt and locks.json.
+Builds corering and the in-process benchmark, creates a virtual environment with redis-py in target/lock-venv, starts its own servers
+on free ports with their data in one directory, and stops them by process id. Needs redis-server and etcd (Debian: redis-server,
+etcd-server); a missing one is reported and skipped. Writes benches/results/locks.txt and locks.json.
 
-All contenders are threads of Python processes (four contenders each at most), each with a connection of its own. One cycle is an
-acquire that waits for as long as it takes, and a release; its time is that of both, waiting included.
+Contenders are threads in up to four Python processes, each thread with its own connection. One cycle is a blocking acquire and a
+release. Its time covers both, including the wait.
 
-corering   LOCK.ACQUIRE name BLOCK and LOCK.RELEASE over a connection of redis-py; levels SYNC and NONE
-redis      redis.lock.Lock as it is (it asks again every 0.1 s) and with sleep=0.001; appendfsync always, and no persistence
+corering   LOCK.ACQUIRE name BLOCK and LOCK.RELEASE over a redis-py connection; durability SYNC and NONE
+redis      redis.lock.Lock with its defaults (polls every 0.1 s) and with sleep=0.001; appendfsync always, and no persistence
 etcd       its own lock service (/v3/lock/lock, /v3/lock/unlock: concurrency.Mutex in the server) over its JSON gateway; always durable
 """
 
@@ -38,7 +38,7 @@ RESULTS = ROOT / "benches" / "results"
 
 
 def in_venv():
-    """Run again where redis-py is."""
+    """Re-executes this script in the virtual environment that has redis-py."""
     python = VENV / "bin" / "python"
     if Path(sys.prefix).resolve() == VENV.resolve():
         return
@@ -55,7 +55,7 @@ def free_port():
 
 
 class Server:
-    """A process that answers on its port, until the end of `with`."""
+    """A server process that listens on its port for the duration of a `with` block."""
 
     def __init__(self, words, port, log):
         self.words, self.port, self.log = words, port, log
@@ -70,7 +70,7 @@ class Server:
             except OSError:
                 if self.process.poll() is not None or time.monotonic() - began > 30:
                     self.__exit__()
-                    raise SystemExit(f"{self.words[0]} does not serve:\n{Path(self.log).read_text()[-2000:]}") from None
+                    raise SystemExit(f"{self.words[0]} did not become ready:\n{Path(self.log).read_text()[-2000:]}") from None
                 time.sleep(0.05)
 
     def __exit__(self, *_):
@@ -83,7 +83,7 @@ class Server:
                 self.process.wait()
 
 
-# Each gives acquire and release for one contender.
+# Each function returns the acquire and release callables for one contender.
 
 
 def corering_client(port, level):
@@ -132,7 +132,7 @@ CLIENTS = {"corering": corering_client, "redis": redis_client, "etcd": etcd_clie
 
 
 def contend(kind, port, option, threads, seconds, ready, begin, out):
-    """One process of contenders."""
+    """Runs the contenders of one process."""
     results, errors = [[] for _ in range(threads)], []
     barrier = threading.Barrier(threads + 1)
     over = threading.Event()
@@ -146,7 +146,7 @@ def contend(kind, port, option, threads, seconds, ready, begin, out):
                 acquire()
                 release()
                 times.append(time.perf_counter() - began)
-        except Exception as error:  # It is told, and the run fails.
+        except Exception as error:  # Reported to the parent, which fails the run.
             errors.append(repr(error))
             barrier.abort()
 
@@ -157,7 +157,7 @@ def contend(kind, port, option, threads, seconds, ready, begin, out):
     try:
         barrier.wait(60)
     except threading.BrokenBarrierError:
-        errors.append("a contender did not begin")
+        errors.append("a contender did not start")
     began = time.perf_counter()
     time.sleep(seconds)
     over.set()
@@ -202,7 +202,7 @@ def run(kind, port, option, contenders, seconds):
 
 
 def systems(only, place):
-    """Name, kind, option, durable, and how to start its server."""
+    """Yields each system's name, kind, option, durability, command line and port."""
     corering = TARGET / "release" / "corering"
     if "corering" in only:
         port = free_port()
@@ -211,7 +211,7 @@ def systems(only, place):
             yield f"corering {level.lower()}", "corering", level, level == "SYNC", words, port
     redis = shutil.which("redis-server")
     if "redis" in only and not redis:
-        print("redis-server is not there: its rows are left out", file=sys.stderr)
+        print("redis-server not found: skipping its rows", file=sys.stderr)
     if "redis" in only and redis:
         for name, flags in (
             ("always", ["--appendonly", "yes", "--appendfsync", "always"]),
@@ -225,7 +225,7 @@ def systems(only, place):
                 yield f"redis-py Lock, {name}, sleep {sleep}", "redis", sleep, name == "always", words, port
     etcd = shutil.which("etcd")
     if "etcd" in only and not etcd:
-        print("etcd is not there: its row is left out", file=sys.stderr)
+        print("etcd not found: skipping its row", file=sys.stderr)
     if "etcd" in only and etcd:
         port, peer = free_port(), free_port()
         client, peers = f"http://127.0.0.1:{port}", f"http://127.0.0.1:{peer}"
@@ -240,8 +240,8 @@ def main():
     parser.add_argument("--seconds", type=float, default=3)
     parser.add_argument("--contenders", default="1,2,16,64")
     parser.add_argument("--only", default="process,corering,redis,etcd")
-    parser.add_argument("--waiters", default="1000000", help="of the crowd in process")
-    parser.add_argument("--no-build", action="store_true", help="the programs are built")
+    parser.add_argument("--waiters", default="1000000", help="number of waiters in the in-process benchmark")
+    parser.add_argument("--no-build", action="store_true", help="use the existing binaries")
     args = parser.parse_args()
     only = args.only.split(",")
     cargo = ["cargo", "build", "--release", "-q", "-p", "corering", "-p", "corering-benches"]
@@ -277,7 +277,7 @@ def line(row):
 def report(rows, process, seconds):
     text = [f"Acquire and release of one lock, {seconds} s each, {os.cpu_count()} processors, one run; waits included.", ""]
     head = f"{'over a socket':<34} {'durable':<8} {'of':>4} {'cycles/s':>10} {'p50 us':>10} {'p99 us':>10} {'max us':>10} {'fair':>8}"
-    text += [head, *map(line, rows), "", "fair: the cycles of the slowest contender by those of the fastest.", ""]
+    text += [head, *map(line, rows), "", "fair: the slowest contender's cycles divided by the fastest's.", ""]
     for row in process:
         facts = ", ".join(f"{name} {value:.2f}" for name, value in row.items() if name != "what")
         text.append(f"{row['what']:<56} {facts}")

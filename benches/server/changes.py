@@ -1,6 +1,6 @@
-"""What changes of large values cost, beside redis-server. Prints benches/results/CHANGES.md.
+"""Measures the cost of updating large values, compared with redis-server. Prints benches/results/CHANGES.md.
 
-    python3 benches/server/changes.py [the name of a table ...]
+    python3 benches/server/changes.py [table ...]
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from servers import ANY, BUILT, VALUE, Server, print_table, processor, serving
 
 ENTRIES = 100_000
 ROUNDS = 5
-#: What fills a collection, if its number stands for ANY, and changes it then.
+#: The request that fills a collection (with ANY replaced by the entry's number) and then updates it.
 CHANGES = {
     "ZADD": f"ZADD c {ANY} element:{ANY}",
     "HSET": f"HSET c element:{ANY} {VALUE}",
@@ -50,17 +50,17 @@ def change(server: Server, name: str, pipeline: int) -> float:
         fill(server, CHANGES["ZADD"], ENTRIES + requests // 2)
         return server.rate("ZPOPMIN c", requests=requests, among=ENTRIES, pipeline=pipeline)
     fill(server, CHANGES[name], ENTRIES)
-    # A member that is there would change nothing.
+    # Adding an existing member would be a no-op.
     among = 2 * ENTRIES if name == "SADD" else ENTRIES
     return server.rate(CHANGES[name], requests=requests, among=among, pipeline=pipeline)
 
 
 def collections() -> Rows:
-    """Requests a second of 50 clients at one collection of 100,000 entries. `ZADD` gives a member another score;
+    """Requests per second from 50 clients on one collection of 100,000 entries. `ZADD` changes a member's score;
     up to half of `SADD`'s members are new.
-    Durable is `sync` beside Redis's `always`; else it is `none` beside no persistence.
-    `PING` is the limit of these clients without a pipeline."""
-    yield ["request", "pipeline", "durable", "ours", "Redis", "ours is"]
+    Durable rows compare `sync` with Redis's `appendfsync always`; the others compare `none` with no persistence.
+    `PING` shows the limit of these clients without pipelining."""
+    yield ["request", "pipeline", "durable", "Corering", "Redis", "ratio"]
     for pipeline, durable in ((16, False), (16, True), (1, True)):
         with ours(durable=durable) as one, theirs(durable=durable) as other:
             for name in ("ZADD", "HSET", "SADD", *(("LPUSH", "ZPOPMIN") if pipeline > 1 else ("PING",))):
@@ -70,12 +70,12 @@ def collections() -> Rows:
 
 
 def microseconds(server: Server, request: str, among: int = 1) -> float:
-    """Of a client that waits for each answer."""
+    """Returns the latency for one client that waits for each reply."""
     return 1e6 / median(server.rate(request, requests=2000, among=among, clients=1) for _ in range(ROUNDS))
 
 
 def sizes() -> Rows:
-    """Microseconds of ours for a request in pipelines of 16, by the entries of the collection. `DEL` is one whole round trip."""
+    """Corering's time per request in microseconds, at pipeline depth 16, by collection size. `DEL` is one full round trip."""
     yield ["entries", "HSET", "ZADD", "XADD", "LPUSH", "LRANGE of 100", "DEL"]
     for entries in (10_000, 100_000, 1_000_000):
         with ours() as server, socket.create_connection(("127.0.0.1", server.port)) as connection:
@@ -91,14 +91,14 @@ def sizes() -> Rows:
 
 
 def latencies() -> Rows:
-    """Microseconds for a request of one client, with its round trip, not durable. There are 300,000 keys, and as many were deleted."""
-    yield ["request", "ours", "Redis"]
+    """Round-trip latency in microseconds for one client, without durability. There are 300,000 keys; another 300,000 were deleted."""
+    yield ["request", "Corering", "Redis"]
     with ours() as one, theirs() as other:
         for server in (one, other):
             server.send([*(f"SET key:{n} x" for n in range(600_000)), *(f"DEL key:{n}" for n in range(0, 600_000, 2)), "DBSIZE"])
             server.tool("redis-cli", "-x", "SET", "ten-mb", given="\x01" * 10_000_000)
             server.tool("redis-cli", "-x", "SET", "one-mb", given="x" * 1_000_000)
-        # Redis takes no number with zeros before it, so these are not made by redis-benchmark.
+        # Redis rejects numbers with leading zeros, so redis-benchmark cannot generate these requests.
         yield ["SETBIT in 10 MB", *(f"{set_bits(server):.0f}" for server in (one, other))]
         requests = {"APPEND to 1 MB": f"APPEND one-mb {VALUE}", "DBSIZE": "", "RANDOMKEY": "", "INFO keyspace": "", "PING": ""}
         for name, request in requests.items():
@@ -117,24 +117,24 @@ def set_bits(server: Server) -> float:
 
 
 def disk() -> Rows:
-    """Bytes of ours on the disk."""
+    """Corering's disk usage and write volume."""
     yield ["what", "bytes"]
     with ours("--shards", "1", durable=True) as server:
-        yield ["an empty database of one shard", f"{bytes_in(server.data):,}"]
-        yield ["written for a durable `ZADD` of 20 bytes in pipelines, with tables", f"{written(server, 5 * ENTRIES):,}"]
+        yield ["an empty database with one shard", f"{bytes_in(server.data):,}"]
+        yield ["written per pipelined durable `ZADD` of 20 bytes, including SSTables", f"{written(server, 5 * ENTRIES):,}"]
     with ours("--shards", "1", "--memtable-bytes", "1gb", durable=True) as server:
-        yield ["the same without tables: journal and log, the limit", f"{written(server, ENTRIES):,}"]
+        yield ["the same without SSTables: journal and log only, the lower bound", f"{written(server, ENTRIES):,}"]
     draw = random.Random(1).randrange
     order = '{{"id":{},"customer":{},"state":"shipped","items":[{{"sku":"A-{}","count":{}}}],"currency":"EUR","cents":{}}}'
     orders = [f"SET order:{n} '{order.format(n, draw(10**6), draw(10**4), draw(9), draw(10**5))}'" for n in range(ENTRIES)]
     for codec in ("none", "lz4", "zstd"):
         with ours("--shards", "1", "--compression", codec) as server:
             server.send([*orders, "SAVE"])
-            yield [f"tables of 100,000 generated orders in JSON, `{codec}`", f"{sum(map(bytes_in, server.data.glob('*/tables'))):,}"]
+            yield [f"SSTables of 100,000 generated JSON orders, `{codec}`", f"{sum(map(bytes_in, server.data.glob('*/tables'))):,}"]
 
 
 def written(server: Server, requests: int) -> int:
-    """Bytes for each of so many new scores."""
+    """Returns the bytes written to disk per score update."""
     fill(server, CHANGES["ZADD"], ENTRIES)
     before = server.written()
     server.rate(CHANGES["ZADD"], requests=requests, among=ENTRIES, pipeline=16)
@@ -148,8 +148,8 @@ def bytes_in(directory: Path) -> int:
 def main() -> None:
     tables: list[Callable[[], Rows]] = [collections, sizes, latencies, disk]
     redis = subprocess.run(["redis-server", "--version"], capture_output=True, text=True, check=True).stdout.split()[2][2:]
-    print("# What a change costs\n\nMade by `make bench WORKLOADS=changes`. Each table is of one run.")
-    print(f"Servers and clients share {processor()}. Redis {redis}. Compared by medians of {ROUNDS} rounds.")
+    print("# Cost of updating large values\n\nGenerated by `make bench WORKLOADS=changes`. Each table comes from one run.")
+    print(f"Servers and clients share {processor()}. Redis {redis}. Comparisons use the median of {ROUNDS} rounds.")
     for table in (table for table in tables if table.__name__ in sys.argv[1:] or not sys.argv[1:]):
         print(f"\n## {table.__name__.capitalize()}\n\n{' '.join(str(table.__doc__).split())}\n")
         print_table(table())

@@ -1,10 +1,10 @@
-"""Three nodes of ours beside three of etcd, all on this machine: durable puts, the pause after a leader is lost, the filling of a new node.
+"""Compares three Corering nodes with three etcd nodes on one machine: durable puts, failover time, and snapshot transfer to a new node.
 
     cargo build --release -p corering -p corering-benches --bin corering --bin floor
     python3 benches/server/cluster.py [--program FILE] [--seconds N] [--take-overs N] [--gigabytes N] [puts] [take_overs] [filling]
 
-Needs redis-cli and etcd (Debian: redis-tools, etcd-server). One client loop drives all, by RESP and by gRPC.
-`filling` needs room for the database in /dev/shm, and twice on the disk.
+Needs redis-cli and etcd (Debian: redis-tools, etcd-server). The same client loop drives all clusters, over RESP or gRPC.
+`filling` needs space for one copy of the database in /dev/shm and two on disk.
 """
 
 from __future__ import annotations
@@ -37,19 +37,20 @@ HOST = "127.0.0.1"
 NODES = 3
 ROUNDS = 3
 VALUE = b"v" * 100
-#: Values in a request that loads a database, and the length of each.
+#: Values per bulk-load request, and the length of each.
 BULK, BULK_LEN = 250, 4000
-#: Seconds of puts with nothing beside them.
+#: Duration in seconds of a baseline measurement, with no background work.
 PLAIN_S = 15
 #: A cluster that is not ready by then has failed.
 READY_S = 60
+HEADINGS = {"puts": "Puts", "take_overs": "Failover", "filling": "Snapshot transfer"}
 Rows = Iterator[list[str]]
 T = TypeVar("T")
 C = TypeVar("C", bound="Cluster")
 
 
 class Writer(ABC):
-    """A connection with one put under way at most. A put that fails raises OSError."""
+    """A connection with at most one put in flight. A failed put raises OSError."""
 
     def __init__(self, port: int, timeout_s: float) -> None:
         self.socket = socket.create_connection((HOST, port), timeout_s)
@@ -60,7 +61,7 @@ class Writer(ABC):
         self.socket.close()
 
     def receive(self) -> bool:
-        """Reads once. True if the put is answered."""
+        """Reads once. Returns true if the put was acknowledged."""
         received = self.socket.recv(4096)
         if not received:
             raise ConnectionError("the server closed the connection")
@@ -93,7 +94,7 @@ class RespWriter(Writer):
 
 
 class GrpcWriter(Writer):
-    """As much of HTTP/2 (RFC 9113) as etcd's Put needs. Its JSON gateway would add a hop inside etcd."""
+    """The subset of HTTP/2 (RFC 9113) that etcd's Put needs. The JSON gateway would add a hop inside etcd."""
 
     DATA, HEADERS, RESET, SETTINGS, PING, GO_AWAY, WINDOW = 0, 1, 3, 4, 6, 7, 8
     END_STREAM, ACK, END_HEADERS = 1, 1, 4
@@ -143,7 +144,7 @@ class GrpcWriter(Writer):
 
 
 def free_ports(wanted: int) -> list[int]:
-    """Ports below those that connections get, so that none is taken while its node is down."""
+    """Returns free ports below the ephemeral range, so that no connection takes one while its node is down."""
 
     def is_free(port: int) -> bool:
         with suppress(OSError), socket.create_server((HOST, port)):
@@ -156,7 +157,7 @@ def free_ports(wanted: int) -> list[int]:
 class Cluster(ABC):
     name: str
     writer: Callable[[int, float], Writer]
-    #: How long a client waits for an answer during a take-over before it connects again.
+    #: How long a client waits for a reply during a failover before it reconnects.
     retry_s: float
 
     def __init__(self, home: Path, program: Path) -> None:
@@ -176,7 +177,7 @@ class Cluster(ABC):
         process.wait()
 
     def until(self, attempt: Callable[[], T | None], pause_s: float = 0.05) -> T:
-        """The first result of an attempt that neither fails nor gives None."""
+        """Retries `attempt` until it returns something other than None without failing."""
         began = time.monotonic()
         while time.monotonic() - began < READY_S:
             with suppress(OSError, subprocess.CalledProcessError, http.client.HTTPException):
@@ -184,7 +185,7 @@ class Cluster(ABC):
                     return result
             time.sleep(pause_s)
         logs = "\n".join(log.read_text()[-2000:] for log in sorted(self.home.glob("*.log")))
-        raise RuntimeError(f"{self.name} does not serve:\n{logs}")
+        raise RuntimeError(f"{self.name} did not become ready:\n{logs}")
 
     @abstractmethod
     def command(self, node: int) -> Sequence[object]: ...
@@ -195,13 +196,13 @@ class Cluster(ABC):
 
     @abstractmethod
     def leader(self) -> int | None:
-        """The node that leads, if all three vote and have everything."""
+        """Returns the leader, if all three nodes are voters and have caught up."""
 
 
 class Ours(Cluster):
-    name = "ours"
+    name = "Corering"
     writer = RespWriter
-    # The node ends the connection when another one leads.
+    # The node closes the connection when the leader changes.
     retry_s = 5.0
 
     def command(self, node: int) -> Sequence[object]:
@@ -227,7 +228,7 @@ class Ours(Cluster):
 class Etcd(Cluster):
     name = "etcd"
     writer = GrpcWriter
-    # etcd keeps a put that it has passed to a lost leader for seven seconds.
+    # etcd waits seven seconds on a put that it forwarded to a failed leader.
     retry_s = 0.1
 
     def command(self, node: int) -> Sequence[object]:
@@ -255,9 +256,9 @@ class Etcd(Cluster):
 
 
 class Floor(Cluster):
-    """Programs that only store a block and answer: benches/floor."""
+    """The lower bound: processes that only write a block and reply (benches/floor)."""
 
-    name = "the floor"
+    name = "lower bound"
     writer = RespWriter
 
     def command(self, node: int) -> Sequence[object]:
@@ -290,7 +291,7 @@ def key() -> bytes:
 
 
 def load(cluster: Cluster, node: int, writers: int, seconds: float) -> list[float]:
-    """The seconds that each put took, of writers that each wait for their answer."""
+    """Returns the latency in seconds of each put. Each writer waits for its reply before the next put."""
     times: list[float] = []
     with ExitStack() as stack, selectors.DefaultSelector() as selector:
         sent = {}
@@ -317,10 +318,10 @@ def percentile(values: Sequence[float], percent: int) -> float:
 
 
 def puts(options: argparse.Namespace) -> Rows:
-    """Durable puts of 100 bytes, by writers that each wait for their answer. The clusters take turns; each figure is the median of the
-    rounds. The client is one Python thread, whose share of a processor is given: near 100 % the client is the limit. The floor is three
-    programs that write a block each and answer once two have, without TLS."""
-    yield ["writers", "at", "cluster", "puts a second", "p50, us", "p99, us", "client", "rate over etcd's"]
+    """Durable 100-byte puts; each writer waits for its reply. The clusters run in alternating rounds, and each figure is the median of the
+    rounds. The client is one Python thread: near 100 % CPU it is the bottleneck. The lower bound is three processes that each write a
+    block and reply once two have written it, without TLS."""
+    yield ["writers", "node", "cluster", "puts/s", "p50, us", "p99, us", "client CPU", "ratio to etcd"]
     with running(Ours, options.program) as ours, running(Etcd, options.program) as etcd, running(Floor, options.program) as floor:
         for writers, place in ((1, "the leader"), (1, "a follower"), (64, "the leader")):
             rounds: dict[Cluster, list[tuple[float, ...]]] = {ours: [], etcd: []}
@@ -338,7 +339,7 @@ def puts(options: argparse.Namespace) -> Rows:
 
 
 def take_over(cluster: Cluster, loss: signal.Signals) -> float:
-    """Seconds from the signal to the leader until a put is answered at another node. The lost node is brought back."""
+    """Returns the seconds from signalling the leader until another node acknowledges a put. Then restores the failed node."""
     leader = cluster.until(cluster.leader)
     port = cluster.ports[(leader + random.randrange(1, NODES)) % NODES]
 
@@ -347,7 +348,7 @@ def take_over(cluster: Cluster, loss: signal.Signals) -> float:
             writer.put(key())
         return time.perf_counter()
 
-    # The leader is lost between puts, at no fixed time after its last heartbeat or election.
+    # The leader fails between puts, at a random time after its last heartbeat or election.
     lost_at = time.perf_counter() + random.uniform(0.2, 0.4)
     while cluster.until(put) < lost_at:
         time.sleep(0.005)
@@ -355,7 +356,7 @@ def take_over(cluster: Cluster, loss: signal.Signals) -> float:
         return take_over(cluster, loss)
     process, began = cluster.processes[leader], time.perf_counter()
     process.send_signal(loss)
-    # Until the signal has had its effect, the leader may still answer.
+    # The leader may still reply until the signal takes effect.
     os.waitid(os.P_PID, process.pid, os.WEXITED | os.WSTOPPED | os.WNOWAIT)
     pause = cluster.until(put, pause_s=0.002) - began
     if loss == signal.SIGKILL:
@@ -367,9 +368,9 @@ def take_over(cluster: Cluster, loss: signal.Signals) -> float:
 
 
 def take_overs(options: argparse.Namespace) -> Rows:
-    """Seconds from the loss of the leader until a client at another node has a put answered. Both have their default timeouts: an election
-    begins after 0.35 to 0.7 s with ours, and after 1 to 2 s with etcd."""
-    yield ["leader gets", "cluster", "take-overs", "p50", "p90", "p99", "max"]
+    """Seconds from the leader's failure until another node acknowledges a put. Both systems use their default timeouts: an election
+    starts after 0.35 to 0.7 s in Corering, and after 1 to 2 s in etcd."""
+    yield ["signal to leader", "cluster", "failovers", "p50", "p90", "p99", "max"]
     for loss in (signal.SIGKILL, signal.SIGSTOP):
         for kind in (Ours, Etcd):
             with running(kind, options.program) as cluster:
@@ -378,7 +379,7 @@ def take_overs(options: argparse.Namespace) -> Rows:
 
 
 def load_bulk(ours: Ours, gigabytes: float) -> None:
-    """Random values, into the first node. Returns once it has merged them."""
+    """Loads random values into the first node. Returns when compaction has finished."""
     with closing(ours.until(partial(RespWriter, ours.ports[0], READY_S))) as writer:
         for number in range(int(gigabytes * 1e9) // (BULK * BULK_LEN)):
             keys = (b"bulk:%07d:%03d" % (number, nth) for nth in range(BULK))
@@ -392,14 +393,14 @@ def load_bulk(ours: Ours, gigabytes: float) -> None:
 
 
 def fill(ours: Ours, node: int, second: Callable[[], list[float]]) -> tuple[list[list[float]], list[list[float]]]:
-    """Has the node join. Gives the seconds of puts during which it was filled, and those during which it was stopped."""
+    """Joins the node. Returns put latencies, grouped by second, during the snapshot transfer and while the node was paused."""
     ours.start(node, "--join", ours.ask(0, "CLUSTER", "INVITE").strip())
     goes_on, stands = [], []
     while "joined the cluster" not in (ours.home / f"{node}.log").read_text():
         goes_on.append(second())
         if len(goes_on) % 3 == 1:
             ours.processes[node].send_signal(signal.SIGSTOP)
-            # The leader sends until the connection is full.
+            # The leader keeps sending until the socket buffers are full.
             time.sleep(0.1)
             stands.append(second())
             ours.processes[node].send_signal(signal.SIGCONT)
@@ -408,37 +409,37 @@ def fill(ours: Ours, node: int, second: Callable[[], list[float]]) -> tuple[list
 
 
 def filling(options: argparse.Namespace) -> Rows:
-    """Eight clients write durable puts into a database of random values. A backup is made of it, by links, and read whole to check it. Then
-    a new node is filled, twice. Its directory in memory stands for a disk of its own; it still shares the processors. It is stopped for
-    every fourth second, which shows what the machine gives in the same minutes."""
+    """Eight clients write durable puts to a database of random values. First a backup is created with hard links and read in full to verify
+    it. Then a new node receives a snapshot, twice. An in-memory directory simulates a separate disk; the node still shares the CPUs. The
+    node is paused every fourth second, which gives a baseline from the same minutes."""
 
     def row(state: str, seconds: list[list[float]], gigabytes: float = 0) -> list[str]:
         times = [took for second in seconds for took in second]
         rates = (len(seconds), gigabytes * 1e3 / len(seconds), len(times) / len(seconds))
         return [state, *(f"{figure:,.0f}" for figure in (*rates, percentile(times, 50) * 1e6, percentile(times, 99) * 1e6))]
 
-    yield ["meanwhile", "seconds", "MB a second", "puts a second", "p50, us", "p99, us"]
+    yield ["background work", "seconds", "MB/s", "puts/s", "p50, us", "p99, us"]
     with running(Ours, options.program, is_founded=False) as ours:
         second = partial(load, ours, 0, 8, 1)
         ours.start(0)
         load_bulk(ours, options.gigabytes)
         ours.ask(0, "CLUSTER", "START")
         ours.until(lambda: ours.ask(0, "SET", "ready", "1") == "OK\n" or None)
-        yield row("nothing", [second() for _ in range(PLAIN_S)])
+        yield row("none", [second() for _ in range(PLAIN_S)])
         with subprocess.Popen([ours.program, "backup", ours.home / "0", ours.home / "image"], stdout=subprocess.DEVNULL) as backup:
             meanwhile = [second()]
             while backup.poll() is None:
                 meanwhile.append(second())
-            yield row("a backup is made", meanwhile, options.gigabytes)
-        assert backup.returncode == 0, "the backup has failed"
+            yield row("backup", meanwhile, options.gigabytes)
+        assert backup.returncode == 0, "the backup failed"
         for node, place, parent in ((1, "in memory", Path("/dev/shm")), (2, "on the same disk", ours.home)):
             with tempfile.TemporaryDirectory(dir=parent) as directory:
                 (ours.home / str(node)).symlink_to(directory)
-                yield row("nothing", [second() for _ in range(PLAIN_S)])
+                yield row("none", [second() for _ in range(PLAIN_S)])
                 goes_on, stands = fill(ours, node, second)
-                yield row(f"a node is filled, {place}", goes_on, options.gigabytes)
-                yield row("that node is stopped", stands)
-                yield row("it follows", [second() for _ in range(PLAIN_S)])
+                yield row(f"snapshot transfer, {place}", goes_on, options.gigabytes)
+                yield row("new node paused", stands)
+                yield row("new node replicating", [second() for _ in range(PLAIN_S)])
                 ours.kill(node)
             removed = ours.ask(0, "CLUSTER", "REMOVE", f"{HOST}:{ours.ports[node]}")
             assert removed == "OK\n", removed
@@ -447,19 +448,19 @@ def filling(options: argparse.Namespace) -> Rows:
 def main() -> None:
     tables = {table.__name__: table for table in (puts, take_overs, filling)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("tables", nargs="*", default=list(tables), help="puts, take_overs, filling; all if none is named")
-    parser.add_argument("--program", type=Path, default=BUILT, help="our daemon [default: the release build]")
-    parser.add_argument("--seconds", type=float, default=3, help="of each round of puts [default: 3]")
-    parser.add_argument("--take-overs", type=int, default=100, help="for each cluster and signal [default: 100]")
-    parser.add_argument("--gigabytes", type=float, default=10, help="of the database that a node is filled with [default: 10]")
+    parser.add_argument("tables", nargs="*", default=list(tables), help="puts, take_overs, filling [default: all]")
+    parser.add_argument("--program", type=Path, default=BUILT, help="the Corering daemon [default: the release build]")
+    parser.add_argument("--seconds", type=float, default=3, help="duration of each round of puts [default: 3]")
+    parser.add_argument("--take-overs", type=int, default=100, help="failovers per cluster and signal [default: 100]")
+    parser.add_argument("--gigabytes", type=float, default=10, help="database size for the snapshot transfer [default: 10]")
     options = parser.parse_args()
     if not set(options.tables) <= set(tables):
         parser.error(f"the tables are {', '.join(tables)}")
     etcd = subprocess.run(["etcd", "--version"], capture_output=True, text=True, check=True).stdout.split()[2]
-    print("# Three nodes beside etcd\n\nMade by `python3 benches/server/cluster.py`. Each table is of one run.")
+    print("# A three-node cluster compared with etcd\n\nGenerated by `python3 benches/server/cluster.py`. Each table comes from one run.")
     print(f"All nodes and the client share one disk and {processor()}. etcd {etcd}.")
     for name in options.tables:
-        print(f"\n## {name.capitalize().replace('_', '-')}\n\n{' '.join(str(tables[name].__doc__).split())}\n")
+        print(f"\n## {HEADINGS[name]}\n\n{' '.join(str(tables[name].__doc__).split())}\n")
         print_table(tables[name](options))
 
 

@@ -1,8 +1,8 @@
-"""Counts the instructions of the daemon for each request, by callgrind, and compares them with benches/instructions.toml.
+"""Counts the daemon's instructions per request with callgrind, and compares them with benches/instructions.toml.
 
     python3 benches/server/count.py [PROGRAM]
 
-All its threads count, so the figures move by a few in a hundred from run to run. Status 1: one is over 5 % more than the file says.
+All threads are counted, so results vary by a few percent between runs. Exits with status 1 if a count is over 5 % above the file's.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from servers import ANY, BUILT, ROOT, VALUE, serving
 TOLERANCE = 0.05
 KEYS = 1000
 REQUESTS = 16_000
-#: Each with the length of its pipelines.
+#: Each request with its pipeline depth.
 COUNTED = {
     "set": (f"SET key:{ANY} {VALUE}", 1),
     "get": (f"GET key:{ANY}", 1),
@@ -35,7 +35,7 @@ def count(program: Path) -> dict[str, float]:
         callgrind = ["valgrind", "--tool=callgrind", "--fair-sched=yes", f"--callgrind-out-file={home}/out"]
         with serving([*callgrind, program, "serve", "--shards", 1, "--durability", "none"]) as server:
             for number, (name, (request, pipeline)) in enumerate(COUNTED.items(), 1):
-                # The first time warms up.
+                # The first pass is a warm-up.
                 for order in ("--zero", "--dump"):
                     server.rate(request, requests=REQUESTS, among=KEYS, pipeline=pipeline)
                     subprocess.run(["callgrind_control", order, str(server.pid)], capture_output=True, check=True)

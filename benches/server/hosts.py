@@ -1,4 +1,4 @@
-"""Hosts on one machine: network namespaces at a bridge, in a namespace that has no way out. Needs root, iproute2 and nftables."""
+"""Simulates hosts on one machine: network namespaces on a bridge, inside an isolated namespace. Needs root, iproute2 and nftables."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def run(*words: object, given: str = "") -> None:
 
 
 def enter_own_network() -> None:
-    """Starts this program again in an empty namespace, and makes the bridge there. All of it goes with the last process."""
+    """Re-executes this program in an empty network namespace and creates the bridge there. Both vanish with the last process."""
     if missing := [name for name in ("unshare", "nsenter", "ip", "nft") if not shutil.which(name)]:
         sys.exit(f"not found: {', '.join(missing)}. Run: apt-get install util-linux iproute2 nftables")
     if os.environ.pop(MARK, None) != str(os.getpid()):
@@ -31,15 +31,15 @@ def enter_own_network() -> None:
 @dataclass
 class Host:
     address: str
-    #: Of the process that keeps its namespace.
+    #: The process that keeps the host's namespace alive.
     pid: int
 
     def command(self, *words: object) -> list[str]:
-        """The command that runs these words there, with no process in between."""
+        """Returns a command line that runs `words` on this host, with no intermediate process."""
         return ["nsenter", f"--net=/proc/{self.pid}/ns/net", *map(str, words)]
 
     def cut(self) -> None:
-        """Packets between it and other hosts vanish. Clients still reach it."""
+        """Partitions this host from the other hosts by dropping packets. Clients can still reach it."""
         chains = "".join(
             f"chain {hook} {{ type filter hook {hook} priority 0; ip {other} != {{ {CLIENTS}, {self.address} }} drop; }}\n"
             for hook, other in (("input", "saddr"), ("output", "daddr"))
@@ -55,10 +55,10 @@ def hosts(numbers: range) -> Iterator[Sequence[Host]]:
     with ExitStack() as stack:
         made = []
         for number in numbers:
-            # It ends with its input, so also if this program is killed.
+            # The process exits when its stdin closes, so it also exits if this program is killed.
             words = ["unshare", "--net", "sh", "-c", "echo; exec cat"]
             keeper = stack.enter_context(subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
-            assert keeper.stdout and keeper.stdout.readline(), "no network namespace can be made"
+            assert keeper.stdout and keeper.stdout.readline(), "cannot create a network namespace"
             host = Host(f"{NET}.{number}", keeper.pid)
             run("ip", "link", "add", f"to{number}", "up", "master", "hub", "type", "veth", "peer", "name", "own", "netns", host.pid)
             run(*host.command("ip", "-batch", "-"), given=f"address add {host.address}/24 dev own\nlink set own up\nlink set lo up\n")

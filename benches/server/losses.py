@@ -1,11 +1,11 @@
-"""Leaders are killed, stopped and cut off while 100 clients write: ours, and Redis with Sentinel. Another cluster of ours has
-`corering chaos` meanwhile. Prints benches/results/LOSSES.md.
+"""Kills, pauses and partitions leaders while 100 clients write, for Corering and for Redis with Sentinel. A second Corering cluster
+runs under `corering chaos` at the same time. Prints benches/results/LOSSES.md.
 
     python3 benches/server/losses.py [--program FILE] [--take-overs N] [--redis-take-overs N] [--chaos-minutes N] [--judges FILE]
 
-Each node has a network namespace. Needs root, iproute2, nftables and redis-server. Ends with 1 if anything of ours is wrong.
-The judges are the program of the daemon's tests, which `cargo test --workspace --test all --no-run` names: its clients record histories
-meanwhile (daemon/tests/all/cluster_history.rs).
+Each node has a network namespace. Needs root, iproute2, nftables and redis-server. Exits with status 1 if Corering fails a check.
+`--judges` names the daemon's test binary, which `cargo test --workspace --test all --no-run` prints. Its clients record and check
+histories during the run (daemon/tests/all/cluster_history.rs).
 """
 
 from __future__ import annotations
@@ -38,19 +38,19 @@ from writers import FAILED, Connection, Holds, OurHolds, Pushes, RedisHolds, Str
 
 PORT, SENTINEL = 6380, 26380
 WRITERS = 100
-#: Of a writer between two writes, on average; and for an answer, before it connects again.
+#: A writer's mean pause between writes, and how long it waits for a reply before it reconnects.
 PAUSE_S, PATIENCE_S = 0.1, 3.0
-#: The same pause under chaos, which lasts longest.
+#: The mean pause in the chaos run, which is the longest run.
 CHAOS_PAUSE_S = 0.4
 LOSSES = ("kill", "stop", "cut")
-FAULTS = ("lost", "done twice", "half done", "token twice", "stale holder")
+FAULTS = ("lost", "duplicated", "partially applied", "duplicate token", "stale holder")
 T = TypeVar("T")
 
 
 class Servers(ABC):
     name: str
     holds: Callable[[str], Holds]
-    #: How long the client that looks for the next leader waits for an answer.
+    #: The reply timeout of the client that probes for the new leader.
     retry_s: float
 
     def __init__(self, places: Sequence[Host], home: Path, program: Path) -> None:
@@ -72,7 +72,7 @@ class Servers(ABC):
             return await asyncio.wait_for(server.call(*words), PATIENCE_S)
 
     async def until(self, attempt: Callable[[], Awaitable[T | None]], pause_s: float = 0.05) -> T:
-        """The first result of an attempt that neither fails nor gives None."""
+        """Retries `attempt` until it returns something other than None without failing."""
         began = time.monotonic()
         while time.monotonic() - began < READY_S:
             with suppress(*FAILED):
@@ -80,10 +80,10 @@ class Servers(ABC):
                     return result
             await asyncio.sleep(pause_s)
         logs = "\n".join(log.read_text()[-2000:] for log in sorted(self.home.glob("*.log")))
-        raise RuntimeError(f"{self.name} does not serve:\n{logs}")
+        raise RuntimeError(f"{self.name} did not become ready:\n{logs}")
 
     async def connection(self, node: int) -> AbstractAsyncContextManager[Connection]:
-        """Of a client that knows this node."""
+        """Returns a connection for a client that is configured with this node."""
         return connected(self.hosts[node].address, PORT)
 
     @abstractmethod
@@ -95,13 +95,13 @@ class Servers(ABC):
 
     @abstractmethod
     async def leader(self) -> int | None:
-        """The node that leads, if the others are ready to take over."""
+        """Returns the leader, if the other nodes are ready for a failover."""
 
 
 class Ours(Servers):
-    name = "ours"
+    name = "Corering"
     holds = OurHolds
-    # The node ends the connection when another one leads.
+    # The node closes the connection when the leader changes.
     retry_s = PATIENCE_S
 
     def start(self, node: int, *flags: str) -> None:
@@ -173,7 +173,7 @@ async def keep_writing(servers: Servers, node: int, writes: Writes, pause_s: flo
 
 
 async def take_over(servers: Servers, loss: str) -> float:
-    """Seconds from the loss of the leader until a write is answered by another node. The lost node is brought back."""
+    """Returns the seconds from the leader's failure until another node acknowledges a write. Then restores the failed node."""
     await servers.until(servers.leader)
     await asyncio.sleep(random.uniform(0.2, 0.4))
     leader = await servers.until(servers.leader)
@@ -182,7 +182,7 @@ async def take_over(servers: Servers, loss: str) -> float:
     async def write() -> float | None:
         async with await servers.connection(other) as server:
             await asyncio.wait_for(server.call("SET", "probe", 1), servers.retry_s)
-            # A master that is cut off goes on answering.
+            # A partitioned Redis master keeps acknowledging writes.
             return time.perf_counter() if server.writer.get_extra_info("peername")[0] != host.address else None
 
     began = time.perf_counter()
@@ -190,7 +190,7 @@ async def take_over(servers: Servers, loss: str) -> float:
         await asyncio.to_thread(host.cut)
     else:
         process.send_signal(signal.SIGKILL if loss == "kill" else signal.SIGSTOP)
-        # Until the signal has had its effect, the leader may still answer.
+        # The leader may still reply until the signal takes effect.
         os.waitid(os.P_PID, process.pid, os.WEXITED | os.WSTOPPED | os.WNOWAIT)
     pause = await servers.until(write, pause_s=0.005) - began
     if loss == "cut":
@@ -205,7 +205,7 @@ async def take_over(servers: Servers, loss: str) -> float:
 
 @dataclass
 class Outcome:
-    #: A row for each kind of loss, and the row of faults.
+    #: One row of failover times per kind of failure, and one row of anomaly counts.
     times: list[list[str]] = field(default_factory=list)
     faults: list[str] = field(default_factory=list)
     judged: str = ""
@@ -218,10 +218,10 @@ async def lose_leaders(take_overs: int, servers: Servers, outcome: Outcome) -> s
         loss = LOSSES[nth % len(LOSSES)]
         pauses[loss].append(await take_over(servers, loss))
         if nth % 100 == 99:
-            print(f"{servers.name}: {nth + 1} of {take_overs} take-overs", file=sys.stderr)
+            print(f"{servers.name}: {nth + 1} of {take_overs} failovers", file=sys.stderr)
     for loss, seen in pauses.items():
         outcome.times.append([loss, servers.name, str(len(seen)), *(f"{percentile(seen, part):.2f}" for part in (50, 90, 99, 100))])
-    return f"{take_overs:,} take-overs"
+    return f"{take_overs:,} failovers"
 
 
 async def have_chaos(minutes: float, servers: Servers, _: Outcome) -> str:
@@ -230,7 +230,7 @@ async def have_chaos(minutes: float, servers: Servers, _: Outcome) -> str:
         chaos = subprocess.Popen(servers.hosts[0].command(servers.program, *words), env=environment(), stdout=said)
         servers.others.append(chaos)
         await asyncio.sleep(60 * minutes)
-        assert chaos.poll() is None, "`corering chaos` has ended"
+        assert chaos.poll() is None, "`corering chaos` exited early"
         chaos.kill()
         said.seek(0)
         return f"{said.read().count(b' at node '):,} faults of `corering chaos` in {minutes:g} minutes"
@@ -260,19 +260,19 @@ async def measure(servers: Servers, disturb: Disturb, judges: Path | None, pause
     for writer in writers:
         if writer.done():
             writer.result()
-    # A cancel may be swallowed by a wait that has just ended.
+    # A wait that has just finished may swallow a cancellation.
     while any([writer.cancel() for writer in writers]):
         await asyncio.sleep(PAUSE_S)
     await asyncio.sleep(PATIENCE_S)
     faults: Counter[str] = Counter()
     async with await servers.connection(leader) as server:
         for writes in (*own, *locks):
-            assert writes.answered, f"{servers.name} has answered no write of {writes.key}"
+            assert writes.answered, f"{servers.name} acknowledged no write to {writes.key}"
             faults += await writes.faults(server)
     figures = (sum(len(writes.answered) for writes in (*own, *locks)), *(faults[fault] for fault in FAULTS))
     outcome.faults = [servers.name, troubles, *(f"{figure:,}" for figure in figures)]
     if judges:
-        outcome.judged = f"- {troubles}: {'REFUSED' if outcome.is_wrong else 'accepted'}. {outcome.judged}."
+        outcome.judged = f"- {troubles}: {'REJECTED' if outcome.is_wrong else 'accepted'}. {outcome.judged}."
     outcome.is_wrong |= faults.total() > 0
     return outcome
 
@@ -283,9 +283,9 @@ async def run(kind: type[Servers], first: int, program: Path, disturb: Disturb, 
         try:
             return await measure(servers, disturb, judges, pause_s)
         except (RuntimeError, AssertionError, *FAILED):
-            # The other clusters go on.
+            # The other clusters continue.
             traceback.print_exc()
-            return Outcome(faults=[servers.name, "BROKE OFF", "", *("" for _ in FAULTS)], is_wrong=True)
+            return Outcome(faults=[servers.name, "ABORTED", "", *("" for _ in FAULTS)], is_wrong=True)
         finally:
             servers.end()
 
@@ -297,31 +297,31 @@ async def report(options: argparse.Namespace) -> int:
         run(Sentinels, 11, options.program, partial(lose_leaders, options.redis_take_overs), None),
     ]
     *ours, theirs = await asyncio.gather(*runs)
-    print("# What the loss of a leader costs\n\nMade by `python3 benches/server/losses.py`, all clusters at the same time.")
-    print(f"Three nodes each, in network namespaces; all of them and the clients share one disk and {processor()}.")
-    print(f"Others' programs included, {os.getloadavg()[2]:.1f} threads ran or waited to in the last quarter of an hour.")
-    print(f"\n## Faults\n\n{WRITERS} clients at all nodes write strings, lists, streams, transactions over six keys, and under locks.")
-    print("Counted in the end: answered writes that are not there, and the like. Redis has `appendfsync always`, and no `WAIT`.\n")
-    print_table([["system", "troubles", "answered writes", *FAULTS], *(one.faults for one in (*ours, theirs))])
+    print("# Cost of a leader failure\n\nGenerated by `python3 benches/server/losses.py`, with all clusters running at once.")
+    print(f"Each cluster has three nodes in network namespaces. All nodes and clients share one disk and {processor()}.")
+    print(f"The 15-minute load average, including other programs, was {os.getloadavg()[2]:.1f}.")
+    print(f"\n## Anomalies\n\n{WRITERS} clients on all nodes write strings, lists, streams, six-key transactions and lock-guarded values.")
+    print("A final check counts lost acknowledged writes and other anomalies. Redis uses `appendfsync always` without `WAIT`.\n")
+    print_table([["system", "injected faults", "acknowledged writes", *FAULTS], *(one.faults for one in (*ours, theirs))])
     if options.judges:
-        print("\nFurther clients of ours record histories, which the judges of `proof/` check:\n", *(one.judged for one in ours), sep="\n")
-    print("\n## Pauses\n\nSeconds until another node answers a write. A cut parts the leader from the other nodes, not from its clients.")
-    print("Its time includes the start of the program that makes it.")
-    print("`failover` and `down-after-milliseconds` are 700.\n")
-    print_table([["loss", "system", "take-overs", "p50", "p90", "p99", "max"], *ours[0].times, *theirs.times])
+        print("\nAdditional Corering clients record histories for the checkers in `proof/`:\n", *(one.judged for one in ours), sep="\n")
+    print("\n## Failover time\n\nSeconds until another node acknowledges a write.")
+    print("`cut` partitions the leader from the other nodes, but not from its clients; its time includes starting `nft`.")
+    print("`failover` and `down-after-milliseconds` are both 700 ms.\n")
+    print_table([["fault", "system", "failovers", "p50", "p90", "p99", "max"], *ours[0].times, *theirs.times])
     return int(any(one.is_wrong for one in ours))
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--program", type=Path, default=BUILT, help="our daemon [default: the release build]")
-    parser.add_argument("--take-overs", type=int, default=2000, help="of ours, a good second each [default: 2000]")
-    parser.add_argument("--redis-take-overs", type=int, default=30, help="some twenty seconds each [default: 30]")
-    parser.add_argument("--chaos-minutes", type=float, default=60, help="of `corering chaos`, at a cluster of its own [default: 60]")
-    parser.add_argument("--judges", type=Path, help="the program of the daemon's tests [default: no histories are judged]")
+    parser.add_argument("--program", type=Path, default=BUILT, help="the Corering daemon [default: the release build]")
+    parser.add_argument("--take-overs", type=int, default=2000, help="Corering failovers, just over 1 s each [default: 2000]")
+    parser.add_argument("--redis-take-overs", type=int, default=30, help="Redis failovers, about 20 s each [default: 30]")
+    parser.add_argument("--chaos-minutes", type=float, default=60, help="duration of `corering chaos`, on its own cluster [default: 60]")
+    parser.add_argument("--judges", type=Path, help="the daemon's test binary [default: histories are not checked]")
     options = parser.parse_args()
     if min(options.take_overs, options.redis_take_overs) < len(LOSSES):
-        parser.error(f"give {len(LOSSES)} take-overs at least, one of each kind")
+        parser.error(f"at least {len(LOSSES)} failovers are needed, one of each kind")
     enter_own_network()
     sys.exit(asyncio.run(report(options)))
 

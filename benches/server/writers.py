@@ -1,4 +1,4 @@
-"""Clients that write while servers fail, note what they were answered, and look for it afterwards."""
+"""Clients that write while servers fail, record which writes were acknowledged, and verify them afterwards."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
-#: Whatever ends an attempt. Whether its write has happened is not known then.
+#: The errors that end an attempt. The outcome of its write is then unknown.
 FAILED = (OSError, asyncio.IncompleteReadError, asyncio.TimeoutError)
 
 
 class Refused(OSError):
-    """The server has answered with an error."""
+    """The server replied with an error."""
 
 
 class Connection:
@@ -63,7 +63,7 @@ class Writes(ABC):
 
     @abstractmethod
     async def found(self, server: Connection) -> Sequence[int]:
-        """The numbers of those that are there."""
+        """Returns the numbers of the writes that are stored."""
 
     async def attempt(self, server: Connection, number: int) -> None:
         await self.write(server, number)
@@ -71,7 +71,7 @@ class Writes(ABC):
 
     async def faults(self, server: Connection) -> Counter[str]:
         found = await self.found(server)
-        return Counter({"lost": len(set(self.answered) - set(found)), "done twice": len(found) - len(set(found))})
+        return Counter({"lost": len(set(self.answered) - set(found)), "duplicated": len(found) - len(set(found))})
 
 
 class Strings(Writes):
@@ -100,7 +100,7 @@ class StreamEntries(Writes):
 
 
 class Transactions(Pushes):
-    """Each pushes onto so many lists that they lie on several shards."""
+    """Each transaction pushes to enough lists to span several shards."""
 
     OTHERS = "abcde"
 
@@ -112,11 +112,11 @@ class Transactions(Pushes):
 
     async def faults(self, server: Connection) -> Counter[str]:
         lists = [set(await server.call("LRANGE", self.key + end, 0, -1)) for end in ("", *self.OTHERS)]
-        return await super().faults(server) + Counter({"half done": len(set.union(*lists) - set.intersection(*lists))})
+        return await super().faults(server) + Counter({"partially applied": len(set.union(*lists) - set.intersection(*lists))})
 
 
 class Holds(Pushes):
-    """Several clients share it: who has the lock pushes its token. A lock that is held is no failure."""
+    """Shared by several clients: the lock holder pushes its fencing token. Finding the lock held is not a failure."""
 
     LEASE_MS = 1000
 
@@ -133,7 +133,7 @@ class Holds(Pushes):
 
     async def faults(self, server: Connection) -> Counter[str]:
         found = await self.found(server)
-        own = {"token twice": len(self.tokens) - len(set(self.tokens)), "stale holder": sum(a > b for a, b in zip(found, found[1:]))}
+        own = {"duplicate token": len(self.tokens) - len(set(self.tokens)), "stale holder": sum(a > b for a, b in zip(found, found[1:]))}
         return await super().faults(server) + Counter(own)
 
     @abstractmethod
@@ -163,7 +163,7 @@ class OurHolds(Holds):
 
 
 class RedisHolds(Holds):
-    """Redis has no locks: a key that expires stands for one, and a counter gives the tokens."""
+    """Redis has no locks: an expiring key emulates one, and a counter provides the fencing tokens."""
 
     async def acquire(self, server: Connection) -> int | None:
         is_held = await server.call("SET", f"{self.key}:lock", 1, "NX", "PX", self.LEASE_MS)
