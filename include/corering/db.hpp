@@ -34,7 +34,7 @@ public:
         raw.history_bytes = options.history_bytes;
         raw.memory_bytes = options.memory_bytes;
         raw.keep_log = options.keep_log.empty() ? nullptr : options.keep_log.c_str();
-        return made<db>(
+        return make_object<db>(
             [&](corering_db **out) { return corering_open(CORERING_ABI_VERSION, path.c_str(), &raw, out); });
     }
     /// Restores the backup `image` into the directory `path`, which must be missing or empty. With
@@ -212,22 +212,22 @@ public:
         return std::vector<completion>(results.begin(), results.end());
     }
     result<batch> try_new_batch() {
-        return made<batch>([&](corering_batch **out) { return corering_batch_new(raw_.get(), out); });
+        return make_object<batch>([&](corering_batch **out) { return corering_batch_new(raw_.get(), out); });
     }
     result<snapshot> try_new_snapshot() const {
-        return made<snapshot>([&](corering_snapshot **out) { return corering_snapshot_new(raw_.get(), out); });
+        return make_object<snapshot>([&](corering_snapshot **out) { return corering_snapshot_new(raw_.get(), out); });
     }
     result<iterator> try_scan(const range &over = {}) const {
         const auto raw = over.raw();
-        return made<iterator>([&](corering_iterator **out) { return corering_scan(raw_.get(), &raw, out); });
+        return make_object<iterator>([&](corering_iterator **out) { return corering_scan(raw_.get(), &raw, out); });
     }
     result<completion_queue> try_new_queue(std::uint32_t capacity = 1024) {
-        return made<completion_queue>(
+        return make_object<completion_queue>(
             [&](corering_queue **out) { return corering_queue_new(raw_.get(), capacity, out); });
     }
     result<transaction> try_begin(const transaction_options &options = {}) {
         const auto raw = options.raw();
-        return made<transaction>([&](corering_tx **out) { return corering_tx_begin(raw_.get(), &raw, out); });
+        return make_object<transaction>([&](corering_tx **out) { return corering_tx_begin(raw_.get(), &raw, out); });
     }
     /// The commit version of a finished transaction; none if it did not commit or wrote nothing.
     /// Fails with TRANSACTION_TOO_OLD if the outcome is no longer recorded.
@@ -266,18 +266,18 @@ public:
                     return number.error();
                 }
                 options.again = *number;
-                result<done> ran = tx->try_wait_turn();
-                if (ran) {
-                    ran = f(*tx);
+                result<done> outcome = tx->try_wait_turn();
+                if (outcome) {
+                    outcome = f(*tx);
                 }
-                if (ran) {
+                if (outcome) {
                     auto commit = tx->try_commit();
                     if (commit) {
                         return commit;
                     }
                     why = commit.error();
                 } else {
-                    why = ran.error();
+                    why = outcome.error();
                 }
                 if (tx->may_have_committed() || !why.lost_a_race()) {
                     return why;
@@ -432,9 +432,9 @@ public:
                             (void)tx->commit();
                             return;
                         } else {
-                            auto answer = f(*tx);
+                            auto returned = f(*tx);
                             (void)tx->commit();
-                            return answer;
+                            return returned;
                         }
                     } catch (const error &why) {
                         if ((tx && tx->may_have_committed()) || !why.lost_a_race()) {
@@ -467,7 +467,7 @@ private:
     }
 
     template <class Object, class Make>
-    static result<Object> made(Make make) {
+    static result<Object> make_object(Make make) {
         decltype(std::declval<Object &>().raw()) raw = nullptr;
         const status code = make(&raw);
         if (code < 0) {

@@ -32,21 +32,21 @@ struct lock_options {
     corering::durability durability{};
 
     static lock_options shared() {
-        lock_options made;
-        made.mode = CORERING_LOCK_SHARED;
-        return made;
+        lock_options options;
+        options.mode = CORERING_LOCK_SHARED;
+        return options;
     }
     static lock_options semaphore(std::uint32_t permits, std::uint32_t units = 1) {
-        lock_options made;
-        made.mode = CORERING_LOCK_SEMAPHORE;
-        made.permits = permits;
-        made.units = units;
-        return made;
+        lock_options options;
+        options.mode = CORERING_LOCK_SEMAPHORE;
+        options.permits = permits;
+        options.units = units;
+        return options;
     }
     lock_options waiting(milliseconds longest) const {
-        lock_options made = *this;
-        made.wait = longest;
-        return made;
+        lock_options options = *this;
+        options.wait = longest;
+        return options;
     }
 
     corering_lock_options raw() const {
@@ -75,11 +75,11 @@ public:
     std::uint64_t hold(bytes name, std::uint64_t token, milliseconds ttl) {
         const std::lock_guard<std::mutex> held(mutex_);
         const milliseconds every = std::max(ttl / 3, milliseconds(1));
-        locks_.emplace(++last_, kept{std::string(name), token, every, clock::now() + every, false, CORERING_OK});
+        locks_.emplace(++last_, tracked_lock{std::string(name), token, every, clock::now() + every, false, CORERING_OK});
         changed_.notify_all();
         return last_;
     }
-    void let_go(std::uint64_t number) {
+    void stop_renewal(std::uint64_t number) {
         const std::lock_guard<std::mutex> held(mutex_);
         locks_.erase(number);
     }
@@ -139,7 +139,7 @@ public:
     }
 
 private:
-    struct kept {
+    struct tracked_lock {
         std::string name;
         std::uint64_t token;
         milliseconds every;
@@ -150,7 +150,7 @@ private:
 
     void renew(std::unique_lock<std::mutex> &held, clock::time_point now, corering_db *db,
                const corering_session &session) {
-        std::vector<std::pair<std::uint64_t, kept>> due;
+        std::vector<std::pair<std::uint64_t, tracked_lock>> due;
         for (auto &one : locks_) {
             if (one.second.lost == CORERING_OK && one.second.due <= now) {
                 one.second.due = now + one.second.every;
@@ -158,7 +158,7 @@ private:
             }
         }
         for (const auto &one : due) {
-            const kept &then = one.second;
+            const tracked_lock &then = one.second;
             held.unlock();
             const status code =
                 corering_lock_renew(db, &session, then.name.data(), then.name.size(), then.token, nullptr);
@@ -176,7 +176,7 @@ private:
 
     mutable std::mutex mutex_{};
     std::condition_variable changed_{};
-    std::map<std::uint64_t, kept> locks_{};
+    std::map<std::uint64_t, tracked_lock> locks_{};
     std::uint64_t last_ = 0;
     bool stopped_ = false;
     status lost_ = CORERING_OK;
@@ -199,30 +199,31 @@ public:
     /// With its session's roster, a lock that has a ttl is renewed automatically.
     lock(corering_db *db, corering_session session, bytes name, corering_grant grant, const lock_options &options = {},
          std::shared_ptr<detail::roster> roster = nullptr)
-        : db_(db), session_(session), name_(std::make_shared<const std::string>(name)), grant_(grant), options_(options), roster_(std::move(roster)) {
-        if (roster_ && options_.ttl.count() > 0) {
-            number_ = roster_->hold(name, grant.token, options_.ttl);
+        : db_(db), session_(session), name_(std::make_shared<const std::string>(name)), grant_(grant), options_(options),
+          renewals_(std::move(roster)) {
+        if (renewals_ && options_.ttl.count() > 0) {
+            number_ = renewals_->hold(name, grant.token, options_.ttl);
         }
     }
     lock(lock &&other) noexcept
         : db_(std::exchange(other.db_, nullptr)), session_(other.session_), name_(other.name_),
-          grant_(other.grant_), options_(other.options_), roster_(std::move(other.roster_)), number_(other.number_) {}
+          grant_(other.grant_), options_(other.options_), renewals_(std::move(other.renewals_)), number_(other.number_) {}
     lock &operator=(lock &&other) noexcept {
         if (this != &other) {
-            give_back();
+            release_quietly();
             db_ = std::exchange(other.db_, nullptr);
             session_ = other.session_;
             name_ = other.name_;
             grant_ = other.grant_;
             options_ = other.options_;
-            roster_ = std::move(other.roster_);
+            renewals_ = std::move(other.renewals_);
             number_ = other.number_;
         }
         return *this;
     }
     lock(const lock &) = delete;
     lock &operator=(const lock &) = delete;
-    ~lock() { give_back(); }
+    ~lock() { release_quietly(); }
 
     /// Whether this object has neither released the lock nor been moved from.
     bool owns() const noexcept { return db_ != nullptr; }
@@ -233,7 +234,7 @@ public:
     std::uint32_t count() const noexcept { return grant_.count; }
     /// The error with which renewing the lock or its session failed; OK if there was none. A loss
     /// is detected with a delay.
-    status lost() const noexcept { return roster_ ? roster_->lost(number_) : CORERING_OK; }
+    status lost() const noexcept { return renewals_ ? renewals_->lost(number_) : CORERING_OK; }
     /// For `write_options::guards`. It borrows the name, whose address is stable when the lock
     /// moves.
     corering_guard guard() const noexcept { return corering_guard{name_->data(), name_->size(), grant_.token}; }
@@ -245,7 +246,7 @@ public:
     /// CORERING_ERROR_NOT_HELD once the engine has removed the hold.
     result<released> try_unlock() {
         released left{};
-        let_go();
+        stop_renewal();
         const auto raw = options_.raw();
         const status code = corering_lock_release(std::exchange(db_, nullptr), &session_, name_->data(), name_->size(),
                                                   grant_.token, &raw, &left.count, &left.expired);
@@ -276,14 +277,14 @@ public:
         options.wait = wait;
         const auto raw = options.raw();
         corering_grant upgraded{};
-        if (roster_) {
-            roster_->upgrading(number_);
+        if (renewals_) {
+            renewals_->upgrading(number_);
         }
         status code = corering_lock_acquire(db_, &session_, name_->data(), name_->size(), &raw, &upgraded);
-        if (roster_) {
-            const bool gone = code >= 0 && upgraded.count < 2;
-            roster_->upgraded(number_, code >= 0 ? upgraded.token : grant_.token,
-                              gone ? status(CORERING_ERROR_NOT_HELD) : status(CORERING_OK));
+        if (renewals_) {
+            const bool share_lost = code >= 0 && upgraded.count < 2;
+            renewals_->upgraded(number_, code >= 0 ? upgraded.token : grant_.token,
+                              share_lost ? status(CORERING_ERROR_NOT_HELD) : status(CORERING_OK));
         }
         if (code >= 0) {
             // The shared hold and the grant are one hold with a count of two, so release it once.
@@ -305,18 +306,18 @@ public:
         void downgrade() { (void)try_downgrade().value(); })
 
 private:
-    void give_back() noexcept {
+    void release_quietly() noexcept {
         if (db_ != nullptr) {
-            let_go();
+            stop_renewal();
             const auto raw = options_.raw();
             (void)corering_lock_release(db_, &session_, name_->data(), name_->size(), grant_.token, &raw, nullptr,
                                         nullptr);
         }
     }
 
-    void let_go() noexcept {
-        if (roster_) {
-            roster_->let_go(number_);
+    void stop_renewal() noexcept {
+        if (renewals_) {
+            renewals_->stop_renewal(number_);
         }
     }
 
@@ -327,7 +328,7 @@ private:
     /* The options of the acquire, reused to change and release the lock. */
     lock_options options_;
     /* Null: the lock is not renewed automatically. */
-    std::shared_ptr<detail::roster> roster_;
+    std::shared_ptr<detail::roster> renewals_;
     std::uint64_t number_ = 0;
 };
 
@@ -401,7 +402,7 @@ public:
     session &operator=(session &&other) noexcept {
         if (this != &other) {
             end_quietly();
-            keeper_ = std::move(other.keeper_);
+            state_ = std::move(other.state_);
         }
         return *this;
     }
@@ -413,20 +414,20 @@ public:
     /// it has ended.
     const corering_session &key() const noexcept {
         static constexpr corering_session none{};
-        return keeper_ ? keeper_->key : none;
+        return state_ ? state_->key : none;
     }
     /// The error with which the keep-alive thread failed; OK if there was none.
-    status lost() const noexcept { return keeper_ ? keeper_->roster->lost(0) : status(CORERING_ERROR_NO_SESSION); }
+    status lost() const noexcept { return state_ ? state_->roster->lost(0) : status(CORERING_ERROR_NO_SESSION); }
     /// Returns the next hold that the session lost, or nothing on timeout. Without `wait` there is
     /// no timeout. Losses are recorded from the first call of this function or of
     /// `completion_queue::lost`. Once the session has ended, all its holds are lost and the result
     /// is CORERING_ERROR_NO_SESSION.
     result<std::optional<loss>> try_next_loss(std::optional<milliseconds> wait = std::nullopt) const {
-        if (!keeper_) {
+        if (!state_) {
             return ended();
         }
         corering_loss raw;
-        const status code = corering_session_lost(keeper_->db, &keeper_->key, detail::wait_ms(wait), &raw);
+        const status code = corering_session_lost(state_->db, &state_->key, detail::wait_ms(wait), &raw);
         if (code < 0) {
             return failure::last(code);
         }
@@ -436,25 +437,25 @@ public:
         return std::optional<loss>(loss{std::string(detail::view(raw.name, raw.name_len)), raw.token});
     }
     result<done> try_keep_alive() {
-        if (!keeper_) {
+        if (!state_) {
             return ended();
         }
-        return detail::check(corering_session_keep_alive(keeper_->db, &keeper_->key));
+        return detail::check(corering_session_keep_alive(state_->db, &state_->key));
     }
     /// Makes a transient session outlive restarts; needed before its `key` goes to a later process.
     result<done> try_persist() {
-        if (!keeper_) {
+        if (!state_) {
             return ended();
         }
-        return detail::check(corering_session_persist(keeper_->db, &keeper_->key));
+        return detail::check(corering_session_persist(state_->db, &state_->key));
     }
     /// Ends the session, with all its holds and waits. The object is empty afterwards, whatever the
     /// outcome; a second call does nothing.
     result<done> try_end() {
-        if (!keeper_) {
+        if (!state_) {
             return done{};
         }
-        const std::unique_ptr<keeper> last = std::move(keeper_);
+        const std::unique_ptr<session_state> last = std::move(state_);
         last->stop();
         return detail::check(corering_session_end(last->db, &last->key));
     }
@@ -462,10 +463,10 @@ public:
     /// ended). The session lives on for its ttl, and its locks for theirs. A transient session is
     /// persisted; call `persist` first to see errors from that.
     corering_session detach() {
-        if (!keeper_) {
+        if (!state_) {
             return corering_session{};
         }
-        const std::unique_ptr<keeper> last = std::move(keeper_);
+        const std::unique_ptr<session_state> last = std::move(state_);
         if (last->transient) {
             (void)corering_session_persist(last->db, &last->key);
         }
@@ -475,23 +476,23 @@ public:
 
     /// Acquires a lock. Locks are reentrant.
     result<lock> try_acquire(bytes name, const lock_options &options = {}) {
-        if (!keeper_) {
+        if (!state_) {
             return ended();
         }
         const auto raw = options.raw();
         corering_grant grant{};
         const status code =
-            corering_lock_acquire(keeper_->db, &keeper_->key, name.data(), name.size(), &raw, &grant);
+            corering_lock_acquire(state_->db, &state_->key, name.data(), name.size(), &raw, &grant);
         if (code < 0) {
             return failure::last(code);
         }
-        return lock(keeper_->db, keeper_->key, name, grant, options, keeper_->roster);
+        return lock(state_->db, state_->key, name, grant, options, state_->roster);
     }
     /// Wraps a grant that arrived as a completion, with the token from `version()` and the count
     /// from `integer()`. Pass the options that were given to `completion_queue::acquire`.
     lock granted(bytes name, std::uint64_t token, std::uint32_t count = 1, const lock_options &options = {}) const {
-        return lock(keeper_ ? keeper_->db : nullptr, key(), name, corering_grant{token, count, 0}, options,
-                    keeper_ ? keeper_->roster : nullptr);
+        return lock(state_ ? state_->db : nullptr, key(), name, corering_grant{token, count, 0}, options,
+                    state_ ? state_->roster : nullptr);
     }
     CORERING_THROWING(
         static session open(corering_db *db, const session_options &options = {}) {
@@ -510,14 +511,14 @@ public:
 
 private:
     /* On the heap, so that its address is stable when the session moves. */
-    struct keeper {
+    struct session_state {
         corering_db *db;
         corering_session key;
         std::shared_ptr<detail::roster> roster = std::make_shared<detail::roster>();
         std::thread thread{};
         bool transient = false;
 
-        keeper(corering_db *of, corering_session session) : db(of), key(session) {}
+        session_state(corering_db *of, corering_session session) : db(of), key(session) {}
         void stop() {
             roster->stop();
             if (thread.joinable()) {
@@ -527,25 +528,25 @@ private:
     };
 
     session(corering_db *db, corering_session key, const session_options &options)
-        : keeper_(std::make_unique<keeper>(db, key)) {
-        keeper_->transient = options.transient;
+        : state_(std::make_unique<session_state>(db, key)) {
+        state_->transient = options.transient;
         if (options.keep_alive) {
-            keeper *const own = keeper_.get();
+            session_state *const own = state_.get();
             const milliseconds ttl = options.ttl.given() ? options.ttl : session_options().ttl;
             const milliseconds every = std::max(ttl / 3, milliseconds(1));
-            keeper_->thread = std::thread([own, every] { own->roster->run(own->db, own->key, every); });
+            state_->thread = std::thread([own, every] { own->roster->run(own->db, own->key, every); });
         }
     }
     static failure ended() { return failure{CORERING_ERROR_NO_SESSION, "the session has ended"}; }
     void end_quietly() noexcept {
-        if (keeper_) {
-            keeper_->stop();
-            (void)corering_session_end(keeper_->db, &keeper_->key);
-            keeper_.reset();
+        if (state_) {
+            state_->stop();
+            (void)corering_session_end(state_->db, &state_->key);
+            state_.reset();
         }
     }
 
-    std::unique_ptr<keeper> keeper_;
+    std::unique_ptr<session_state> state_;
 };
 
 /// Options for a write whose keys are deleted when the session ends.

@@ -105,9 +105,9 @@ public:
         return won;
     }
     /// Gives up the leadership. There is no leader until the next candidate takes over.
-    void resign(lock led) {
-        db_.erase(key_, guarded_by(led));
-        led.unlock();
+    void resign(lock leadership) {
+        db_.erase(key_, guarded_by(leadership));
+        leadership.unlock();
     }
     /// Follows the leader, which is the mirror's only entry, if it has one.
     mirror observe() const { return mirror(db_, key_); }
@@ -206,7 +206,7 @@ public:
         }
         const auto until = deadline(wait);
         db_.erase(own_);
-        while (somebody_is_here()) {
+        while (has_participants()) {
             if (!mirror_->next(left(wait, until))) {
                 mirror_.reset();
                 return false;
@@ -228,7 +228,7 @@ private:
         }
         return std::chrono::duration_cast<milliseconds>(until - std::chrono::steady_clock::now());
     }
-    bool somebody_is_here() const {
+    bool has_participants() const {
         for (const std::string &one : round_) {
             if (mirror_->entries().count(one) != 0) {
                 return true;

@@ -199,19 +199,19 @@ public:
     savepoint(savepoint &&other) noexcept : tx_(std::exchange(other.tx_, nullptr)), number_(other.number_) {}
     savepoint(const savepoint &) = delete;
     savepoint &operator=(const savepoint &) = delete;
-    ~savepoint() { (void)give_up(); }
+    ~savepoint() { (void)roll_back_once(); }
 
     /// Releases the savepoint and keeps the writes made since.
     result<done> try_keep() { return detail::check(corering_tx_release(std::exchange(tx_, nullptr), number_)); }
     /// Discards the writes made since the savepoint.
-    result<done> try_rollback() { return detail::check(give_up()); }
+    result<done> try_rollback() { return detail::check(roll_back_once()); }
 
     CORERING_THROWING(
         void keep() { (void)try_keep().value(); }
         void rollback() { (void)try_rollback().value(); })
 
 private:
-    status give_up() {
+    status roll_back_once() {
         if (tx_ == nullptr) {
             return CORERING_OK;
         }

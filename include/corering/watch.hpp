@@ -120,30 +120,30 @@ public:
         using pointer = const watch_event *;
         using reference = const watch_event &;
 
-        explicit events(watch *of) : of_(of) { step(); }
+        explicit events(watch *of) : watch_(of) { step(); }
         reference operator*() const noexcept { return event_; }
         pointer operator->() const noexcept { return &event_; }
         events &operator++() {
             step();
             return *this;
         }
-        bool operator==(const events &other) const noexcept { return of_ == other.of_; }
-        bool operator!=(const events &other) const noexcept { return of_ != other.of_; }
+        bool operator==(const events &other) const noexcept { return watch_ == other.watch_; }
+        bool operator!=(const events &other) const noexcept { return watch_ != other.watch_; }
 
     private:
         void step() {
-            if (of_ == nullptr) {
+            if (watch_ == nullptr) {
                 return;
             }
-            auto next = of_->try_next();
+            auto next = watch_->try_next();
             if (!next && next.error().code == CORERING_ERROR_CLOSED) {
-                of_ = nullptr;
+                watch_ = nullptr;
                 return;
             }
             event_ = *std::move(next).value();
         }
 
-        watch *of_;
+        watch *watch_;
         watch_event event_{0, {}};
     };
     events begin() { return events(this); }

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_REAPED_AT_ONCE = 256
+_REAP_BATCH = 256
 
 
 class AsyncDatabase:
@@ -60,7 +60,7 @@ class AsyncDatabase:
         fd = ffi.new("int32_t *")
         check(lib.corering_queue_fd(self._queue, fd))
         self._fd = int(fd[0])
-        self._results = ffi.new("corering_result[]", _REAPED_AT_ONCE)
+        self._results = ffi.new("corering_result[]", _REAP_BATCH)
         self._count = ffi.new("size_t *")
         self._open: dict[int, asyncio.Future[Result]] = {}
         self._waiting: collections.deque[asyncio.Future[None]] = collections.deque()
@@ -287,7 +287,7 @@ class AsyncDatabase:
     ) -> int:
         guards = [*guard_list(batch._guard), *guard_list(guard)]
         options = write_options(None, None, batch._durability if durability is None else durability, 0, guards or None)
-        with batch._commits():
+        with batch._committing():
             done = await self._submit(lambda at: int(lib.corering_queue_submit_batch(self._queue, writes, options, at)))
         batch.version = done.version
         return done.version
@@ -339,8 +339,8 @@ class AsyncDatabase:
                 async with tx:
                     if attempt > 0:
                         await tx._wait_turn()
-                    answer = await f(tx)
-                return answer
+                    outcome = await f(tx)
+                return outcome
             except Error as error:
                 if tx._committed or not is_lost_race(error):
                     raise
@@ -414,12 +414,12 @@ class AsyncDatabase:
             name = lock.name
             return int(lib.corering_queue_acquire(self._queue, session._key, name, len(name), options, at))
 
-        at, answer = await self._begin(send)
+        at, outcome = await self._begin(send)
         self._lock_waits.add(at)
         try:
-            done = await asyncio.shield(answer)
+            done = await asyncio.shield(outcome)
         except asyncio.CancelledError:
-            await asyncio.shield(self._take_back(lock, at, answer))
+            await asyncio.shield(self._cancel_acquire(lock, at, outcome))
             raise
         finally:
             self._lock_waits.discard(at)
@@ -427,10 +427,10 @@ class AsyncDatabase:
             raise _closed() if self._closing else done.error
         lock.granted(done.version)
 
-    async def _take_back(self, lock: Lock, at: int, answer: asyncio.Future[Result]) -> None:
+    async def _cancel_acquire(self, lock: Lock, at: int, outcome: asyncio.Future[Result]) -> None:
         """Cancels a lock wait, and releases the lock if the grant came first."""
         await self._cancel(at)
-        done = await answer
+        done = await outcome
         if done.error is None:
             lock.granted(done.version)
             with contextlib.suppress(Error):
@@ -519,18 +519,18 @@ class AsyncDatabase:
         return await self._submit(lambda at: self._send(operation, options, at))
 
     async def _submit(self, send: Callable[[int], int]) -> Result:
-        _, answer = await self._begin(send)
-        done = await answer
+        _, outcome = await self._begin(send)
+        done = await outcome
         if done.error is not None:
             raise done.error
         return done
 
     async def _await(self, send: Callable[[int], int]) -> Result:
         """Like `_submit`, for a wait that depends on others and may never end."""
-        at, answer = await self._begin(send)
+        at, outcome = await self._begin(send)
         self._waits.add(at)
         try:
-            done = await answer
+            done = await outcome
         finally:
             self._waits.discard(at)
         if done.error is not None:
@@ -575,7 +575,7 @@ class AsyncDatabase:
         return int(lib.corering_queue_submit(self._queue, op, 1, options, self._count))
 
     def _reap(self) -> None:
-        check(lib.corering_queue_reap(self._queue, self._results, _REAPED_AT_ONCE, self._count))
+        check(lib.corering_queue_reap(self._queue, self._results, _REAP_BATCH, self._count))
         for at in range(self._count[0]):
             raw = self._results[at]
             future = self._open.pop(raw.user_data, None)

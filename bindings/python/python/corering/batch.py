@@ -30,14 +30,14 @@ class Batch:
         guard: Optional[Guards] = None,
         keeps: Any = None,
     ) -> None:
-        self._keeps = keeps
+        self._owner = keeps
         self._durability = durability
         self._guard = guard
         self._db = db
         self._batch = _new_batch(db)
         self._in_block = False
         #: After a commit within a block: a second batch with the writes that were added since.
-        self._rest: Any = None
+        self._uncommitted: Any = None
 
     def put(
         self,
@@ -53,8 +53,8 @@ class Batch:
         key, value = as_bytes(key), as_bytes(value)
         options = write_options(ttl, expires_at, None, keyspace, None, session)
         check(lib.corering_batch_put(self._batch, key, len(key), value, len(value), options))
-        if self._rest is not None:
-            check(lib.corering_batch_put(self._rest, key, len(key), value, len(value), options))
+        if self._uncommitted is not None:
+            check(lib.corering_batch_put(self._uncommitted, key, len(key), value, len(value), options))
         return self
 
     def delete(self, key: BytesLike, *, keyspace: int = 0) -> Batch:
@@ -62,8 +62,8 @@ class Batch:
         key = as_bytes(key)
         options = write_options(None, None, None, keyspace)
         check(lib.corering_batch_delete(self._batch, key, len(key), options))
-        if self._rest is not None:
-            check(lib.corering_batch_delete(self._rest, key, len(key), options))
+        if self._uncommitted is not None:
+            check(lib.corering_batch_delete(self._uncommitted, key, len(key), options))
         return self
 
     def __setitem__(self, key: BytesLike, value: BytesLike) -> None:
@@ -78,7 +78,7 @@ class Batch:
     def clear(self) -> None:
         """Discards all writes in the batch."""
         check(lib.corering_batch_clear(self._batch))
-        self._rest = None
+        self._uncommitted = None
 
     def commit(self) -> int:
         """Commits all writes atomically and returns the commit version. The batch keeps its writes.
@@ -88,31 +88,31 @@ class Batch:
     def _commit(self, writes: Any) -> int:
         version = ffi.new("uint64_t *")
         options = write_options(None, None, self._durability, 0, self._guard)
-        with self._commits():
+        with self._committing():
             check(lib.corering_batch_commit(writes, options, version))
         self.version = int(version[0])
         return self.version
 
     @contextlib.contextmanager
-    def _commits(self) -> Iterator[None]:
+    def _committing(self) -> Iterator[None]:
         """Wraps a commit, so that the end of the block repeats it only if it is known to have
         failed.
         """
-        before = self._rest
+        before = self._uncommitted
         if self._in_block:
-            self._rest = _new_batch(self._db)
+            self._uncommitted = _new_batch(self._db)
         try:
             yield
         except Error as error:
             if not error.may_have_committed:
-                self._rest = before
+                self._uncommitted = before
             raise
 
     def _leave_block(self) -> Any:
         """The writes that are still to be committed, or None."""
-        rest, self._rest, self._in_block = self._rest, None, False
-        writes = self._batch if rest is None else rest
-        return writes if _len(writes) or (rest is None and self.version is None) else None
+        uncommitted, self._uncommitted, self._in_block = self._uncommitted, None, False
+        writes = self._batch if uncommitted is None else uncommitted
+        return writes if _len(writes) or (uncommitted is None and self.version is None) else None
 
     def __enter__(self) -> Batch:
         self._in_block = True
@@ -127,9 +127,9 @@ class Batch:
 
 
 def _new_batch(db: Any) -> Any:
-    made = ffi.new("corering_batch **")
-    check(lib.corering_batch_new(db, made))
-    return ffi.gc(made[0], lib.corering_batch_free)
+    out = ffi.new("corering_batch **")
+    check(lib.corering_batch_new(db, out))
+    return ffi.gc(out[0], lib.corering_batch_free)
 
 
 def _len(batch: Any) -> int:

@@ -69,7 +69,7 @@ class Database(Reader):
         self._path = path
         self._open = True
         # The sessions must not reference this object, which owns them.
-        self._parties = Parties(lambda: new_session(home, DEFAULT_TTL, own_label(), True, None, transient=True))
+        self._session_pool = Parties(lambda: new_session(home, DEFAULT_TTL, own_label(), True, None, transient=True))
 
     # -- fast paths: no options, bytes in and bytes out --
 
@@ -154,12 +154,12 @@ class Database(Reader):
     ) -> PutIf:
         """Stores a value if `condition` holds for the current value."""
         key, value = as_bytes(key), as_bytes(value)
-        asked = ffi.new("corering_condition *")
-        kept = condition.fill(asked)
+        raw_condition = ffi.new("corering_condition *")
+        kept = condition.fill(raw_condition)
         version = ffi.new("uint64_t *")
         options = write_options(ttl, expires_at, durability, keyspace, guard, session)
         status = check(
-            lib.corering_put_if(self._db, key, len(key), value, len(value), asked, options, version)
+            lib.corering_put_if(self._db, key, len(key), value, len(value), raw_condition, options, version)
         )
         del kept
         return PutIf(status == lib.CORERING_OK, version[0])
@@ -256,9 +256,9 @@ class Database(Reader):
         result.
         """
         with self.scan(keyspace=keyspace, keys_only=True) as entries:
-            while some := list(itertools.islice(entries, 256)):
+            while chunk := list(itertools.islice(entries, 256)):
                 with self.batch() as batch:
-                    for entry in some:
+                    for entry in chunk:
                         batch.delete(entry.key, keyspace=keyspace)
 
     # -- watches --
@@ -419,7 +419,7 @@ class Database(Reader):
         like a `threading.Lock`. If threads deadlock, one of them gets a `DeadlockError`. For
         holders other than threads, use `session`.
         """
-        return new_lock(self._parties, name, mode, ttl, lease, timeout, blocking, durability, self)
+        return new_lock(self._session_pool, name, mode, ttl, lease, timeout, blocking, durability, self)
 
     def semaphore(
         self,
@@ -438,7 +438,7 @@ class Database(Reader):
         All users of the name must pass the same `permits`. As with a `threading.Semaphore`, every
         acquire counts, even by the same thread, and any thread may release through the same object.
         """
-        return new_semaphore(self._parties, name, permits, units, ttl, lease, timeout, blocking, durability, self)
+        return new_semaphore(self._session_pool, name, permits, units, ttl, lease, timeout, blocking, durability, self)
 
     def lock_info(self, name: Union[str, BytesLike]) -> list[LockPart]:
         """Lists the holders of a lock, then its waiters in order."""
@@ -516,7 +516,7 @@ class Database(Reader):
         """Makes all acknowledged writes durable and stops the threads. A second close does nothing.
         """
         if self._open:
-            self._parties.close()
+            self._session_pool.close()
             self._open = False
             check(lib.corering_close(self._db))
 

@@ -268,10 +268,10 @@ class _Classes:
 
 def error(status: int, message: str, errno: int = 0) -> Error:
     """The exception for a status; a plain `Error` for one unknown to this version."""
-    made = _Classes.by_status.get(status, Error)(message, status)
-    if errno and isinstance(made, OSError):
-        made.errno = errno
-    return made
+    exception = _Classes.by_status.get(status, Error)(message, status)
+    if errno and isinstance(exception, OSError):
+        exception.errno = errno
+    return exception
 
 
 def last_error(status: int) -> Error:

@@ -15,12 +15,12 @@ if TYPE_CHECKING:
 class Hold:
     """One session's hold on a lock, through one `Lock` object."""
 
-    __slots__ = ("__weakref__", "lost", "name", "session", "times", "token", "ttl", "upgrading")
+    __slots__ = ("__weakref__", "count", "lost", "name", "session", "token", "ttl", "upgrading")
 
     def __init__(self, session: Session, name: bytes, ttl: Optional[float]) -> None:
         self.session, self.name, self.ttl = session, name, ttl
         self.token = 0
-        self.times = 0
+        self.count = 0
         self.upgrading = False
         self.lost: Optional[Error] = None
 
@@ -38,77 +38,77 @@ class Parties:
     IDLE_MAX = 8
 
     def __init__(self, make: Callable[[], Session]) -> None:
-        self._make = make
-        self._own = threading.local()
+        self._create_session = make
+        self._local = threading.local()
         #: Strong references, so that a lock that was acquired and forgotten stays held.
         self._all: set[Session] = set()
         self._idle: list[Session] = []
         # Reentrant, since the garbage collector may run a thread's cleanup while this is held.
-        self._changes = threading.RLock()
+        self._mutex = threading.RLock()
 
-    def now(self) -> Optional[Session]:
+    def current(self) -> Optional[Session]:
         """The calling thread's session, if it has one."""
-        seat: Optional[_Seat] = getattr(self._own, "seat", None)
-        return seat.session if seat is not None else None
+        binding: Optional[_ThreadBinding] = getattr(self._local, "binding", None)
+        return binding.session if binding is not None else None
 
-    def of_thread(self) -> Session:
+    def thread_session(self) -> Session:
         """The calling thread's session, replaced if it was lost."""
-        own = self.now()
-        if own is None or own.lost is not None:
-            own = self._new()
-            self._own.seat = _Seat(self, own)
-        return own
+        own_session = self.current()
+        if own_session is None or own_session.lost is not None:
+            own_session = self._new()
+            self._local.binding = _ThreadBinding(self, own_session)
+        return own_session
 
-    def for_permits(self, name: bytes) -> Session:
+    def semaphore_session(self, name: bytes) -> Session:
         """A session that neither holds nor awaits permits of this semaphore. The caller registers
         them with `begin`.
         """
-        own = self.of_thread()
-        return self._new() if name in own.permits else own
+        own_session = self.thread_session()
+        return self._new() if name in own_session.permits else own_session
 
-    def begin(self, session: Session, name: bytes, counts: bool) -> None:
+    def begin(self, session: Session, name: bytes, is_semaphore: bool) -> None:
         """Records that the session is about to acquire a lock."""
-        with self._changes:
+        with self._mutex:
             session.uses += 1
-            if counts:
+            if is_semaphore:
                 session.permits.add(name)
 
     def end(self, session: Session, name: bytes) -> None:
         """Records that the acquire failed, or that the lock was released."""
-        with self._changes:
+        with self._mutex:
             session.uses -= 1
             session.permits.discard(name)
-            self._rest(session)
+            self._recycle_if_idle(session)
 
     def leave(self, session: Session) -> None:
         """Records that the session's thread has ended, or now uses another session."""
-        with self._changes:
-            session.seated = False
-            self._rest(session)
+        with self._mutex:
+            session.thread_bound = False
+            self._recycle_if_idle(session)
 
     def close(self) -> None:
         """Ends all sessions."""
-        with self._changes:
-            every = list(self._all)
+        with self._mutex:
+            sessions = list(self._all)
             self._all.clear()
             self._idle.clear()
-        for session in every:
+        for session in sessions:
             session.end_quietly()
 
     def _new(self) -> Session:
-        with self._changes:
+        with self._mutex:
             while self._idle:
                 session = self._idle.pop()
                 if session.lost is None:
                     return session
                 self._all.discard(session)
-        session = self._make()
-        with self._changes:
+        session = self._create_session()
+        with self._mutex:
             self._all.add(session)
         return session
 
-    def _rest(self, session: Session) -> None:
-        if session.seated or session.uses > 0:
+    def _recycle_if_idle(self, session: Session) -> None:
+        if session.thread_bound or session.uses > 0:
             return
         if session.lost is None and len(self._idle) < self.IDLE_MAX:
             self._idle.append(session)
@@ -117,12 +117,12 @@ class Parties:
             session.retire()
 
 
-class _Seat:
+class _ThreadBinding:
     """Binds a session to a thread. It is destroyed when the thread ends."""
 
     def __init__(self, parties: Parties, session: Session) -> None:
         self.session = session
-        session.seated = True
+        session.thread_bound = True
         # A weak reference avoids a cycle: `Parties` owns the thread-local storage.
         self._leave = weakref.WeakMethod(parties.leave)
 

@@ -14,11 +14,11 @@ from typing import Any, Callable, Optional
 
 from ._native import ffi, lib
 from .errors import Error, check
-from .keeping import KeeperThread
+from .keeping import KeepAliveThread
 from .operations import Result, result
 
 #: Most waits end within this time, and then cost one call.
-_AT_ONCE_MS = 5
+_FAST_WAIT_MS = 5
 
 #: The `user_data` of every submission.
 _TAG = 0
@@ -29,11 +29,11 @@ class Home:
 
     def __init__(self, db: Any) -> None:
         self.db = db
-        self.keeper_thread = KeeperThread(db)
+        self.keep_alive_thread = KeepAliveThread(db)
         self._idle: list[_Queue] = []
 
     @staticmethod
-    def hears_signals() -> bool:
+    def is_main_thread() -> bool:
         """Whether this is the main thread. Only it runs signal handlers, so other threads can block
         in the library.
         """
@@ -48,7 +48,7 @@ class Home:
         # After a timeout or an exception a completion is still pending, so the queue is not reused.
         if not queue.wait(timeout_ms):
             return None
-        return self._taken(queue)
+        return self._take_result(queue)
 
     def wait_for_lock(self, submit: Callable[[Any], int], grant: Any) -> None:
         """Like `wait`, for a corering_grant. If a signal handler raises, the wait is cancelled.
@@ -67,9 +67,9 @@ class Home:
             done = queue.result[0]
             if queue.count[0] and done.status == lib.CORERING_OK:
                 grant.count, grant.token = done.integer, done.version
-        answer = self._taken(queue)
-        if answer.error is not None:
-            raise answer.error
+        outcome = self._take_result(queue)
+        if outcome.error is not None:
+            raise outcome.error
 
     def _queue(self) -> _Queue:
         # A pool, because a signal handler may start a wait of its own during this thread's wait.
@@ -80,7 +80,7 @@ class Home:
         queue.count[0] = 0
         return queue
 
-    def _taken(self, queue: _Queue) -> Result:
+    def _take_result(self, queue: _Queue) -> Result:
         done = result(queue.result[0])
         self._idle.append(queue)
         return done
@@ -90,9 +90,9 @@ class _Queue:
     """A completion queue for one operation at a time."""
 
     def __init__(self, db: Any) -> None:
-        made = ffi.new("corering_queue **")
-        check(lib.corering_queue_new(db, 1, made))
-        self.raw = ffi.gc(made[0], lib.corering_queue_free)
+        out = ffi.new("corering_queue **")
+        check(lib.corering_queue_new(db, 1, out))
+        self.raw = ffi.gc(out[0], lib.corering_queue_free)
         self.result = ffi.new("corering_result *")
         #: 1 once the completion is in `result`.
         self.count = ffi.new("size_t *")
@@ -105,7 +105,7 @@ class _Queue:
         # by doing other threads' work.
         check(lib.corering_queue_reap(self.raw, self.result, 1, self.count))
         if not self.count[0]:
-            self._look(_AT_ONCE_MS if timeout_ms is None else min(_AT_ONCE_MS, timeout_ms))
+            self._wait_in_library(_FAST_WAIT_MS if timeout_ms is None else min(_FAST_WAIT_MS, timeout_ms))
         end = None if timeout_ms is None else time.monotonic() + timeout_ms / 1000
         while not self.count[0]:
             left = None if end is None else max(0.0, end - time.monotonic()) * 1000
@@ -120,9 +120,9 @@ class _Queue:
         while lib.corering_queue_cancel(self.raw, _TAG) == lib.CORERING_ERROR_BUSY:
             time.sleep(0.001)
         if not self.count[0]:
-            self._look(int(lib.CORERING_WAIT_FOREVER))
+            self._wait_in_library(int(lib.CORERING_WAIT_FOREVER))
 
-    def _look(self, wait_ms: int) -> None:
+    def _wait_in_library(self, wait_ms: int) -> None:
         check(
             lib.corering_queue_submit_and_wait(
                 self.raw, ffi.NULL, 0, ffi.NULL, self._accepted, wait_ms, self.result, 1, self.count

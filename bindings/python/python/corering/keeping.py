@@ -20,36 +20,36 @@ if TYPE_CHECKING:
     from .holding import Hold
 
 
-class KeeperThread:
-    """Serves all `Keeper`s in each pass. A pass also renews what is halfway to its renewal time, so
+class KeepAliveThread:
+    """Serves all `KeepAlive`s in each pass. A pass also renews what is halfway to its renewal time, so
     more sessions do not mean more passes.
     """
 
     def __init__(self, db: Any) -> None:
         self.db = db
-        # Reentrant, since the garbage collector may run while it is held and call `Keeper.stop`.
+        # Reentrant, since the garbage collector may run while it is held and call `KeepAlive.stop`.
         self.changed = threading.Condition(threading.RLock())
-        self._keepers: set[Keeper] = set()
+        self._keep_alives: set[KeepAlive] = set()
         #: Keys of the sessions that are to be ended.
         self._retired: list[Any] = []
         self._wake_at = math.inf
         self._running = False
 
-    def add(self, keeper: Keeper, due: float) -> None:
+    def add(self, keeper: KeepAlive, due: float) -> None:
         with self.changed:
             if not self._running:
                 threading.Thread(target=self._run, name="corering-session", daemon=True).start()
                 self._running = True
-            self._keepers.add(keeper)
+            self._keep_alives.add(keeper)
             self.wake(due)
 
-    def remove(self, keeper: Keeper, ends_session: bool = False) -> None:
+    def remove(self, keeper: KeepAlive, ends_session: bool = False) -> None:
         with self.changed:
-            if keeper in self._keepers:
-                self._keepers.discard(keeper)
+            if keeper in self._keep_alives:
+                self._keep_alives.discard(keeper)
                 if ends_session:
                     self._retired.append(keeper.key)
-                if ends_session or not self._keepers:
+                if ends_session or not self._keep_alives:
                     self.wake(0)
 
     def wake(self, due: float) -> None:
@@ -62,12 +62,12 @@ class KeeperThread:
     def _run(self) -> None:
         while True:
             with self.changed:
-                while (left := self._wake_at - time.monotonic()) > 0 and (self._keepers or self._retired):
+                while (left := self._wake_at - time.monotonic()) > 0 and (self._keep_alives or self._retired):
                     self.changed.wait(min(left, threading.TIMEOUT_MAX))
                 self._wake_at = math.inf
-                keepers = self._keepers.copy()
+                keep_alives = self._keep_alives.copy()
                 retired, self._retired = self._retired, []
-                if not keepers and not retired:
+                if not keep_alives and not retired:
                     self._running = False
                     return
             if retired:
@@ -75,53 +75,53 @@ class KeeperThread:
                 # exit, the sessions expire instead.
                 with contextlib.suppress(RuntimeError):
                     threading.Thread(target=self._end, args=(retired,), name="corering-session-end", daemon=True).start()
-            self.wake(min((keeper.serve() for keeper in keepers), default=math.inf))
+            self.wake(min((keeper.renew_due() for keeper in keep_alives), default=math.inf))
 
     def _end(self, keys: list[Any]) -> None:
         for key in keys:
             lib.corering_session_end(self.db, key)
 
 
-class Keeper:
+class KeepAlive:
     """Keeps one session alive, and its held locks that have a ttl: each is renewed at least three times in its ttl."""
 
-    def __init__(self, thread: KeeperThread, key: Any, ttl: float) -> None:
+    def __init__(self, thread: KeepAliveThread, key: Any, ttl: float) -> None:
         self._thread, self.key, self._ttl = thread, key, ttl
         self._due = time.monotonic() + ttl / 3
         self.lost: Optional[Error] = None
         #: When each hold is due for renewal. A hold without references can never be released, so it
         #: is no longer renewed.
         self._held: weakref.WeakKeyDictionary[Hold, float] = weakref.WeakKeyDictionary()
-        self._is_kept = False
+        self._is_active = False
 
     def start(self) -> None:
-        self._is_kept = True
+        self._is_active = True
         self._thread.add(self, self._due)
 
     def stop(self, ends_session: bool = False) -> None:
-        self._is_kept = False
+        self._is_active = False
         self._thread.remove(self, ends_session)
 
     def hold(self, hold: Hold, ttl: float) -> None:
         with self._thread.changed:
             self._held[hold] = due = time.monotonic() + ttl / 3
-            if self._is_kept:
+            if self._is_active:
                 self._thread.wake(due)
 
-    def let_go(self, hold: Hold) -> None:
+    def untrack(self, hold: Hold) -> None:
         with self._thread.changed:
             self._held.pop(hold, None)
 
-    def serve(self) -> float:
+    def renew_due(self) -> float:
         """Renews what is at least halfway to its renewal time. Returns the next due time."""
-        if not self._is_kept:
+        if not self._is_active:
             return math.inf
         now = time.monotonic()
         if now >= self._due - self._ttl / 6:
             status = lib.corering_session_keep_alive(self._thread.db, self.key)
-            if _is_final(status):
+            if _is_permanent_error(status):
                 # Unless it was closed meanwhile.
-                if self._is_kept:
+                if self._is_active:
                     self.lost = error(status, "the session could not be kept alive")
                 self.stop()
                 return math.inf
@@ -137,7 +137,7 @@ class Keeper:
 
     def _renew(self, hold: Hold, token: int) -> None:
         status = lib.corering_lock_renew(self._thread.db, self.key, hold.name, len(hold.name), token, ffi.NULL)
-        if _is_final(status):
+        if _is_permanent_error(status):
             lost = last_error(status)
             with self._thread.changed:
                 # The lock is lost, unless it was released meanwhile or an upgrade changed its
@@ -147,5 +147,5 @@ class Keeper:
                     hold.lost = lost
 
 
-def _is_final(status: int) -> bool:
+def _is_permanent_error(status: int) -> bool:
     return status < 0 and not lib.corering_status_is_retryable(status)

@@ -23,7 +23,7 @@ from .errors import (
 )
 from .holding import Hold, Parties
 from .home import Home
-from .keeping import Keeper
+from .keeping import KeepAlive
 from .looking import LockEntry as LockEntry
 from .looking import LockPart as LockPart
 from .looking import SessionInfo as SessionInfo
@@ -73,19 +73,19 @@ class Session:
 
     def __init__(self, home: Home, key: Any, ttl: float, keep_alive: bool, keeps: Any = None) -> None:
         self._home, self._db = home, home.db
-        self._keeps = keeps
+        self._owner = keeps
         self._key: Any = key
-        self._keeper = Keeper(home.keeper_thread, key, ttl)
+        self._keep_alive = KeepAlive(home.keep_alive_thread, key, ttl)
         #: Whether the session ends at the next open of the database.
         self._transient = False
         self._closed = False
         #: Losses that were fetched, but not returned because a signal handler raised.
-        self._untold: list[Loss] = []
+        self._undelivered_losses: list[Loss] = []
         # Bookkeeping of the session pool, `Parties`.
-        self.uses, self.seated, self.permits = 0, False, set[bytes]()
+        self.uses, self.thread_bound, self.permits = 0, False, set[bytes]()
         if keep_alive:
-            self._keeper.start()
-        self._stop = weakref.finalize(self, self._keeper.stop)
+            self._keep_alive.start()
+        self._stop = weakref.finalize(self, self._keep_alive.stop)
 
     @property
     def key(self) -> SessionKey:
@@ -106,7 +106,7 @@ class Session:
     @property
     def lost(self) -> Optional[Error]:
         """The error with which the keep-alive failed, or None."""
-        return self._keeper.lost
+        return self._keep_alive.lost
 
     def next_loss(self, timeout: Optional[Span] = None) -> Optional[Loss]:
         """Waits for the next hold that the session lost. Returns None after `timeout` seconds.
@@ -115,7 +115,7 @@ class Session:
         which loses all its holds.
         """
         longest = wait_ms(timeout)
-        if longest == 0 or not self._home.hears_signals():
+        if longest == 0 or not self._home.is_main_thread():
             return self._take_loss(longest)
         end = None if timeout is None else time.monotonic() + longest / 1000
         while True:
@@ -129,8 +129,8 @@ class Session:
             self._home.wait(lambda queue: int(lib.corering_queue_lost(queue, self._key, 0)), left)
 
     def _take_loss(self, longest: int) -> Optional[Loss]:
-        if self._untold:
-            return self._untold.pop(0)
+        if self._undelivered_losses:
+            return self._undelivered_losses.pop(0)
         raw = ffi.new("corering_loss *")
         loss: Optional[Loss] = None
         try:
@@ -140,21 +140,21 @@ class Session:
             return loss
         except BaseException:
             if raw.token:
-                self._untold.append(loss or Loss(bytes(ffi.buffer(raw.name, raw.name_len)), int(raw.token)))
+                self._undelivered_losses.append(loss or Loss(bytes(ffi.buffer(raw.name, raw.name_len)), int(raw.token)))
             raise
 
-    def _ask(self, name: bytes, options: Any, grant: Any) -> None:
+    def _request_grant(self, name: bytes, options: Any, grant: Any) -> None:
         """Acquires a lock. `grant` has a token if it was granted, even if a signal handler raised
         afterwards.
         """
-        if options.wait_ms == 0 or not self._home.hears_signals():
+        if options.wait_ms == 0 or not self._home.is_main_thread():
             check(lib.corering_lock_acquire(self._db, self._key, name, len(name), options, grant))
             return
         self._home.wait_for_lock(
             lambda queue: int(lib.corering_queue_acquire(queue, self._key, name, len(name), options, 0)), grant
         )
 
-    def _give_back(self, name: bytes, token: int) -> None:
+    def _release_grant(self, name: bytes, token: int) -> None:
         """Releases a grant that was never reported to the caller."""
         lib.corering_lock_release(self._db, self._key, name, len(name), token, ffi.NULL, ffi.NULL, ffi.NULL)
 
@@ -224,7 +224,7 @@ class Session:
     def retire(self) -> None:
         """Like `close`, but in the background."""
         self._closed = True
-        self._keeper.stop(ends_session=True)
+        self._keep_alive.stop(ends_session=True)
 
     def __enter__(self) -> Session:
         return self
@@ -263,13 +263,13 @@ class Lock:
         if ttl is not None and lease is not None:
             raise ValueError("pass either ttl (renewed automatically) or lease (not renewed), not both")
         self.name = name
-        self._of = of
-        self._keeps = keeps
+        self._session_source = of
+        self._owner = keeps
         self._timeout, self._blocking = timeout, blocking
         #: In the order in which they were taken.
         self._holds: list[Hold] = []
         # Reentrant, because of signal handlers.
-        self._changes = threading.RLock()
+        self._mutex = threading.RLock()
         self._options = ffi.new("corering_lock_options *")
         check(lib.corering_lock_options_init(self._options, ffi.sizeof("corering_lock_options")))
         self._options.mode, self._options.permits, self._options.units = mode, permits, units
@@ -288,9 +288,9 @@ class Lock:
         """The calling thread's hold, or else the latest one, since any thread may release the lock.
         """
         holds = list(self._holds)
-        if isinstance(self._of, Parties) and len(holds) > 1:
-            own = self._of.now()
-            holds.sort(key=lambda hold: hold.session is own)
+        if isinstance(self._session_source, Parties) and len(holds) > 1:
+            own_session = self._session_source.current()
+            holds.sort(key=lambda hold: hold.session is own_session)
         return holds[-1] if holds else None
 
     def _held(self) -> Hold:
@@ -319,7 +319,7 @@ class Lock:
         hold = self._hold()
         if hold is not None:
             return hold.lost or hold.session.lost
-        return self._of.lost if isinstance(self._of, Session) else None
+        return self._session_source.lost if isinstance(self._session_source, Session) else None
 
     @property
     def session(self) -> Session:
@@ -327,7 +327,7 @@ class Lock:
         hold = self._hold()
         if hold is not None:
             return hold.session
-        return self._of if isinstance(self._of, Session) else self._of.of_thread()
+        return self._session_source if isinstance(self._session_source, Session) else self._session_source.thread_session()
 
     def wait_ms(self, blocking: Optional[bool], timeout: Optional[Span]) -> int:
         wanted = self._blocking if blocking is None else blocking
@@ -341,9 +341,9 @@ class Lock:
 
     def options(self) -> Any:
         """The corering_lock_options of one call."""
-        return self._asking(self.wait_ms(None, None))
+        return self._options_with_wait(self.wait_ms(None, None))
 
-    def _asking(self, longest: int) -> Any:
+    def _options_with_wait(self, longest: int) -> Any:
         options = ffi.new("corering_lock_options *", self._options[0])
         options.wait_ms = longest
         return options
@@ -353,30 +353,30 @@ class Lock:
         self._enter(self.session, token)
 
     def _enter(self, session: Session, token: int) -> None:
-        with self._changes:
+        with self._mutex:
             hold = next((hold for hold in self._holds if hold.session is session), None)
             if hold is None:
                 hold = Hold(session, self.name, self.ttl)
                 self._holds.append(hold)
             hold.token, hold.lost = token, None
-            hold.times += 1
+            hold.count += 1
         if self.ttl:
-            session._keeper.hold(hold, self.ttl)
+            session._keep_alive.hold(hold, self.ttl)
 
-    def _take_off(self, hold: Hold) -> bool:
+    def _decrement_hold(self, hold: Hold) -> bool:
         """Decrements the hold count, and returns true if it reached zero. Renewal stops before the
         release, because a renewal after it would count as a loss.
         """
-        hold.times -= 1
-        if hold.times > 0:
+        hold.count -= 1
+        if hold.count > 0:
             return False
         self._holds.remove(hold)
-        hold.session._keeper.let_go(hold)
+        hold.session._keep_alive.untrack(hold)
         return True
 
     def _end_use(self, session: Session) -> None:
-        if isinstance(self._of, Parties):
-            self._of.end(session, self.name)
+        if isinstance(self._session_source, Parties):
+            self._session_source.end(session, self.name)
 
     def acquire(self, blocking: Optional[bool] = None, timeout: Optional[Span] = None) -> bool:
         """Acquires the lock, which is reentrant. Returns false if others hold it, on timeout, or if
@@ -390,26 +390,26 @@ class Lock:
 
     def take(self, wait_ms: int) -> None:
         """Like `acquire`, but raises on failure."""
-        counts = self._options.mode == lib.CORERING_LOCK_SEMAPHORE
-        parties = self._of if isinstance(self._of, Parties) else None
+        is_semaphore = self._options.mode == lib.CORERING_LOCK_SEMAPHORE
+        parties = self._session_source if isinstance(self._session_source, Parties) else None
         if parties is None:
             session = self.session
         else:
-            session = parties.for_permits(self.name) if counts else parties.of_thread()
-            parties.begin(session, self.name, counts)
+            session = parties.semaphore_session(self.name) if is_semaphore else parties.thread_session()
+            parties.begin(session, self.name, is_semaphore)
         grant = ffi.new("corering_grant *")
-        before = sum(hold.times for hold in self._holds if hold.session is session)
+        before = sum(hold.count for hold in self._holds if hold.session is session)
         try:
-            session._ask(self.name, self._asking(wait_ms), grant)
+            session._request_grant(self.name, self._options_with_wait(wait_ms), grant)
             self._enter(session, int(grant.token))
         except BaseException:
             # A signal handler may have raised after the grant. A lock that the caller never got
             # must not stay held.
             if grant.token:
-                session._give_back(self.name, int(grant.token))
-            with self._changes:
-                for hold in [hold for hold in self._holds if hold.session is session and hold.times > before]:
-                    self._take_off(hold)
+                session._release_grant(self.name, int(grant.token))
+            with self._mutex:
+                for hold in [hold for hold in self._holds if hold.session is session and hold.count > before]:
+                    self._decrement_hold(hold)
             self._end_use(session)
             raise
 
@@ -420,10 +420,10 @@ class Lock:
         Returns false if the lease had already expired, however long ago, so that others may have
         held the lock since.
         """
-        with self._changes:
+        with self._mutex:
             # Two threads that release at once each decrement the count once.
             hold = self._held()
-            is_last = self._take_off(hold)
+            is_last = self._decrement_hold(hold)
         session = hold.session
         expired = ffi.new("bool *")
         try:
@@ -444,7 +444,7 @@ class Lock:
             # A signal handler raised, perhaps before the call. Repeating the final release is
             # harmless.
             if is_last:
-                session._give_back(self.name, hold.token)
+                session._release_grant(self.name, hold.token)
             raise
         finally:
             self._end_use(session)
@@ -474,18 +474,18 @@ class Lock:
         """
         hold = self._held()
         session, name = hold.session, self.name
-        options = self._asking(self.wait_ms(True, timeout))
+        options = self._options_with_wait(self.wait_ms(True, timeout))
         options.mode = lib.CORERING_LOCK_EXCLUSIVE
         grant = ffi.new("corering_grant *")
         hold.upgrading = True
         try:
-            session._ask(name, options, grant)
+            session._request_grant(name, options, grant)
             hold.token = int(grant.token)
         except BaseException:
             if grant.token:
                 # A signal handler raised after the grant: go back to the shared hold.
                 hold.token = int(grant.token)
-                session._give_back(name, hold.token)
+                session._release_grant(name, hold.token)
                 with contextlib.suppress(Error):
                     self._downgrade(hold)
             raise
@@ -499,7 +499,7 @@ class Lock:
             )
         )
         if grant.count < 2:
-            session._keeper.let_go(hold)
+            session._keep_alive.untrack(hold)
             # Two instances, because a raised exception refers to this object through its traceback.
             hold.lost = error(lib.CORERING_ERROR_NOT_HELD, _SHARE_LOST)
             raise error(lib.CORERING_ERROR_NOT_HELD, _SHARE_LOST)

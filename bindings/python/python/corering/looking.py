@@ -54,7 +54,7 @@ class LockPart:
     waited: float
 
 
-def all_of(kind: str, call: Any) -> list[Any]:
+def fetch_array(kind: str, call: Any) -> list[Any]:
     """Returns the array that `call` fills, retrying with a larger one until everything fits."""
     capacity, count = 16, ffi.new("size_t *")
     while True:
@@ -65,7 +65,7 @@ def all_of(kind: str, call: Any) -> list[Any]:
 
 
 def session_list(db: Any) -> list[SessionInfo]:
-    found = all_of("corering_session_info", lambda *array: lib.corering_session_list(db, *array))
+    found = fetch_array("corering_session_info", lambda *array: lib.corering_session_list(db, *array))
     return [
         SessionInfo(raw.id, bytes(ffi.buffer(raw.label, raw.label_len)), raw.ttl_ms / 1000, raw.left_ms / 1000)
         for raw in found
@@ -85,7 +85,7 @@ def lock_list(db: Any) -> list[LockEntry]:
 
 
 def lock_info(db: Any, name: bytes) -> list[LockPart]:
-    found = all_of("corering_lock_part", lambda *array: lib.corering_lock_info(db, name, len(name), *array))
+    found = fetch_array("corering_lock_part", lambda *array: lib.corering_lock_info(db, name, len(name), *array))
     return [
         LockPart(
             raw.session,

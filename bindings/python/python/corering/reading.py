@@ -89,14 +89,14 @@ class Reader:
 
     def multi_get(self, keys: Iterable[BytesLike], *, keyspace: int = 0) -> list[Optional[bytes]]:
         """Returns the values of many keys, in their order; None for a missing key."""
-        given = [as_bytes(key) for key in keys]
-        lens = ffi.new("size_t[]", [len(key) for key in given])
+        key_bytes = [as_bytes(key) for key in keys]
+        lens = ffi.new("size_t[]", [len(key) for key in key_bytes])
         rows = _rows()
         status = lib.crpy_multi_get(
-            self._db, b"".join(given), lens, len(given), keyspace, self._snapshot, rows
+            self._db, b"".join(key_bytes), lens, len(key_bytes), keyspace, self._snapshot, rows
         )
         check(status)
-        return list(_cut(rows))
+        return list(_split_rows(rows))
 
     def scan(
         self,
@@ -247,7 +247,7 @@ def _rows() -> Any:
 _ABSENT = 2**64 - 1
 
 
-def _cut(rows: Any) -> Iterator[Optional[bytes]]:
+def _split_rows(rows: Any) -> Iterator[Optional[bytes]]:
     """Splits a row buffer into its byte strings."""
     count = rows.count
     if count == 0:
@@ -270,10 +270,10 @@ class Scan(Iterator[Entry]):
     def __init__(self, iterator: Any, of: Any = None) -> None:
         self._iterator = iterator
         #: Keeps the database, snapshot or transaction alive as long as the scan.
-        self._of = of
+        self._owner = of
         self._ready: Iterator[Entry] = iter(())
         self._rows: Any = None
-        self._ask = 16
+        self._rows_per_read = 16
 
     def __iter__(self) -> Scan:
         return self
@@ -289,7 +289,7 @@ class Scan(Iterator[Entry]):
     def _fill(self) -> bool:
         if not self._read():
             return False
-        cells = list(_cut(self._rows))
+        cells = list(_split_rows(self._rows))
         self._ready = map(Entry._make, zip(cells[::2], cells[1::2]))
         return True
 
@@ -301,8 +301,8 @@ class Scan(Iterator[Entry]):
             return False
         if self._rows is None:
             self._rows = _rows()
-        status = check(lib.crpy_fill(self._iterator, self._ask, self._rows))
-        self._ask = 256
+        status = check(lib.crpy_fill(self._iterator, self._rows_per_read, self._rows))
+        self._rows_per_read = 256
         return bool(status != lib.CORERING_END)
 
     def count(self) -> int:
@@ -316,7 +316,7 @@ class Scan(Iterator[Entry]):
     def close(self) -> None:
         """Frees the iterator and discards the remaining entries."""
         iterator, self._iterator = self._iterator, ffi.NULL
-        self._ready, self._of = iter(()), None
+        self._ready, self._owner = iter(()), None
         if iterator != ffi.NULL:
             lib.corering_iterator_free(iterator)
 

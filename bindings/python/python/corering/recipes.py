@@ -41,9 +41,9 @@ class Mirror:
             try:
                 event = self._watch.next(None if end is None else max(0.0, end - time.monotonic()))
             except LaggedError:
-                behind = self._watch
-                self._watch = self._db.watch(prefix=self._prefix, since=behind.progress)
-                behind.close()
+                lagged = self._watch
+                self._watch = self._db.watch(prefix=self._prefix, since=lagged.progress)
+                lagged.close()
                 continue
             except CompactedError:
                 self._watch.close()
@@ -165,7 +165,7 @@ class DoubleBarrier:
         self._db, self._session, self._parties = db, session, parties
         self._prefix = lock_name(name) + b"/party/"
         self._mirror: Optional[Mirror] = None
-        self._own = b""
+        self._own_key = b""
 
     def enter(self, timeout: Optional[float] = None) -> bool:
         """Waits until all participants have entered. Returns false on timeout. A participant that
@@ -173,12 +173,12 @@ class DoubleBarrier:
         """
         end = None if timeout is None else time.monotonic() + timeout
         mirror = Mirror(self._db, self._prefix)
-        self._own, _ = self._db.put_sequential(self._prefix, b"", session=self._session)
+        self._own_key, _ = self._db.put_sequential(self._prefix, b"", session=self._session)
         # The mirror sees every state, including the one in which all had arrived and none had left.
-        while self._own not in mirror.entries or len(mirror.entries) < self._parties:
+        while self._own_key not in mirror.entries or len(mirror.entries) < self._parties:
             left = None if end is None else end - time.monotonic()
             if (left is not None and left <= 0) or not mirror.next(left):
-                self._db.delete(self._own)
+                self._db.delete(self._own_key)
                 mirror.close()
                 return False
         self._round = set(mirror.entries)
@@ -191,7 +191,7 @@ class DoubleBarrier:
         if self._mirror is None:
             raise ValueError("leave() requires a successful enter()")
         end = None if timeout is None else time.monotonic() + timeout
-        self._db.delete(self._own)
+        self._db.delete(self._own_key)
         with self._mirror as mirror:
             self._mirror = None
             while self._round & mirror.entries.keys():
@@ -237,7 +237,7 @@ class Registry:
         self._db = db
         self._prefix = lock_name(name) + b"/"
 
-    def _of(self, service: Union[str, BytesLike]) -> bytes:
+    def _service_prefix(self, service: Union[str, BytesLike]) -> bytes:
         given = lock_name(service)
         if b"/" in given:
             raise ValueError("a service name must not contain a slash")
@@ -245,22 +245,22 @@ class Registry:
 
     def register(self, session: Session, service: Union[str, BytesLike], instance: Union[str, BytesLike], at: BytesLike) -> None:
         """Registers an instance's address. Registering it again replaces the address."""
-        self._db.put(self._of(service) + lock_name(instance), at, session=session)
+        self._db.put(self._service_prefix(service) + lock_name(instance), at, session=session)
 
     def withdraw(self, service: Union[str, BytesLike], instance: Union[str, BytesLike]) -> bool:
         """Removes an instance. Returns false if it was already gone."""
-        return self._db.delete(self._of(service) + lock_name(instance))
+        return self._db.delete(self._service_prefix(service) + lock_name(instance))
 
     def discover(self, service: Union[str, BytesLike]) -> dict[bytes, bytes]:
         """Returns the instances of a service and their addresses."""
-        return _cut_off(self._of(service), dict(self._db.scan(prefix=self._of(service))))
+        return _strip_prefix(self._service_prefix(service), dict(self._db.scan(prefix=self._service_prefix(service))))
 
     def watch(self, service: Union[str, BytesLike], timeout: Optional[float] = None) -> Iterator[dict[bytes, bytes]]:
         """Yields the instances, now and after each change. Stops after `timeout` seconds without a
         change.
         """
-        prefix = self._of(service)
-        return (_cut_off(prefix, state) for state in _states(self._db, prefix, timeout))
+        prefix = self._service_prefix(service)
+        return (_strip_prefix(prefix, state) for state in _states(self._db, prefix, timeout))
 
 
 def _states(db: Database, prefix: bytes, timeout: Optional[float]) -> Iterator[dict[bytes, bytes]]:
@@ -270,5 +270,5 @@ def _states(db: Database, prefix: bytes, timeout: Optional[float]) -> Iterator[d
             yield dict(sorted(mirror.entries.items()))
 
 
-def _cut_off(prefix: bytes, entries: dict[bytes, bytes]) -> dict[bytes, bytes]:
+def _strip_prefix(prefix: bytes, entries: dict[bytes, bytes]) -> dict[bytes, bytes]:
     return {key[len(prefix) :]: value for key, value in entries.items()}

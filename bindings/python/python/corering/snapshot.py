@@ -16,10 +16,10 @@ class Snapshot(Reader):
 
     def __init__(self, db: Any, keeps: Any = None) -> None:
         self._db = db
-        self._keeps = keeps
-        made = ffi.new("corering_snapshot **")
-        check(lib.corering_snapshot_new(db, made))
-        self._snapshot = made[0]
+        self._owner = keeps
+        out = ffi.new("corering_snapshot **")
+        check(lib.corering_snapshot_new(db, out))
+        self._snapshot = out[0]
 
     @property
     def version(self) -> int:

@@ -74,7 +74,7 @@ class AsyncBatch(Batch):
 
     def __init__(self, db: AsyncDatabase, durability: Optional[DurabilityLike], guard: Optional[Guards]) -> None:
         super().__init__(db._db._db, durability, guard, db._db)
-        self._of = db
+        self._async_db = db
 
     async def __aenter__(self) -> AsyncBatch:
         self._in_block = True
@@ -85,7 +85,7 @@ class AsyncBatch(Batch):
     ) -> None:
         writes = self._leave_block()
         if kind is None and writes is not None:
-            await self._of._commit(self, writes)
+            await self._async_db._commit(self, writes)
 
 
 class OpeningSession(Starting[Session]):
@@ -160,7 +160,7 @@ class AsyncTransaction(TransactionBase):
 
     def __init__(self, db: AsyncDatabase, how: How, again: int = 0) -> None:
         super().__init__(db._db._home, how, again, db._db)
-        self._of = db
+        self._async_db = db
 
     @overload
     async def get(self, key: BytesLike, default: None = None, *, keyspace: int = 0) -> Optional[bytes]: ...
@@ -184,29 +184,29 @@ class AsyncTransaction(TransactionBase):
         """
         key = as_bytes(key)
         options = ffi.new("corering_read_options *", [ffi.sizeof("corering_read_options"), keyspace, 0, ffi.NULL])
-        queue = self._of._queue
+        queue = self._async_db._queue
 
         def send(at: int) -> int:
             return int(lib.corering_queue_get_for_update(queue, self._tx, key, len(key), options, at))
 
-        found = (await self._of._await(send)).value
+        found = (await self._async_db._await(send)).value
         return default if found is None else found
 
     async def _wait_turn(self) -> None:
-        queue = self._of._queue
-        await self._of._await(lambda at: int(lib.corering_queue_wait_turn(queue, self._tx, at)))
+        queue = self._async_db._queue
+        await self._async_db._await(lambda at: int(lib.corering_queue_wait_turn(queue, self._tx, at)))
 
     def scan(self, prefix: Optional[BytesLike] = None, **range_: Any) -> AsyncScan:
         """Like `AsyncDatabase.scan`, as the transaction sees it, read a page at a time."""
-        return AsyncScan(self._of, lambda: scan(self, prefix, range_))
+        return AsyncScan(self._async_db, lambda: scan(self, prefix, range_))
 
     async def commit(self) -> int:
         """Commits, and returns the commit version once it is durable and visible on all shards; 0
         if it wrote nothing.
         """
-        queue = self._of._queue
-        with self._commits():
-            done = await self._of._submit(lambda at: self._send(queue, at))
+        queue = self._async_db._queue
+        with self._committing():
+            done = await self._async_db._submit(lambda at: self._send(queue, at))
         self.version = done.version
         return done.version
 
@@ -226,9 +226,9 @@ class AsyncTransaction(TransactionBase):
             try:
                 await self.commit()
             finally:
-                self._give_up()
+                self._abandon()
         else:
-            self._give_up()
+            self._abandon()
 
 
 class AsyncLock:

@@ -86,10 +86,10 @@ class TransactionBase:
 
     def __init__(self, home: Home, how: How, again: int = 0, keeps: Any = None) -> None:
         """`keeps` is an object that must live as long as the transaction."""
-        self._home, self._keeps = home, keeps
-        made = ffi.new("corering_tx **")
-        check(lib.corering_tx_begin(home.db, how.options(again), made))
-        self._tx = ffi.gc(made[0], lib.corering_tx_free)
+        self._home, self._owner = home, keeps
+        out = ffi.new("corering_tx **")
+        check(lib.corering_tx_begin(home.db, how.options(again), out))
+        self._tx = ffi.gc(out[0], lib.corering_tx_free)
         self._open = True
         self._committed = False
         if how.guard is not None:
@@ -218,10 +218,10 @@ class TransactionBase:
         """Ends the transaction and discards its writes."""
         self._open = False
         check(lib.corering_tx_rollback(self._tx))
-        self._keeps = None
+        self._owner = None
 
     @contextlib.contextmanager
-    def _commits(self) -> Iterator[None]:
+    def _committing(self) -> Iterator[None]:
         """Wraps a commit. `_committed` ends up true if it succeeded or its outcome is unknown."""
         before, self._committed = self._committed, True
         try:
@@ -230,32 +230,32 @@ class TransactionBase:
             self._committed = before or error.may_have_committed
             raise
 
-    def _give_up(self) -> None:
+    def _abandon(self) -> None:
         """Rolls back at the end of a block, if the transaction is still open."""
         if self._open:
             self._open = False
             with contextlib.suppress(Error):
                 check(lib.corering_tx_rollback(self._tx))
         # A finished transaction does not keep the database open.
-        self._keeps = None
+        self._owner = None
 
 
 class Savepoint:
     """A point in a transaction to roll back to."""
 
     def __init__(self, of: TransactionBase, number: int) -> None:
-        self._of, self._number = of, number
+        self._transaction, self._number = of, number
         self._open = True
 
     def rollback(self) -> None:
         """Discards the writes made since the savepoint. Reads stay in the read set."""
-        check(lib.corering_tx_rollback_to(self._of._tx, self._number))
+        check(lib.corering_tx_rollback_to(self._transaction._tx, self._number))
 
     def release(self) -> None:
         """Releases the savepoint and keeps the writes."""
         if self._open:
             self._open = False
-            check(lib.corering_tx_release(self._of._tx, self._number))
+            check(lib.corering_tx_release(self._transaction._tx, self._number))
 
 
 class Transaction(TransactionBase):
@@ -286,7 +286,7 @@ class Transaction(TransactionBase):
         """Locks the key and returns its latest value. No other transaction can change or lock the
         key until this one ends.
         """
-        if not self._home.hears_signals():
+        if not self._home.is_main_thread():
             return self._get(lib.corering_tx_get_for_update, key, default, keyspace)
         key = as_bytes(key)
         options = ffi.new("corering_read_options *", [ffi.sizeof("corering_read_options"), keyspace, 0, ffi.NULL])
@@ -296,7 +296,7 @@ class Transaction(TransactionBase):
         return default if found.value is None else found.value
 
     def _wait_turn(self) -> None:
-        if self._home.hears_signals():
+        if self._home.is_main_thread():
             self._wait(lambda queue: int(lib.corering_queue_wait_turn(queue, self._tx, 0)))
         else:
             check(lib.corering_tx_wait_turn(self._tx))
@@ -338,7 +338,7 @@ class Transaction(TransactionBase):
         """
         self._open = False
         version = ffi.new("uint64_t *")
-        with self._commits():
+        with self._committing():
             check(lib.corering_tx_commit(self._tx, version))
         self.version = int(version[0])
         return self.version
@@ -351,7 +351,7 @@ class Transaction(TransactionBase):
     ) -> None:
         if kind is None and self._open:
             self.commit()
-        self._give_up()
+        self._abandon()
 
 
 def scan(tx: TransactionBase, prefix: Optional[BytesLike], range_: dict[str, Any]) -> Scan:

@@ -46,17 +46,17 @@ class Watch(Iterator[Event]):
 
     def __init__(self, handle: Any, home: Home, keeps: Any = None) -> None:
         self._watch = handle
-        self._home, self._keeps = home, keeps
+        self._home, self._owner = home, keeps
         self._version = ffi.new("uint64_t *")
         #: The changes read so far of the current event, their number, and the buffer for the next
         #: one. The tuple is replaced as a whole, and a change stays in its buffer until then, so
         #: nothing is lost if a signal handler raises in between.
-        self._taken: tuple[list[Change], int, Any] = ([], 0, ffi.new("corering_change *"))
+        self._partial_event: tuple[list[Change], int, Any] = ([], 0, ffi.new("corering_change *"))
 
     def next(self, timeout: Optional[Span] = None) -> Optional[Event]:
         """Returns the next event, or None after `timeout` seconds. A timeout of 0 does not wait."""
         longest = wait_ms(timeout)
-        if longest == 0 or not self._home.hears_signals():
+        if longest == 0 or not self._home.is_main_thread():
             return self._next(self._watch, longest)
         handle = self._watch
         end = None if timeout is None else time.monotonic() + longest / 1000
@@ -72,23 +72,23 @@ class Watch(Iterator[Event]):
 
     def _next(self, handle: Any, longest: int) -> Optional[Event]:
         while True:
-            changes, count, raw = self._taken
+            changes, count, raw = self._partial_event
             if raw.version == 0 and check(lib.corering_watch_next(handle, longest, raw)) == lib.CORERING_END:
                 return None
-            gone = raw.flags & lib.CORERING_CHANGE_DELETED
+            deleted = raw.flags & lib.CORERING_CHANGE_DELETED
             change = Change(
                 bytes(ffi.buffer(raw.key, raw.key_len)) if raw.key_len else b"",
-                None if gone else bytes(ffi.buffer(raw.value, raw.value_len)) if raw.value_len else b"",
+                None if deleted else bytes(ffi.buffer(raw.value, raw.value_len)) if raw.value_len else b"",
                 int(raw.version),
                 from_unix_ms(raw.expires_at_ms),
                 int(raw.keyspace),
             )
             changes[count:] = [change]
             if raw.flags & lib.CORERING_CHANGE_MORE:
-                self._taken = (changes, count + 1, ffi.new("corering_change *"))
+                self._partial_event = (changes, count + 1, ffi.new("corering_change *"))
                 continue
             event = Event(change.version, tuple(changes))
-            self._taken = ([], 0, ffi.new("corering_change *"))
+            self._partial_event = ([], 0, ffi.new("corering_change *"))
             return event
 
     @property
@@ -102,7 +102,7 @@ class Watch(Iterator[Event]):
     def close(self) -> None:
         """Closes the watch and wakes a thread that waits on it. A second close does nothing."""
         watch, self._watch = self._watch, ffi.NULL
-        self._taken = ([], 0, ffi.new("corering_change *"))
+        self._partial_event = ([], 0, ffi.new("corering_change *"))
         if watch != ffi.NULL:
             lib.corering_watch_free(watch)
 
